@@ -1,4 +1,4 @@
-//! A follower loses the link to its leader, and then to all peers.
+//! Links between nodes break, or lose their large packets.
 
 use multiraft_proto::etcdserverpb::watch_client::WatchClient;
 use multiraft_proto::etcdserverpb::{RangeRequest, WatchRequest};
@@ -77,6 +77,33 @@ async fn streams_end_at_a_cut_off_member_which_is_ready_until_it_is_alone() {
 
     cluster.nodes[2].kill();
     until_page(&cluster.nodes[0], "/readyz", "ISOLATED").await;
+    cluster.nodes[0].until_logged("node 3 is unreachable");
+    cluster.nodes[0].until_logged("groups whose quorum this node does not reach: 1 (ids 1)");
     cluster.nodes[2].start();
     until_page(&cluster.nodes[0], "/readyz", "200 OK").await;
+    cluster.nodes[0].until_logged("groups whose quorum this node does not reach: none");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long"]
+async fn a_leader_reports_a_voter_that_gets_only_small_packets() {
+    let mut cluster = Cluster::start(3);
+    // Both peers dial node 3.
+    let link = Proxy::start(cluster.nodes[2].raft_port, u64::MAX).await;
+    cluster.nodes[2].advertised_port = link.port;
+    cluster.nodes[2].restart_with(&[&format!("--raft-advertise=127.0.0.1:{}", link.port)]);
+    cluster.bootstrap(1).await;
+    let leader = &cluster.nodes[1];
+    cli::make_leader(leader, 1);
+
+    link.lose_large_packets();
+    let (channel, value) = (leader.channel().await, "v".repeat(3000));
+    retried(async || put(channel.clone(), 1, "k", &value).await).await;
+    until_page(leader, "/metrics", "multiraft_voters_stalled 1").await;
+    leader.until_logged("node 3 responds to small messages only");
+    readiness(leader).unwrap();
+
+    link.mend();
+    until_page(leader, "/metrics", "multiraft_peers_lossy 0").await;
+    until_page(leader, "/metrics", "multiraft_voters_stalled 0").await;
 }

@@ -226,6 +226,8 @@ async fn puts_leave_the_reserve_of_a_needed_voter_to_deletions() {
             delete(node).await;
         }
     }
+    survivors[0].until_logged("changed to DISK_FULL: it refuses puts");
+    survivors[1].until_logged("groups that refuse puts, because their quorum needs a full disk: 1");
     let problems = overview(&survivors[1]).await.problems;
     assert!(
         problems

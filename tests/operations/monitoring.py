@@ -30,6 +30,8 @@ CASES = {
     "ReplicaCorrupt": [("multiraft_groups_corrupt", 0, 1)],
     "ReplicaMissing": [("multiraft_groups_missing", "0 1 0", 1)],
     "ReplicaReplaying": [("multiraft_groups_replaying", "0 1 0", 1)],
+    "VoterStalled": [("multiraft_voters_stalled", "0 1 0", 1)],
+    "PeerLossy": [("multiraft_peers_lossy", "0 1 0", 1)],
     "GroupFailing": [("multiraft_groups_failing", "0 1 0", 1)],
     "CertificateRefused": [("multiraft_refused_certificate_files", "0 1 0", 1)],
     "DiskFull": [("multiraft_disk_full", 0, 1)],

@@ -1,6 +1,7 @@
 //! The decisions of a node, which the node and the simulator share. This module is no part of the public API.
 
 pub mod follow;
+pub mod health;
 pub mod leader;
 pub mod leading;
 mod moves;

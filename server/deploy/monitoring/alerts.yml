@@ -89,6 +89,20 @@ groups:
         annotations:
           summary: "The calls of {{ $value }} groups keep failing at this node."
           runbook: docs/operations/monitoring.md#other-obstacles
+      - alert: MultiraftVoterStalled
+        expr: multiraft_voters_stalled > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} voters of the groups that this node leads make no progress."
+          runbook: docs/operations/monitoring.md#other-obstacles
+      - alert: MultiraftPeerLossy
+        expr: multiraft_peers_lossy > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} peers of this node respond to small messages only."
+          runbook: docs/operations/monitoring.md#other-obstacles
       - alert: MultiraftCertificateRefused
         expr: multiraft_refused_certificate_files > 0
         for: 5m

@@ -47,9 +47,9 @@ use crate::api::router::serve;
 use crate::config::memory::MemoryShares;
 use crate::config::{Config, EtcdMember, NodeSettings, PeerIdentity, TlsPolicy, Tuning};
 use crate::console::{Console, Reporter};
-use crate::groups::condition::readiness::Readiness;
 use crate::groups::events::EventHub;
 use crate::groups::local::HostBackend;
+use crate::groups::local::health::driver;
 use crate::groups::{Backend, Gate, NodeInfo, NodeParts, condition};
 use crate::net::listener::Listener;
 use crate::net::{forward, group_ports};
@@ -250,11 +250,9 @@ impl Node {
             certificates: tls.clone(),
         };
         set_limits(&parts, config);
-        let readiness = Arc::<Readiness>::default();
         let operations = Operations::new(parts.clone(), bucket);
         let page = Arc::new(Metrics {
             cluster: ClusterMetrics::new(operations.clone()),
-            readiness: readiness.clone(),
             registry: registry(&parts, &snapshots),
             calls: Arc::default(),
             probes: Probes::default(),
@@ -268,13 +266,13 @@ impl Node {
         enrolment::meet_cluster(&operations.agent, &settings, !parts.events.is_empty()).await?;
         let reporter = Arc::new(Reporter::new(operations.clone()));
         let console = Console::new(reporter.clone());
-        let mut watching = watch(&parts, config, &health, collector);
+        let mut watching = watch(&parts, config, collector);
         operations.agent.spawn(&mut watching);
         let compared = clocks::spawn(&parts, &mut watching);
         let shipping = backup::Shipping::start(operations.shipper.clone().zip(closer), compared);
         watching.spawn(peers::serve(reporter));
         watching.spawn(console.clone().keep_history());
-        watching.spawn(readiness.run(parts.clone()));
+        watching.spawn(driver::run(parts.clone(), health.clone()));
         let toll = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
         let mut port = Listener::new(api, tls, process::files_for_clients(), toll);
         watching.spawn(group_ports::keep(parts.clone(), port.doors()));
@@ -372,12 +370,7 @@ fn set_limits(node: &NodeParts, config: &Config) {
 }
 
 /// The tasks beside the services.
-fn watch(
-    node: &NodeParts,
-    config: &Config,
-    health: &HealthReporter,
-    collector: Option<Channel>,
-) -> JoinSet<()> {
+fn watch(node: &NodeParts, config: &Config, collector: Option<Channel>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     if let Some(certificates) = node.certificates.clone() {
         tasks.spawn(certificates.renew_forever());
@@ -401,23 +394,12 @@ fn watch(
     tasks.spawn(log_size::bound(host, log, events, config.snapshot_bytes));
     let gate = node.gate.clone();
     tasks.spawn(async move { gate.backend().keep_directory().await });
-    let gate = node.gate.clone();
-    tasks.spawn(async move { gate.backend().exchange_room().await });
     let interval = node.gate.settings().scrub_interval;
     tasks.spawn(scrub::mend(node.gate.backend().clone(), interval));
     tasks.spawn(Arc::clone(node.gate.backend()).end_replays());
     tasks.spawn(corruption::watch(
         node.gate.clone(),
         config.corrupt_check_time,
-    ));
-    let gate = node.gate.clone();
-    tasks.spawn(async move { gate.backend().compare_with_peers().await });
-    let gate = node.gate.clone();
-    tasks.spawn(condition::watch_among(
-        node.host.clone(),
-        node.log.clone(),
-        health.clone(),
-        move || Some(gate.backend().well_peers()),
     ));
     tasks
 }

@@ -18,6 +18,8 @@ use tokio::time::Instant;
 
 /// What a connection passes on at once, bytes.
 const PIECE_BYTES: usize = 16 << 10;
+/// The largest packet that passes a link with a wrong MTU.
+const PACKET_BYTES: usize = 1450;
 
 /// All connections to one node, which share a rate in its direction.
 pub struct Proxy {
@@ -31,6 +33,7 @@ struct Link {
     paid: Mutex<Instant>,
     passed: AtomicU64,
     is_closed: AtomicBool,
+    loses_large_packets: AtomicBool,
     connections: Mutex<Vec<Connection>>,
 }
 
@@ -49,6 +52,7 @@ impl Proxy {
             paid: Mutex::new(Instant::now()),
             passed: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
+            loses_large_packets: AtomicBool::new(false),
             connections: Mutex::default(),
         });
         tokio::spawn(accept(listener, target, Arc::clone(&link)));
@@ -65,6 +69,17 @@ impl Proxy {
         let connections = self.link.connections.lock();
         self.link.is_closed.store(true, Ordering::Relaxed);
         connections.iter().for_each(|open| open.task.abort());
+    }
+
+    /// Makes each connection hang at its next large write to the node, as a wrong MTU does, until [`Self::mend`].
+    pub fn lose_large_packets(&self) {
+        self.link.loses_large_packets.store(true, Ordering::Relaxed);
+    }
+
+    pub fn mend(&self) {
+        self.link
+            .loses_large_packets
+            .store(false, Ordering::Relaxed);
     }
 
     /// Breaks the open connection that has passed most.
@@ -114,6 +129,12 @@ async fn pass(
             Ok(_) | Err(_) => return,
         };
         if let Some((link, passed)) = limits {
+            if count > PACKET_BYTES && link.loses_large_packets.load(Ordering::Relaxed) {
+                tokio::io::copy(&mut from, &mut tokio::io::sink())
+                    .await
+                    .ok();
+                return;
+            }
             let bytes = count as u64;
             let due = link.reserve(bytes);
             tokio::time::sleep_until(due).await;

@@ -1,4 +1,4 @@
-//! Voters that do not work although their nodes are up: they have no usable state, or their leaders do not reach them.
+//! Voters that do not work although their nodes are up: they have no usable state, make no progress, or are not reached.
 //!
 //! A voter that stays unfit for `--dead-after` is replaced, if another voter works. The group then prefers other nodes for ten
 //! minutes, as it does after a stalled move.

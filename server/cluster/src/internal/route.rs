@@ -15,6 +15,8 @@ use multiraft_proto::cluster::GroupRecord;
 pub enum Fitness {
     /// The replica serves.
     Fit,
+    /// The replica leads on a full disk. It has all entries, so it serves reads. A full follower may never get the last ones.
+    FullLeader,
     /// A call would wait for a leader, or until the replica has caught up.
     Waiting,
     /// The node's disk hangs or is full.

@@ -60,6 +60,8 @@ pub trait Replicas {
     fn is_outcast(&self, group: GroupId) -> bool;
     fn logged(&self, group: GroupId) -> Logged;
     fn is_connected(&self, peer: NodeId) -> bool;
+    /// See [`Verdicts::is_working`](super::health::Verdicts::is_working).
+    fn is_working(&self, group: GroupId, voter: NodeId) -> bool;
     /// The bytes of a snapshot that were sent to a peer, and all its bytes.
     fn copied(&self, group: GroupId, peer: NodeId) -> Option<(u64, u64)>;
 }
@@ -272,7 +274,7 @@ pub(super) fn report(record: &GroupRecord, seen: Sighting) -> Action {
 }
 
 impl Steward<'_> {
-    /// This node's voters without a usable state, and the voters that it leads and does not reach.
+    /// This node's voters without a usable state, and the voters that it leads and that do not work.
     pub fn unfit_voters(&self) -> Vec<Voter> {
         let (me, replicas, mut unfit) = (self.node, self.replicas, Vec::new());
         let is_here =
@@ -281,7 +283,7 @@ impl Steward<'_> {
             let group @ GroupId(group_id) = GroupId(record.group_id);
             let leads = replicas.replica(group).is_some_and(|it| it.1 == Some(me));
             let is_unfit = |node: &&u32| match NodeId::new(**node) {
-                Some(peer) if peer != me => leads && !replicas.is_connected(peer),
+                Some(peer) if peer != me => leads && !replicas.is_working(group, peer),
                 Some(_) | None => !replicas.has_state(group) || replicas.is_outcast(group),
             };
             let nodes = record.nodes.iter().filter(is_unfit);

@@ -334,6 +334,10 @@ impl Replicas for Engine {
         self.connected.contains(&peer)
     }
 
+    fn is_working(&self, _: GroupId, voter: NodeId) -> bool {
+        self.is_connected(voter)
+    }
+
     fn copied(&self, _: GroupId, _: NodeId) -> Option<(u64, u64)> {
         None
     }

@@ -14,7 +14,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Agent;
 use super::adoption::reached_at;
-use crate::groups::condition::condition;
 use crate::groups::records::now;
 
 /// The pause between two searches for a leader grows from the first to the second.
@@ -44,7 +43,8 @@ impl Agent {
             is_urgent,
             ..ReportRequest::default()
         };
-        follow::with_condition(report, condition(&self.node.host, &self.node.log))
+        let condition = self.node.gate.backend().verdicts().condition_as_member();
+        follow::with_condition(report, condition.into())
     }
 
     /// Sends a report, and takes the records of the response.

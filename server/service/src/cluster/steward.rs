@@ -58,6 +58,10 @@ impl Replicas for Agent {
         self.node.events.connected().contains(&peer)
     }
 
+    fn is_working(&self, group: GroupId, voter: NodeId) -> bool {
+        self.node.gate.backend().verdicts().is_working(group, voter)
+    }
+
     fn copied(&self, group: GroupId, peer: NodeId) -> Option<(u64, u64)> {
         let mut transfers = self.node.transport.transfers().into_iter();
         let transfer = transfers.find(|(it, _)| (it.group, it.to) == (group, peer));

@@ -242,6 +242,7 @@ pub(super) fn of_cluster(
     if let Some(directory) = directory {
         problems.extend(planner::of_survey(directory, nodes));
     }
+    problems.extend(serving::without_progress(nodes));
     // A grave problem explains the failures.
     if problems
         .iter()

@@ -9,6 +9,7 @@ use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::clock;
 use multiraft_logdb::LogSpace;
+use multiraft_proto::admin::NodeCondition;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::console::inquiry::About;
 use multiraft_proto::console::upkeep_request::Action;
@@ -26,7 +27,6 @@ use super::history::History;
 use super::identity;
 use super::merge::{MOST_BUSIEST, MOST_EVENTS, MOST_SLOW, is_directory, pack};
 use crate::config::is_near_quota;
-use crate::groups::condition::condition;
 use crate::groups::{Backend, NodeParts, convert};
 use crate::operations::Operations;
 use crate::telemetry::process;
@@ -103,11 +103,11 @@ impl Reporter {
         let NodeParts {
             about,
             host,
-            log,
             events,
             gate,
             ..
         } = self.node();
+        let verdicts = self.node().judge();
         let summaries = host.survey(&events.connected()).await;
         let mut groups: Vec<_> = summaries
             .iter()
@@ -138,12 +138,10 @@ impl Reporter {
         let now = clock::agreed().as_secs().cast_signed();
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let space = self.operations.log_status(&*self.space().await);
-        let (missing, failing) = (
-            gate.backend().missing_replicas(),
-            gate.backend().failures.lasting(),
-        );
-        let failing = failing
-            .into_iter()
+        let missing = gate.backend().missing_replicas();
+        let failing = verdicts
+            .failing_calls
+            .iter()
             .take(MOST_LISTED)
             .map(|(group, member)| FailingGroup {
                 group_id: group.0,
@@ -155,7 +153,7 @@ impl Reporter {
         let node = Node {
             api_address: about.api_address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            condition: condition(host, log).into(),
+            condition: NodeCondition::from(verdicts.condition()).into(),
             groups: count(tenants.clone().count()),
             leads: count(
                 tenants
@@ -168,7 +166,13 @@ impl Reporter {
             certificate_days: expiry.map(|end| (end - now).div_euclid(DAY_SECONDS)),
             refused_files: refused_files.map(str::to_owned).collect(),
             missing_replicas: count(missing.len()),
-            replaying_replicas: count(gate.backend().long_replays()),
+            replaying_replicas: count(verdicts.long_replays.len()),
+            lossy_peers: verdicts.lossy_peers.iter().map(|peer| peer.get()).collect(),
+            stalled_peers: verdicts
+                .stalled_voters
+                .keys()
+                .map(|peer| peer.get())
+                .collect(),
             failing: failing.collect(),
             conflicting_replicas: count(events.count_withdrawn(Withdrawal::Conflict)),
             rolled_back_replicas: count(events.count_withdrawn(Withdrawal::RolledBack)),

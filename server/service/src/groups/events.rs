@@ -4,15 +4,15 @@
 //! since subscribing and publishing hold one lock; a watcher that cannot keep up loses its place
 //! in a bounded ring ([`feed`]) and is told how much it lost; it slows nobody, and many do not either.
 
-pub(crate) mod admission;
+mod admission;
 mod directory;
 pub mod feed;
-pub(crate) mod standing;
+pub(crate) mod replays;
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::SystemTime;
 
 use feed::{Feed, Watcher};
 use multiraft_engine::events::{EventSink, GroupEvent, SnapshotEvent};
@@ -29,6 +29,7 @@ use multiraft_proto::node::{
     SendSnapshotAbortedEvent, SendSnapshotCompletedEvent, SendSnapshotStartedEvent,
     SnapshotCompactedEvent, SnapshotCreatedEvent, SnapshotReceivedEvent, SnapshotRecoveredEvent,
 };
+use multiraft_server_cluster::internal::health::Admission;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -59,12 +60,12 @@ struct NodeState {
     /// See [`EventHub::take_newly_connected`].
     newly_connected: BTreeMap<NodeId, PeerAddress>,
     /// The replicas that have a state, and have not caught up since they got it.
-    replays: BTreeMap<GroupId, standing::Replay>,
-    /// When each replica without a leader has lost it.
-    leaderless: BTreeMap<GroupId, Instant>,
+    replays: BTreeMap<GroupId, replays::Replay>,
+    /// The replicas that have lost their leader.
+    leaderless: BTreeSet<GroupId>,
     /// The number of the newest replay.
     last_replay: u64,
-    unadmitted: BTreeMap<GroupId, admission::Unadmitted>,
+    unadmitted: BTreeMap<GroupId, Admission>,
     /// The replicas that have their data, and serve nothing.
     withdrawn: BTreeMap<GroupId, Withdrawal>,
 }

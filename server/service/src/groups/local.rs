@@ -1,13 +1,11 @@
 //! The key-value service's way to the groups of this node.
 
 pub(crate) mod addresses;
-mod comparison;
-pub(crate) mod fitness;
+pub(crate) mod health;
 mod lease_times;
 pub(crate) mod peers;
 mod ports;
 mod replay;
-mod room;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,20 +23,18 @@ use multiraft_kv::{ApplyOutcome, KvMachine, StoreError};
 use multiraft_logdb::LogSpace;
 use multiraft_proto::admin::NodeCondition;
 use multiraft_server_cluster::Catalog;
+use multiraft_server_cluster::internal::health::{Settings, Standing};
 use multiraft_transport::TcpTransport;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use rand::seq::IteratorRandom;
 
 use self::addresses::Directory;
-use self::comparison::Comparison;
+use self::health::Monitor;
+use self::health::attempts::Attempts;
 use self::lease_times::Batches;
 use self::ports::Ports;
-use self::room::FullPeers;
-use super::condition::condition_of;
-use super::condition::failures::Failures;
-use super::condition::probe::Probe;
 use super::events::EventHub;
-use super::events::standing::Standing;
+use super::probe::Probe;
 use super::records::LocalRecords;
 use super::route::{Routes, host_of};
 use super::{Backend, HeaderInfo, NodeInfo};
@@ -66,11 +62,9 @@ pub struct HostBackend {
     directory: Directory,
     lease_batches: Arc<Batches>,
     ports: Ports,
-    full_peers: FullPeers,
     records: Arc<LocalRecords>,
-    comparison: RwLock<Comparison>,
-    is_etcd_member: bool,
-    pub(crate) failures: Failures,
+    monitor: Monitor,
+    pub(crate) attempts: Attempts,
     pub(super) log_space: Probe<Arc<LogSpace>>,
     pub(super) disk_space: Probe<Option<(u64, u64)>>,
 }
@@ -84,7 +78,13 @@ impl HostBackend {
         access: Option<SharedAccess>,
         config: &Config,
     ) -> Self {
-        let patience = PATIENCE_ELECTIONS * config.election_timeout.max(Duration::from_secs(1));
+        let election_time = config.election_timeout.max(Duration::from_secs(1));
+        let patience = PATIENCE_ELECTIONS * election_time;
+        let monitor = Monitor::new(Settings {
+            node: about.node,
+            election_time,
+            is_etcd_member: false,
+        });
         Self {
             host,
             events,
@@ -101,10 +101,8 @@ impl HostBackend {
             directory: Directory::open(config),
             lease_batches: Arc::default(),
             records: Arc::default(),
-            full_peers: FullPeers::default(),
-            comparison: RwLock::default(),
-            is_etcd_member: false,
-            failures: Failures::default(),
+            monitor,
+            attempts: Attempts::default(),
             log_space: Probe::default(),
             disk_space: Probe::default(),
             ports: Ports {
@@ -125,7 +123,10 @@ impl HostBackend {
     ) -> Self {
         self.transport = Some(transport);
         self.records = records;
-        self.is_etcd_member = settings.mode.member().is_some();
+        self.monitor = Monitor::new(Settings {
+            is_etcd_member: settings.mode.member().is_some(),
+            ..self.monitor.settings
+        });
         self.ports.offset = settings.group_port_offset;
         self.directory.describe(settings);
         self
@@ -172,7 +173,7 @@ impl Backend for HostBackend {
         command: Bytes,
         timeline: Option<&Arc<Timeline>>,
     ) -> Result<ApplyOutcome, BackendError> {
-        if self.host.machine().lacks_room() || self.full_peers.is_declined(group) {
+        if self.host.machine().lacks_room() || self.verdicts().declined.contains(&group) {
             return Err(BackendError::DiskFull);
         }
         if self.host.machine().is_stopped() {
@@ -181,13 +182,13 @@ impl Backend for HostBackend {
         let proposal = self
             .host
             .propose_timed(group, command, self.patience, timeline);
-        let attempt = self.failures.attempt(group, self.about.node);
+        let attempt = self.attempts.begin(group, self.about.node);
         let outcome = proposal.await.inspect(|_| attempt.succeed());
         outcome.map_err(|error| self.placed(propose_error(error)))
     }
 
     async fn read_barrier(&self, group: GroupId) -> Result<Index, BackendError> {
-        let attempt = self.failures.attempt(group, self.about.node);
+        let attempt = self.attempts.begin(group, self.about.node);
         let index = self.host.read_index_within(group, self.patience).await;
         let index = index.inspect(|_| attempt.succeed());
         index.map_err(|error| self.placed(read_error(error)))
@@ -210,7 +211,7 @@ impl Backend for HostBackend {
                     None => without_state(group),
                 })
             }
-            Standing::Replaying(_) | Standing::Current { .. } => {
+            Standing::Replaying | Standing::Current => {
                 let is_fenced = self.host.metrics().fenced.get() != 0; // nothing is applied here any more
                 (!is_fenced)
                     .then_some(FIRST_ENTRY)
@@ -224,29 +225,27 @@ impl Backend for HostBackend {
     }
 
     fn is_current(&self, group: GroupId) -> bool {
-        matches!(self.events.standing(group), Standing::Current { .. })
+        self.events.standing(group) == Standing::Current
     }
 
     /// Waits while a replica replays, for as long as a read would.
     async fn catch_up(&self, group: GroupId) -> Result<(), BackendError> {
-        while let Standing::Replaying(replay) = self.events.standing(group) {
+        while let Some(replay) = self.events.replay(group) {
             Box::pin(self.end_replay(group, replay)).await?;
         }
         Ok(())
     }
 
     fn condition(&self) -> NodeCondition {
-        condition_of(&self.host)
+        self.verdicts().condition().into()
     }
 
-    /// Whether the open streams date from a time when the node was well. A later stream has found no better member.
     fn is_evicting(&self) -> bool {
-        let worsened_at = self.comparison.read().worsened_at;
-        worsened_at.is_some_and(|at| at.elapsed() < self.settling_time())
+        self.verdicts().is_evicting
     }
 
     fn check_useful(&self) -> Result<(), &'static str> {
-        self.uselessness().map_or(Ok(()), Err)
+        self.verdicts().uselessness().map_or(Ok(()), Err)
     }
 
     async fn lease_remaining(
@@ -322,7 +321,8 @@ impl Backend for HostBackend {
     }
 
     fn quorum_lacks_room(&self, group: GroupId) -> bool {
-        self.needs_full_voter(group)
+        let replica = || Some((self.events.configuration(group)?, self.events.leader(group)));
+        self.verdicts().needs_full_voter(group, replica)
     }
 
     fn group_quota(&self, group: GroupId) -> u64 {

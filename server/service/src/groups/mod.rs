@@ -14,6 +14,7 @@ pub mod local;
 pub(crate) mod outage;
 pub mod outcome;
 mod parts;
+mod probe;
 pub mod records;
 pub mod route;
 #[doc(hidden)]

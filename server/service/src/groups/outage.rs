@@ -9,17 +9,17 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use multiraft_engine::types::GroupId;
+use multiraft_server_cluster::internal::health::StreamPatience;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::backend::Backend;
+use super::records::now;
 use crate::error::BackendError;
 
 /// How often clients who wait have their node looked at.
 pub const LOOK_PERIOD: Duration = Duration::from_secs(1);
-/// How long a group may be out of service for them: an election passes, and so does the start of a replica.
-const PATIENCE: Duration = Duration::from_secs(3);
 
 /// How often in a [`LOOK_PERIOD`] the node is asked whether it has fallen sick.
 const CHECKS_PER_LOOK: u32 = 5;
@@ -106,29 +106,22 @@ impl OutageMonitor {
     }
 }
 
-/// Since when a group is out of service for somebody, and when that was seen last.
+/// The outage of a group, as one stream has seen it.
 #[derive(Debug, Default)]
-pub struct Outage(Option<(Instant, Instant)>);
+pub struct Outage(StreamPatience);
 
 impl Outage {
     /// Takes what a look has shown. Gives the error back once there was one for too long, and at once if the group is gone
     /// from here or the error is an [`eviction`].
     pub fn look(&mut self, seen: Result<(), BackendError>) -> Result<(), BackendError> {
         match seen {
-            Ok(()) => self.0 = None,
+            Ok(()) => *self = Self::default(),
             Err(BackendError::UnknownGroup(group) | BackendError::Elsewhere(group)) => {
                 return Err(BackendError::Elsewhere(group));
             }
             Err(error) if error == eviction() => return Err(error),
-            Err(error) => {
-                let now = Instant::now();
-                let known = self.0.filter(|(_, seen)| now < *seen + PATIENCE);
-                let (since, _) = known.unwrap_or((now, now));
-                self.0 = Some((since, now));
-                if since + PATIENCE <= now {
-                    return Err(error);
-                }
-            }
+            Err(error) if self.0.on_outage(now()) => return Err(error),
+            Err(_) => {}
         }
         Ok(())
     }

@@ -33,6 +33,7 @@ use axum::http::{Request, Response};
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_server_client::GroupRef;
+use multiraft_server_cluster::internal::health::Obstacle;
 use multiraft_server_cluster::internal::route::Fitness;
 use multiraft_transport::tunnel::Tunnel;
 use parking_lot::Mutex;
@@ -51,7 +52,6 @@ use crate::admission::connection::OpenCall;
 use crate::cluster::Agent;
 use crate::error::{BackendError, ELSEWHERE};
 use crate::groups::gate::call::ResolvedCall;
-use crate::groups::local::fitness::Obstacle;
 use crate::groups::{Backend, NodeParts};
 use crate::methods::Method;
 
@@ -61,6 +61,8 @@ const DECLINED: &str = "multiraft-declined";
 const LAST_RESORT: &str = "multiraft-leaderless";
 /// Beside that mark: the member is [`Fitness::Sick`], and does not just wait.
 const SICK: &str = "multiraft-sick";
+/// Beside both marks: the member is a [`Fitness::FullLeader`]. An earlier release takes it for sick.
+const LEADS: &str = "multiraft-leads";
 /// How long a call waits for the end of a replay here before it is forwarded. Most replays take one round trip.
 const REPLAY_PATIENCE: Duration = Duration::from_millis(50);
 /// How long a routed call waits for a member that takes it. The copy of the records may be behind a move.

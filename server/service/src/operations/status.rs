@@ -7,13 +7,12 @@ use multiraft_engine::traits::{Log, PeerAddress};
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::LogSpace;
 use multiraft_proto::admin::group_status::Role;
-use multiraft_proto::admin::{LogStatus, PeerStatus, StatusRequest, StatusResponse};
+use multiraft_proto::admin::{LogStatus, NodeCondition, PeerStatus, StatusRequest, StatusResponse};
 use multiraft_server_client::{GROUP_METADATA, GroupRef};
 use tonic::Status;
 
 use super::Operations;
 use crate::error::BackendError;
-use crate::groups::condition::condition;
 use crate::groups::{Backend, convert};
 
 const REVISION_PATIENCE: Duration = Duration::from_millis(100);
@@ -90,7 +89,7 @@ impl Operations {
             groups: shown.collect(),
             peers: self.peer_statuses(peers.collect()),
             log: Some(self.log_status(&space)),
-            condition: condition(&self.node.host, &self.node.log).into(),
+            condition: NodeCondition::from(self.node.judge().condition()).into(),
         })
     }
 

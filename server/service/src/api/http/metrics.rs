@@ -6,6 +6,7 @@ pub(crate) mod cluster;
 pub(crate) mod group;
 mod store;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use futures_util::future::OptionFuture;
 use multiraft_engine::shard::GroupSummary;
 use multiraft_engine::types::GroupId;
 use multiraft_proto::admin::NodeCondition;
+use multiraft_server_cluster::internal::health::Pace;
 use multiraft_transport::socket::Bound;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -28,8 +30,6 @@ use tokio::time::{Instant, timeout};
 use super::health;
 use crate::access::tls::Certificates;
 use crate::config::is_near_quota;
-use crate::groups::condition::is_stuck;
-use crate::groups::condition::readiness::Readiness;
 use crate::groups::{Backend, NodeParts};
 use crate::net::metrics_port;
 use crate::telemetry::calls::CallMetrics;
@@ -50,7 +50,6 @@ pub struct Metrics {
     pub(crate) calls: Arc<CallMetrics>,
     pub(crate) cluster: cluster::ClusterMetrics,
     pub(crate) probes: group::Probes,
-    pub(crate) readiness: Arc<Readiness>,
     /// The figures of the groups and of the cluster, and when they were counted.
     pub(crate) counted: Mutex<Option<(Instant, [Registry; 2])>>,
 }
@@ -150,11 +149,10 @@ impl Metrics {
     }
 
     fn probe(&self, path: &str) -> Response {
-        let (backend, failed) = (self.node.gate.backend(), NodeCondition::Failed);
+        let failed = || NodeCondition::Failed.as_str_name().to_owned();
         let obstacle = match path {
-            "/healthz" => (backend.condition() == failed).then(|| failed.as_str_name().to_owned()),
-            "/readyz" => (backend.check_useful().err().map(str::to_owned))
-                .or_else(|| self.readiness.obstacle(&self.node)),
+            "/healthz" => self.node.judge().disk.has_failed.then(failed),
+            "/readyz" => self.node.judge().unready.map(|reason| reason.to_string()),
             _ => return StatusCode::NOT_FOUND.into_response(),
         };
         match obstacle {
@@ -207,6 +205,7 @@ impl Metrics {
             &|s| s.unapplied,
         );
         let backend = self.node.gate.backend();
+        let verdicts = backend.verdicts();
         for (name, help, count) in [
             (
                 "groups_missing",
@@ -216,12 +215,22 @@ impl Metrics {
             (
                 "groups_replaying",
                 "Replicas that have a leader, and take long to catch up after a start or a refill",
-                backend.long_replays(),
+                verdicts.long_replays.len(),
             ),
             (
                 "groups_failing",
                 "Groups whose calls keep failing at this node",
-                backend.failures.lasting().len(),
+                verdicts.failing_calls.len(),
+            ),
+            (
+                "voters_stalled",
+                "Voters of the groups led here that respond, and make no progress",
+                verdicts.stalled_voters.values().map(BTreeSet::len).sum(),
+            ),
+            (
+                "peers_lossy",
+                "Peers that respond to small messages only",
+                verdicts.lossy_peers.len(),
             ),
         ] {
             registry.register(name, help, gauge(count as u64));
@@ -237,16 +246,16 @@ impl Metrics {
             .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
             .set(1);
         registry.register("build_info", "The program", build);
-        let is_full = !self.node.host.has_room() || self.node.gate.backend().lacks_room();
+        let disk = self.node.judge().disk;
         registry.register(
             "disk_full",
             "1 while writes are refused for lack of room",
-            gauge(is_full.into()),
+            gauge(disk.refuses_puts().into()),
         );
         registry.register(
             "store_stalled",
             "1 while the log or the store waits too long for the disk",
-            gauge(is_stuck(&self.node.host).into()),
+            gauge((disk.pace == Pace::Stuck).into()),
         );
         registry.register(
             "refused_certificate_files",

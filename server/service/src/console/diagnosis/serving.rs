@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use multiraft_proto::console::{Health, Node, Problem, Report};
 use multiraft_server_client::text::groups;
+use multiraft_server_cluster::list;
 
 use super::{MOST_LISTED, about, command, label, problem, remedy};
 
@@ -134,6 +135,47 @@ pub(super) fn failing(nodes: &[Node], name: impl Fn(u32) -> Option<String>) -> V
     problems.collect()
 }
 
+/// The nodes that their peers reach, and that do not take part in their groups.
+pub(super) fn without_progress(nodes: &[Node]) -> Vec<Problem> {
+    let reporters = |peer: u32, named: fn(&Node) -> &[u32]| -> Vec<u32> {
+        let live = nodes.iter().filter(|node| node.silence.is_empty());
+        live.filter(|node| named(node).contains(&peer))
+            .map(|node| node.node_id)
+            .collect()
+    };
+    let problem_of = |id: u32| {
+        let lossy = reporters(id, |node| &node.lossy_peers);
+        let stalled = reporters(id, |node| &node.stalled_peers);
+        let (title, cause, advice) = if !lossy.is_empty() {
+            (
+                format!("Node {id} loses large messages"),
+                format!(
+                    "Only small ones pass between it and the nodes {}.",
+                    list(&lossy)
+                ),
+                "Check the MTU of the network between the nodes, and stop no other node.",
+            )
+        } else if !stalled.is_empty() {
+            (
+                format!("Node {id} has voters that make no progress"),
+                format!("The logs of the nodes {} name the groups.", list(&stalled)),
+                "Check the node's log, and stop no other node.",
+            )
+        } else {
+            return None;
+        };
+        Some(about(
+            id,
+            problem(Health::Degraded, title, cause, vec![remedy(advice, "")]),
+        ))
+    };
+    nodes
+        .iter()
+        .filter_map(|node| problem_of(node.node_id))
+        .take(MOST_LISTED)
+        .collect()
+}
+
 /// The pairs of running nodes that have no connection.
 pub fn broken_links(reports: &BTreeMap<u32, Report>) -> Vec<Problem> {
     let peers = |node| {
@@ -245,6 +287,16 @@ mod tests {
             titles(Node::default(), false)[1],
             "Node 1 has no connection with node 2"
         );
+        let mut leader = Node {
+            stalled_peers: vec![2],
+            ..Node::default()
+        };
+        assert_eq!(
+            titles(leader.clone(), true),
+            ["Node 2 has voters that make no progress"]
+        );
+        leader.lossy_peers = vec![2];
+        assert_eq!(titles(leader, true), ["Node 2 loses large messages"]);
         let mut node = Node {
             failing: vec![FailingGroup {
                 group_id: 7,

@@ -4,37 +4,19 @@
 //! it. Otherwise: 1. a controller bootstraps a wiped node; 2. it sees `member_ready`, and stops the next node; 3. the group has
 //! no quorum.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::node::Event;
+use multiraft_server_cluster::internal::health::Admission;
 
 use super::{EventHub, NodeState};
 
-/// A replica that no leader is known to have admitted.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Unadmitted {
-    pub since: Instant,
-    /// Watchers have not been told of it.
-    pub is_withheld: bool,
-}
-
-/// The replicas that may count for nothing.
-pub(crate) struct Doubts {
-    /// They have their data, and serve nothing.
-    pub withdrawn: Vec<(GroupId, Withdrawal)>,
-    pub unadmitted: Vec<(GroupId, Unadmitted)>,
-    /// The node has another replica too.
-    pub has_admitted: bool,
-}
-
 impl NodeState {
     pub(super) fn withholds(&self, group: GroupId) -> bool {
-        self.unadmitted
-            .get(&group)
-            .is_some_and(|replica| replica.is_withheld)
+        self.unadmitted.get(&group) == Some(&Admission::Withheld)
     }
 
     pub(super) fn leader(&self, group: GroupId) -> Option<NodeId> {
@@ -62,10 +44,7 @@ impl EventHub {
     ) {
         present.withdrawn.remove(&group);
         if !self.is_recorded_in(membership) && membership.members.len() > 1 {
-            let (since, is_withheld) = (Instant::now(), true);
-            present
-                .unadmitted
-                .insert(group, Unadmitted { since, is_withheld });
+            present.unadmitted.insert(group, Admission::Withheld);
         }
     }
 
@@ -75,18 +54,13 @@ impl EventHub {
         present.unadmitted.remove(&group);
     }
 
-    /// Tells watchers of the replicas that have had no leader for this long. A controller may wait for one founder before it
-    /// bootstraps the next.
-    pub(crate) fn release_lonely(&self, after: Duration) {
+    /// Tells watchers of those of the replicas that still have no leader.
+    pub(crate) fn announce(&self, groups: &[GroupId]) {
         let mut present = self.present.lock();
-        let waiting = present.unadmitted.iter();
-        let waiting =
-            waiting.filter(|(_, replica)| replica.is_withheld && replica.since.elapsed() >= after);
-        let lonely = waiting
-            .map(|(group, _)| *group)
-            .filter(|group| present.leader(*group).is_none());
-        for group in lonely.collect::<Vec<_>>() {
-            self.release(&mut present, group, SystemTime::now());
+        for &group in groups {
+            if present.leader(group).is_none() {
+                self.release(&mut present, group, SystemTime::now());
+            }
         }
     }
 
@@ -104,15 +78,6 @@ impl EventHub {
             .count()
     }
 
-    pub(crate) fn doubts(&self) -> Doubts {
-        let present = self.present.lock();
-        Doubts {
-            withdrawn: present.withdrawn.clone().into_iter().collect(),
-            unadmitted: present.unadmitted.clone().into_iter().collect(),
-            has_admitted: present.groups.len() > present.unadmitted.len(),
-        }
-    }
-
     /// Publishes an event of a replica's members or leader, unless [`Self::release`] will.
     pub(super) fn publish_state(&self, present: &NodeState, group: GroupId, event: Event) {
         if !present.withholds(group) {
@@ -121,8 +86,8 @@ impl EventHub {
     }
 
     pub(super) fn release(&self, present: &mut NodeState, group: GroupId, now: SystemTime) {
-        if let Some(replica) = present.unadmitted.get_mut(&group)
-            && std::mem::take(&mut replica.is_withheld)
+        if let Some(admission) = present.unadmitted.get_mut(&group)
+            && std::mem::replace(admission, Admission::Announced) == Admission::Withheld
             && let Some(state) = present.groups.get_mut(&group)
         {
             let leader = state.leader.iter_mut().map(|leader| &mut leader.2);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use multiraft_engine::raft::membership::{DataMembers, MemberRole, Membership};
+use multiraft_engine::raft::membership::{Configuration, DataMembers, MemberRole, Membership};
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId, Term};
 use multiraft_proto::console::Leadership;
@@ -45,6 +45,10 @@ impl EventHub {
         let group = present.groups.get(&group)?;
         let leader = group.leader.as_ref().and_then(|leader| leader.1);
         Some((Arc::clone(&group.membership), leader))
+    }
+
+    pub(crate) fn configuration(&self, group: GroupId) -> Option<Configuration> {
+        Some(self.replica(group)?.0.configuration())
     }
 
     /// Who leads a group, as known here.

@@ -6,6 +6,7 @@ use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::peer::{PeerRequest, PeerResponse};
+use multiraft_server_cluster::internal::health::padding_for;
 use multiraft_transport::credentials::Credentials;
 use multiraft_transport::inquiry::visit;
 use multiraft_transport::ports::PeerPorts;
@@ -82,9 +83,10 @@ impl HostBackend {
     pub(crate) fn answer_peer(&self, from: NodeId, question: &PeerRequest) -> PeerResponse {
         let mut answer = PeerResponse::default();
         if question.lacks_room.is_some() {
-            self.full_peers.on_notice(from, question);
+            self.on_notice(from, question);
         }
-        answer.health = question.health.then(|| self.health());
+        answer.health = question.health.then(|| self.health_for_peer());
+        answer.padding = padding_for(question);
         if question.directory {
             answer.directory = self.directory.entries();
         }

@@ -1,4 +1,4 @@
-//! The end of a [replay](crate::groups::events::standing): the replica applies a read index (thesis §6.4).
+//! The end of a [replay](crate::groups::events::replays): the replica applies a read index (thesis §6.4).
 //!
 //! A task requests one for each replica as soon as that knows a leader. The group is awake then in any case.
 
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{HostBackend, read_error};
 use crate::error::BackendError;
-use crate::groups::events::standing::Replay;
+use crate::groups::events::replays::Replay;
 
 /// The most read indexes that the task waits for at a time. They share the shards' inboxes with clients.
 const MOST_OPEN: usize = 512;

@@ -7,19 +7,19 @@ use std::time::{Duration, Instant};
 use axum::http::{HeaderValue, Request};
 use multiraft_engine::types::GroupId;
 use multiraft_server_client::GROUP_METADATA;
+use multiraft_server_cluster::internal::health::Obstacle;
 use multiraft_server_cluster::internal::route::{Fitness, Round, takes};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tonic::Status;
 
 use super::envelope::{AUTHORITY, CERTIFICATE, DIRECTORY, OWN_PORT};
-use super::{DECLINED, Forwarder, LAST_RESORT, SICK, marked, with_metadata};
+use super::{DECLINED, Forwarder, LAST_RESORT, LEADS, SICK, marked, with_metadata};
 use crate::access::Principal;
 use crate::access::certificate::ClientCertificate;
 use crate::error::BackendError;
 use crate::groups::Backend;
 use crate::groups::gate::call::ResolvedCall;
-use crate::groups::local::fitness::Obstacle;
 use crate::groups::route::{Authority, PortGroup};
 use crate::methods::{Kind, Method, is_group_page};
 
@@ -242,6 +242,7 @@ fn refusal(group: GroupId, fitness: Fitness) -> Status {
     let for_now = || marked(BackendError::NoLeader.into(), LAST_RESORT);
     match fitness {
         Fitness::Fit | Fitness::Waiting => for_now(),
+        Fitness::FullLeader => marked(marked(for_now(), SICK), LEADS),
         Fitness::Sick => marked(for_now(), SICK),
         Fitness::Unable => BackendError::Elsewhere(group).into(),
     }

@@ -12,12 +12,14 @@ use multiraft_server_cluster::internal::route::{Fitness, last_resorts};
 use tonic::{Code, Status};
 
 use super::relay::Upload;
-use super::{Credentials, DECLINED, Forwarder, LAST_RESORT, ROUTE_PATIENCE, Route, SICK, envelope};
+use super::{
+    Credentials, DECLINED, Forwarder, LAST_RESORT, LEADS, ROUTE_PATIENCE, Route, SICK, envelope,
+};
 use crate::admission::connection::OpenCall;
 use crate::cluster::links::{LARGE_HEAD_BYTES, Lane, USUAL_HEAD_BYTES, Unanswered};
 use crate::error::{BackendError, ELSEWHERE};
-use crate::groups::condition::failures::Attempt;
 use crate::groups::gate::NEEDS_LEADER;
+use crate::groups::local::health::attempts::Attempt;
 use crate::methods::{Kind, Method, is_group_page};
 use crate::telemetry::calls::code_in;
 
@@ -177,9 +179,9 @@ impl<'a> Offer<'a> {
         lane: Lane,
     ) -> Result<Reply, BackendError> {
         if let Some(group) = route.id.filter(|_| self.method.kind == Kind::Keys) {
-            let failures = &self.forwarder.node.gate.backend().failures;
+            let attempts = &self.forwarder.node.gate.backend().attempts;
             self.attempt
-                .get_or_insert_with(|| failures.attempt(group, *peer))
+                .get_or_insert_with(|| attempts.begin(group, *peer))
                 .pass_to(*peer);
         }
         let called = async {
@@ -225,6 +227,8 @@ fn declined_as(headers: &HeaderMap, method: Method) -> Option<Fitness> {
     if !headers.contains_key(DECLINED) {
         // A lock or an election may have taken a place in line before its replica left.
         (headers.contains_key(ELSEWHERE) && method.kind != Kind::Recipe).then_some(Fitness::Unable)
+    } else if headers.contains_key(LEADS) {
+        Some(Fitness::FullLeader)
     } else if headers.contains_key(SICK) {
         Some(Fitness::Sick)
     } else if headers.contains_key(LAST_RESORT) {

@@ -206,7 +206,7 @@ impl Forwarder {
         let candidate = |node: NodeId, address: &PeerAddress| Candidate {
             node,
             is_down: self.agent.links.is_down(node, address),
-            is_late: id.is_some_and(|id| self.node.gate.backend().failures.is_late(id, node))
+            is_late: id.is_some_and(|id| self.node.gate.backend().attempts.is_late(id, node))
                 || (catalog.node(node.get())).is_some_and(|it| it.wish() == Wish::Maintenance),
             is_near: match record.and(catalog.node(node.get())) {
                 Some(other) => other.zone == self.node.gate.settings().zone,

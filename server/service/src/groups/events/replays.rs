@@ -7,86 +7,88 @@
 //! 3. it accepts a watch without credentials; 4. that watch receives all later writes. The replica's own commit index is no
 //! measure, because it is not stored with every write (thesis §3.8).
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 
 use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_server_cluster::internal::health::{Standing, Unsettled};
 
 use super::{EventHub, NodeState};
 
 /// One way from a stored state to the present. A read index counts only for the replay in which it was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Replay {
-    number: u64,
-    pub began: Instant,
-}
-
-/// See the module's documentation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
-    Absent,
-    Witness,
-    Stateless,
-    Replaying(Replay),
-    Current { leaderless_for: Duration },
-}
+pub(crate) struct Replay(u64);
 
 impl NodeState {
     pub(super) fn note_leader(&mut self, group: GroupId, leader: Option<NodeId>) {
         if leader.is_some() {
             self.leaderless.remove(&group);
         } else {
-            self.leaderless.entry(group).or_insert_with(Instant::now);
+            self.leaderless.insert(group);
         }
     }
 
     pub(super) fn begin_replay(&mut self, group: GroupId) {
         self.last_replay += 1;
-        let (number, began) = (self.last_replay, Instant::now());
-        self.replays.insert(group, Replay { number, began });
+        self.replays.insert(group, Replay(self.last_replay));
+    }
+
+    fn led_replays(&self) -> impl Iterator<Item = (GroupId, Replay)> {
+        let replays = self.replays.iter().map(|(group, replay)| (*group, *replay));
+        replays.filter(|(group, _)| self.leader(*group).is_some())
     }
 }
 
 impl EventHub {
     pub(crate) fn standing(&self, group: GroupId) -> Standing {
+        self.standing_and_leader(group).0
+    }
+
+    pub(crate) fn standing_and_leader(&self, group: GroupId) -> (Standing, Option<NodeId>) {
         let present = self.present.lock();
         let Some(replica) = present.groups.get(&group) else {
-            return Standing::Absent;
+            return (Standing::Absent, None);
         };
         let own = replica.membership.members.get(&self.node);
-        if own.is_some_and(|own| own.role == MemberRole::Witness) {
+        let standing = if own.is_some_and(|own| own.role == MemberRole::Witness) {
             Standing::Witness
         } else if !replica.is_ready() {
             Standing::Stateless
-        } else if let Some(replay) = present.replays.get(&group) {
-            Standing::Replaying(*replay)
+        } else if present.replays.contains_key(&group) {
+            Standing::Replaying
         } else {
-            let since = present.leaderless.get(&group);
-            let leaderless_for = since.map_or(Duration::ZERO, Instant::elapsed);
-            Standing::Current { leaderless_for }
-        }
+            Standing::Current
+        };
+        (
+            standing,
+            replica.leader.as_ref().and_then(|leader| leader.1),
+        )
     }
 
-    /// When each replica without a leader has lost it.
-    pub(crate) fn leaderless(&self) -> BTreeMap<GroupId, Instant> {
-        self.present.lock().leaderless.clone()
+    /// The replay of a replica that is [`Standing::Replaying`].
+    pub(crate) fn replay(&self, group: GroupId) -> Option<Replay> {
+        let replay = self.present.lock().replays.get(&group).copied();
+        replay.filter(|_| self.standing(group) == Standing::Replaying)
     }
 
-    /// Whether any replica knows a leader.
-    pub(crate) fn knows_leader(&self) -> bool {
+    pub(crate) fn unsettled(&self) -> Unsettled {
         let present = self.present.lock();
-        (present.groups.keys()).any(|group| present.leader(*group).is_some())
+        Unsettled {
+            leaderless: present.leaderless.clone(),
+            led_replays: present.led_replays().map(|(group, _)| group).collect(),
+            withdrawn: present.withdrawn.clone(),
+            unadmitted: present.unadmitted.clone(),
+            has_admitted: present.groups.len() > present.unadmitted.len(),
+            knows_leader: present
+                .groups
+                .keys()
+                .any(|group| present.leader(*group).is_some()),
+        }
     }
 
     /// The replays of the replicas that know a leader.
     pub(crate) fn led_replays(&self) -> Vec<(GroupId, Replay)> {
-        let present = self.present.lock();
-        let led = present
-            .replays
-            .iter()
-            .filter(|(group, _)| present.leader(**group).is_some());
-        led.map(|(group, replay)| (*group, *replay)).collect()
+        self.present.lock().led_replays().collect()
     }
 
     /// Returns when [`Self::led_replays`] may have grown.
@@ -122,18 +124,15 @@ mod tests {
         let begin = || {
             let membership = Arc::default();
             hub.on_events(vec![GroupEvent::MemberReady { group, membership }]);
-            let Standing::Replaying(replay) = hub.standing(group) else {
-                panic!("a new state counts as current");
-            };
-            replay
+            hub.replay(group).expect("a new state is not current")
         };
         let (first, error) = (begin(), GroupError::Damaged(String::new()));
         hub.on_events(vec![GroupEvent::Halted { group, error }]);
         assert_eq!(hub.standing(group), Standing::Stateless);
         let second = begin();
         hub.end_replay(group, first);
-        assert_eq!(hub.standing(group), Standing::Replaying(second));
+        assert_eq!(hub.replay(group), Some(second));
         hub.end_replay(group, second);
-        assert!(matches!(hub.standing(group), Standing::Current { .. }));
+        assert_eq!(hub.standing(group), Standing::Current);
     }
 }

@@ -1,0 +1,107 @@
+//! What the outcomes of clients' calls mean. A call records its outcome at once, because the next call's route depends on it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use multiraft_engine::types::{GroupId, NodeId};
+
+/// A call that ends without an outcome after so long has failed, also if its client has given up.
+pub const LONG_WAIT: Duration = Duration::from_millis(400);
+/// A streak of this length is more than an election.
+const LONG_STREAK: Duration = Duration::from_secs(4);
+/// A streak ends with a success, or after so long without a failure.
+const MEMORY: Duration = Duration::from_secs(8);
+/// How long a stream stays with a replica that is out of service. An election takes less, and so does a replica's start.
+const STREAM_PATIENCE: Duration = Duration::from_secs(3);
+
+/// The groups whose calls keep failing at this node, and the members that have lately been slow, whatever the cause.
+#[derive(Debug, Default)]
+pub struct Calls {
+    streaks: BTreeMap<GroupId, Streak>,
+    /// When a member last kept a group's call waiting, or declined it.
+    late: BTreeMap<(GroupId, NodeId), Duration>,
+}
+
+#[derive(Debug)]
+struct Streak {
+    first: Duration,
+    last: Duration,
+    member: NodeId,
+}
+
+impl Calls {
+    pub fn on_late(&mut self, now: Duration, group: GroupId, member: NodeId) {
+        self.late.insert((group, member), now);
+    }
+
+    pub fn on_failure(&mut self, now: Duration, group: GroupId, member: NodeId) {
+        let open = self
+            .streaks
+            .get(&group)
+            .filter(|streak| now < streak.last + MEMORY);
+        let streak = Streak {
+            first: open.map_or(now, |streak| streak.first),
+            last: now,
+            member,
+        };
+        self.streaks.insert(group, streak);
+    }
+
+    pub fn on_success(&mut self, group: GroupId) {
+        self.streaks.remove(&group);
+    }
+
+    /// Whether a success could change anything.
+    pub fn has_streaks(&self) -> bool {
+        !self.streaks.is_empty()
+    }
+
+    /// Whether other members are to get the group's calls first.
+    pub fn is_late(&self, now: Duration, group: GroupId, member: NodeId) -> bool {
+        self.late
+            .get(&(group, member))
+            .is_some_and(|at| now < *at + MEMORY)
+    }
+
+    /// Forgets old outcomes. Returns the groups with a long streak, each with the member of its last failure.
+    pub fn failing(&mut self, now: Duration) -> BTreeMap<GroupId, NodeId> {
+        self.late.retain(|_, at| now < *at + MEMORY);
+        self.streaks.retain(|_, streak| now < streak.last + MEMORY);
+        let streaks = self.streaks.iter();
+        let long = streaks.filter(|(_, streak)| streak.last >= streak.first + LONG_STREAK);
+        long.map(|(group, streak)| (*group, streak.member))
+            .collect()
+    }
+}
+
+/// When one stream first and last found its replica out of service.
+#[derive(Debug, Default)]
+pub struct StreamPatience(Option<(Duration, Duration)>);
+
+impl StreamPatience {
+    /// Notes that the replica is out of service. Returns whether the stream is to end.
+    pub fn on_outage(&mut self, now: Duration) -> bool {
+        let unbroken = self.0.filter(|(_, last)| now < *last + STREAM_PATIENCE);
+        let first = unbroken.map_or(now, |(first, _)| first);
+        self.0 = Some((first, now));
+        now >= first + STREAM_PATIENCE
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_long_streak_without_a_gap_or_a_success_is_reported() {
+        let mut calls = Calls::default();
+        let (group, member) = (GroupId(7), NodeId::new(2).expect("not 0"));
+        for (second, want) in [(100, None), (101, None), (120, None), (125, Some(&member))] {
+            let now = Duration::from_secs(second);
+            calls.on_failure(now, group, member);
+            assert_eq!(calls.failing(now).get(&group), want, "{second}");
+        }
+        calls.on_success(group);
+        assert!(calls.failing(Duration::from_secs(125)).is_empty());
+    }
+}

@@ -1,0 +1,251 @@
+//! One log line for each change of a verdict, a peer or a quorum. The number of lines does not depend on the number of groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::admin::NodeCondition;
+
+use super::timing::Onsets;
+use super::{Condition, Moment, Unready, Verdicts};
+use crate::list;
+
+/// The least time between two lines about one topic. The later line covers all changes in between.
+const SUMMARY_PERIOD: Duration = Duration::from_secs(5);
+/// The groups that a line names.
+const MOST_NAMED: usize = 5;
+
+/// One line of the log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Change {
+    Condition(Condition),
+    Readiness(Option<Unready>),
+    Peer(NodeId, PeerState),
+    /// The groups that are now in a state. An empty set ends it.
+    Groups(Topic, BTreeSet<GroupId>),
+}
+
+/// The worst that is known of a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PeerState {
+    Reached,
+    Full,
+    Stalled,
+    Lossy,
+    Lost,
+}
+
+/// A state that many groups can share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Topic {
+    NoQuorum,
+    NoLeader,
+    CutOff,
+    Replaying,
+    FailingCalls,
+    RefusedPuts,
+    Declined,
+    StalledVoters,
+}
+
+impl Topic {
+    const ALL: [Self; 8] = [
+        Self::NoQuorum,
+        Self::NoLeader,
+        Self::CutOff,
+        Self::Replaying,
+        Self::FailingCalls,
+        Self::RefusedPuts,
+        Self::Declined,
+        Self::StalledVoters,
+    ];
+
+    /// A replica without a leader appears under one topic only.
+    fn groups(self, verdicts: &Verdicts) -> BTreeSet<GroupId> {
+        let with_quorum = || &verdicts.leaderless - &verdicts.without_quorum;
+        match self {
+            Self::NoQuorum => verdicts.without_quorum.clone(),
+            Self::NoLeader => &with_quorum() - &verdicts.cut_off,
+            Self::CutOff => &with_quorum() & &verdicts.cut_off,
+            Self::Replaying => verdicts.long_replays.clone(),
+            Self::FailingCalls => verdicts.failing_calls.keys().copied().collect(),
+            Self::RefusedPuts => verdicts
+                .named_full
+                .values()
+                .flat_map(|groups| groups.iter())
+                .copied()
+                .collect(),
+            Self::Declined => BTreeSet::clone(&verdicts.declined),
+            Self::StalledVoters => verdicts
+                .stalled_voters
+                .values()
+                .flatten()
+                .copied()
+                .collect(),
+        }
+    }
+
+    fn title(self) -> &'static str {
+        match self {
+            Self::NoQuorum => "groups whose quorum this node does not reach",
+            Self::NoLeader => "groups without a leader",
+            Self::CutOff => "groups whose leader this node does not reach",
+            Self::Replaying => "groups whose replica takes long to catch up",
+            Self::FailingCalls => "groups whose calls keep failing at this node",
+            Self::RefusedPuts => "groups that refuse puts, because their quorum needs a full disk",
+            Self::Declined => {
+                "groups left out while this node takes entries only for the groups whose quorum needs it"
+            }
+            Self::StalledVoters => "groups with a voter that makes no progress",
+        }
+    }
+}
+
+/// What the log has said last.
+#[derive(Debug, Default)]
+pub(super) struct Journal {
+    peers: BTreeMap<NodeId, PeerState>,
+    known_peers: Onsets<NodeId>,
+    /// The groups of each topic's last line, and the time of the next comparison.
+    topics: BTreeMap<Topic, (BTreeSet<GroupId>, Duration)>,
+}
+
+impl Journal {
+    pub fn step(&mut self, at: Moment, last: &Verdicts, verdicts: &Verdicts) -> Vec<Change> {
+        let mut changes = Vec::new();
+        if last.condition() != verdicts.condition() {
+            changes.push(Change::Condition(verdicts.condition()));
+        }
+        self.compare_peers(at, verdicts, &mut changes);
+        self.compare_groups(at.now, verdicts, &mut changes);
+        let is_as_ready = match (last.unready, verdicts.unready) {
+            (Some(last), Some(present)) => last.is_like(present),
+            (last, present) => last == present,
+        };
+        if !is_as_ready {
+            changes.push(Change::Readiness(verdicts.unready));
+        }
+        changes
+    }
+
+    fn compare_peers(&mut self, at: Moment, verdicts: &Verdicts, changes: &mut Vec<Change>) {
+        let peers = &at.seen.peers;
+        self.known_peers.update(at.now, peers.iter().copied());
+        self.peers.retain(|peer, _| peers.contains(peer));
+        for &peer in peers {
+            let state = if verdicts.lossy_peers.contains(&peer) {
+                PeerState::Lossy
+            } else if !verdicts.reached.contains(&peer) {
+                PeerState::Lost
+            } else if verdicts.stalled_voters.contains_key(&peer) {
+                PeerState::Stalled
+            } else if verdicts.full_nodes.contains(&peer) {
+                PeerState::Full
+            } else {
+                PeerState::Reached
+            };
+            let is_first_dial = state == PeerState::Lost
+                && !self.peers.contains_key(&peer)
+                && self.known_peers.age(at.now, peer) <= at.settings.settling_time();
+            if !is_first_dial && self.peers.insert(peer, state) != Some(state) {
+                changes.push(Change::Peer(peer, state));
+            }
+        }
+    }
+
+    fn compare_groups(&mut self, now: Duration, verdicts: &Verdicts, changes: &mut Vec<Change>) {
+        for topic in Topic::ALL {
+            let (logged, due) = self.topics.entry(topic).or_default();
+            if now < *due {
+                continue;
+            }
+            let groups = topic.groups(verdicts);
+            if !groups.is_empty() || !logged.is_empty() {
+                *due = now + SUMMARY_PERIOD;
+            }
+            if groups != *logged {
+                logged.clone_from(&groups);
+                changes.push(Change::Groups(topic, groups));
+            }
+        }
+    }
+}
+
+impl Change {
+    /// Whether the line reports trouble. A wait that belongs to a normal start is none.
+    pub fn is_warning(&self) -> bool {
+        match self {
+            Self::Condition(condition) => *condition != Condition::Well,
+            Self::Readiness(unready) => matches!(
+                unready,
+                Some(Unready::Useless(_) | Unready::Withdrawn(..) | Unready::ConflictingRecords)
+            ),
+            Self::Peer(_, state) => *state != PeerState::Reached,
+            Self::Groups(_, groups) => !groups.is_empty(),
+        }
+    }
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        match self {
+            Self::Condition(condition) => {
+                let effect = match condition {
+                    Condition::Well => "it takes all writes",
+                    Condition::NearlyFull => "it refuses puts, and takes deletions",
+                    Condition::Full => "it refuses all writes",
+                    Condition::Stuck => "its disk hangs or returns errors",
+                    Condition::Failed => "it serves nothing until a restart",
+                };
+                let name = NodeCondition::from(*condition).as_str_name();
+                write!(f, "the condition of this node changed to {name}: {effect}")
+            }
+            Self::Readiness(None) => f.write_str("this node passes its readiness check"),
+            // Each new group passes through this state, so the line omits the page's remedies.
+            Self::Readiness(Some(Unready::NotAdmitted(group))) => {
+                write!(
+                    f,
+                    "this node's readiness waits for a leader of group {group} to admit it"
+                )
+            }
+            Self::Readiness(Some(unready)) => {
+                let page = unready.to_string();
+                let reason = page.lines().next().unwrap_or_default();
+                write!(f, "this node fails its readiness check: {reason}")
+            }
+            Self::Peer(peer, state) => {
+                let state = match state {
+                    PeerState::Reached => "is reachable",
+                    PeerState::Full => "has no disk space for puts",
+                    PeerState::Stalled => "responds, but some of its voters make no progress",
+                    PeerState::Lossy => "responds to small messages only: check the network's MTU",
+                    PeerState::Lost => "is unreachable",
+                };
+                write!(f, "node {peer} {state}")
+            }
+            Self::Groups(topic, groups) if groups.is_empty() => {
+                write!(f, "{}: none", topic.title())
+            }
+            Self::Groups(topic, groups) => {
+                let named: Vec<_> = groups
+                    .iter()
+                    .take(MOST_NAMED)
+                    .map(|group| group.0)
+                    .collect();
+                let more = if groups.len() > MOST_NAMED {
+                    " and more"
+                } else {
+                    ""
+                };
+                write!(
+                    f,
+                    "{}: {} (ids {}{more})",
+                    topic.title(),
+                    groups.len(),
+                    list(&named)
+                )
+            }
+        }
+    }
+}

@@ -1,0 +1,289 @@
+//! The questions to peers, and what their outcomes prove.
+//!
+//! A question about health and its response are padded, so each needs several packets. A probe follows a failed question.
+//! A path is **lossy** if it passes the probes and none of the questions. Without that test: 1. a wrong MTU drops large packets;
+//! 2. each new connection succeeds, and carries a few heartbeats; 3. the node counts as well, and serves no call.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use multiraft_engine::raft::membership::Configuration;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::peer::{PeerHealth, PeerRequest};
+
+use super::{Action, Moment};
+
+/// The interval between two questions to a peer.
+const QUESTION_PERIOD: Duration = Duration::from_millis(800);
+/// The transport takes questions of up to 4 KiB.
+const QUESTION_PADDING_BYTES: usize = 4000;
+/// A response exceeds a jumbo frame.
+const RESPONSE_PADDING_BYTES: usize = 9500;
+/// A path is lossy after so many questions have each failed right after a successful probe.
+const LOSSY_ROUNDS: u32 = 2;
+
+/// What a peer is asked.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Question {
+    #[default]
+    Health,
+    /// The smallest request, with an empty response.
+    Probe,
+}
+
+impl Question {
+    pub fn request(self) -> PeerRequest {
+        match self {
+            Self::Health => PeerRequest {
+                health: true,
+                padding: vec![0; QUESTION_PADDING_BYTES],
+                ..PeerRequest::default()
+            },
+            Self::Probe => PeerRequest {
+                is_probe: true,
+                ..PeerRequest::default()
+            },
+        }
+    }
+}
+
+/// The padding of the response to a request.
+pub fn padding_for(request: &PeerRequest) -> Vec<u8> {
+    if request.padding.is_empty() {
+        Vec::new()
+    } else {
+        vec![0; RESPONSE_PADDING_BYTES]
+    }
+}
+
+/// The peers that are being asked. A node without trouble has none.
+#[derive(Debug, Default)]
+pub(super) struct Peers(BTreeMap<NodeId, Peer>);
+
+#[derive(Debug, Default)]
+struct Peer {
+    /// The open question, or else the next one.
+    question: Question,
+    open_since: Option<Duration>,
+    due: Duration,
+    /// The response to the last question about health.
+    response: Option<Response>,
+    /// The probes that have succeeded since the last response or failed probe.
+    passed_probes: u32,
+    /// A question has failed, and no probe has failed since.
+    is_doubtful: bool,
+    is_lossy: bool,
+}
+
+#[derive(Debug)]
+struct Response {
+    asked_at: Duration,
+    /// An older release gives none.
+    health: Option<PeerHealth>,
+}
+
+impl Response {
+    fn may_know_leader(&self) -> bool {
+        self.health
+            .as_ref()
+            .is_none_or(|health| health.knows_leader)
+    }
+}
+
+impl Peers {
+    pub fn on_response(&mut self, now: Duration, node: NodeId, health: Option<PeerHealth>) {
+        let (peer, asked_at) = self.close_question(node);
+        match peer.question {
+            Question::Health => {
+                *peer = Peer {
+                    due: peer.due,
+                    response: Some(Response { asked_at, health }),
+                    ..Peer::default()
+                };
+            }
+            Question::Probe => {
+                peer.passed_probes = peer.passed_probes.saturating_add(1);
+                peer.question = Question::Health;
+                peer.due = now;
+            }
+        }
+    }
+
+    pub fn on_silence(&mut self, node: NodeId) {
+        let (peer, _) = self.close_question(node);
+        peer.is_doubtful = peer.question == Question::Health;
+        if !peer.is_doubtful {
+            peer.passed_probes = 0;
+        }
+        peer.is_lossy = peer.passed_probes >= LOSSY_ROUNDS;
+        peer.response = None;
+        peer.question = Question::Probe;
+    }
+
+    /// Returns the peer, and the time of its question.
+    fn close_question(&mut self, node: NodeId) -> (&mut Peer, Duration) {
+        let peer = self
+            .0
+            .get_mut(&node)
+            .expect("a peer stays while its question is open");
+        let asked_at = peer.open_since.take().expect("a question has one outcome");
+        (peer, asked_at)
+    }
+
+    pub fn ask_all(&mut self, at: Moment, actions: &mut Vec<Action>) {
+        let all = &at.seen.peers | &at.seen.lookups.recorded_nodes();
+        self.ask(at.now, &all, actions);
+    }
+
+    /// Asks the connected suspects, and each peer whose path is in doubt. The doubt outlasts the trouble that has raised it.
+    /// Otherwise: 1. an unready node gets no calls; 2. none fails; 3. the node is ready again.
+    pub fn ask_suspects(
+        &mut self,
+        at: Moment,
+        suspects: &BTreeSet<NodeId>,
+        actions: &mut Vec<Action>,
+    ) {
+        let mut wanted = suspects & &at.seen.connected;
+        wanted.extend(self.with(|peer| peer.is_doubtful));
+        if !self.lossy().is_empty() {
+            // One working path to a peer with a leader shows that this node is not isolated.
+            let Some((working, _)) = self.responses().find(|(_, it)| it.may_know_leader()) else {
+                return self.ask_all(at, actions);
+            };
+            wanted.insert(working);
+        }
+        self.ask(at.now, &wanted, actions);
+    }
+
+    fn ask(&mut self, now: Duration, wanted: &BTreeSet<NodeId>, actions: &mut Vec<Action>) {
+        self.0
+            .retain(|node, peer| wanted.contains(node) || peer.open_since.is_some());
+        for &node in wanted {
+            let peer = self.0.entry(node).or_default();
+            if peer.open_since.is_none() && now >= peer.due {
+                peer.open_since = Some(now);
+                peer.due = now + QUESTION_PERIOD;
+                actions.push(Action::Ask(node, peer.question));
+            }
+        }
+    }
+
+    /// The peers that respond, and whose disks are well.
+    pub fn well(&self) -> BTreeSet<NodeId> {
+        let is_well = |response: &Response| response.health.as_ref().is_none_or(|it| !it.is_sick);
+        self.with(|peer| peer.response.as_ref().is_some_and(is_well))
+    }
+
+    pub fn lossy(&self) -> BTreeSet<NodeId> {
+        self.with(|peer| peer.is_lossy)
+    }
+
+    /// Whether this node and the responding peers are a minority, in which no peer knows a leader.
+    pub fn is_alone(&self) -> bool {
+        2 * self.responses().count() < self.0.len()
+            && !self
+                .responses()
+                .any(|(_, response)| response.may_know_leader())
+    }
+
+    /// Whether another member has known a leader of the group at this time, or later.
+    pub fn know_leader(&self, group: GroupId, members: &Configuration, at: Duration) -> bool {
+        self.responses()
+            .filter(|(node, response)| members.contains(*node) && response.asked_at >= at)
+            .filter_map(|(_, response)| response.health.as_ref())
+            .any(|health| health.knows_leader && health.leaderless.binary_search(&group.0).is_err())
+    }
+
+    fn responses(&self) -> impl Iterator<Item = (NodeId, &Response)> {
+        self.0
+            .iter()
+            .filter_map(|(node, peer)| Some((*node, peer.response.as_ref()?)))
+    }
+
+    fn with(&self, is_wanted: impl Fn(&Peer) -> bool) -> BTreeSet<NodeId> {
+        let found = self.0.iter().filter(|(_, peer)| is_wanted(peer));
+        found.map(|(node, _)| *node).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The nodes from 2 on know the leader of group 7 (`L`), only other leaders (`o`) or none (`-`), are of an older release
+    /// (`?`), or are silent (`.`).
+    fn asked(kinds: &str) -> Peers {
+        let mut peers = Peers::default();
+        let nodes = (2..9).filter_map(NodeId::new).take(kinds.len()).collect();
+        peers.ask(Duration::ZERO, &nodes, &mut Vec::new());
+        for (node, kind) in nodes.into_iter().zip(kinds.chars()) {
+            let health = (kind != '?').then(|| PeerHealth {
+                is_sick: false,
+                knows_leader: kind != '-',
+                leaderless: if kind == 'L' { vec![3] } else { vec![3, 7] },
+            });
+            match kind {
+                '.' => peers.on_silence(node),
+                _ => peers.on_response(Duration::ZERO, node, health),
+            }
+        }
+        peers
+    }
+
+    #[test]
+    fn only_a_fresh_response_of_a_member_proves_a_leader() {
+        let members = Configuration {
+            voters: (1..=3).filter_map(NodeId::new).collect(),
+            ..Configuration::default()
+        };
+        for (kinds, age, want) in [
+            ("oL", 0, true),
+            ("oL", 1, false),
+            ("o-L", 0, false),
+            ("?", 0, false),
+        ] {
+            let found = asked(kinds).know_leader(GroupId(7), &members, Duration::from_secs(age));
+            assert_eq!(found, want, "{kinds}");
+        }
+    }
+
+    #[test]
+    fn only_a_minority_without_any_leader_is_alone() {
+        for (kinds, want) in [
+            ("", false),
+            (".", true),
+            ("-.", false),
+            ("-...", true),
+            ("o...", false),
+            ("?...", false),
+            ("--..", false),
+        ] {
+            assert_eq!(asked(kinds).is_alone(), want, "{kinds}");
+        }
+    }
+
+    #[test]
+    fn only_a_path_that_keeps_passing_probes_and_failing_questions_is_lossy() {
+        let node = NodeId::new(2).expect("not 0");
+        for (outcomes, want) in [
+            ("-----", false),
+            ("-+-+", false),
+            ("-+-+-", true),
+            ("-+-+-+", true),
+            ("-+-+-++", false),
+            ("-+-+--", false),
+            ("-+--+-", false),
+        ] {
+            let (mut peers, mut now) = (Peers::default(), Duration::ZERO);
+            for outcome in outcomes.chars() {
+                now += QUESTION_PERIOD;
+                peers.ask(now, &[node].into(), &mut Vec::new());
+                match outcome {
+                    '+' => peers.on_response(now, node, None),
+                    _ => peers.on_silence(node),
+                }
+            }
+            assert_eq!(peers.lossy().contains(&node), want, "{outcomes}");
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! A leader judges its voters by their progress.
+//!
+//! A voter **stands still** if it lacks committed entries, and has acknowledged nothing between two visits. It is **stalled** if
+//! that lasts, and nothing explains it. The planner replaces a voter that stays stalled, so each of these counts as an explanation:
+//! - The disk of either node is full or slow.
+//! - The voter waits for a snapshot, which may be queued behind many others.
+//! - Its node is catching up in other groups.
+//!
+//! A lossy path overrides them. A quorum has each committed entry, so a leader with a bad link can blame only a minority.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use multiraft_engine::types::{GroupId, Index, NodeId};
+
+use super::{Action, LedGroup, Moment, Verdicts};
+
+/// The pause between two visits of the groups with a lagging member.
+const VISIT_PERIOD: Duration = Duration::from_secs(5);
+/// The pause between two visits of all led groups, which happen only while some node lacks room.
+const FULL_VISIT_PERIOD: Duration = Duration::from_millis(400);
+/// How long a voter stands still before it is stalled.
+const STALL_TIME: Duration = Duration::from_secs(10);
+
+/// The led groups that a visit covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// The groups in which a member lacks committed entries.
+    Lagging,
+    All,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// The voters that lacked committed entries at the last visit.
+    lagging: BTreeMap<NodeId, BTreeMap<GroupId, Lag>>,
+    /// The nodes with a voter that stands still.
+    suspects: BTreeSet<NodeId>,
+    /// When a node last reduced a lag that had lasted.
+    catching_up: BTreeMap<NodeId, Duration>,
+    visited_at: Duration,
+    is_visiting: bool,
+    logged_entries: u64,
+    /// When that counter last changed.
+    logged_at: Option<Duration>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Lag {
+    matched: Index,
+    commit: Index,
+    /// The first visit that found this match index.
+    since: Duration,
+    needs_snapshot: bool,
+}
+
+impl Progress {
+    pub fn on_visit(&mut self, now: Duration, groups: &[LedGroup]) {
+        let before = std::mem::replace(&mut self.lagging, lags(now, groups));
+        self.suspects.clear();
+        self.catching_up.retain(|_, at| now < *at + STALL_TIME);
+        for (node, earlier) in before {
+            for (group, was) in earlier {
+                match self
+                    .lagging
+                    .get_mut(&node)
+                    .and_then(|lags| lags.get_mut(&group))
+                {
+                    Some(lag) if lag.matched == was.matched => {
+                        lag.since = was.since;
+                        self.suspects.insert(node);
+                    }
+                    // A busy group always lags by its newest entries, which is no catching up.
+                    lag => {
+                        let is_behind = lag.is_some_and(|lag| lag.matched < was.commit);
+                        if is_behind || was.since < self.visited_at {
+                            self.catching_up.insert(node, now);
+                        }
+                    }
+                }
+            }
+        }
+        self.visited_at = now;
+        self.is_visiting = false;
+    }
+
+    pub fn suspects(&self) -> &BTreeSet<NodeId> {
+        &self.suspects
+    }
+
+    pub fn stands_still(&self, group: GroupId, node: NodeId) -> bool {
+        let lag = self.lagging.get(&node).and_then(|lags| lags.get(&group));
+        lag.is_some_and(|lag| lag.since < self.visited_at)
+    }
+
+    pub fn step(&mut self, at: Moment, verdicts: &mut Verdicts, actions: &mut Vec<Action>) {
+        for &node in &self.suspects {
+            let stalled = self.stalled_at(node, verdicts);
+            if !stalled.is_empty() {
+                verdicts.stalled_voters.insert(node, stalled);
+            }
+        }
+        if self.logged_entries != at.seen.logged_entries {
+            self.logged_entries = at.seen.logged_entries;
+            self.logged_at = Some(at.now);
+        }
+        // An entry commits some time after it is logged, so one visit must come a whole period later.
+        let has_new_entries = self
+            .logged_at
+            .is_some_and(|at| self.visited_at < at + VISIT_PERIOD);
+        let (scope, period) = if !verdicts.full_nodes.is_empty() {
+            (Scope::All, FULL_VISIT_PERIOD)
+        } else if has_new_entries || !self.lagging.is_empty() {
+            (Scope::Lagging, VISIT_PERIOD)
+        } else {
+            return;
+        };
+        if !self.is_visiting && at.now >= self.visited_at + period {
+            self.is_visiting = true;
+            actions.push(Action::Visit(scope));
+        }
+    }
+
+    fn stalled_at(&self, node: NodeId, verdicts: &Verdicts) -> BTreeSet<GroupId> {
+        let is_lossy = verdicts.lossy_peers.contains(&node);
+        let is_explained = verdicts.disk.is_sick()
+            || !verdicts.well_peers.contains(&node)
+            || verdicts.full_nodes.contains(&node)
+            || self.catching_up.contains_key(&node);
+        if is_explained && !is_lossy {
+            return BTreeSet::new();
+        }
+        self.lagging[&node]
+            .iter()
+            .filter(|(_, lag)| self.visited_at >= lag.since + STALL_TIME)
+            .filter(|(_, lag)| is_lossy || !lag.needs_snapshot)
+            .map(|(group, _)| *group)
+            .collect()
+    }
+}
+
+fn lags(now: Duration, groups: &[LedGroup]) -> BTreeMap<NodeId, BTreeMap<GroupId, Lag>> {
+    let mut lags = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for led in groups {
+        let is_voter =
+            |node| led.members.voters.contains(node) || led.members.outgoing.contains(node);
+        for follower in &led.followers {
+            if follower.matched < led.commit && is_voter(&follower.node) {
+                let lag = Lag {
+                    matched: follower.matched,
+                    commit: led.commit,
+                    since: now,
+                    needs_snapshot: follower.needs_snapshot,
+                };
+                lags.entry(follower.node)
+                    .or_default()
+                    .insert(led.group, lag);
+            }
+        }
+    }
+    lags
+}

@@ -1,0 +1,230 @@
+//! Whether a node is ready: it is of use to clients, has caught up since its start, and has made up for a lost disk.
+//!
+//! A rolling update or a drain stops the next node as soon as this one is ready. If this one is still behind, its groups
+//! then take no writes until it has caught up. Time alone therefore never makes a node ready.
+//!
+//! A seat that has lost its disk comes back under a new id, and its groups are a voter short until they have replaced the former
+//! one. It is not ready before that. `docs/internals/cluster.md#seats` lists all cases in which a seat waits.
+
+use std::fmt;
+use std::time::Duration;
+
+use multiraft_engine::state_machine::Withdrawal;
+use multiraft_engine::types::GroupId;
+
+use super::timing::Onsets;
+use super::{Action, Admission, Enrolment, Moment, Replica, Room, Standing, Verdicts};
+use crate::internal::leading::two_histories;
+use crate::internal::seats::Unhealed;
+
+/// How long a node that serves other groups waits for a replica that cannot catch up.
+const STARTING_TIME: Duration = Duration::from_secs(120);
+/// How long `member_ready` waits for a first response from the group. It exceeds the transport's pause between two dials.
+const LONELY_WAIT: Duration = Duration::from_secs(5);
+
+/// Why a node is not ready. Its text is the body of `/readyz`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unready {
+    /// See [`Verdicts::uselessness`].
+    Useless(&'static str),
+    Unhealed(Unhealed),
+    /// The gravest withdrawal, with the first of its groups and their number.
+    Withdrawn(Withdrawal, GroupId, usize),
+    ConflictingRecords,
+    CatchingUp,
+    NotAdmitted(GroupId),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Readiness {
+    started_at: Option<Duration>,
+    /// The replicas of the start for which the node still waits.
+    behind: Vec<GroupId>,
+    /// When one of them last had a leader from which it could catch up.
+    fed_at: Duration,
+    is_healed: bool,
+    unadmitted: Onsets<GroupId>,
+}
+
+impl Readiness {
+    pub fn step(
+        &mut self,
+        at: Moment,
+        verdicts: &Verdicts,
+        actions: &mut Vec<Action>,
+    ) -> Option<Unready> {
+        self.unadmitted
+            .update(at.now, at.seen.unsettled.unadmitted.keys().copied());
+        actions.extend(self.announce_lonely(at));
+        self.follow_start(at, verdicts);
+        let unhealed = self.check_seat(at).err();
+        let is_behind = self.started_at.is_none() || !self.behind.is_empty();
+        verdicts
+            .uselessness()
+            .map(Unready::Useless)
+            .or(unhealed.map(Unready::Unhealed))
+            .or_else(|| gravest_withdrawal(at))
+            .or(at
+                .seen
+                .has_conflicting_records
+                .then_some(Unready::ConflictingRecords))
+            .or(is_behind.then_some(Unready::CatchingUp))
+            .or_else(|| self.awaited_admission(at).map(Unready::NotAdmitted))
+    }
+
+    fn is_starting(&self, now: Duration) -> bool {
+        self.started_at.is_none_or(|at| now < at + STARTING_TIME)
+    }
+
+    fn check_seat(&mut self, at: Moment) -> Result<(), Unhealed> {
+        if !self.is_healed {
+            at.seen.lookups.check_seat()?;
+            // The copy on an earlier disk lacks the later ids.
+            self.is_healed = at.seen.enrolment == Enrolment::Confirmed;
+        }
+        Ok(())
+    }
+
+    /// One group without a quorum, or disks that are all full, must not keep all nodes from their other clients.
+    fn follow_start(&mut self, at: Moment, verdicts: &Verdicts) {
+        let lookups = at.seen.lookups;
+        if self.started_at.is_none() && at.seen.has_started {
+            self.started_at = Some(at.now);
+            self.behind = lookups.groups();
+        }
+        let follows = |replica: Replica| {
+            replica
+                .leader
+                .is_some_and(|leader| leader != at.settings.node)
+        };
+        self.behind.retain(|group| {
+            let replica = lookups.replica(*group);
+            let has_room = at.seen.disk.room == Room::Puts;
+            if is_behind(replica) && follows(replica) && has_room {
+                self.fed_at = at.now;
+            }
+            is_behind(replica)
+        });
+        let is_hopeless = at.now > self.fed_at + at.settings.settling_time();
+        if !self.behind.is_empty()
+            && !self.is_starting(at.now)
+            && is_hopeless
+            && can_serve(at, verdicts)
+        {
+            self.behind.clear();
+        }
+    }
+
+    /// A new group must not take a serving node out of its load balancer.
+    fn awaited_admission(&self, at: Moment) -> Option<GroupId> {
+        if at.seen.enrolment != Enrolment::None {
+            return None; // its disk is the one that its peers know
+        }
+        let unsettled = &at.seen.unsettled;
+        let awaited = unsettled.unadmitted.iter().find(|(group, admission)| {
+            let is_overdue = self.unadmitted.age(at.now, **group) > 2 * LONELY_WAIT;
+            let is_withheld = **admission == Admission::Withheld;
+            !unsettled.has_admitted || (is_withheld && (self.is_starting(at.now) || is_overdue))
+        });
+        awaited.map(|(group, _)| *group)
+    }
+
+    /// A controller may wait for the `member_ready` of one founder before it bootstraps the next.
+    fn announce_lonely(&self, at: Moment) -> Option<Action> {
+        let lonely: Vec<_> = self
+            .unadmitted
+            .older_than(at.now, LONELY_WAIT)
+            .map(|(group, _)| group)
+            .filter(|group| at.seen.unsettled.unadmitted[group] == Admission::Withheld)
+            .filter(|group| at.seen.lookups.replica(*group).leader.is_none())
+            .collect();
+        let may_announce = at.seen.has_started && !at.seen.is_shut_out;
+        (may_announce && !lonely.is_empty()).then_some(Action::Announce(lonely))
+    }
+}
+
+fn is_behind(replica: Replica) -> bool {
+    match replica.standing {
+        Standing::Absent | Standing::Current => false,
+        Standing::Witness => replica.leader.is_none(),
+        Standing::Stateless | Standing::Replaying => true,
+    }
+}
+
+/// Whether the node can forward calls, or has a replica in service.
+fn can_serve(at: Moment, verdicts: &Verdicts) -> bool {
+    let serves = |group| {
+        let replica = at.seen.lookups.replica(group);
+        !is_behind(replica)
+            && replica
+                .leader
+                .is_some_and(|leader| verdicts.reached.contains(&leader))
+    };
+    at.seen.enrolment == Enrolment::Confirmed || at.seen.lookups.groups().into_iter().any(serves)
+}
+
+fn gravest_withdrawal(at: Moment) -> Option<Unready> {
+    let withdrawn = &at.seen.unsettled.withdrawn;
+    let (group, gravest) = withdrawn
+        .iter()
+        .min_by_key(|(_, withdrawal)| **withdrawal)?;
+    let count = withdrawn.values().filter(|it| *it == gravest).count();
+    Some(Unready::Withdrawn(*gravest, *group, count))
+}
+
+impl Unready {
+    /// Whether two reasons differ at most in the groups that they name.
+    pub(super) fn is_like(self, other: Self) -> bool {
+        match (self, other) {
+            (Self::Withdrawn(one, ..), Self::Withdrawn(other, ..)) => one == other,
+            (Self::NotAdmitted(_), Self::NotAdmitted(_))
+            | (
+                Self::Unhealed(Unhealed::MissingVoter(_)),
+                Self::Unhealed(Unhealed::MissingVoter(_)),
+            ) => true,
+            (one, other) => one == other,
+        }
+    }
+}
+
+impl fmt::Display for Unready {
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        match *self {
+            Self::Useless(reason) => f.write_str(reason),
+            Self::Unhealed(unhealed) => f.write_str(&explain(unhealed)),
+            Self::Withdrawn(withdrawal, group, count) => {
+                let word = match withdrawal {
+                    Withdrawal::Conflict => "CONFLICT",
+                    Withdrawal::Kept => "EXPORTING",
+                    Withdrawal::RolledBack | Withdrawal::Uncounted => "REJOINING",
+                };
+                let (cause, remedy) = (withdrawal.cause(), withdrawal.remedy());
+                writeln!(f, "{word}: group {group} (1 of {count}): {cause}\n{remedy}")
+            }
+            Self::ConflictingRecords => writeln!(f, "CONFLICT: {}", two_histories().message()),
+            Self::CatchingUp => f.write_str("CATCHING_UP"),
+            Self::NotAdmitted(group) => writeln!(
+                f,
+                "NOT_ADMITTED: no leader of group {group} has admitted this replica: check that the other members run this release, \
+                 that no other process has this node's id, and that no directory has bound the id to a former disk"
+            ),
+        }
+    }
+}
+
+fn explain(unhealed: Unhealed) -> String {
+    match unhealed {
+        Unhealed::Unenrolled => {
+            "NOT_ENROLLED: this seat has no records of a directory yet\n".to_owned()
+        }
+        Unhealed::FormerVoter(id) => format!(
+            "HEALING: groups still count on node {id}, this seat's lost disk: `multiraft node retire {id}` skips --dead-after\n"
+        ),
+        Unhealed::LaterVoter(id) => format!(
+            "HEALING: groups count on node {id}, this seat's later disk: start the seat with that disk, or with an empty one\n"
+        ),
+        Unhealed::MissingVoter(group) => format!(
+            "HEALING: group {group} lacks a voter: `multiraft cluster plan` shows the moves, or what blocks them\n"
+        ),
+    }
+}

@@ -1,0 +1,320 @@
+//! Whether a group's quorum has disk space for new data.
+//!
+//! A node whose disk is nearly full tells its peers, so that each member refuses puts by itself. Otherwise: 1. the leader has
+//! more room than a follower that the quorum needs; 2. puts use up that follower's reserve; 3. no deletion commits any more.
+//!
+//! Only a leader knows which connected voters acknowledge, so it names such groups too. The puts of groups with another
+//! quorum would also use the reserve up, so a node that some group needs takes no entries of the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::raft::membership::Configuration;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::peer::PeerRequest;
+
+use super::progress::Progress;
+use super::timing::Backoff;
+use super::{Action, LedGroup, Moment, Room, Verdicts, is_quorum};
+use crate::is_directory;
+
+/// A node repeats its notice this often while it reports a lack of room.
+const REPEAT_PERIOD: Duration = Duration::from_secs(1);
+/// A notice expires, because its sender may restart with more room.
+const NOTICE_LIFETIME: Duration = Duration::from_secs(6);
+/// The groups in one part of a notice. An id takes up to five bytes, and the transport takes 4 KiB.
+const PART_GROUPS: usize = 800;
+
+/// What one node says of full disks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Notice {
+    lacks_room: bool,
+    /// The groups that the node leads, and that need a full voter.
+    groups: Arc<BTreeSet<GroupId>>,
+}
+
+impl Notice {
+    fn reports_lack(&self) -> bool {
+        self.lacks_room || !self.groups.is_empty()
+    }
+
+    /// Each part covers a range of ids, and all parts together cover each id.
+    fn parts(&self) -> Arc<[PeerRequest]> {
+        let mut ids = self.groups.iter().map(|group| group.0).peekable();
+        let (mut parts, mut next) = (Vec::new(), Some(0));
+        while let Some(first) = next {
+            let full_groups = ids.by_ref().take(PART_GROUPS).collect();
+            next = ids.peek().copied();
+            parts.push(PeerRequest {
+                lacks_room: Some(self.lacks_room),
+                full_groups,
+                full_groups_first: first,
+                full_groups_end: next,
+                ..PeerRequest::default()
+            });
+        }
+        parts.into()
+    }
+
+    fn take_part(&mut self, part: &PeerRequest) {
+        self.lacks_room = part.lacks_room();
+        let is_covered = |group: &GroupId| {
+            group.0 >= part.full_groups_first
+                && part.full_groups_end.is_none_or(|end| group.0 < end)
+        };
+        let groups = Arc::make_mut(&mut self.groups);
+        groups.retain(|group| !is_covered(group));
+        groups.extend(
+            part.full_groups
+                .iter()
+                .copied()
+                .map(GroupId)
+                .filter(is_covered),
+        );
+    }
+}
+
+/// What this node knows of full disks.
+#[derive(Debug, Default)]
+pub(super) struct FullDisks {
+    own: Notice,
+    /// The peers' notices that report a lack, with their times.
+    received: BTreeMap<NodeId, (Duration, Notice)>,
+    /// The last notice to each peer, if that has reported a lack.
+    sent: BTreeMap<NodeId, (Duration, Notice)>,
+    /// The peers to which a notice is on its way.
+    sending: BTreeSet<NodeId>,
+    needing: Arc<BTreeSet<GroupId>>,
+    declined: Arc<BTreeSet<GroupId>>,
+    transfers: Backoff,
+}
+
+impl FullDisks {
+    pub fn on_notice(&mut self, now: Duration, from: NodeId, part: &PeerRequest) {
+        let (at, notice) = self.received.entry(from).or_default();
+        *at = now;
+        notice.take_part(part);
+    }
+
+    pub fn on_notified(&mut self, peer: NodeId) {
+        self.sending.remove(&peer);
+    }
+
+    pub fn step(
+        &mut self,
+        at: Moment,
+        visited: Option<&[LedGroup]>,
+        progress: &Progress,
+        verdicts: &mut Verdicts,
+        actions: &mut Vec<Action>,
+    ) {
+        let node = at.settings.node;
+        self.received.retain(|_, (since, notice)| {
+            at.now < *since + NOTICE_LIFETIME && notice.reports_lack()
+        });
+        for (&peer, (_, notice)) in &self.received {
+            verdicts
+                .full_nodes
+                .extend(notice.lacks_room.then_some(peer));
+            verdicts.named_full.insert(peer, Arc::clone(&notice.groups));
+        }
+        self.own.lacks_room = at.seen.disk.refuses_puts();
+        verdicts
+            .full_nodes
+            .extend(self.own.lacks_room.then_some(node));
+
+        // An empty visit clears all that an earlier lack has left.
+        let visited = if verdicts.full_nodes.is_empty() {
+            Some(&[][..])
+        } else {
+            visited
+        };
+        if let Some(led) = visited {
+            self.judge_groups(at, led, progress, verdicts, actions);
+        }
+        verdicts
+            .named_full
+            .insert(node, Arc::clone(&self.own.groups));
+        verdicts.needing = Arc::clone(&self.needing);
+        verdicts.declined = Arc::clone(&self.declined);
+        self.notify(at, actions);
+    }
+
+    /// Names the led groups that need a full voter, and declines the groups that can do without this node.
+    fn judge_groups(
+        &mut self,
+        at: Moment,
+        led: &[LedGroup],
+        progress: &Progress,
+        verdicts: &Verdicts,
+        actions: &mut Vec<Action>,
+    ) {
+        let full = &verdicts.full_nodes;
+        let needs_full_voter = |led: &&LedGroup| {
+            let mut live: BTreeSet<_> = working(led, progress).collect();
+            live.insert(at.settings.node);
+            live.extend(full); // a full voter stands still while it declines the group
+            depends_on(&led.members, &live, full)
+        };
+        self.own.groups = Arc::new(
+            led.iter()
+                .filter(needs_full_voter)
+                .map(|led| led.group)
+                .collect(),
+        );
+
+        let (needing, mut declined) = self.divide_groups(at, verdicts);
+        if needing.is_empty() || at.seen.disk.room < Room::FewDeletions {
+            declined.clear();
+        }
+        self.needing = Arc::new(needing);
+        let mut transfers = Vec::new();
+        for led in led {
+            let is_heir = |node: &NodeId| led.members.may_lead(*node) && !full.contains(node);
+            // A leader cannot decline.
+            if declined.remove(&led.group)
+                && let Some(heir) = working(led, progress).find(is_heir)
+            {
+                transfers.push(Action::Transfer(led.group, heir));
+            }
+        }
+        if transfers.is_empty() {
+            self.transfers = Backoff::default();
+        } else if self.transfers.is_due(at.now) {
+            self.transfers.on_attempt(at.now, at.settings.election_time);
+            actions.append(&mut transfers);
+        }
+        if *self.declined != declined {
+            self.declined = Arc::new(declined);
+            actions.push(Action::Decline(Arc::clone(&self.declined)));
+        }
+    }
+
+    /// The groups here that need a full voter, and the others. Both are empty while this node has room.
+    fn divide_groups(
+        &self,
+        at: Moment,
+        verdicts: &Verdicts,
+    ) -> (BTreeSet<GroupId>, BTreeSet<GroupId>) {
+        if !self.own.lacks_room {
+            return Default::default();
+        }
+        let lookups = at.seen.lookups;
+        let is_needed = |group: &GroupId| {
+            let replica = || Some((lookups.members(*group)?, lookups.replica(*group).leader));
+            self.own.groups.contains(group) || verdicts.needs_full_voter(*group, replica)
+        };
+        // The directory may use the reserve.
+        let tenants = lookups
+            .groups()
+            .into_iter()
+            .filter(|group| !is_directory(group.0));
+        tenants.partition(is_needed)
+    }
+
+    /// Sends each change, and repeats a lack. A slow peer delays no other.
+    fn notify(&mut self, at: Moment, actions: &mut Vec<Action>) {
+        self.sent
+            .retain(|_, (since, _)| at.now < *since + NOTICE_LIFETIME);
+        let mut parts = None;
+        for &peer in &at.seen.connected {
+            let is_due = match self.sent.get(&peer) {
+                Some((since, notice)) => at.now >= *since + REPEAT_PERIOD || *notice != self.own,
+                None => self.own.reports_lack(),
+            };
+            if !is_due || !self.sending.insert(peer) {
+                continue;
+            }
+            if self.own.reports_lack() {
+                self.sent.insert(peer, (at.now, self.own.clone()));
+            } else {
+                self.sent.remove(&peer);
+            }
+            let parts = parts.get_or_insert_with(|| self.own.parts());
+            actions.push(Action::Notify(peer, Arc::clone(parts)));
+        }
+    }
+}
+
+/// The followers with which a leader can commit.
+fn working(led: &LedGroup, progress: &Progress) -> impl Iterator<Item = NodeId> {
+    let reached = led.followers.iter().filter(|follower| follower.is_reached);
+    reached
+        .map(|follower| follower.node)
+        .filter(|node| !progress.stands_still(led.group, *node))
+}
+
+/// Whether the `live` voters can commit, but not without the `full` ones. A group without any quorum has another error.
+pub(super) fn depends_on(
+    members: &Configuration,
+    live: &BTreeSet<NodeId>,
+    full: &BTreeSet<NodeId>,
+) -> bool {
+    let can_commit = |nodes: &BTreeSet<NodeId>| {
+        is_quorum(members, |node| nodes.contains(&node))
+            && nodes.iter().any(|&node| members.may_lead(node))
+    };
+    can_commit(live) && !can_commit(&(live - full))
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+
+    fn nodes<T: FromIterator<NodeId>>(digits: &str) -> T {
+        let ids = digits.chars().filter_map(|digit| digit.to_digit(10));
+        ids.filter_map(NodeId::new).collect()
+    }
+
+    #[test]
+    fn puts_are_refused_when_each_live_quorum_has_a_full_voter() {
+        for case @ (voters, outgoing, witnesses, live, full, is_refused) in [
+            ("12", "", "", "12", "2", true),
+            ("123", "", "", "123", "2", false),
+            ("123", "", "", "123", "23", true),
+            ("123", "", "", "12", "2", true),
+            ("123", "", "", "12", "3", false),
+            ("12", "", "", "124", "4", false), // a learner
+            ("12", "", "", "124", "2", true),
+            ("12345", "", "", "12", "2", false), // no quorum
+            ("123", "", "3", "123", "2", false),
+            ("123", "", "23", "123", "1", true),
+            ("134", "12", "", "1234", "2", true),
+        ] {
+            let configuration = Configuration {
+                voters: nodes(voters),
+                outgoing: nodes(outgoing),
+                witnesses: nodes(witnesses),
+                ..Configuration::default()
+            };
+            let found = depends_on(&configuration, &nodes(live), &nodes(full));
+            assert_eq!(found, is_refused, "{case:?}");
+        }
+    }
+
+    #[test]
+    fn a_notice_of_any_length_fits_the_transport_and_replaces_the_earlier_one() {
+        let mut received = Notice::default();
+        for (count, stride) in [
+            (900, 1),
+            (5000, 3),
+            (PART_GROUPS, 7),
+            (PART_GROUPS + 1, 2),
+            (0, 1),
+        ] {
+            let ids = (0..=u32::MAX).rev().step_by(stride).take(count);
+            let sent = Notice {
+                lacks_room: count > 0,
+                groups: Arc::new(ids.map(GroupId).collect()),
+            };
+            for part in sent.parts().iter() {
+                assert!(part.encoded_len() <= 4 << 10, "{count} groups");
+                received.take_part(part);
+            }
+            assert_eq!(received, sent);
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! How long a state has lasted, and when an action may be repeated.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The longest pause of a [`Backoff`].
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+
+/// The time since which each key has been observed without a gap.
+#[derive(Debug)]
+pub(super) struct Onsets<K>(BTreeMap<K, Duration>);
+
+impl<K> Default for Onsets<K> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K: Copy + Ord> Onsets<K> {
+    pub fn update(&mut self, now: Duration, keys: impl Iterator<Item = K> + Clone) {
+        if !keys.clone().eq(self.0.keys().copied()) {
+            let onset = |key| (key, self.0.get(&key).copied().unwrap_or(now));
+            self.0 = keys.map(onset).collect();
+        }
+    }
+
+    /// The keys that have lasted longer than `age`, with their onsets.
+    pub fn older_than(&self, now: Duration, age: Duration) -> impl Iterator<Item = (K, Duration)> {
+        let all = self.0.iter().map(|(key, since)| (*key, *since));
+        all.filter(move |(_, since)| now > *since + age)
+    }
+
+    pub fn age(&self, now: Duration, key: K) -> Duration {
+        self.0
+            .get(&key)
+            .map_or(Duration::ZERO, |since| now.saturating_sub(*since))
+    }
+}
+
+/// A pause that doubles with each attempt.
+#[derive(Debug, Default)]
+pub(super) struct Backoff {
+    due: Duration,
+    pause: Duration,
+}
+
+impl Backoff {
+    pub fn is_due(&self, now: Duration) -> bool {
+        now >= self.due
+    }
+
+    pub fn on_attempt(&mut self, now: Duration, first_pause: Duration) {
+        self.pause = (2 * self.pause).max(first_pause).min(LONGEST_PAUSE);
+        self.due = now + self.pause;
+    }
+}

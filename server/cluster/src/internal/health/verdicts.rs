@@ -1,0 +1,238 @@
+//! The verdicts of a step, and what they mean for one replica.
+//!
+//! A request combines the last verdicts with the present [`Replica`]. A replica that loses its state or gains a leader
+//! therefore does not wait for the next step.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use multiraft_engine::raft::membership::Configuration;
+use multiraft_engine::types::{GroupId, NodeId};
+
+use super::room::depends_on;
+use super::{Condition, Disk, Replica, Standing, Unready};
+use crate::internal::route::Fitness;
+
+/// What a node concludes about itself, its peers and its groups.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Verdicts {
+    pub node: NodeId,
+    pub disk: Disk,
+    pub unready: Option<Unready>,
+    /// No majority of the peers responds, and no working path leads to a leader.
+    pub is_isolated: bool,
+    /// The open streams date from a time when the node was better. A later stream has found no better member.
+    pub is_evicting: bool,
+    /// This node, and the connected peers that are not lossy.
+    pub reached: BTreeSet<NodeId>,
+    /// The peers whose disks are well. All of them are known only while this node is in trouble.
+    pub well_peers: BTreeSet<NodeId>,
+    /// The peers that get this node's small messages, and not its large ones.
+    pub lossy_peers: BTreeSet<NodeId>,
+    /// The nodes that refuse puts, this one too.
+    pub full_nodes: BTreeSet<NodeId>,
+    /// The groups that need a full voter, by the leader that says so.
+    pub named_full: BTreeMap<NodeId, Arc<BTreeSet<GroupId>>>,
+    /// The groups that may use the reserve of this full node, because each of their quorums has a full voter.
+    pub needing: Arc<BTreeSet<GroupId>>,
+    /// The groups of which this node takes no entries.
+    pub declined: Arc<BTreeSet<GroupId>>,
+    /// The replicas that have had no leader for longer than an election takes.
+    pub leaderless: BTreeSet<GroupId>,
+    /// Those of them that reach no quorum.
+    pub without_quorum: BTreeSet<GroupId>,
+    /// The replicas without a leader whose groups may go on without them.
+    pub cut_off: BTreeSet<GroupId>,
+    /// The replicas that have a leader, and take long to catch up.
+    pub long_replays: BTreeSet<GroupId>,
+    /// The groups led here in which a peer's voter makes no progress.
+    pub stalled_voters: BTreeMap<NodeId, BTreeSet<GroupId>>,
+    /// The groups whose calls keep failing here, each with the member of its last failure.
+    pub failing_calls: BTreeMap<GroupId, NodeId>,
+}
+
+/// Why a replica does not serve as it should.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Obstacle {
+    /// The replica is missing, deleted, halted or a witness, or its node has failed.
+    NoState,
+    Corrupt,
+    Stuck,
+    DiskFull,
+    /// The disk takes what the leader sends, but the node refuses new data from its own clients.
+    NearlyFull,
+    Replaying,
+    Leaderless,
+    /// The replica gets nothing from a leader, and its group may go on without it.
+    CutOff,
+}
+
+/// What becomes of a replica's open streams.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Streams {
+    Stay,
+    /// They end at once, because another member is better.
+    Evict,
+    /// They get the error of a replica without a state.
+    LackState,
+    /// They end if this lasts. The text completes "the replica …".
+    Wait(&'static str),
+}
+
+impl Verdicts {
+    /// The verdicts before the first step.
+    pub fn new(node: NodeId) -> Self {
+        Self {
+            node,
+            disk: Disk::default(),
+            unready: Some(Unready::CatchingUp),
+            is_isolated: false,
+            is_evicting: false,
+            reached: BTreeSet::new(),
+            well_peers: BTreeSet::new(),
+            lossy_peers: BTreeSet::new(),
+            full_nodes: BTreeSet::new(),
+            named_full: BTreeMap::new(),
+            needing: Arc::default(),
+            declined: Arc::default(),
+            leaderless: BTreeSet::new(),
+            without_quorum: BTreeSet::new(),
+            cut_off: BTreeSet::new(),
+            long_replays: BTreeSet::new(),
+            stalled_voters: BTreeMap::new(),
+            failing_calls: BTreeMap::new(),
+        }
+    }
+
+    pub fn condition(&self) -> Condition {
+        self.disk.condition()
+    }
+
+    /// The condition for the planner and for leadership. A node behind lossy paths is heard, and is as useless as a failed one.
+    pub fn condition_as_member(&self) -> Condition {
+        if self.is_behind_lossy_paths() {
+            Condition::Failed
+        } else {
+            self.condition()
+        }
+    }
+
+    fn is_behind_lossy_paths(&self) -> bool {
+        self.is_isolated && !self.lossy_peers.is_empty()
+    }
+
+    /// Why a load balancer is to send its clients to other nodes. Disks that are all full or all slow are no reason.
+    pub fn uselessness(&self) -> Option<&'static str> {
+        if self.condition() == Condition::Failed {
+            Some("FAILED")
+        } else if self.condition() == Condition::Stuck && !self.well_peers.is_empty() {
+            Some("STUCK")
+        } else if self.is_behind_lossy_paths() {
+            Some(
+                "ISOLATED: only small messages pass between this node and its peers: check the network's MTU",
+            )
+        } else if self.is_isolated {
+            Some("ISOLATED: this node reaches no leader, and no majority of its peers")
+        } else {
+            None
+        }
+    }
+
+    /// Whether the leader of a group can count on a voter. The planner replaces one that stays out of work.
+    pub fn is_working(&self, group: GroupId, voter: NodeId) -> bool {
+        let stalled = self.stalled_voters.get(&voter);
+        self.reached.contains(&voter) && !stalled.is_some_and(|groups| groups.contains(&group))
+    }
+
+    /// Whether each quorum of a group's working voters includes one that lacks room. `replica` gives its members and leader.
+    pub fn needs_full_voter(
+        &self,
+        group: GroupId,
+        replica: impl FnOnce() -> Option<(Configuration, Option<NodeId>)>,
+    ) -> bool {
+        !self.full_nodes.is_empty()
+            && replica().is_some_and(|(members, leader)| {
+                let named = leader.and_then(|leader| self.named_full.get(&leader));
+                named.is_some_and(|groups| groups.contains(&group))
+                    || depends_on(&members, &self.reached, &self.full_nodes)
+            })
+    }
+
+    /// The worst obstacle of a group's replica here.
+    pub fn obstacle(&self, group: GroupId, replica: Replica) -> Option<Obstacle> {
+        let wait = match (replica.standing, replica.leader) {
+            (Standing::Absent | Standing::Witness | Standing::Stateless, _) => {
+                return Some(Obstacle::NoState);
+            }
+            (Standing::Replaying, _) => Some(Obstacle::Replaying),
+            (Standing::Current, Some(leader)) => self
+                .lossy_peers
+                .contains(&leader)
+                .then_some(Obstacle::CutOff),
+            (Standing::Current, None) if self.cut_off.contains(&group) => Some(Obstacle::CutOff),
+            (Standing::Current, None) => self
+                .leaderless
+                .contains(&group)
+                .then_some(Obstacle::Leaderless),
+        };
+        if replica.is_corrupt {
+            return Some(Obstacle::Corrupt);
+        }
+        match self.condition() {
+            Condition::Failed => Some(Obstacle::NoState),
+            Condition::Stuck => Some(Obstacle::Stuck),
+            Condition::Full => Some(Obstacle::DiskFull),
+            Condition::NearlyFull if wait == Some(Obstacle::CutOff) => wait,
+            Condition::NearlyFull if self.declined.contains(&group) => Some(Obstacle::DiskFull),
+            Condition::NearlyFull => Some(Obstacle::NearlyFull),
+            Condition::Well => wait,
+        }
+    }
+
+    /// What the obstacle means for the route of a call.
+    pub fn fitness(
+        &self,
+        group: GroupId,
+        replica: Replica,
+        members: impl FnOnce() -> Option<Configuration>,
+    ) -> Fitness {
+        let Some(obstacle) = self.obstacle(group, replica) else {
+            return Fitness::Fit;
+        };
+        // No member may take a put. The others learn that a moment later, or never if they run an older release.
+        if obstacle == Obstacle::NearlyFull
+            && replica.standing == Standing::Current
+            && self.needs_full_voter(group, || Some((members()?, replica.leader)))
+        {
+            return Fitness::Fit;
+        }
+        let leads = replica.leader == Some(self.node);
+        match obstacle {
+            Obstacle::DiskFull | Obstacle::NearlyFull if leads => Fitness::FullLeader,
+            Obstacle::Replaying | Obstacle::Leaderless | Obstacle::CutOff => Fitness::Waiting,
+            Obstacle::Stuck | Obstacle::DiskFull | Obstacle::NearlyFull => Fitness::Sick,
+            Obstacle::NoState | Obstacle::Corrupt => Fitness::Unable,
+        }
+    }
+
+    /// What the obstacle means for an open stream.
+    pub fn streams(&self, group: GroupId, replica: Replica) -> Streams {
+        let follows = replica.leader.is_some_and(|leader| leader != self.node);
+        let has_better_member = follows && !self.well_peers.is_empty();
+        match self.obstacle(group, replica) {
+            None | Some(Obstacle::NearlyFull | Obstacle::Leaderless) => Streams::Stay,
+            Some(Obstacle::CutOff) if self.is_evicting => Streams::Evict,
+            Some(Obstacle::CutOff) => Streams::Wait("is cut off from its leader"),
+            Some(Obstacle::NoState) => Streams::LackState,
+            Some(Obstacle::DiskFull) if replica.leader == Some(self.node) => Streams::Stay,
+            Some(Obstacle::Stuck | Obstacle::DiskFull) if self.is_evicting && has_better_member => {
+                Streams::Evict
+            }
+            Some(Obstacle::Stuck | Obstacle::DiskFull) => {
+                Streams::Wait("is on a disk that is full or hangs")
+            }
+            Some(Obstacle::Corrupt) => Streams::Wait("has the alarm CORRUPT"),
+            Some(Obstacle::Replaying) => Streams::Wait("is catching up"),
+        }
+    }
+}

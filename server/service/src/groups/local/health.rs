@@ -1,0 +1,121 @@
+//! The node's side of [health](multiraft_server_cluster::internal::health), which has all rules and thresholds.
+//!
+//! [`observe`] collects the facts for a step, and [`driver`] carries its actions out. Forwarding, streams, the health pages, the
+//! planner's reports, the console and the metrics read the verdicts here.
+
+pub(crate) mod attempts;
+pub(crate) mod driver;
+pub(crate) mod host;
+mod observe;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::peer::{PeerHealth, PeerRequest};
+use multiraft_server_cluster::internal::health::{
+    Action, Health, Input, Obstacle, Settings, Streams, Verdicts,
+};
+use multiraft_server_cluster::internal::route::Fitness;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+
+use super::HostBackend;
+use crate::error::BackendError;
+use crate::groups::outage::eviction;
+use crate::groups::records::now;
+use crate::groups::{Backend, NodeParts};
+
+/// The step function, and what goes into it and comes out of it.
+pub(super) struct Monitor {
+    pub settings: Settings,
+    stepper: Mutex<Stepper>,
+    inputs: Mutex<Vec<Input>>,
+    /// Signals an input that is not to wait for the next period.
+    urgent: Notify,
+    verdicts: RwLock<Arc<Verdicts>>,
+}
+
+struct Stepper {
+    health: Health,
+    /// The actions that the driver has not taken yet.
+    actions: Vec<Action>,
+    has_driver: bool,
+}
+
+impl Monitor {
+    pub fn new(settings: Settings) -> Self {
+        Self {
+            settings,
+            stepper: Mutex::new(Stepper {
+                health: Health::new(settings),
+                actions: Vec::new(),
+                has_driver: false,
+            }),
+            inputs: Mutex::default(),
+            urgent: Notify::new(),
+            verdicts: RwLock::new(Arc::new(Verdicts::new(settings.node))),
+        }
+    }
+}
+
+impl NodeParts {
+    /// Takes a step, for a caller that must see all that has happened so far. The caller must hold no lock of the node.
+    pub(crate) fn judge(&self) -> Arc<Verdicts> {
+        let monitor = &self.gate.backend().monitor;
+        let mut stepper = monitor.stepper.lock();
+        let mut observations = observe::observe(self);
+        observations.has_started = stepper.has_driver;
+        let step = stepper.health.step(now(), observations);
+        stepper.actions.extend(step.actions);
+        *monitor.verdicts.write() = Arc::clone(&step.verdicts);
+        step.verdicts
+    }
+}
+
+impl HostBackend {
+    /// The verdicts of the last step.
+    pub(crate) fn verdicts(&self) -> Arc<Verdicts> {
+        Arc::clone(&self.monitor.verdicts.read())
+    }
+
+    /// The election timeout, and at least a second.
+    pub(crate) fn election_time(&self) -> Duration {
+        self.monitor.settings.election_time
+    }
+
+    pub(crate) fn obstacle(&self, group: GroupId) -> Option<Obstacle> {
+        self.verdicts().obstacle(group, self.observe_replica(group))
+    }
+
+    pub(crate) fn fitness(&self, group: GroupId) -> Fitness {
+        let members = || self.events.configuration(group);
+        self.verdicts()
+            .fitness(group, self.observe_replica(group), members)
+    }
+
+    pub(super) fn check_streams(&self, group: GroupId) -> Result<(), BackendError> {
+        match self.verdicts().streams(group, self.observe_replica(group)) {
+            Streams::Stay => Ok(()),
+            Streams::Evict => Err(eviction()),
+            Streams::LackState => self.check_local(group).map(drop),
+            Streams::Wait(why) => Err(BackendError::Unavailable(format!(
+                "this node's replica of group {group} {why}: ask another node"
+            ))),
+        }
+    }
+
+    /// The response to a peer's question about health. The peer compares it with the time of its question, so it is no older.
+    pub(super) fn health_for_peer(&self) -> PeerHealth {
+        let disk = host::observe_disk(&self.host, || self.host.has_room());
+        self.events.unsettled().health_for_peer(disk)
+    }
+
+    pub(super) fn on_notice(&self, from: NodeId, notice: &PeerRequest) {
+        let input = Input::Notice(from, Box::new(notice.clone()));
+        self.monitor.inputs.lock().push(input);
+        if notice.lacks_room() != self.verdicts().full_nodes.contains(&from) {
+            self.monitor.urgent.notify_one();
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Measures the calls of clients, and records their outcomes in [`Calls`].
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_server_cluster::internal::health::{Calls, LONG_WAIT};
+use parking_lot::Mutex;
+
+use crate::groups::records::now;
+
+#[derive(Default)]
+pub(crate) struct Attempts {
+    calls: Mutex<Calls>,
+    /// A quick success takes no lock while this is false.
+    has_streaks: AtomicBool,
+}
+
+/// A call that waits for its group.
+pub(crate) struct Attempt<'a> {
+    attempts: &'a Attempts,
+    group: GroupId,
+    /// The member that is to serve it.
+    member: NodeId,
+    /// When that member got it.
+    asked: Duration,
+    began: Duration,
+    has_succeeded: bool,
+}
+
+impl Attempts {
+    pub fn begin(&self, group: GroupId, member: NodeId) -> Attempt<'_> {
+        let began = now();
+        Attempt {
+            attempts: self,
+            group,
+            member,
+            asked: began,
+            began,
+            has_succeeded: false,
+        }
+    }
+
+    /// Whether other members are to get the group's calls first.
+    pub fn is_late(&self, group: GroupId, member: NodeId) -> bool {
+        self.calls.lock().is_late(now(), group, member)
+    }
+
+    pub(super) fn failing(&self) -> BTreeMap<GroupId, NodeId> {
+        self.change(|calls| calls.failing(now()))
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Calls) -> T) -> T {
+        let mut calls = self.calls.lock();
+        let result = change(&mut calls);
+        self.has_streaks
+            .store(calls.has_streaks(), Ordering::Relaxed);
+        result
+    }
+}
+
+impl Attempt<'_> {
+    /// The call goes to this member next.
+    pub fn pass_to(&mut self, member: NodeId) {
+        if member != self.member {
+            self.asked = now();
+            self.attempts
+                .change(|calls| calls.on_late(self.asked, self.group, self.member));
+            self.member = member;
+        }
+    }
+
+    pub fn succeed(mut self) {
+        self.has_succeeded = true;
+    }
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        let (now, attempts) = (now(), self.attempts);
+        if now >= self.asked + LONG_WAIT {
+            attempts.change(|calls| calls.on_late(now, self.group, self.member));
+        }
+        if self.has_succeeded && attempts.has_streaks.load(Ordering::Relaxed) {
+            attempts.change(|calls| calls.on_success(self.group));
+        } else if !self.has_succeeded && now >= self.began + LONG_WAIT {
+            attempts.change(|calls| calls.on_failure(now, self.group, self.member));
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The loop that takes the steps of health, and carries their actions out. An action that takes time runs in a task of its own.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use multiraft_engine::types::NodeId;
+use multiraft_proto::peer::{PeerRequest, PeerResponse};
+use multiraft_server_cluster::address;
+use multiraft_server_cluster::internal::health::{
+    Action, Input, LedGroup, Question, STEP_PERIOD, Scope,
+};
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval};
+use tonic_health::server::HealthReporter;
+
+use super::host::HostDriver;
+use crate::groups::local::peers::inquire;
+use crate::groups::{Backend, NodeParts};
+
+/// Runs until it is dropped.
+pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
+    let monitor = &node.gate.backend().monitor;
+    let mut host = HostDriver::new(Arc::clone(&node.host), service);
+    let mut tasks = JoinSet::new();
+    let mut ticks = interval(STEP_PERIOD);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    monitor.stepper.lock().has_driver = true;
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => {
+                host.measure().await;
+                look_at_reads(&node);
+            }
+            () = monitor.urgent.notified() => {}
+        }
+        while let Some(Ok(outcome)) = tasks.try_join_next() {
+            monitor.inputs.lock().push(outcome);
+        }
+        node.judge();
+        let actions = std::mem::take(&mut monitor.stepper.lock().actions);
+        for action in actions {
+            match action {
+                Action::Ask(peer, question) => drop(tasks.spawn(ask(node.clone(), peer, question))),
+                Action::Notify(peer, parts) => drop(tasks.spawn(notify(node.clone(), peer, parts))),
+                Action::Visit(scope) => drop(tasks.spawn(visit(node.clone(), scope))),
+                Action::Shift(shift) => host.shift(shift).await,
+                Action::Transfer(group, heir) => node.host.transfer_leadership(group, heir),
+                Action::Decline(groups) => node.host.decline_entries(&groups),
+                Action::Announce(groups) => node.events.announce(&groups),
+                Action::Log(change) => host.report(&change).await,
+            }
+        }
+    }
+}
+
+/// The store measures its own reads, and names the groups whose files it cannot read.
+fn look_at_reads(node: &NodeParts) {
+    let other_leader = |group| {
+        node.events
+            .leader(group)
+            .filter(|id| *id != node.about.node)
+    };
+    for group in node.host.machine().look_at_reads(other_leader) {
+        node.gate.backend().hand_over(group, &BTreeSet::new());
+    }
+}
+
+async fn ask(node: NodeParts, peer: NodeId, question: Question) -> Input {
+    match send(&node, peer, &question.request()).await {
+        Some(response) => Input::Responded(peer, response.health),
+        None => Input::Unanswered(peer),
+    }
+}
+
+async fn notify(node: NodeParts, peer: NodeId, parts: Arc<[PeerRequest]>) -> Input {
+    for part in parts.iter() {
+        if send(&node, peer, part).await.is_none() {
+            break;
+        }
+    }
+    Input::Notified(peer)
+}
+
+async fn send(node: &NodeParts, peer: NodeId, request: &PeerRequest) -> Option<PeerResponse> {
+    let recorded = || address(&node.gate.backend().catalog().node(peer.get())?.raft_address);
+    let address = node.transport.peers().remove(&peer).or_else(recorded)?;
+    inquire(&node.transport, peer, &address, request)
+        .await
+        .inspect_err(|error| tracing::debug!(%peer, %error, "a peer has not responded"))
+        .ok()
+}
+
+async fn visit(node: NodeParts, scope: Scope) -> Input {
+    let groups = match scope {
+        Scope::All => node.events.led(),
+        Scope::Lagging => {
+            let peers: Vec<_> = node.transport.peers().into_keys().collect();
+            let summaries = node.host.survey(&peers).await.into_iter();
+            summaries
+                .filter(|it| it.lag > 0)
+                .map(|it| it.group)
+                .collect()
+        }
+    };
+    if groups.is_empty() {
+        return Input::Visited(scope, Vec::new()); // the host would describe all groups
+    }
+    let statuses = node.host.status(&groups).await;
+    let led = statuses
+        .iter()
+        .filter(|status| status.leader == Some(node.about.node));
+    Input::Visited(scope, led.map(LedGroup::from).collect())
+}

@@ -1,0 +1,98 @@
+//! The observations and actions that need only the host: its disk, its leadership, and the gRPC health service.
+
+use std::sync::Arc;
+
+use multiraft_engine::host::Host;
+use multiraft_kv::KvMachine;
+use multiraft_server_cluster::internal::health::{Change, Disk, HAND_OVER_TIME, Pace, Room, Shift};
+use tokio::task::JoinSet;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
+
+use crate::groups::condition::tell;
+use crate::groups::probe::Probe;
+
+pub(crate) fn observe_disk(host: &Host<KvMachine>, log_has_room: impl FnOnce() -> bool) -> Disk {
+    let machine = host.machine();
+    let room = if machine.lacks_room() || !log_has_room() {
+        Room::Nothing
+    } else if machine.lacks_room_to_share() {
+        Room::FewDeletions
+    } else if machine.lacks_room_to_grow() {
+        Room::Deletions
+    } else {
+        Room::Puts
+    };
+    let pace = if host.is_stuck() || machine.has_failing_disk() {
+        Pace::Stuck
+    } else if host.is_slow() {
+        Pace::Slow
+    } else {
+        Pace::Normal
+    };
+    Disk {
+        has_failed: host.metrics().fenced.get() != 0,
+        room,
+        pace,
+    }
+}
+
+pub(crate) struct HostDriver {
+    host: Arc<Host<KvMachine>>,
+    service: HealthReporter,
+    room: Probe<()>,
+    hand_over: JoinSet<()>,
+}
+
+impl HostDriver {
+    pub fn new(host: Arc<Host<KvMachine>>, service: HealthReporter) -> Self {
+        Self {
+            host,
+            service,
+            room: Probe::default(),
+            hand_over: JoinSet::new(),
+        }
+    }
+
+    /// Measures the free space. The last figure stays while the file system hangs.
+    pub async fn measure(&self) {
+        let machine = Arc::clone(self.host.machine());
+        self.room.ask(move || machine.look_for_room()).await;
+        self.host
+            .peer_budget()
+            .set_spare_bytes(self.host.machine().room_to_grow());
+    }
+
+    /// Logs a change, and tells the health service of a new condition.
+    pub async fn report(&self, change: &Change) {
+        if let Change::Condition(condition) = change {
+            let status = if condition.takes_entries() {
+                ServingStatus::Serving
+            } else {
+                ServingStatus::NotServing
+            };
+            tell(&self.service, status).await;
+        }
+        if change.is_warning() {
+            tracing::warn!(target: "multiraft_server_service::health", "{change}");
+        } else {
+            tracing::info!(target: "multiraft_server_service::health", "{change}");
+        }
+    }
+
+    /// Cancels a running hand-over, and begins the shift. A caller that asks no peers names no heirs, and any voter is one.
+    pub async fn shift(&mut self, shift: Shift) {
+        self.hand_over.shutdown().await;
+        match shift {
+            Shift::GiveWay => self.host.give_way(),
+            Shift::LeadAgain => self.host.lead_again(),
+            Shift::HandOver(heirs) => {
+                let host = Arc::clone(&self.host);
+                self.hand_over.spawn(async move {
+                    let is_heir = |node| heirs.is_empty() || heirs.contains(&node);
+                    host.hand_over_to(is_heir, HAND_OVER_TIME).await;
+                });
+            }
+        }
+    }
+}

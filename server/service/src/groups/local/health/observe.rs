@@ -1,0 +1,116 @@
+//! The facts of a running node, for the step function.
+
+use std::collections::BTreeSet;
+
+use multiraft_engine::raft::membership::Configuration;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::cluster::group_record::State;
+use multiraft_server_cluster::internal::follow::search_targets;
+use multiraft_server_cluster::internal::health::{
+    Enrolment, Lookups, Observations, Replica, Standing,
+};
+use multiraft_server_cluster::internal::route::stays;
+use multiraft_server_cluster::internal::seats::{self, Unhealed, check_healed};
+use multiraft_server_cluster::is_directory;
+use multiraft_transport::credentials::SEAT_STRIDE;
+
+use super::HostBackend;
+use super::host::observe_disk;
+use crate::config::Identity;
+use crate::groups::{Backend, NodeParts};
+
+const _: () = assert!(seats::SEAT_STRIDE == SEAT_STRIDE);
+
+pub(super) fn observe(node: &NodeParts) -> Observations<'_> {
+    let backend = node.gate.backend();
+    let enrolment = if backend.records.current_leader().is_some() {
+        Enrolment::Confirmed
+    } else if backend.records.is_enrolled() {
+        Enrolment::Unconfirmed
+    } else {
+        Enrolment::None
+    };
+    let inputs = std::mem::take(&mut *backend.monitor.inputs.lock());
+    Observations {
+        has_started: false,
+        disk: observe_disk(&node.host, || node.host.has_room()),
+        logged_entries: node.log.durable_entries().get(),
+        peers: node.transport.peers().into_keys().collect(),
+        connected: node.events.connected().into_iter().collect(),
+        is_shut_out: node.transport.is_shut_out(),
+        enrolment,
+        has_conflicting_records: backend.records.is_in_conflict(),
+        unsettled: node.events.unsettled(),
+        failing_calls: backend.attempts.failing(),
+        inputs,
+        lookups: node,
+    }
+}
+
+#[doc(hidden)]
+impl Lookups for NodeParts {
+    fn groups(&self) -> Vec<GroupId> {
+        self.events.groups()
+    }
+
+    fn led(&self) -> Vec<GroupId> {
+        self.events.led()
+    }
+
+    fn replica(&self, group: GroupId) -> Replica {
+        self.gate.backend().observe_replica(group)
+    }
+
+    fn members(&self, group: GroupId) -> Option<Configuration> {
+        self.events.configuration(group)
+    }
+
+    fn recorded_nodes(&self) -> BTreeSet<NodeId> {
+        let mut nodes = search_targets(&self.gate.backend().catalog(), self.about.node, 0);
+        nodes.remove(&self.about.node);
+        nodes
+    }
+
+    /// A seat without `--join` may run without a directory.
+    fn check_seat(&self) -> Result<(), Unhealed> {
+        let (settings, records) = (self.gate.settings(), self.gate.backend().records());
+        match settings.identity {
+            Identity::Seat(_) if !settings.join.is_empty() || records.is_enrolled() => {
+                check_healed(&records.read(), self.about.node.get())
+            }
+            Identity::Seat(_) | Identity::Node(_) => Ok(()),
+        }
+    }
+}
+
+impl HostBackend {
+    /// A replica that has stopped for good counts as absent.
+    pub(super) fn observe_replica(&self, group: GroupId) -> Replica {
+        let (standing, leader) = self.events.standing_and_leader(group);
+        let has_stopped =
+            self.host.metrics().fenced.get() != 0 || self.records.is_sealed(group, self.about.node);
+        Replica {
+            standing: if has_stopped {
+                Standing::Absent
+            } else {
+                standing
+            },
+            leader,
+            is_corrupt: self.machine().is_corrupt(group),
+        }
+    }
+
+    /// The groups that record this node as a voter, and have no replica here.
+    pub(crate) fn missing_replicas(&self) -> Vec<GroupId> {
+        let (here, catalog) = (self.events.groups(), self.catalog());
+        let tenants = catalog
+            .groups()
+            .filter(|record| !is_directory(record.group_id));
+        let due = tenants
+            .chain(catalog.directory())
+            .filter(|record| record.state() == State::Active && stays(record, self.about.node));
+        let due = due.map(|record| GroupId(record.group_id));
+        due.filter(|group| here.binary_search(group).is_err())
+            .collect()
+    }
+}
