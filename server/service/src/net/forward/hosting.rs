@@ -238,7 +238,7 @@ impl Forwarder {
 }
 
 /// Tells a peer how fit the replica is that declines its call.
-fn refusal(group: GroupId, fitness: Fitness) -> Status {
+pub(super) fn refusal(group: GroupId, fitness: Fitness) -> Status {
     let for_now = || marked(BackendError::NoLeader.into(), LAST_RESORT);
     match fitness {
         Fitness::Fit | Fitness::Waiting => for_now(),

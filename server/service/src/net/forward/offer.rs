@@ -256,3 +256,26 @@ fn unreachable(group: Option<&GroupRef>, members: &[(NodeId, PeerAddress)]) -> S
     };
     BackendError::Unavailable(why).into()
 }
+
+#[cfg(test)]
+mod tests {
+    use multiraft_engine::types::GroupId;
+
+    use super::super::hosting::refusal;
+    use super::super::marked;
+    use super::*;
+
+    #[test]
+    fn a_refusal_carries_the_fitness_of_its_member() {
+        for fitness in [
+            Fitness::FullLeader,
+            Fitness::Waiting,
+            Fitness::Sick,
+            Fitness::Unable,
+        ] {
+            let status = marked(refusal(GroupId(7), fitness), DECLINED);
+            let headers = status.metadata().clone().into_headers();
+            assert_eq!(declined_as(&headers, Method::of("")), Some(fitness));
+        }
+    }
+}
