@@ -78,6 +78,12 @@ impl Group {
         self.place_to_rejoin().and(self.disowned_by())
     }
 
+    /// The configuration by which a peer has told this replica that another incarnation is the member.
+    #[doc(hidden)]
+    pub fn told_uncounted(&self) -> Option<Index> {
+        self.disowned_by().map(|told| told.index)
+    }
+
     /// Whether the replica takes a peer for one of another history.
     #[doc(hidden)]
     pub fn has_rivals(&self) -> bool {

@@ -136,6 +136,7 @@ impl Judge {
             if raft.wished_place().is_none() {
                 self.count_logged_return(node, old, new);
             }
+            self.count_news(old, new);
             self.check_commit(node, old, new)?;
             self.check_membership(node, raft, old, new)?;
             self.check_history(node, raft, old, new)?;

@@ -64,7 +64,7 @@ impl Judge {
         let mut demand = Demand {
             end: view.end,
             change: None,
-            configuration: Index::ZERO,
+            configuration: view.uncounted.map_or(Index::ZERO, Index::next),
         };
         match view.standing {
             Standing::Lost => demand.configuration = Index(u64::MAX),

@@ -42,6 +42,20 @@ impl Judge {
         }
     }
 
+    /// A replica has learnt something that it must respect in its next response.
+    pub(super) fn count_news(&mut self, old: View, new: View) {
+        let leadership = self.leaderships.get(new.term);
+        let has_conflict = leadership.is_some_and(|it| it.term_at(new.end.1) != Some(new.end.0));
+        self.tally.count_if(
+            old.standing == Standing::Member && new.commit > old.commit && has_conflict,
+            Situation::CommitBeforeTail,
+        );
+        self.tally.count_if(
+            new.uncounted > old.uncounted && new.end.1 > Index::ZERO,
+            Situation::ToldUncounted,
+        );
+    }
+
     /// A membership leaves for this node.
     pub(super) fn count_telling(&mut self, node: Node, configuration: Index) {
         if self.configuration_at(configuration).all().contains(node) {

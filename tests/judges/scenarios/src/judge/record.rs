@@ -20,6 +20,8 @@ pub(crate) struct View {
     pub applied: Index,
     /// The index of its configuration.
     pub membership: Index,
+    /// The configuration by which it has been told that another incarnation is the member.
+    pub uncounted: Option<Index>,
 }
 
 impl View {
@@ -32,6 +34,7 @@ impl View {
         commit: Index::ZERO,
         applied: Index::ZERO,
         membership: Index::ZERO,
+        uncounted: None,
     };
 
     pub(super) fn of_disk(replica: &Replica) -> Self {
@@ -46,6 +49,7 @@ impl View {
             commit: known.min(log.last()).max(log.compacted.0),
             applied: disk.state,
             membership: disk.membership.index,
+            uncounted: None,
         }
     }
 
@@ -60,6 +64,7 @@ impl View {
             commit: log.commit(),
             applied: log.applied(),
             membership: raft.membership().index,
+            uncounted: raft.told_uncounted(),
         }
     }
 }

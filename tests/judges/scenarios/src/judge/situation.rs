@@ -11,6 +11,7 @@ pub enum Situation {
     Transfer,
     Truncation,
     AcknowledgedBeforeTail,
+    CommitBeforeTail,
     OldTermOnQuorum,
     LostWrite,
     Snapshot,
@@ -29,6 +30,7 @@ pub enum Situation {
     Recorded,
     Wiped,
     Uncounted,
+    ToldUncounted,
     WipedRemoved,
     StateLost,
     UnwrittenTail,
@@ -59,7 +61,7 @@ pub enum Situation {
 
 impl Situation {
     /// All of them, with their descriptions.
-    pub const NAMES: [(Self, &str); 49] = [
+    pub const NAMES: [(Self, &str); 51] = [
         (Self::Election, "a leader is elected"),
         (
             Self::TwoLeaders,
@@ -90,6 +92,10 @@ impl Situation {
         (
             Self::AcknowledgedBeforeTail,
             "a follower acknowledges entries before a conflicting one",
+        ),
+        (
+            Self::CommitBeforeTail,
+            "a follower commits entries before a conflicting one",
         ),
         (
             Self::OldTermOnQuorum,
@@ -176,6 +182,10 @@ impl Situation {
         (
             Self::Uncounted,
             "it applies the record of its former incarnation",
+        ),
+        (
+            Self::ToldUncounted,
+            "it has entries when a peer tells it of that record",
         ),
         (
             Self::WipedRemoved,

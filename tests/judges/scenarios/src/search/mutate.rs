@@ -21,7 +21,7 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
         Step::At(node, _) => pick(rng, &[node, node, node, other]),
         Step::Tick(..) => other,
     };
-    match below(rng, 18) {
+    match below(rng, 20) {
         0 => steps.truncate(at),
         1 => drop(steps.remove(at)),
         2 => steps[at..].rotate_left(1),
@@ -38,6 +38,7 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
             (Flag::CommitByCounting, _) => {} // it is a bug, and no option
             (flag, _) => prefix.setup = prefix.setup.toggled(flag),
         },
+        9 | 10 => steps.extend(ask_for_vote(node, other)),
         _ => {
             let at = at + below(rng, 2);
             steps.splice(at..at, disturbance(node, other, rng));
@@ -69,6 +70,28 @@ fn disturbance(node: Node, other: Node, rng: &mut impl Rng) -> Vec<Step> {
         9 => vec![Step::Tick(Nodes::of(node), 1)],
         _ => vec![at(pick(rng, &acts))],
     }
+}
+
+/// A peer campaigns, and its request reaches the node before any other message does.
+fn ask_for_vote(node: Node, candidate: Node) -> [Step; 6] {
+    let deliver = |from, to, name| {
+        let address = Address {
+            from,
+            to,
+            name,
+            is_late: false,
+            skip: 0,
+        };
+        Step::Message(Fate::Deliver, address)
+    };
+    [
+        Step::At(candidate, Act::Timeout),
+        deliver(candidate, node, "PreVote"),
+        deliver(node, candidate, "PreVoteResponse"),
+        Step::At(candidate, Act::Write),
+        deliver(candidate, node, "RequestVote"),
+        Step::At(node, Act::Write),
+    ]
 }
 
 /// Earlier messages to this node arrive again at the end. They have one name, and a rare name is as likely as a common one.
