@@ -307,13 +307,19 @@ impl Group {
     }
 
     /// Whether a quorum spoke since the last time we asked.
+    ///
+    /// A voter that a pending change removes does not count once it has declined this leader's state. It may have been deleted
+    /// by that change and be joining again, so it responds for ever and acknowledges nothing.
     fn has_live_quorum(&mut self) -> bool {
+        let next = self.pending_configuration();
+        let is_leaving = |id| next.as_ref().is_some_and(|(_, next)| !next.votes(id));
         let Role::Leader(leader) = &mut self.role else {
             return false;
         };
         let node = self.node;
         let active = |id| {
             let peer = leader.peers.get(&id);
+            let peer = peer.filter(|peer| !(peer.has_declined && is_leaving(id)));
             Some(id == node || peer.is_some_and(|p| p.recent_active))
         };
         let live = joint_vote(self.configuration.halves(), active) == VoteResult::Won;

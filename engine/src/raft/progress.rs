@@ -51,6 +51,7 @@ enum Reach {
 
 /// The leader's view of one peer's log.
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Progress {
     /// Known to be on the peer's stable storage.
     pub matched: Index,
@@ -70,6 +71,8 @@ pub struct Progress {
     pub state_missing: Option<Index>,
     /// Its disk takes no entries: a probe without any asks at each heartbeat whether it does again.
     has_no_room: bool,
+    /// Its last acknowledgement was that of an empty log, as after a snapshot that it has ignored.
+    pub(super) has_declined: bool,
     /// When it may be sent a snapshot again.
     pub snapshot_retry: Retry,
     /// The highest commit index on its way to the peer.
@@ -140,6 +143,7 @@ impl Progress {
             wanted: Wanted::Nothing,
             state_missing: None,
             has_no_room: false,
+            has_declined: false,
             snapshot_retry: Retry::default(),
             sent_commit: Index::ZERO,
             awaited: Index::ZERO,
@@ -287,6 +291,7 @@ impl Progress {
     pub fn on_accepted(&mut self, last: Index, first: Index) -> bool {
         let is_news = last > self.matched;
         self.has_no_room = false;
+        self.has_declined = false;
         if is_news {
             self.matched = last;
             self.next = self.next.max(last.next());

@@ -34,6 +34,7 @@ impl Group {
                     peer.want(Wanted::Append); // it does not know how much we know it to hold
                 } else if last == Index::ZERO && peer.next > Index(1) {
                     // It only tells its term. A probe from the start would need a snapshot, which a stand-in lacks.
+                    peer.has_declined = true;
                 } else if peer.on_accepted(last, first) {
                     self.on_progress(from);
                 }
@@ -183,6 +184,11 @@ impl Group {
         }
         let held = |half: &&BTreeSet<NodeId>| blocking_index(half, |id| next.votes(id), matched);
         let held = halves.iter().map(held).max().unwrap_or_default();
+        // Figure 8 holds for the remaining voters too. Otherwise: 1. only the removed voter completes the quorum of an own entry;
+        // 2. an older entry behind the change commits; 3. that voter helps to elect a later log that has the change alone.
+        if self.log.term(held) != Some(self.hard_state.term) {
+            return index;
+        }
         held.max(index)
     }
 
