@@ -191,7 +191,13 @@ impl<M: StateMachine> Host<M> {
             leading: Leading::default(),
             waiting: Mutex::default(),
             budget: Budget::new(config.queue_bytes),
-            peer_budget: Arc::default(),
+            peer_budget: Arc::new(
+                parts
+                    .snapshots
+                    .account()
+                    .map(PeerBudget::new)
+                    .unwrap_or_default(),
+            ),
             supervision: Arc::default(),
             metrics: Metrics::default(),
             runtime: Handle::try_current()

@@ -33,6 +33,8 @@ pub mod shard;
 pub mod shortage;
 mod small_queue;
 pub mod snapshot;
+#[doc(hidden)]
+pub mod space;
 pub mod start;
 pub mod state_machine;
 pub mod task_queue;

@@ -8,6 +8,7 @@
 //! `P` and `R` are the waiting proposals and reads: one-shot senders in production.
 
 mod applying;
+mod booking;
 mod bootstrap;
 mod cached;
 mod changing;

@@ -12,9 +12,11 @@
 //! log's beginning, and the file is there to start from.
 
 use std::io;
+use std::sync::Arc;
 
 use crate::raft::effects::Snapshot;
 use crate::shortage::is_shortage;
+use crate::space::Account;
 use crate::state_machine::{GroupError, RestoreError, StateError, StateMachine};
 use crate::types::{GroupId, Index, NodeId};
 
@@ -139,6 +141,12 @@ pub trait SnapshotStore: Send + Sync + 'static {
         bytes: u64,
         checksum: u32,
     ) -> Result<Box<dyn IncomingSnapshot>, SnapshotError>;
+
+    /// The account in which shards book their files. Its owner measures it several times a second.
+    #[doc(hidden)]
+    fn account(&self) -> Option<Arc<Account>> {
+        None
+    }
 }
 
 /// A whole snapshot file, as it is sent.

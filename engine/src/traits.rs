@@ -160,6 +160,12 @@ pub trait Log: Send + Sync + 'static {
         false
     }
 
+    /// Whether a full disk still takes the entries of this group, because its quorum needs them to free space.
+    #[doc(hidden)]
+    fn has_reserve_for(&self, _group: GroupId) -> bool {
+        false
+    }
+
     /// Who is told of durable batches from now on.
     fn set_observer(&self, observer: Arc<dyn LogObserver>);
 }

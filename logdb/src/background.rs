@@ -15,9 +15,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::compact::Compactor;
+use crate::reserve::Stock;
 use crate::writer::Shared;
 
-/// How long the thread waits before it asks a full disk again.
+/// How long the thread waits before it asks a full disk again, or one on which it keeps optional spares.
 const RETRY: Duration = Duration::from_millis(200);
 /// The log grows slowly if its last segment has lasted so long.
 const SLOW_SEGMENT: Duration = Duration::from_secs(2);
@@ -26,20 +27,28 @@ const SLOW_SEGMENT: Duration = Duration::from_secs(2);
 pub(crate) struct Background {
     shared: Arc<Shared>,
     pub(crate) compactor: Compactor,
+    stock: Stock,
 }
 
 impl Background {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
         let compactor = Compactor::new(Arc::clone(&shared));
-        Self { shared, compactor }
+        Self {
+            shared,
+            compactor,
+            stock: Stock::Complete,
+        }
     }
 
     /// A bounded piece of each kind of work. Tells whether there is more to do at once. An error leaves the log without
     /// files ahead of need, hence without room; it is tried again at the next round.
     pub(crate) fn turn(&mut self) -> io::Result<bool> {
         let has_compacted = self.compactor.turn();
-        let has_made = self.shared.reserve.turn()?;
-        Ok(has_compacted || has_made)
+        self.stock = self.shared.reserve.turn()?;
+        if self.stock == Stock::Lacking && !has_compacted {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(has_compacted || self.stock == Stock::Growing)
     }
 
     /// The thread: works until the log is closed.
@@ -59,11 +68,11 @@ impl Background {
             {
                 tracing::warn!(%error, "no file for a later log segment; no new entries without free space");
             }
-            is_short = turn.is_err();
+            is_short = turn.is_err() || (is_short && self.stock == Stock::Lacking);
             match turn {
                 Ok(true) => {}
-                Ok(false) => reserve.wait(None),
-                Err(_) => reserve.wait(Some(RETRY)),
+                Ok(false) if self.stock == Stock::Complete => reserve.wait(None),
+                Ok(false) | Err(_) => reserve.wait(Some(RETRY)),
             }
         }
     }

@@ -20,6 +20,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use multiraft_engine::space::Volume;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::io::Errno;
 
@@ -69,6 +70,11 @@ pub trait Disk: Send + Sync + 'static {
     fn sync_dir(&self) -> io::Result<()>;
     /// Bytes that new files can still take.
     fn free_bytes(&self) -> io::Result<u64>;
+    /// The same with the size of the file system.
+    #[doc(hidden)]
+    fn volume(&self) -> io::Result<Volume> {
+        self.free_bytes().map(Volume::large)
+    }
 }
 
 /// One open file: of a fixed length, or growing by writes at its end.
@@ -286,8 +292,16 @@ impl Disk for FsDisk {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
+        Ok(self.volume()?.free_bytes)
+    }
+
+    fn volume(&self) -> io::Result<Volume> {
         let stat = rustix::fs::statvfs(&self.dir)?;
-        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+        Ok(Volume::of_blocks(
+            stat.f_blocks,
+            stat.f_bavail,
+            stat.f_frsize,
+        ))
     }
 }
 

@@ -75,6 +75,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use multiraft_engine::block::Block;
+use multiraft_engine::space::Priority;
 use multiraft_engine::traits::{
     GroupWrite, Log, LogError, LogObserver, Room, StoredGroup, WriteBatch,
 };
@@ -207,9 +208,12 @@ impl LogDb {
         disk: Arc<dyn Disk>,
         incarnation: u64,
         renew: impl FnOnce(u64) -> Result<u64, Error>,
-        options: Options,
+        mut options: Options,
     ) -> Result<(Self, Writer), Error> {
         options.validate()?;
+        if let Ok(volume) = disk.volume() {
+            options.fit_to(volume);
+        }
         let scanner = Scanner {
             disk: &*disk,
             incarnation,
@@ -559,7 +563,11 @@ impl Log for LogDb {
     }
 
     fn has_reserve(&self) -> bool {
-        self.shared.reserve.has_reserve()
+        self.shared.reserve.takes(Priority::Control)
+    }
+
+    fn has_reserve_for(&self, group: GroupId) -> bool {
+        self.account().is_needed_by(group) && self.shared.reserve.takes(Priority::Freeing)
     }
 
     fn set_observer(&self, observer: Arc<dyn LogObserver>) {

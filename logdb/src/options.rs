@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use multiraft_engine::space::{RESERVE_BYTES, Volume};
 use multiraft_engine::types::NodeId;
 
 use crate::disk::Writes;
@@ -14,6 +15,7 @@ pub const MIN_SEGMENT_BYTES: u64 = 64 << 10;
 /// Largest segment, bytes: recovery holds one in memory.
 pub const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
+const DEFAULT_SEGMENT_BYTES: u64 = 32 << 20;
 /// Used-up segments that are kept unless told otherwise.
 pub const DEFAULT_SPARES: u32 = 8;
 
@@ -33,7 +35,8 @@ pub struct Options {
     pub dir: PathBuf,
     /// Whose it must be.
     pub identity: Identity,
-    /// Size of a segment file; default 32 MiB. A multiple of 4 KiB from 64 KiB to 1 GiB.
+    /// Size of a segment file; default 32 MiB. A multiple of 4 KiB from 64 KiB to 1 GiB. A volume below 1 GiB limits it
+    /// to 1/32 of its size.
     pub segment_bytes: u64,
     /// Dead segments kept for reuse beside the prepared next one; default 8. More are deleted.
     pub max_spares: u32,
@@ -47,7 +50,7 @@ pub struct Options {
     /// durable are always in memory.
     pub cache_bytes: u64,
     /// Free bytes of the file system below which [`has_room`](multiraft_engine::traits::Log::has_room)
-    /// says no; default 256 MiB.
+    /// says no; default 256 MiB. It shrinks in proportion on a volume below 1 GiB.
     pub min_free_bytes: u64,
     /// How batches are written; default [`Writes::Direct`].
     pub writes: Writes,
@@ -61,14 +64,22 @@ impl Options {
         Self {
             dir: dir.into(),
             identity,
-            segment_bytes: 32 << 20,
+            segment_bytes: DEFAULT_SEGMENT_BYTES,
             max_spares: DEFAULT_SPARES,
             preallocated: 0,
             batch_bytes: 4 << 20,
             cache_bytes: 4 << 20,
-            min_free_bytes: 256 << 20,
+            min_free_bytes: RESERVE_BYTES,
             writes: Writes::default(),
             compression: Compression::default(),
+        }
+    }
+
+    /// Limits the segments on a small volume. A power of two keeps their size when the volume's size varies a little.
+    pub(crate) fn fit_to(&mut self, volume: Volume) {
+        let most = volume.limit(self.segment_bytes, DEFAULT_SEGMENT_BYTES);
+        if most < self.segment_bytes {
+            self.segment_bytes = 1 << most.max(MIN_SEGMENT_BYTES).ilog2();
         }
     }
 

@@ -7,6 +7,8 @@
 //! segment; 2. the compaction that would free ten others is queued behind them; 3. the log waits for space until
 //! somebody deletes something by hand.
 //!
+//! Further spares are deleted as soon as the volume's [`Account`] wants their space.
+//!
 //! A recycled or new file gets its name in the background, and the name is durable before the
 //! file is handed out; so rolling to the next segment costs the writer no operation at all.
 //! Names: a used-up segment becomes `spare-N.seg`, a spare becomes `<id>.seg`. A file is made
@@ -20,6 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use multiraft_engine::shortage::is_shortage;
+use multiraft_engine::space::{Account, Priority};
 use parking_lot::{Condvar, Mutex};
 
 use crate::disk::{Disk, DiskFile};
@@ -68,6 +71,19 @@ pub(crate) enum Reuse {
     Forbidden,
 }
 
+/// The files ahead of need after a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stock {
+    /// The next segment and one spare exist, and no more are wanted.
+    Complete,
+    /// Further spares exist or are wanted, so the free space must be watched.
+    Optional,
+    /// A spare was made, and the next round may make another.
+    Growing,
+    /// The volume has no room for the next segment or its spare.
+    Lacking,
+}
+
 /// What the writer and the background share; held for moments.
 struct Desk {
     ready: Option<Prepared>,
@@ -87,6 +103,8 @@ struct Desk {
 struct Shelf {
     spares: Vec<String>,
     next_spare: u64,
+    /// The account's refusals at the last round.
+    refusals: u64,
     /// Segments that have an outline.
     outlined: BTreeSet<SegmentId>,
 }
@@ -106,12 +124,12 @@ pub(crate) struct Reserve {
     segment_bytes: u64,
     max_spares: usize,
     preallocated: usize,
-    min_free_bytes: u64,
+    pub(crate) account: Arc<Account>,
     desk: Mutex<Desk>,
     shelf: Mutex<Shelf>,
     wake: Condvar,
     has_room: AtomicBool,
-    /// The last file that was wanted could not be made.
+    /// The disk has refused a file for which the account had room.
     is_short: AtomicBool,
 }
 
@@ -131,13 +149,14 @@ impl Reserve {
         } = left;
         let numbers = spares.iter().filter_map(|name| spare_number(name));
         let next_spare = numbers.max().map_or(0, |n| n + 1);
+        let gauge = Arc::clone(&disk);
         Self {
             disk,
             incarnation,
             segment_bytes: options.segment_bytes,
             max_spares: (options.max_spares as usize).max(1),
             preallocated: (options.preallocated as usize).max(1),
-            min_free_bytes: options.min_free_bytes,
+            account: Account::new(options.min_free_bytes, move || gauge.volume()),
             desk: Mutex::new(Desk {
                 ready,
                 wanted,
@@ -150,6 +169,7 @@ impl Reserve {
             shelf: Mutex::new(Shelf {
                 spares,
                 next_spare,
+                refusals: 0,
                 outlined,
             }),
             wake: Condvar::new(),
@@ -160,7 +180,8 @@ impl Reserve {
 
     /// Whether new entries may be accepted. Asks the disk again after a no.
     pub(crate) fn has_room(&self) -> bool {
-        self.has_room.load(Ordering::Relaxed) || self.refresh_room()
+        let had_room = self.has_room.load(Ordering::Relaxed);
+        (had_room && self.account.admits(Priority::Entries)) || self.refresh_room()
     }
 
     /// Bytes that the file system has left; zero if it does not say.
@@ -170,17 +191,14 @@ impl Reserve {
 
     /// Asks the disk. The writer does so whenever it begins a segment, and after each MiB.
     pub(crate) fn refresh_room(&self) -> bool {
-        let room = self.has_free(self.min_free_bytes);
+        self.account.measure();
+        let room = self.takes(Priority::Entries);
         self.has_room.store(room, Ordering::Relaxed);
         room
     }
 
-    /// Whether a sixteenth of the least free space is left.
-    pub(crate) fn has_reserve(&self) -> bool {
-        self.has_free(self.min_free_bytes / 16)
-    }
-
-    fn has_free(&self, bytes: u64) -> bool {
+    /// Whether entries of this priority have room, by the last measurement.
+    pub(crate) fn takes(&self, priority: Priority) -> bool {
         let ahead = {
             let desk = self.desk.lock();
             usize::from(desk.ready.is_some()) + desk.spares
@@ -189,7 +207,7 @@ impl Reserve {
         let missing = FILES_AHEAD.saturating_sub(ahead) as u64 * self.segment_bytes;
         // But where one could not be made the disk has less for us than it says: by a quota, or without inodes.
         let is_short = missing > 0 && self.is_short.load(Ordering::Relaxed);
-        !is_short && self.free_bytes() >= bytes.saturating_add(missing)
+        !is_short && self.account.fits(priority, missing)
     }
 
     /// Whether neither the writer, nor a full disk, nor the log's end waits for the background.
@@ -300,22 +318,16 @@ impl Reserve {
                 self.disk.remove(&name)?; // of an earlier setting
             }
         }
-        self.prepare(files, id, min_bytes.max(self.segment_bytes), 0)
+        self.prepare(files, id, min_bytes.max(self.segment_bytes))
     }
 
-    /// A file for a segment, of the spares or new; a new one leaves so many bytes free.
-    fn prepare(
-        &self,
-        files: &mut Shelf,
-        id: SegmentId,
-        bytes: u64,
-        left_bytes: u64,
-    ) -> io::Result<Prepared> {
+    /// A file for a segment, of the spares or new.
+    fn prepare(&self, files: &mut Shelf, id: SegmentId, bytes: u64) -> io::Result<Prepared> {
         let spare = match files.spares.pop() {
             Some(spare) if bytes == self.segment_bytes => spare,
             kept => {
                 files.spares.extend(kept);
-                self.create(bytes, left_bytes)?;
+                self.create(bytes)?;
                 TMP.to_owned()
             }
         };
@@ -333,12 +345,8 @@ impl Reserve {
         Ok(Prepared::new(id, file, bytes))
     }
 
-    /// Allocates a file that leaves so many bytes free.
-    fn create(&self, bytes: u64, left_bytes: u64) -> io::Result<()> {
-        let needed = bytes.saturating_add(left_bytes);
-        if self.disk.free_bytes().is_ok_and(|free| free < needed) {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
+    fn create(&self, bytes: u64) -> io::Result<()> {
+        let _claim = self.account.claim(Priority::Accepted, bytes)?;
         self.disk.allocate(TMP, bytes).map(drop)
     }
 
@@ -377,9 +385,9 @@ impl Reserve {
 
     /// One round of the background's work: shelves what was given back, prepares what is next.
     ///
-    /// Tells whether there is more to do. An error leaves the log without a prepared segment, hence without
+    /// An error leaves the log without a prepared segment, hence without
     /// room; it is tried again at the next round.
-    pub(crate) fn turn(&self) -> io::Result<bool> {
+    pub(crate) fn turn(&self) -> io::Result<Stock> {
         let mut files = self.shelf.lock();
         let made = self.make_files(&mut files);
         self.desk.lock().spares = files.spares.len();
@@ -390,24 +398,45 @@ impl Reserve {
         made
     }
 
-    fn make_files(&self, files: &mut Shelf) -> io::Result<bool> {
+    fn make_files(&self, files: &mut Shelf) -> io::Result<Stock> {
         self.shelve_retired(files)?;
+        self.account.measure();
         let wanted = {
             let desk = self.desk.lock();
             desk.ready.is_none().then_some(desk.wanted)
         };
+        let fits = |priority| self.account.fits(priority, self.segment_bytes);
         if let Some(id) = wanted {
-            let next = self.prepare(files, id, self.segment_bytes, self.min_free_bytes)?;
+            if files.spares.is_empty() && !fits(Priority::Entries) {
+                return Ok(Stock::Lacking);
+            }
+            let next = self.prepare(files, id, self.segment_bytes)?;
             self.desk.lock().ready = Some(next);
+            self.account.measure();
         }
-        if files.spares.len() >= self.preallocated {
-            return Ok(false);
+        let is_wanted_back = self.give_back_spares(files)?;
+        match files.spares.len() {
+            0 if !fits(Priority::Entries) => return Ok(Stock::Lacking),
+            0 => {}
+            1 if self.preallocated == 1 => return Ok(Stock::Complete),
+            count if count < self.preallocated && fits(Priority::Spare) && !is_wanted_back => {}
+            _ => return Ok(Stock::Optional),
         }
-        self.create(self.segment_bytes, self.min_free_bytes)?;
+        self.create(self.segment_bytes)?;
         let spare = files.new_name();
         self.disk.rename(TMP, &spare)?;
         files.spares.push(spare);
-        Ok(true)
+        Ok(Stock::Growing)
+    }
+
+    /// Deletes all spares but one if the account wants them, and returns whether it does.
+    fn give_back_spares(&self, files: &mut Shelf) -> io::Result<bool> {
+        let is_wanted = self.account.wants_spares(&mut files.refusals);
+        while is_wanted && let [_, .., last] = &files.spares[..] {
+            self.disk.remove(last).or_else(ignore_missing)?;
+            files.spares.pop();
+        }
+        Ok(is_wanted)
     }
 
     /// There is something to do for the background.

@@ -28,6 +28,7 @@ mod names;
 mod owner;
 mod read;
 mod receive;
+mod room;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -40,6 +41,7 @@ use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::snapshot::{
     IncomingSnapshot, SnapshotError, SnapshotFile, SnapshotIn, SnapshotStore, SnapshotView,
 };
+use multiraft_engine::space::{Account, RESERVE_BYTES};
 use multiraft_engine::types::{GroupId, Index};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
@@ -55,12 +57,13 @@ use format::{Flaw, Header};
 use names::Name;
 use read::{Opened, Outgoing, ReadError, Reader};
 use receive::Incoming;
+use room::Room;
 use write::Writer;
 
 /// Free bytes that a snapshot from a peer must leave: the default of
 /// [`Options::min_free_bytes`](crate::Options::min_free_bytes), below which the log refuses
 /// proposals. One made here needs no such reserve: it is what lets the log become shorter.
-pub const SNAPSHOT_RESERVE_BYTES: u64 = 256 << 20;
+pub const SNAPSHOT_RESERVE_BYTES: u64 = RESERVE_BYTES;
 /// Content of a chunk that is written here, bytes; readers take up to 1 MiB.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Bytes written between two syncs of a growing file.
@@ -141,12 +144,35 @@ impl SnapshotDir {
         incarnation: u64,
         limits: Limits,
     ) -> Result<Arc<Self>, Error> {
+        let room = Room::alone(Arc::clone(&disk), limits.reserve_bytes);
+        Self::open_in(room, disk, incarnation, limits)
+    }
+
+    /// Opens a directory that shares its volume with a durable store. `state_bytes` gives a group's size in that store.
+    #[doc(hidden)]
+    pub fn open_beside_store(
+        dir: &Path,
+        incarnation: u64,
+        account: Arc<Account>,
+        state_bytes: impl Fn(GroupId) -> u64 + Send + Sync + 'static,
+    ) -> Result<Arc<Self>, Error> {
+        let room = Room::beside_store(account, Box::new(state_bytes));
+        let disk = Arc::new(FsDisk::new(dir, Access::ReadWrite));
+        Self::open_in(room, disk, incarnation, Limits::default())
+    }
+
+    fn open_in(
+        room: Room,
+        disk: Arc<dyn Disk>,
+        incarnation: u64,
+        limits: Limits,
+    ) -> Result<Arc<Self>, Error> {
         let names = disk.list().map_err(Error::io("listing snapshots"))?;
         owner::check(&*disk, &names, incarnation)?;
         // Names that an earlier process did not sync are synced before they are relied on.
         disk.sync_dir()
             .map_err(Error::io("syncing the directory of snapshots"))?;
-        let files = Files::new(disk, limits);
+        let files = Files::new(disk, limits, room);
         let names = names.iter().filter_map(|name| Name::from_file_name(name));
         let mut names: Vec<_> = names.collect();
         names.sort_unstable(); // what was set aside before what is set aside now, which is then kept
@@ -175,7 +201,7 @@ fn find(files: &Files, group: GroupId, index: Index) -> Result<(), Error> {
     let header = opened.and_then(|file| Ok(Opened::read(file)?.header));
     let what = match header {
         Ok(header) if (header.group, header.snapshot.index) == (group, index) => {
-            files.list(header);
+            files.list(header, None);
             return Ok(());
         }
         Ok(_) => "it says that it is another snapshot",
@@ -208,6 +234,10 @@ fn no_room(error: io::Error, bytes: u64) -> SnapshotError {
 }
 
 impl SnapshotStore for SnapshotDir {
+    fn account(&self) -> Option<Arc<Account>> {
+        self.files.room.shared_account()
+    }
+
     fn of(&self, group: GroupId) -> Vec<Snapshot> {
         self.files.of(group)
     }
@@ -268,11 +298,12 @@ impl SnapshotStore for SnapshotDir {
     }
 
     fn open(&self, group: GroupId, index: Index) -> Result<Box<dyn SnapshotFile>, SnapshotError> {
-        let (opened, _) = self.files.open(group, index)?;
+        let (opened, origin) = self.files.open(group, index)?;
         Ok(Box::new(Outgoing {
             file: opened.file,
             bytes: opened.bytes,
             checksum: opened.checksum,
+            claim: origin.claim,
         }))
     }
 

@@ -1,7 +1,9 @@
 //! Who needs how much of the log, for people who run out of disk.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use multiraft_engine::space::Account;
 use multiraft_engine::types::GroupId;
 
 use crate::LogDb;
@@ -24,6 +26,12 @@ pub struct LogSpace {
 }
 
 impl LogDb {
+    /// The account of the log's volume, which a store on that volume shares.
+    #[doc(hidden)]
+    pub fn account(&self) -> &Arc<Account> {
+        &self.shared.reserve.account
+    }
+
     /// Who needs how much. Looks at every group: for people, not for loops.
     pub fn space(&self) -> LogSpace {
         let state = self.shared.state.lock();

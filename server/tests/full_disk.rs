@@ -19,8 +19,8 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 const GROUPS: u32 = 4;
-/// Of each node's file system: the reserves of log and store, and some data.
-const DISK_MIB: u64 = 640;
+/// The smallest file system that has the reserves of a large one.
+const DISK_MIB: u64 = 1024;
 
 /// A small file system in memory for each node. The node's messages go there too: it must live without them.
 struct Disks(tempfile::TempDir);
@@ -327,4 +327,24 @@ async fn the_directory_takes_commands_while_all_disks_are_full() {
         "is gone",
     )
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, to mount a tmpfs"]
+async fn deletions_work_below_the_reserve_even_if_a_needed_voter_has_fallen_behind() {
+    let disks = Disks::mount(3).unwrap();
+    let mut cluster = Cluster::start_at(3, |_, id| disks.path(id).join("node"));
+    cluster.bootstrap(1).await;
+    let _first = disks.leave_free(1, 100 << 20).await;
+    becomes(&cluster.nodes[0], (NodeCondition::DiskFull, false)).await;
+    put_gives(&cluster.nodes[1], Ok(())).await;
+    let _second = disks.leave_free(2, 100 << 20).await;
+    cluster.nodes[2].kill();
+    for node in &cluster.nodes[..2] {
+        put_gives(node, Err(Code::ResourceExhausted)).await;
+        until("a deletion", || {
+            multiraft(&[node], &["kv", "del", "--group", "1", "key"])
+        })
+        .await;
+    }
 }

@@ -4,9 +4,11 @@
 //! budget, some groups compact anyway, and their peers get a snapshot. `docs/internals/state.md#entries-for-peers` has the reasons.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::space::{Account, Priority, Slots, Volume};
 use crate::traits::Room;
 use crate::types::GroupId;
 
@@ -15,8 +17,6 @@ use crate::types::GroupId;
 const THRESHOLDS: u64 = 8;
 /// A full disk leaves this budget, or a quarter of a threshold if that is less. A few appends in flight must not cost a snapshot.
 const FULL_DISK_BYTES: u64 = 16 << 20;
-/// A disk with fewer spare bytes is low.
-const LOW_DISK_BYTES: u64 = 256 << 20;
 /// The cost of a snapshot beside its state, in bytes.
 const SNAPSHOT_OVERHEAD_BYTES: u64 = 1 << 20;
 /// A second snapshot also wastes the first one, and counts this many times.
@@ -49,16 +49,35 @@ impl Backlog {
 
 /// See the module's documentation.
 #[doc(hidden)]
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct PeerBudget {
     by_shard: Mutex<BTreeMap<u32, Vec<(GroupId, Backlog)>>>,
-    spare_bytes: Mutex<Option<u64>>,
+    /// Each shard's groups whose snapshot waits for disk space.
+    waiting: Mutex<BTreeMap<u32, Vec<GroupId>>>,
+    pub(super) account: Arc<Account>,
+    pub(super) slots: Arc<Slots>,
+}
+
+impl Default for PeerBudget {
+    fn default() -> Self {
+        Self::new(Account::fixed(Volume::UNLIMITED))
+    }
 }
 
 impl PeerBudget {
-    /// Sets the bytes that the disk takes before the node refuses writes. Backlogs get at most half of them.
-    pub fn set_spare_bytes(&self, bytes: u64) {
-        *self.spare_bytes.lock() = Some(bytes);
+    /// Backlogs get at most half of the account's room for optional work.
+    pub fn new(account: Arc<Account>) -> Self {
+        Self {
+            by_shard: Mutex::default(),
+            waiting: Mutex::default(),
+            account,
+            slots: Arc::default(),
+        }
+    }
+
+    /// The groups whose snapshot waits for disk space, as the shards last reported them.
+    pub fn waiting_for_room(&self) -> Vec<GroupId> {
+        self.waiting.lock().values().flatten().copied().collect()
     }
 
     /// The backlogs as the shards last reported them.
@@ -66,8 +85,8 @@ impl PeerBudget {
         self.by_shard.lock().values().flatten().copied().collect()
     }
 
-    pub(super) fn is_disk_low(&self, room: Room) -> bool {
-        self.spare_bytes(room) < LOW_DISK_BYTES
+    pub(super) fn report_waiting(&self, shard: u32, groups: Vec<GroupId>) {
+        self.waiting.lock().insert(shard, groups);
     }
 
     /// Replaces the backlogs of a shard.
@@ -97,7 +116,7 @@ impl PeerBudget {
     fn spare_bytes(&self, room: Room) -> u64 {
         match room {
             Room::Full => 0,
-            Room::Free | Room::Busy => self.spare_bytes.lock().unwrap_or(u64::MAX),
+            Room::Free | Room::Busy => self.account.room(Priority::Optional),
         }
     }
 }

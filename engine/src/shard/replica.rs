@@ -3,6 +3,7 @@
 //! All inputs but ticks come through [`Replica::step`]. At the end of the turn [`Replica::collect`] puts the replica's writes into the
 //! batch, and all else that it asks for into the [`Turn`].
 
+use super::booking::Booking;
 use super::cached::Kept;
 use super::changing::Changing;
 use super::clocks::Clock;
@@ -45,6 +46,7 @@ pub(super) struct Replica<P, R> {
     pub(super) changing: Option<Box<Changing<P>>>,
     pub(super) snapshots: Snapshots,
     pub(super) retention: Retention,
+    pub(super) booking: Booking,
     /// Of its proposals, as counted last.
     pub(super) uncommitted_bytes: usize,
     /// That the apply stage has of it, as counted last.
@@ -82,6 +84,7 @@ impl<P, R> Replica<P, R> {
             changing: None,
             snapshots,
             retention,
+            booking: Booking::default(),
             uncommitted_bytes: 0,
             applying_bytes: 0,
             kept: Kept::default(),

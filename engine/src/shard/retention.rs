@@ -15,15 +15,26 @@ use super::Shard;
 use super::peer_budget::{Backlog, PeerBudget};
 use super::replica::Replica;
 use super::turn::Turn;
+use crate::traits::Room;
 use crate::types::{GroupId, Index};
 
 const SWEEP_PERIOD: Duration = Duration::from_secs(1);
 /// An unused snapshot file stays this long, for another peer or an export.
 const FILE_GRACE: Duration = Duration::from_secs(15);
-/// The same on a low disk.
+/// The same while the account of space wants its spares back.
 const SHORT_FILE_GRACE: Duration = Duration::from_secs(2);
 /// Election timeouts of silence after which a peer that was sent a snapshot counts as dead. The transfer delays its responses.
 const TRANSFER_ELECTIONS: u32 = 10;
+
+/// What is the same for all replicas of one sweep.
+#[derive(Clone, Copy)]
+struct Sweep {
+    period: Duration,
+    /// How long an unused file stays.
+    grace: Duration,
+    /// Some group's snapshot waits for disk space.
+    is_room_awaited: bool,
+}
 
 /// What one replica retains.
 #[derive(Debug, Default)]
@@ -36,12 +47,15 @@ pub(super) struct Retention {
     idle_sweeps: u32,
     /// A peer was sent a snapshot, and has not caught up.
     follows_snapshot: bool,
+    /// A file may still be a loan in the account of space.
+    has_loan: bool,
 }
 
 impl Retention {
     /// A snapshot file was found, written, received or requested.
     pub fn on_file(&mut self, index: Index) {
         self.last_file = self.last_file.max(index);
+        self.has_loan = self.last_file > Index::ZERO;
         self.idle_sweeps = 0;
     }
 
@@ -49,6 +63,7 @@ impl Retention {
     pub fn on_files_deleted(&mut self, before: Index) {
         if self.last_file < before {
             self.last_file = Index::ZERO;
+            self.has_loan = false;
         }
     }
 
@@ -77,7 +92,11 @@ impl<P, R> Replica<P, R> {
 
     /// Whether a sweep has work here.
     pub(super) fn retains(&self, turn: &Turn<P, R>) -> bool {
-        self.has_backlog() || self.retention.follows_snapshot || self.has_spare_file(turn)
+        self.has_backlog()
+            || self.retention.follows_snapshot
+            || self.retention.has_loan
+            || self.booking.is_open()
+            || self.has_spare_file(turn)
     }
 
     /// For each live peer, the index after which it needs the log. A peer that awaits a snapshot goes on from the newest one.
@@ -154,16 +173,13 @@ impl<P, R> Replica<P, R> {
             || peers.any(|(id, peer)| raft.configuration().may_lead(id) && peer.is_near(index, 0))
     }
 
-    fn sweep(&mut self, turn: &mut Turn<P, R>, period: Duration) {
+    fn sweep(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         self.catch_up(turn.ticks);
         self.compact_up_to(turn, self.first_need());
-        let floor = self.raft.log().state_floor();
-        let is_awaited = |elections| {
-            let mut peers = self.raft.live_peers(elections);
-            peers.any(|peer| peer.awaits_snapshot(floor))
-        };
-        let is_used = is_awaited(1) || self.awaits_state();
-        let is_behind = is_awaited(TRANSFER_ELECTIONS) || self.has_backlog();
+        self.sweep_booking(turn);
+        let gives_way = sweep.is_room_awaited && self.has_stalled_transfer();
+        let is_used = (self.is_snapshot_awaited(1) && !gives_way) || self.awaits_state();
+        let is_behind = self.is_snapshot_awaited(TRANSFER_ELECTIONS) || self.has_backlog();
         let retention = &mut self.retention;
         retention.follows_snapshot &= is_behind;
         retention.idle_sweeps = if is_used {
@@ -171,29 +187,34 @@ impl<P, R> Replica<P, R> {
         } else {
             retention.idle_sweeps.saturating_add(1)
         };
-        let idle = period.saturating_mul(retention.idle_sweeps);
-        if self.has_spare_file(turn) {
-            self.expire_files(turn, idle);
+        if retention.last_file > Index::ZERO {
+            self.expire_files(turn, sweep);
         }
     }
 
-    fn expire_files(&mut self, turn: &mut Turn<P, R>, idle: Duration) {
+    fn expire_files(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         let (log, last) = (self.raft.log(), self.retention.last_file);
         // A file ahead of the state may still be installed. A file may also have a membership that the log lacks so far.
         if last > log.applied() || self.is_changing(|changing| changing.meta_writes > 0) {
             return;
         }
-        let is_disk_low = turn.peer_budget.is_disk_low(turn.room);
-        let is_expired = idle
-            >= if is_disk_low {
-                SHORT_FILE_GRACE
-            } else {
-                FILE_GRACE
-            };
+        let idle = sweep.period.saturating_mul(self.retention.idle_sweeps);
         let is_obsolete = last < log.first().prev();
-        if !self.only_flushes(turn) {
-            self.save(turn); // one file replaces the ignored one and the replica's own
-        } else if is_obsolete || (is_expired && self.has_copy_elsewhere(last)) {
+        let account = &turn.peer_budget.account;
+        let is_deleted = if account.is_recalled(self.group) {
+            true
+        } else if self.only_flushes(turn) {
+            is_obsolete || (idle >= sweep.grace && self.has_copy_elsewhere(last))
+        } else if self.has_spare_file(turn) {
+            self.save_fallback(turn); // one file replaces the ignored one and the replica's own
+            false
+        } else if self.retention.has_loan && !idle.is_zero() {
+            self.retention.has_loan = !account.settle(self.group);
+            self.retention.has_loan && idle >= sweep.grace
+        } else {
+            is_obsolete && self.booking.lacks_room
+        };
+        if is_deleted && turn.keeps_state {
             self.flush(turn, last.next());
         }
     }
@@ -222,13 +243,27 @@ impl<P, R> Shard<P, R> {
         if !self.turn.ticks.is_multiple_of(ticks.into()) {
             return;
         }
+        let turn = &mut self.turn;
+        let wants_spares = turn.peer_budget.account.wants_spares(&mut turn.refusals);
+        let sweep = Sweep {
+            period: tick * ticks,
+            grace: if wants_spares || turn.room == Room::Full {
+                SHORT_FILE_GRACE
+            } else {
+                FILE_GRACE
+            },
+            is_room_awaited: !turn.peer_budget.waiting_for_room().is_empty(),
+        };
+        let mut waiting = Vec::new();
         for group in std::mem::take(&mut self.turn.retaining) {
             self.with(group, |replica, turn| {
-                replica.sweep(turn, tick * ticks);
+                replica.sweep(turn, sweep);
+                waiting.extend(replica.booking.lacks_room.then_some(group));
                 turn.retaining
                     .extend(replica.retains(turn).then_some(group));
             });
         }
+        self.turn.peer_budget.report_waiting(self.id, waiting);
         while self.enforce_budget() {}
     }
 

@@ -21,6 +21,7 @@ use crate::events::{GroupEvent, SnapshotEvent};
 use crate::raft::effects::{Input, Snapshot, SnapshotOutcome, Source};
 use crate::raft::message::{Envelope, Message};
 use crate::snapshot::{SnapshotDone, SnapshotSending, SnapshotTask, Travelling, is_worth_saving};
+use crate::space::{Priority, Purpose};
 use crate::traits::{GroupWrite, LogError};
 use crate::types::{GroupId, Index};
 
@@ -192,25 +193,73 @@ impl<P, R> Replica<P, R> {
         let Snapshots { bytes, wanted, .. } = self.snapshots;
         let covered = self.snapshots.covered();
         let unreadable = self.raft.log().unreadable();
-        // The only one with data has flushed its state while there were others. What is left when that fails is a snapshot.
-        let is_bare = self.snapshots.index() < self.raft.log().first().prev() && !self.has_heirs();
         let is_long = applying.0.saturating_sub(covered.0) >= turn.config.snapshot_entries
             || bytes >= turn.config.snapshot_bytes;
         let only_flushes = || self.only_flushes(turn);
         let is_cheap =
             || only_flushes() || is_worth_saving(bytes, (turn.snapshot_bytes)(self.group));
-        let is_due = is_bare
-            || self.snapshots.shorten_to.is_some()
+        let is_due = self.snapshots.shorten_to.is_some()
             || (is_long && is_cheap())
             || (covered < unreadable && unreadable <= applying);
         let is_wanted = self.snapshots.index() < wanted && wanted <= applying;
         // In turns, where a peer wants one: a snapshot that cannot be written must not keep the log from going, nor a busy
         // group, for which there is always something to flush, its peer from getting one.
         let is_next = is_wanted && self.snapshots.was_kept;
-        if is_due && !is_next && only_flushes() {
+        if !(is_due || is_wanted || self.is_bare()) || self.savable(turn).is_none() {
+            return;
+        }
+        let only_flushes = only_flushes();
+        if is_wanted && (is_next || !is_due || !only_flushes) {
+            if self.book_transfer(turn) {
+                return self.save_booked(turn);
+            }
+            if !self.is_snapshot_awaited(1) {
+                self.snapshots.wanted = Index::ZERO; // a peer that returns asks again
+            }
+        }
+        if is_due && only_flushes {
             self.flush(turn, self.next_log_start());
-        } else if is_due || is_wanted {
-            self.save(turn);
+        } else if is_due || self.is_bare() {
+            let is_saved = self.save_fallback(turn);
+            if is_due && !is_saved {
+                self.flush_without_fallback(turn);
+            }
+        }
+    }
+
+    /// Whether the only replica with data could not rebuild its state from its snapshot and its log.
+    fn is_bare(&self) -> bool {
+        self.snapshots.index() < self.raft.log().first().prev() && !self.has_heirs()
+    }
+
+    /// Writes the file from which the replica can rebuild its state. False: the disk has no room for it.
+    pub(super) fn save_fallback(&mut self, turn: &mut Turn<P, R>) -> bool {
+        let purpose = if self.is_bare() {
+            Purpose::NewFallback
+        } else {
+            Purpose::Fallback
+        };
+        let is_booked = self.savable(turn).is_some() && self.book(turn, purpose);
+        if is_booked {
+            self.save_booked(turn);
+        }
+        is_booked
+    }
+
+    /// Lets the log go behind the store alone, once puts are about to need its space. Otherwise: 1. the disk has no room for
+    /// another copy of the state; 2. the log grows until the disk is full; 3. no deletion or compaction shortens it.
+    fn flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
+        let account = &turn.peer_budget.account;
+        let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
+        if turn.keeps_state && (self.is_bare() || !account.fits(Priority::Puts, margin)) {
+            self.flush(turn, self.next_log_start());
+        }
+    }
+
+    fn save_booked(&mut self, turn: &mut Turn<P, R>) {
+        self.save(turn);
+        if !self.snapshots.is_making {
+            self.booking.on_save_ended();
         }
     }
 
@@ -272,7 +321,7 @@ impl<P, R> Replica<P, R> {
 
     /// Makes a snapshot of all that is handed to the apply stage, unless there is nothing new in it
     /// or one is being made.
-    pub(super) fn save(&mut self, turn: &mut Turn<P, R>) {
+    fn save(&mut self, turn: &mut Turn<P, R>) {
         let Some(index) = self.savable(turn) else {
             return;
         };
@@ -388,6 +437,7 @@ impl<P, R> Replica<P, R> {
             SnapshotDone::Restored { snapshot, removed } => {
                 let index = snapshot.index;
                 self.retention.on_restore();
+                turn.peer_budget.account.on_installed(group);
                 self.take_as_newest(snapshot);
                 turn.tell_snapshot(group, index, SnapshotEvent::Recovered);
                 turn.tell_removed(group, &removed);
@@ -409,6 +459,9 @@ impl<P, R> Replica<P, R> {
                 let newest = &mut self.snapshots.newest;
                 newest.take_if(|newest| newest.index == index);
             }
+        }
+        if !self.snapshots.is_making {
+            self.booking.on_save_ended();
         }
         self.maybe_save(turn); // enough may have come meanwhile
     }
@@ -515,7 +568,9 @@ impl<P, R> Replica<P, R> {
 
 impl<P, R> Shard<P, R> {
     /// Lets the thresholds of a log grow with the size of the snapshot that would replace it.
-    pub(crate) fn with_snapshot_bytes(
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_snapshot_bytes(
         mut self,
         of: impl Fn(GroupId) -> u64 + Send + Sync + 'static,
     ) -> Self {
@@ -582,6 +637,9 @@ impl<P, R> Shard<P, R> {
         let Some(replica) = self.groups.get_mut(&group) else {
             return;
         };
+        if sending == SnapshotSending::Completed {
+            replica.booking.on_sent();
+        }
         // Only then: it reads the whole file. A node that is to be refilled refuses thousands at first, and
         // what a newer one has replaced meanwhile is gone.
         if sending == SnapshotSending::Suspect && replica.snapshots.index() == index {

@@ -50,11 +50,13 @@ impl Supervision {
         self.first_own.get().is_some()
     }
 
-    /// The control plane's groups may use the log's reserve, because their commands free space.
+    /// The control plane's groups may use the log's reserve, because their commands free space. So may a group
+    /// that the log names.
     pub(crate) fn room_of(&self, group: GroupId, room: Room, log: &dyn Log) -> Room {
         let is_own = || self.first_own.get().is_some_and(|first| *first <= group);
         match room {
             Room::Full if is_own() && log.has_reserve() => Room::Free,
+            Room::Full if log.has_reserve_for(group) => Room::Free,
             Room::Free | Room::Busy | Room::Full => room,
         }
     }

@@ -82,6 +82,8 @@ pub(super) struct Turn<P, R> {
     /// Replicas that the next sweep visits ([`super::retention`]).
     pub retaining: BTreeSet<GroupId>,
     pub peer_budget: Arc<PeerBudget>,
+    /// The account's refusals at the last sweep.
+    pub refusals: u64,
     pub supervision: Arc<Supervision>,
     /// Groups that leave the rest of the disk to others.
     pub declined: Arc<BTreeSet<GroupId>>,
@@ -128,6 +130,7 @@ impl<P, R> Turn<P, R> {
             sending: BTreeSet::new(),
             retaining: BTreeSet::new(),
             peer_budget: Arc::default(),
+            refusals: 0,
             supervision: Arc::default(),
             declined: Arc::default(),
             spare_effects: None,

@@ -7,6 +7,7 @@ use multiraft_engine::config::Config;
 use multiraft_engine::raft::RoleName;
 use multiraft_engine::shard::{GroupStatus, PeerBudget, ShardInput};
 use multiraft_engine::snapshot::SnapshotDone;
+use multiraft_engine::space::{Account, Priority, Volume};
 
 use super::driven::Driven;
 use super::*;
@@ -15,11 +16,13 @@ use super::*;
 const BUDGET: u64 = 80;
 const THRESHOLD: u64 = 10;
 const SECOND: u32 = 10;
+const VOLUME_BYTES: u64 = 1 << 40;
 
 /// Nodes that all have the same groups. The first node leads.
 struct Nodes {
     all: Vec<Driven>,
     budget: Arc<PeerBudget>,
+    account: Arc<Account>,
     /// These nodes get heartbeats, but neither entries nor snapshots.
     slow: BTreeSet<u32>,
     dead: BTreeSet<u32>,
@@ -29,7 +32,12 @@ struct Nodes {
 
 impl Nodes {
     fn new(members: &Membership, groups: u32, keeps_state: bool) -> Self {
-        let budget = Arc::<PeerBudget>::default();
+        Self::with_state(members, groups, keeps_state, 0)
+    }
+
+    fn with_state(members: &Membership, groups: u32, keeps_state: bool, state_mib: u64) -> Self {
+        let account = Account::fixed(Volume::large(VOLUME_BYTES));
+        let budget = Arc::new(PeerBudget::new(Arc::clone(&account)));
         let node = |&node| {
             let config = Config {
                 snapshot_entries: THRESHOLD,
@@ -40,7 +48,10 @@ impl Nodes {
             };
             let mut driven = Driven::with(config, keeps_state);
             if node == id(1) {
-                driven.shard = driven.shard.with_peer_budget(Arc::clone(&budget));
+                driven.shard = driven
+                    .shard
+                    .with_peer_budget(Arc::clone(&budget))
+                    .with_snapshot_bytes(move |_| state_mib << 20);
             }
             let start =
                 |group| ShardInput::Bootstrap(GroupId(group), members.clone(), Box::new(drop));
@@ -50,6 +61,7 @@ impl Nodes {
         let mut nodes = Self {
             all: members.members.keys().map(node).collect(),
             budget,
+            account,
             slow: BTreeSet::new(),
             dead: BTreeSet::new(),
             transfers: Vec::new(),
@@ -68,6 +80,23 @@ impl Nodes {
                 .all(|s| s.role == RoleName::Leader)
         );
         nodes
+    }
+
+    fn leave_free(&self, bytes: u64) {
+        self.account.set_unstored(VOLUME_BYTES - bytes);
+        self.account.measure();
+    }
+
+    /// Node 3 falls behind the logs of all groups, and returns on a slow link.
+    fn return_behind(&mut self, groups: u32) {
+        self.dead.insert(3);
+        for group in 1..=groups {
+            self.write(group, 3 * THRESHOLD);
+        }
+        self.pass(3 * SECOND);
+        self.slow = std::mem::take(&mut self.dead);
+        self.all[0].inbox.push(ShardInput::PeerDown(id(3)));
+        self.pass(SECOND);
     }
 
     fn talk(&mut self) {
@@ -153,12 +182,7 @@ impl Nodes {
     /// Node 3 falls behind the log, and its snapshot is on a slow link.
     fn begin_transfer(&mut self) -> Index {
         self.slow.clear();
-        self.dead.insert(3);
-        self.write(1, 3 * THRESHOLD);
-        self.pass(3 * SECOND);
-        self.slow = std::mem::take(&mut self.dead);
-        self.all[0].inbox.push(ShardInput::PeerDown(id(3)));
-        self.pass(SECOND);
+        self.return_behind(1);
         self.transfers[0].0.index
     }
 
@@ -209,7 +233,7 @@ fn a_filling_disk_shrinks_the_budget() {
     nodes.slow.insert(3);
     nodes.write(1, BUDGET / 2);
     assert_eq!(nodes.logs(), [BUDGET / 2]);
-    nodes.budget.set_spare_bytes((BUDGET / 2) << 20);
+    nodes.leave_free(nodes.account.floor(Priority::Optional) + ((BUDGET / 2) << 20));
     nodes.pass(SECOND);
     assert!(nodes.logs()[0] < THRESHOLD);
 }
@@ -273,4 +297,50 @@ fn a_file_stays_if_nothing_else_can_rebuild_the_state() {
         assert_eq!(nodes.has_deleted(0, file), !stays, "{case}");
         assert_eq!(nodes.status(0).snapshot == file, stays, "{case}");
     }
+}
+
+#[test]
+fn a_file_is_written_when_its_transfer_can_start() {
+    let mut nodes = Nodes::with_state(&voters([1, 2, 3]), 12, true, 8);
+    nodes.return_behind(12);
+    nodes.pass(20 * SECOND);
+    assert_eq!(nodes.transfers.len(), 4);
+    nodes.slow.clear();
+    nodes.pass(2 * SECOND);
+    assert_eq!(nodes.installed, 12);
+}
+
+#[test]
+fn a_file_that_does_not_fit_waits_while_the_log_is_compacted() {
+    let mut nodes = Nodes::with_state(&voters([1, 2, 3]), 1, true, 500);
+    nodes.leave_free(600 << 20);
+    nodes.return_behind(1);
+    nodes.write(1, 5 * THRESHOLD);
+    assert!(nodes.transfers.is_empty() && nodes.logs()[0] < THRESHOLD);
+    assert_eq!(nodes.budget.waiting_for_room(), [GroupId(1)]);
+    nodes.leave_free(700 << 20);
+    nodes.pass(2 * SECOND);
+    assert_eq!(nodes.transfers.len(), 1);
+    assert_eq!(nodes.budget.waiting_for_room(), []);
+}
+
+#[test]
+fn a_sole_voter_gives_up_its_fallback_only_on_a_low_disk_and_writes_it_again() {
+    let mut nodes = Nodes::with_state(&voters([1]), 1, true, 500);
+    let shorten = |nodes: &mut Nodes| {
+        nodes.write(1, 3);
+        nodes.all[0].shard.shorten_log(GroupId(1), 0);
+        nodes.pass(3 * SECOND);
+        (nodes.status(0).snapshot, nodes.logs()[0])
+    };
+    let (file, _) = shorten(&mut nodes);
+    assert!(file > Index::ZERO);
+    nodes.leave_free(700 << 20);
+    assert_eq!(shorten(&mut nodes), (file, 3));
+    nodes.leave_free(300 << 20);
+    assert_eq!(shorten(&mut nodes), (Index::ZERO, 0));
+    assert!(nodes.has_deleted(0, file));
+    nodes.leave_free(1100 << 20);
+    nodes.pass(2 * SECOND);
+    assert!(nodes.status(0).snapshot > file);
 }

@@ -17,12 +17,14 @@ use std::sync::Arc;
 
 use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::snapshot::SnapshotError;
+use multiraft_engine::space::Claim;
 use multiraft_engine::types::{GroupId, Index};
 use parking_lot::Mutex;
 
 use super::format::{Flaw, Header};
 use super::names::Name;
 use super::read::{Opened, ReadError};
+use super::room::Room;
 use super::write::Temporary;
 use super::{Limits, SnapshotMetrics, no_room};
 use crate::disk::Disk;
@@ -33,13 +35,13 @@ pub(super) struct Listed {
     pub(super) snapshot: Snapshot,
     /// Tells this file from a later one of the same name.
     serial: u64,
+    /// A file of an earlier process has none.
+    claim: Option<Arc<Claim>>,
 }
 
 /// A file on its way.
 struct Unfinished {
     group: GroupId,
-    /// Announced, and not written yet.
-    expected_bytes: u64,
     /// The group was removed meanwhile: must not be published.
     is_cancelled: bool,
 }
@@ -75,6 +77,7 @@ impl Table {
 pub(super) struct Files {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) limits: Limits,
+    pub(super) room: Room,
     pub(super) metrics: SnapshotMetrics,
     names: Mutex<()>,
     table: Mutex<Table>,
@@ -86,6 +89,7 @@ pub(super) struct Origin {
     group: GroupId,
     index: Index,
     serial: u64,
+    pub(super) claim: Option<Arc<Claim>>,
 }
 
 impl Origin {
@@ -115,10 +119,11 @@ impl Origin {
 const NEWER: &str = "a newer program wrote it";
 
 impl Files {
-    pub(super) fn new(disk: Arc<dyn Disk>, limits: Limits) -> Self {
+    pub(super) fn new(disk: Arc<dyn Disk>, limits: Limits, room: Room) -> Self {
         Self {
             disk,
             limits,
+            room,
             metrics: SnapshotMetrics::default(),
             names: Mutex::new(()),
             table: Mutex::default(),
@@ -126,13 +131,20 @@ impl Files {
     }
 
     /// Lists a file that is there, whole and durable.
-    pub(super) fn list(&self, header: Header) {
+    pub(super) fn list(&self, header: Header, claim: Option<Arc<Claim>>) {
         let mut table = self.table.lock();
         let serial = table.number();
         let place = (header.group, header.snapshot.index);
         let snapshot = header.snapshot;
         table.stray.remove(&place);
-        table.whole.insert(place, Listed { snapshot, serial });
+        table.whole.insert(
+            place,
+            Listed {
+                snapshot,
+                serial,
+                claim,
+            },
+        );
     }
 
     /// The newest of each group.
@@ -179,6 +191,7 @@ impl Files {
             group,
             index,
             serial: listed.serial,
+            claim: listed.claim,
         };
         let file = match self.disk.open(&Name::Whole(group, index).file_name()) {
             Ok(file) => file,
@@ -215,55 +228,37 @@ impl Files {
         }
     }
 
-    /// Creates a file under a temporary name. If its length is announced, there must be room for it.
+    /// Creates a file under a temporary name, if the account has room for it. A peer announces the length of its file.
     pub(super) fn begin(
         self: &Arc<Self>,
         header: &Header,
         announced_bytes: Option<u64>,
     ) -> Result<Temporary, SnapshotError> {
         let group = header.group;
+        let claim = match announced_bytes {
+            Some(bytes) => self.room.claim_received(group, bytes),
+            None => self.room.claim_own(group),
+        };
+        let claim = claim.map_err(|error| SnapshotError::NoRoom {
+            bytes: error.needed_bytes,
+        })?;
         let number = {
             let mut table = self.table.lock();
             let number = table.number();
             let unfinished = Unfinished {
                 group,
-                expected_bytes: announced_bytes.unwrap_or(0),
                 is_cancelled: false,
             };
             table.unfinished.insert(number, unfinished);
             number
         };
         let name = Name::Temporary(group, header.snapshot.index, number).file_name();
-        // Asked when it is on the list: of two that come at once, both know of each other.
-        let room = announced_bytes.map_or(Ok(()), |bytes| self.check_room(bytes));
-        let created = room.and_then(|()| {
-            let file = self.disk.create_growing(&name);
-            file.map_err(|error| no_room(error, announced_bytes.unwrap_or(0)))
-        });
-        match created {
-            Ok(file) => Ok(Temporary::new(Arc::clone(self), number, name, file)),
+        match self.disk.create_growing(&name) {
+            Ok(file) => Ok(Temporary::new(Arc::clone(self), number, name, file, claim)),
             Err(error) => {
                 self.forget_temporary(number);
-                Err(error)
+                Err(no_room(error, announced_bytes.unwrap_or(0)))
             }
-        }
-    }
-
-    /// Whether all that was announced and did not come yet fits beside the reserve.
-    fn check_room(&self, bytes: u64) -> Result<(), SnapshotError> {
-        let free_bytes = self.disk.free_bytes()?;
-        let unfinished = &self.table.lock().unfinished;
-        let mut expected = unfinished.values().map(|file| file.expected_bytes);
-        match expected.try_fold(self.limits.reserve_bytes, u64::checked_add) {
-            Some(needed) if needed <= free_bytes => Ok(()),
-            Some(_) | None => Err(SnapshotError::NoRoom { bytes }),
-        }
-    }
-
-    /// Some of the announced bytes came.
-    pub(super) fn on_received(&self, number: u64, bytes: u64) {
-        if let Some(file) = self.table.lock().unfinished.get_mut(&number) {
-            file.expected_bytes = file.expected_bytes.saturating_sub(bytes);
         }
     }
 
@@ -304,7 +299,8 @@ impl Files {
             }
             return Err(error.into());
         }
-        self.list(header);
+        temporary.claim.on_finished();
+        self.list(header, Some(Arc::clone(&temporary.claim)));
         Ok(())
     }
 

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use crc32fast::Hasher;
 use multiraft_engine::snapshot::{SnapshotFile, SnapshotIn};
+use multiraft_engine::space::Claim;
 
 use super::files::Origin;
 use super::format::{
@@ -267,6 +268,8 @@ pub(super) struct Outgoing {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) bytes: u64,
     pub(super) checksum: u32,
+    /// An open file keeps its space, even after its deletion.
+    pub(super) claim: Option<Arc<Claim>>,
 }
 
 impl SnapshotFile for Outgoing {
@@ -279,6 +282,9 @@ impl SnapshotFile for Outgoing {
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        if let Some(claim) = &self.claim {
+            claim.check_recall()?;
+        }
         self.file.read_exact_at(buffer, offset)
     }
 }

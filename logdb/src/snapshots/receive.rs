@@ -65,10 +65,7 @@ impl IncomingSnapshot for Incoming {
         }
         let needed = self.bytes;
         let appended = self.temporary.append(bytes);
-        appended.map_err(|error| no_room(error, needed))?;
-        let files = &self.temporary.files;
-        files.on_received(self.temporary.number, count);
-        Ok(())
+        appended.map_err(|error| no_room(error, needed))
     }
 
     fn finish(mut self: Box<Self>) -> Result<(), SnapshotError> {

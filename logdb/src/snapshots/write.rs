@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use crc32fast::Hasher;
 use multiraft_engine::snapshot::SnapshotOut;
+use multiraft_engine::space::Claim;
 
 use super::files::Files;
 use super::format::{CHUNK_HEAD_BYTES, Header, Kind, MAX_NAME_BYTES, Seed, TRAILER_BYTES, Trailer};
@@ -23,6 +24,7 @@ pub(super) struct Temporary {
     /// `None`: it has been published.
     pub(super) name: Option<String>,
     pub(super) file: Arc<dyn DiskFile>,
+    pub(super) claim: Arc<Claim>,
     pub(super) written: u64,
     unsynced: u64,
     is_failed: bool,
@@ -34,12 +36,14 @@ impl Temporary {
         number: u64,
         name: String,
         file: Arc<dyn DiskFile>,
+        claim: Arc<Claim>,
     ) -> Self {
         Self {
             files,
             number,
             name: Some(name),
             file,
+            claim,
             written: 0,
             unsynced: 0,
             is_failed: false,
@@ -50,9 +54,13 @@ impl Temporary {
     /// in one go while the log waits for its own sync.
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.check_whole()?;
+        if let Err(error) = self.claim.check_recall() {
+            return Err(self.fail(error.into()));
+        }
         if let Err(error) = self.file.write_all_at(bytes, self.written) {
             return Err(self.fail(error));
         }
+        self.claim.on_written(bytes.len() as u64);
         self.written += bytes.len() as u64;
         self.unsynced += bytes.len() as u64;
         if self.files.limits.sync_bytes <= self.unsynced {

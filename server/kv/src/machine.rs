@@ -25,6 +25,7 @@ use jobs::Jobs;
 use keeper::Keeper;
 use leases::Ending;
 pub use leases::{LeaseInfo, LeaseTime};
+use multiraft_engine::space::Account;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::{
     AlarmResponse, CompactionResponse, DeleteRangeResponse, LeaseGrantResponse,
@@ -185,19 +186,39 @@ impl KvMachine {
             deleted_keys: crate::check::MAX_DELETED_KEYS,
             ..Budget::of(DEFAULT_MEMORY_BYTES)
         };
-        Self::open_with(dir, config.member, budget)
+        Self::open_with(dir, config.member, budget, None)
     }
 
     /// As [`Self::open`], with one limit for indexes, caches and unstored changes together.
     ///
     /// Groups that are in use keep their indexes, also beyond the limit.
     pub fn open_within(dir: &Path, member: u64, memory_bytes: u64) -> Result<Arc<Self>, KvError> {
-        Self::open_with(dir, member, Budget::of(memory_bytes))
+        Self::open_sharing(dir, member, memory_bytes, None)
     }
 
-    fn open_with(dir: &Path, member: u64, budget: Budget) -> Result<Arc<Self>, KvError> {
+    /// The same with the account of a log on the same volume.
+    #[doc(hidden)]
+    pub fn open_sharing(
+        dir: &Path,
+        member: u64,
+        memory_bytes: u64,
+        account: Option<Arc<Account>>,
+    ) -> Result<Arc<Self>, KvError> {
+        Self::open_with(dir, member, Budget::of(memory_bytes), account)
+    }
+
+    fn open_with(
+        dir: &Path,
+        member: u64,
+        budget: Budget,
+        account: Option<Arc<Account>>,
+    ) -> Result<Arc<Self>, KvError> {
+        let mut store = Store::open(dir, budget.blocks as u64)?;
+        if let Some(account) = account {
+            store.space.account = account;
+        }
         let inner = Arc::new(Inner {
-            store: Store::open(dir, budget.blocks as u64)?,
+            store,
             slots: RwLock::default(),
             claims: Claims::default(),
             keeper: Keeper::new(budget.checkpoint_threshold(0)),

@@ -25,6 +25,7 @@ pub use device::probe;
 pub(crate) use file::PIECE_BYTES;
 pub use legacy::downgrade;
 use multiraft_engine::shortage::is_shortage;
+use multiraft_engine::space::Priority;
 use multiraft_engine::types::GroupId;
 use parking_lot::RwLock;
 pub(crate) use reclaim::Effort;
@@ -173,7 +174,7 @@ impl Store {
         bytes: u64,
         fill: impl FnOnce(&mut Batch<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        self.space.check(bytes)?;
+        let _claim = self.space.claim(bytes)?;
         let tree = match self.tree(group).filter(|tree| tree.is_created()) {
             Some(tree) => tree,
             None => self.begin_generation(group)?,
@@ -242,10 +243,10 @@ impl Store {
 
     /// The effort that the free space justifies.
     pub fn effort(&self) -> Effort {
-        if self.space.lacks_room_to_grow() {
-            Effort::Eager
-        } else {
+        if self.space.admits(Priority::Puts) {
             Effort::Amortized
+        } else {
+            Effort::Eager
         }
     }
 

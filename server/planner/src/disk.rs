@@ -90,7 +90,9 @@ impl Planner {
                 continue;
             }
             let mut groups = self.movable_groups(from);
-            groups.retain(|(_, bytes)| *bytes > 0);
+            // A group without a known size frees nothing, but its replica is of no use on a disk that refuses writes.
+            let is_full = host.node.used_bytes >= host.node.capacity_bytes;
+            groups.retain(|(_, bytes)| *bytes > 0 || is_full);
             groups.sort_unstable_by_key(|(id, bytes)| (Reverse(*bytes), tie(*id, from)));
             for (id, bytes) in groups {
                 let Some(to) = self.refuge(id, from, nodes) else {

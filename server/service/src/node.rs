@@ -5,6 +5,7 @@ mod enrolment;
 #[doc(hidden)]
 pub mod founding_order;
 pub mod member;
+mod storage;
 mod waiting;
 
 use std::collections::BTreeSet;
@@ -199,10 +200,10 @@ impl Node {
         let config = &settings.config;
         let memory = MemoryShares::of(&settings, process::memory_limit());
         let (bucket, closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
-        let (log, machine) = open(disk, config, memory.machine).await?;
+        let (log, machine) = storage::open(disk, config, memory.machine).await?;
         let records = enrolment::open_records(config, &log)?;
         machine.hold_leases_of(records.imports());
-        let snapshots = open_snapshots(config, log.incarnation()).await?;
+        let snapshots = storage::open_snapshots(config, log.incarnation(), &machine).await?;
         let api = doors::listen(&settings, &config.api_host, config.api_port, doors::API).await?;
         check_exposure(config, &api)?;
         let member = settings.mode.member().cloned().unwrap_or_default();
@@ -228,7 +229,7 @@ impl Node {
             events: events.clone(),
             connections: events.clone(),
         };
-        let engine = engine_config(config, log.incarnation(), &memory);
+        let engine = engine_config(config, &log, &memory);
         let host = Arc::new(if settings.mode.member().is_some() {
             // As in etcd, an operator replaces a wiped member.
             Host::start_without_rejoins(engine, parts)
@@ -391,6 +392,7 @@ fn watch(node: &NodeParts, config: &Config, collector: Option<Channel>) -> JoinS
     );
     tasks.spawn(async move { gate.tenants().share_fairly(is_saturated).await });
     let (host, log, events) = (node.host.clone(), node.log.clone(), node.events.clone());
+    tasks.spawn(crate::tasks::waiting_snapshots::report(Arc::clone(&host)));
     tasks.spawn(log_size::bound(host, log, events, config.snapshot_bytes));
     let gate = node.gate.clone();
     tasks.spawn(async move { gate.backend().keep_directory().await });
@@ -437,43 +439,6 @@ fn check_exposure(config: &Config, api: &Bound) -> Result<(), NodeError> {
     }
 }
 
-/// The log first: it holds the lock and the identity of the data directory.
-async fn open(
-    disk: Arc<dyn Disk>,
-    config: &Config,
-    memory_bytes: u64,
-) -> Result<(Arc<LogDb>, Arc<KvMachine>), NodeError> {
-    let (options, data_dir) = (
-        config.log_options(config.log_dir()),
-        config.data_dir.clone(),
-    );
-    let member = u64::from(config.node.get());
-    tokio::task::spawn_blocking(move || {
-        let log = LogDb::open_with(disk, options)?;
-        multiraft_logdb::create_private_dir(&data_dir.join("kv"))?;
-        let machine = KvMachine::open_within(&data_dir.join("kv"), member, memory_bytes);
-        let machine = machine.map_err(|error| NodeError::Store(error.to_string()))?;
-        multiraft_logdb::create_private_dir(&data_dir.join("kv"))?;
-        check_together(&machine, &log)?;
-        Ok((log, machine))
-    })
-    .await?
-}
-
-/// State of a group that the log does not know: the log was lost or is another's. Were it used, a
-/// new group of that id would take over its keys and skip its own first entries as applied; were it
-/// deleted, so might be the last copy of somebody's data.
-fn check_together(machine: &KvMachine, log: &LogDb) -> Result<(), NodeError> {
-    let groups = machine
-        .groups()
-        .map_err(|error| NodeError::Store(error.to_string()))?;
-    let known: BTreeSet<GroupId> = log.groups().into_iter().collect();
-    match groups.into_iter().find(|group| !known.contains(group)) {
-        Some(group) => Err(NodeError::NoLog { group }),
-        None => Ok(()),
-    }
-}
-
 /// The groups that this node has left, and others have not.
 fn left_groups(log: &LogDb, node: NodeId) -> Vec<(GroupId, Membership)> {
     let groups = log.descriptions().into_iter();
@@ -485,13 +450,6 @@ fn left_groups(log: &LogDb, node: NodeId) -> Vec<(GroupId, Membership)> {
             .then_some((group, description.membership))
     });
     left.collect()
-}
-
-/// After the log, which holds the lock.
-async fn open_snapshots(config: &Config, incarnation: u64) -> Result<Arc<SnapshotDir>, NodeError> {
-    let dir = config.data_dir.join("snapshots");
-    let opened = tokio::task::spawn_blocking(move || SnapshotDir::open_dir(&dir, incarnation));
-    Ok(opened.await??)
 }
 
 async fn bind_transport(
@@ -598,13 +556,13 @@ fn about(
     }
 }
 
-fn engine_config(config: &Config, incarnation: u64, memory: &MemoryShares) -> EngineConfig {
+fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares) -> EngineConfig {
     let mut engine = EngineConfig::new(config.node);
-    engine.incarnation = incarnation;
+    engine.incarnation = log.incarnation();
     engine.command_format = FORMAT;
     engine.limits.proposal_bytes = MAX_LARGE_REQUEST_BYTES; // the node that a client asks has the limit
     engine.snapshot_entries = config.snapshot_entry_threshold;
-    engine.snapshot_bytes = config.snapshot_bytes;
+    engine.snapshot_bytes = log_size::threshold(config.snapshot_bytes, log);
     engine.retain_entries = config.compaction_retain_entries;
     engine.tick = config.heartbeat_period;
     engine.queue_bytes = memory.proposals;

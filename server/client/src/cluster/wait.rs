@@ -137,7 +137,9 @@ impl Directory {
         loop {
             tokio::time::sleep(HEALTH_PERIOD).await;
             if self.refresh().await.is_ok() && !usable_nodes(self).contains(&node) {
-                return self.incomplete(format!("node {node} has failed, or is no longer active"));
+                return self.incomplete(format!(
+                    "node {node} has failed, has a full disk, or is no longer active"
+                ));
             }
         }
     }

@@ -34,7 +34,8 @@ pub fn usable_nodes(directory: &Directory) -> Vec<u32> {
         .survey
         .nodes
         .iter()
-        .filter(|node| matches!(node.health(), Health::Up | Health::Unknown));
+        .filter(|node| matches!(node.health(), Health::Up | Health::Unknown))
+        .filter(|node| node.capacity_bytes == 0 || node.used_bytes < node.capacity_bytes);
     up.flat_map(|node| &node.record)
         .filter(|record| record.wish() == Wish::Active)
         .map(|record| record.node_id)
@@ -207,8 +208,8 @@ fn check_nodes(directory: &Directory, voters: u32) -> Result<(), Error> {
         return Ok(());
     }
     Err(directory.refused(format!(
-        "the new group needs {needed} active nodes that are up, and `multiraft node list` shows {usable}: start, \
-         activate or add nodes"
+        "the new group needs {needed} active nodes that are up, and `multiraft node list` shows {usable} with free \
+         disk space: start, activate or add nodes"
     )))
 }
 

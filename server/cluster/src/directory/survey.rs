@@ -1,5 +1,7 @@
 //! What the leader shows of the cluster and of its plan.
 
+use std::cmp::Reverse;
+
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_state::Health as Shown;
 use multiraft_proto::cluster::{
@@ -10,6 +12,7 @@ use tonic::Status;
 
 use super::Directory;
 use super::moves::recorded;
+use super::replacement::is_import;
 use crate::record::{is_directory, label};
 
 /// The most moves, and the most blocked groups, of a survey.
@@ -43,7 +46,14 @@ impl Directory {
                 (node.capacity_bytes, node.used_bytes) = (report.capacity_bytes, report.used_bytes);
             }
         }
-        let blocked: Vec<_> = self.shown(&self.planner.blocked()).collect();
+        let mut blocked: Vec<_> = self.shown(&self.planner.blocked()).collect();
+        if blocked.len() > MOST_SHOWN {
+            // A command that waits for an import or a new group looks for it in this list.
+            blocked.sort_by_cached_key(|it| {
+                let is_import = self.catalog.group(it.group_id).is_some_and(is_import);
+                Reverse((is_import, it.group_id))
+            });
+        }
         SurveyResponse {
             leader,
             move_count: count(self.moves.len()),

@@ -320,6 +320,15 @@ fn a_deleted_group_is_reported_only_if_it_holds_up_a_node() {
 }
 
 #[test]
+fn the_newest_blocked_group_is_listed_beside_a_thousand_others() {
+    let mut directory = cluster(3, 1010);
+    wish(&mut directory, 3, Wish::Leaving);
+    let blocked = directory.survey(1).blocked;
+    assert_eq!(blocked.len(), 1000);
+    assert!(blocked.iter().any(|it| it.name == "t1009"));
+}
+
+#[test]
 fn a_record_follows_only_its_own_group() {
     let mut directory = cluster(6, 1);
     let report = |directory: &mut Directory, id, nodes: &[u32], configuration| {

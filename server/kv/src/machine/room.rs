@@ -1,34 +1,49 @@
 //! The machine while its disk is full or fails.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use multiraft_engine::space::{Account, Priority};
 use multiraft_engine::types::{GroupId, NodeId};
 
 use super::KvMachine;
 use crate::error::KvError;
 
 impl KvMachine {
+    /// The account of the store's volume.
+    #[doc(hidden)]
+    pub fn account(&self) -> &Arc<Account> {
+        &self.inner.store.space.account
+    }
+
+    /// Whether the disk takes no command of this group, not even a deletion.
+    #[doc(hidden)]
+    pub fn lacks_room_for(&self, group: GroupId) -> bool {
+        let may_free = || self.inner.store.space.admits(Priority::Freeing);
+        self.lacks_room() && !(self.account().is_needed_by(group) && may_free())
+    }
+
     /// Whether the disk is full or nearly so: nothing may be proposed here. That ends by itself.
     pub fn lacks_room(&self) -> bool {
-        self.inner.store.space.lacks_room()
+        !self.inner.store.space.admits(Priority::Entries)
     }
 
     /// Whether there is only room for requests that bring nothing new, or not even for those.
     pub fn lacks_room_to_grow(&self) -> bool {
-        self.inner.store.space.lacks_room_to_grow()
+        !self.inner.store.space.admits(Priority::Puts)
     }
 
     /// The bytes that the disk takes before [`Self::lacks_room_to_grow`].
     #[doc(hidden)]
     pub fn room_to_grow(&self) -> u64 {
-        self.inner.store.space.room_to_grow().unwrap_or(0)
+        self.account().room(Priority::Puts)
     }
 
     /// Whether half of the reserve for deletions is used.
     #[doc(hidden)]
     pub fn lacks_room_to_share(&self) -> bool {
-        self.inner.store.space.lacks_room_to_share()
+        !self.account().admits(Priority::SharedEntries)
     }
 
     /// Whether the last checkpoint found no room: what is applied stays in memory meanwhile.
@@ -40,7 +55,7 @@ impl KvMachine {
     pub fn look_for_room(&self) {
         let space = &self.inner.store.space;
         let unstored = self.inner.unstored_bytes.load(Ordering::Relaxed);
-        space.note_free(space.free_bytes().saturating_sub(unstored as u64));
+        space.measure(unstored as u64);
         self.inner.store.device().check_again();
     }
 

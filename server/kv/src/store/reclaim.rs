@@ -120,13 +120,13 @@ impl Tree {
         let mut next = Some(Slice::empty());
         while next.is_some() && !self.is_retired() && !space.is_stopping() {
             let _reserved = space.reserve(self.disk_bytes());
-            let mut room = space.room_to_rewrite().max(1);
+            let mut room = space.account.room_to_rewrite().max(1);
             while room > 0
                 && let Some(first) = next.take()
             {
                 let bytes = room.min(STEP_BYTES);
                 next = self.ingest(|lsm| copy_values(lsm, &first, bytes))?;
-                room = (room - bytes).min(space.room_to_rewrite());
+                room = (room - bytes).min(space.account.room_to_rewrite());
             }
             self.purge(space)?;
             if next.is_some() && !self.outlasts_old_views() {

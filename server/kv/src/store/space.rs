@@ -1,28 +1,23 @@
-//! The free space of the store's disk, and waiting for space or for file descriptors.
+//! The store's claims on its volume's [`Account`], and waiting for space or for file descriptors.
 //!
 //! A full disk takes no checkpoint. Entries are then applied in memory up to the limit of unstored changes, and the apply
 //! stage waits for free space after that.
 //!
-//! Merges and rewrites need space before they free any. All of them together get half of the free space above 320 MiB, or up
-//! to 32 MiB if that is more.
+//! Merges and rewrites need space before they free any. They take turns within [`Account::room_to_rewrite`].
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use multiraft_engine::space::{Account, Claim, Priority, RESERVE_BYTES};
 use parking_lot::{Condvar, Mutex};
 
-use crate::disk_space::free_bytes;
+use crate::disk_space::volume;
 use crate::error::{StoreError, io_cause, is_transient};
 
-/// Free bytes that are kept for what is accepted already: with less, the node takes no more proposals. The log
-/// keeps as much.
-const RESERVE_BYTES: u64 = 256 << 20;
-/// Free bytes beyond the reserve that are kept for requests that bring nothing new: by deletions and compactions clients
-/// make room, and by renewals they keep what they have.
-const CLEARING_BYTES: u64 = 64 << 20;
 /// What a write needs beside its rows: indexes, manifests and directories.
 const OVERHEAD_BYTES: u64 = 1 << 20;
 /// The files and directories of a group's first checkpoint, with a margin.
@@ -35,8 +30,7 @@ pub(crate) struct Space {
     dir: PathBuf,
     /// The last checkpoint found no room.
     is_full: AtomicBool,
-    /// The last argument of [`Self::note_free`].
-    noted_bytes: AtomicU64,
+    pub account: Arc<Account>,
     is_stopping: AtomicBool,
     /// Held while a rewrite waits for its reservation, so that small ones cannot starve a large one.
     queue: Mutex<()>,
@@ -49,6 +43,7 @@ pub(crate) struct Space {
 pub(super) struct Reservation<'a> {
     space: &'a Space,
     bytes: u64,
+    _claim: Claim,
 }
 
 impl Drop for Reservation<'_> {
@@ -60,10 +55,11 @@ impl Drop for Reservation<'_> {
 
 impl Space {
     pub(super) fn new(dir: &Path) -> Self {
+        let path = dir.to_owned();
         Self {
             dir: dir.to_owned(),
             is_full: AtomicBool::new(false),
-            noted_bytes: AtomicU64::new(u64::MAX),
+            account: Account::new(RESERVE_BYTES, move || volume(&path)),
             is_stopping: AtomicBool::new(false),
             queue: Mutex::default(),
             reserved_bytes: Mutex::default(),
@@ -73,34 +69,35 @@ impl Space {
 
     /// Asks the file system.
     pub fn free_bytes(&self) -> u64 {
-        free_bytes(&self.dir).unwrap_or(u64::MAX)
+        self.account.measure().free_bytes
     }
 
-    /// Fails if a write of this size would fill the disk, which the log shares.
+    /// Reserves a write of this size. Fails if it would fill the disk, which the log shares.
+    pub fn claim(&self, bytes: u64) -> Result<Claim, StoreError> {
+        let bytes = bytes.saturating_add(OVERHEAD_BYTES);
+        let claim = self.account.claim(Priority::Accepted, bytes);
+        claim.map_err(|_| StoreError::Full)
+    }
+
+    /// The same for a write that has its [`Reservation`], or that is alone.
     pub fn check(&self, bytes: u64) -> Result<(), StoreError> {
-        if self.free_bytes() < bytes.saturating_add(OVERHEAD_BYTES) {
-            return Err(StoreError::Full);
-        }
-        Ok(())
+        self.claim(bytes).map(drop)
     }
 
-    /// The bytes that all rewrites may add before they free any. They stay out of the reserves, unless they are used already.
-    pub fn room_to_rewrite(&self) -> u64 {
-        let free = self.free_bytes();
-        let spare = free.saturating_sub(RESERVE_BYTES + CLEARING_BYTES);
-        (spare / 2).max((free / 3).min(CLEARING_BYTES / 2))
-    }
-
-    /// Waits until a rewrite of at most `bytes` fits into [`Self::room_to_rewrite`] beside the others. A larger one waits until
+    /// Waits until a rewrite of at most `bytes` fits into [`Account::room_to_rewrite`] beside the others. A larger one waits until
     /// it is alone, and must limit itself.
     pub(super) fn reserve(&self, bytes: u64) -> Reservation<'_> {
         let _queue = self.queue.lock();
         let mut reserved = self.reserved_bytes.lock();
-        while *reserved > 0 && *reserved + bytes > self.room_to_rewrite() {
+        while *reserved > 0 && *reserved + bytes > self.account.room_to_rewrite() {
             self.released.wait(&mut reserved);
         }
         *reserved += bytes;
-        Reservation { space: self, bytes }
+        Reservation {
+            space: self,
+            bytes,
+            _claim: self.account.hold(bytes.min(self.account.room_to_rewrite())),
+        }
     }
 
     #[cfg(test)]
@@ -110,7 +107,7 @@ impl Space {
 
     /// Fails while less than half of the reserve is free.
     pub fn check_reserve(&self) -> Result<(), StoreError> {
-        self.check(RESERVE_BYTES / 2)
+        self.check(self.account.floor(Priority::Entries) / 2)
     }
 
     /// Notes whether a checkpoint found room.
@@ -121,10 +118,11 @@ impl Space {
         }
     }
 
-    /// Notes the free bytes that remain once all applied entries are stored.
-    pub fn note_free(&self, free_bytes: u64) {
-        self.noted_bytes.store(free_bytes, Ordering::Relaxed);
-        if self.is_full() && free_bytes >= RESERVE_BYTES && !self.lacks_inodes() {
+    /// Measures the volume. `unstored_bytes` are those of applied entries that no checkpoint has yet.
+    pub fn measure(&self, unstored_bytes: u64) {
+        self.account.set_unstored(unstored_bytes);
+        self.account.measure();
+        if self.is_full() && self.account.admits(Priority::Freeing) && !self.lacks_inodes() {
             self.is_full.store(false, Ordering::Relaxed);
         }
     }
@@ -140,25 +138,9 @@ impl Space {
         self.is_full.load(Ordering::Relaxed)
     }
 
-    /// Whether there is no room for any request.
-    pub fn lacks_room(&self) -> bool {
-        self.is_full() || self.noted_bytes.load(Ordering::Relaxed) < RESERVE_BYTES
-    }
-
-    /// Whether there is no room for anything new.
-    pub fn lacks_room_to_grow(&self) -> bool {
-        self.is_full() || self.room_to_grow().is_none()
-    }
-
-    /// Whether half of the reserve for deletions is used.
-    pub fn lacks_room_to_share(&self) -> bool {
-        self.noted_bytes.load(Ordering::Relaxed) < RESERVE_BYTES + CLEARING_BYTES / 2
-    }
-
-    /// The free bytes above the reserves. `None`: the reserves are in use.
-    pub fn room_to_grow(&self) -> Option<u64> {
-        let free = self.noted_bytes.load(Ordering::Relaxed);
-        free.checked_sub(RESERVE_BYTES + CLEARING_BYTES)
+    /// Whether work of this priority has room.
+    pub fn admits(&self, priority: Priority) -> bool {
+        !self.is_full() && self.account.admits(priority)
     }
 
     /// Repeats a write until it finds room and descriptors, or the node stops.

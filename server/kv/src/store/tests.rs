@@ -5,6 +5,8 @@ use std::process::Command;
 
 use multiraft_proto::mvccpb::KeyValue;
 
+use multiraft_engine::space::{Account, Volume};
+
 use super::*;
 use crate::disk_space::free_bytes;
 use crate::keys::Dropped;
@@ -288,7 +290,8 @@ fn an_open_store_and_a_newer_one_are_refused() {
 #[test]
 fn what_brings_nothing_new_has_room_for_longer() {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
+    let mut space = Space::new(dir.path());
+    space.account = Account::fixed(Volume::large(1000 << 20));
     for (free_mib, lacks_room_to_grow, lacks_room) in [
         (1000, false, false),
         (320, false, false),
@@ -297,8 +300,11 @@ fn what_brings_nothing_new_has_room_for_longer() {
         (255, true, true),
         (1000, false, false),
     ] {
-        store.space.note_free(free_mib << 20);
-        let lacks = (store.space.lacks_room_to_grow(), store.space.lacks_room());
+        space.measure((1000 - free_mib) << 20);
+        let lacks = (
+            !space.admits(Priority::Puts),
+            !space.admits(Priority::Entries),
+        );
         assert_eq!(lacks, (lacks_room_to_grow, lacks_room), "{free_mib} MiB");
     }
 }
@@ -470,9 +476,9 @@ fn a_disk_without_inodes_stays_full() {
     fs::create_dir(&ballast).unwrap();
     assert!((0..64).any(|name| File::create(ballast.join(name.to_string())).is_err()));
     space.note_write(true);
-    space.note_free(1 << 30);
+    space.measure(0);
     assert!(space.is_full());
     fs::remove_dir_all(ballast).unwrap();
-    space.note_free(1 << 30);
+    space.measure(0);
     assert!(!space.is_full());
 }

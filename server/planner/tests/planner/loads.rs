@@ -139,6 +139,18 @@ fn a_full_disk_is_relieved_down_to_the_threshold() {
 }
 
 #[test]
+fn groups_without_a_size_leave_only_a_disk_that_is_full() {
+    let mut cluster = Cluster::new("abcc");
+    cluster.create(10, 3, 0);
+    cluster.settle();
+    cluster.fill(3, 85);
+    assert_eq!(cluster.settle(), []);
+    cluster.fill(3, 100);
+    cluster.settle();
+    assert_eq!(cluster.replicas()[&3], 0);
+}
+
+#[test]
 fn a_disk_above_the_limit_is_the_last_resort() {
     let mut cluster = Cluster::new("abcc");
     cluster.fill(3, 93);

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use multiraft_engine::raft::membership::MemberRole;
+use multiraft_engine::space::Priority;
 use multiraft_engine::state_machine::{StateMachine, Withdrawal};
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_server_cluster::internal::recovery::is_export_kept;
@@ -58,11 +59,13 @@ impl Agent {
             {
                 return Ok(());
             }
-            if machine.room_to_grow() <= 2 * machine.bytes_now(group) {
+            // etcd's format takes up to twice the size of the keys.
+            let bytes = 2 * machine.bytes_now(group) + 1;
+            let Ok(_claim) = machine.account().claim(Priority::Optional, bytes) else {
                 // `store salvage` reads only the last checkpoint.
                 StateMachine::flush_group(&*machine, group)?;
                 return Err("the disk has no room for the export".into());
-            }
+            };
             let backup = machine.backup(group, status.commit, &|| true)?;
             fs::create_dir_all(&dir)?;
             File::open(dir.join(".."))?.sync_all()?;

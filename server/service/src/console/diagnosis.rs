@@ -225,8 +225,7 @@ pub(super) fn of_cluster(
             effect.to_owned()
         };
         let mut disks = nodes.iter().filter_map(|node| node.log);
-        let may_be_disk = health == Health::Quota
-            && disks.any(|log| (1..LOW_DISK_BYTES).contains(&log.free_bytes));
+        let may_be_disk = health == Health::Quota && disks.any(|log| is_disk_low(&log));
         let title = |id| {
             let name = name(id).unwrap_or_default();
             if may_be_disk {
@@ -354,7 +353,7 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
     match (
         node.condition(),
         node.certificate_days,
-        node.log.map(|log| log.free_bytes),
+        node.log.filter(is_disk_low).map(|log| log.free_bytes),
     ) {
         (NodeCondition::Failed, ..) => found(
             Health::Damaged,
@@ -386,7 +385,7 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
             );
             found(Health::Quota, "needs new certificates", &cause, vec![renew])
         }
-        (NodeCondition::Serving, _, Some(free @ 1..LOW_DISK_BYTES)) => found(
+        (NodeCondition::Serving, _, Some(free)) => found(
             Health::Quota,
             "is running out of disk",
             &format!("{} are free.", ByteSize(free)),
@@ -394,4 +393,10 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
         ),
         (NodeCondition::Serving, ..) => planner::unheard(id, state?),
     }
+}
+
+/// A small volume is low when half of it is used.
+fn is_disk_low(log: &multiraft_proto::admin::LogStatus) -> bool {
+    let is_half_used = log.capacity_bytes == 0 || log.free_bytes < log.capacity_bytes / 2;
+    is_half_used && (1..LOW_DISK_BYTES).contains(&log.free_bytes)
 }

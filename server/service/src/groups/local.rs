@@ -173,7 +173,7 @@ impl Backend for HostBackend {
         command: Bytes,
         timeline: Option<&Arc<Timeline>>,
     ) -> Result<ApplyOutcome, BackendError> {
-        if self.host.machine().lacks_room() || self.verdicts().declined.contains(&group) {
+        if self.host.machine().lacks_room_for(group) || self.verdicts().declined.contains(&group) {
             return Err(BackendError::DiskFull);
         }
         if self.host.machine().is_stopped() {

@@ -65,14 +65,10 @@ impl NodeParts {
 
     /// The same of the data directory's file system: all its bytes, and the free ones.
     pub(crate) async fn disk_space(&self) -> Option<(u64, u64)> {
-        let dir = self.about.data_dir.clone();
+        let account = Arc::clone(self.host.machine().account());
         let question = move || {
-            let disk = rustix::fs::statvfs(dir).ok()?;
-            Some(
-                [disk.f_blocks, disk.f_bavail]
-                    .map(|blocks| blocks.saturating_mul(disk.f_frsize))
-                    .into(),
-            )
+            let volume = account.measure();
+            (volume.capacity_bytes > 0).then_some((volume.capacity_bytes, volume.free_bytes))
         };
         self.gate.backend().disk_space.ask(question).await
     }

@@ -222,6 +222,7 @@ impl Operations {
         let backend = self.node.gate.backend();
         let view = Upload {
             parts: receiver,
+            claim: self.node.host.machine().account().hold(0),
             dir: PathBuf::from(&self.node.about.data_dir),
             quota: (backend.records().policy(group).quota_bytes)
                 .unwrap_or_else(|| backend.quota_of(group, name)),

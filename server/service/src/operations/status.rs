@@ -115,6 +115,7 @@ impl Operations {
             pinned_by,
             pinned_bytes,
             free_bytes: space.free_bytes,
+            capacity_bytes: self.node.log.account().volume().capacity_bytes,
             has_room: self.node.log.has_room(),
             durable_entries: Some(self.node.log.durable_entries().get()),
             fsyncs: Some(self.node.log.metrics().syncs.get()),

@@ -14,6 +14,7 @@ use std::time::Duration;
 use multiraft_engine::host::Host;
 use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::snapshot::is_worth_saving;
+use multiraft_engine::space::Priority;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::KvMachine;
 use multiraft_logdb::LogDb;
@@ -24,6 +25,8 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// The node's limit is so many of a group's byte thresholds, and [`BYTES_PER_GROUP`] for each group.
 const THRESHOLDS: u64 = 4;
 const BYTES_PER_GROUP: u64 = 256 << 10;
+/// The default threshold, of which a small volume gets its share.
+const USUAL_THRESHOLD_BYTES: u64 = 64 << 20;
 /// A nearly full disk empties each log of this size.
 const SMALL_BYTES: u64 = 1 << 20;
 /// A group that has shrunk to half its size, and by this much, gives up the deleted data in its log and its snapshot.
@@ -48,9 +51,12 @@ struct Planner {
 }
 
 impl Planner {
-    /// Gives groups, and the number of entries that each keeps.
-    fn plan(&mut self, mut sizes: Vec<Size>, lacks_room: bool) -> Vec<(GroupId, u64)> {
+    /// Gives groups, and the number of entries that each keeps. `room_bytes` are free above the floor of puts.
+    fn plan(&mut self, mut sizes: Vec<Size>, room_bytes: u64) -> Vec<(GroupId, u64)> {
+        let lacks_room = room_bytes == 0;
+        // Entries take up to twice their size, and should leave the rest of a filling disk to the store.
         let limit = (self.threshold_bytes.saturating_mul(THRESHOLDS))
+            .min(room_bytes / 2)
             .saturating_add(BYTES_PER_GROUP * sizes.len() as u64);
         let (mut plan, peaks) = (Vec::new(), std::mem::take(&mut self.peaks));
         sizes.retain(|size| {
@@ -60,8 +66,7 @@ impl Planner {
                 .max(size.state_bytes);
             let has_shrunk = size.state_bytes + size.state_bytes.max(SHRUNK_BYTES) <= peak;
             let is_cheap = !size.is_alone || is_worth_saving(size.log_bytes, size.state_bytes);
-            let is_emptied =
-                has_shrunk || (lacks_room && is_cheap && size.log_bytes >= SMALL_BYTES);
+            let is_emptied = has_shrunk || (lacks_room && size.log_bytes >= SMALL_BYTES);
             self.peaks
                 .insert(size.group, if is_emptied { 0 } else { peak });
             plan.extend(is_emptied.then_some((size.group, 0)));
@@ -81,15 +86,21 @@ impl Planner {
     }
 }
 
-/// Never ends. `threshold_bytes` is the log size at which the engine compacts one group.
+/// The log size at which the engine compacts one group.
+pub(crate) fn threshold(setting_bytes: u64, log: &LogDb) -> u64 {
+    let volume = log.account().volume();
+    volume.limit(setting_bytes, USUAL_THRESHOLD_BYTES)
+}
+
+/// Never ends.
 pub(crate) async fn bound(
     host: Arc<Host<KvMachine>>,
     log: Arc<LogDb>,
     events: Arc<EventHub>,
-    threshold_bytes: u64,
+    setting_bytes: u64,
 ) {
     let mut planner = Planner {
-        threshold_bytes,
+        threshold_bytes: threshold(setting_bytes, &log),
         peaks: BTreeMap::new(),
     };
     loop {
@@ -110,7 +121,8 @@ pub(crate) async fn bound(
             }),
         };
         let sizes = log.sizes().into_iter().map(size).collect();
-        for (group, kept) in planner.plan(sizes, host.machine().lacks_room_to_grow()) {
+        let room_bytes = log.account().room(Priority::Puts);
+        for (group, kept) in planner.plan(sizes, room_bytes.min(host.machine().room_to_grow())) {
             host.shorten_log(group, kept);
         }
     }
@@ -132,8 +144,8 @@ mod tests {
         }
     }
 
-    fn plan(planner: &mut Planner, sizes: &[Size], lacks_room: bool) -> Vec<(u32, u64)> {
-        let plan = planner.plan(sizes.to_vec(), lacks_room).into_iter();
+    fn plan(planner: &mut Planner, sizes: &[Size], room_mib: u64) -> Vec<(u32, u64)> {
+        let plan = planner.plan(sizes.to_vec(), room_mib * MIB).into_iter();
         plan.map(|(group, kept)| (group.0, kept)).collect()
     }
 
@@ -145,14 +157,15 @@ mod tests {
         };
         let (small, costly) = (size(1, 5, 100, false), size(2, 90, 1000, true));
         assert_eq!(
-            plan(planner, &[small, costly, size(3, 30, 1, false)], false),
+            plan(planner, &[small, costly, size(3, 30, 1, false)], 1000),
             []
         );
         let sizes = [small, costly, size(3, 30, 1, false), size(4, 32, 1, true)];
-        assert_eq!(plan(planner, &sizes, false), [(4, 25), (3, 25)]);
-        assert_eq!(plan(planner, &sizes, true), [(1, 0), (3, 0), (4, 0)]);
+        assert_eq!(plan(planner, &sizes, 1000), [(4, 25), (3, 25)]);
+        assert_eq!(plan(planner, &sizes, 20), [(4, 25), (3, 25), (1, 25)]);
         let shrunk = [small, size(2, 0, 400, true)];
-        assert_eq!(plan(planner, &shrunk, false), [(2, 0)]);
-        assert_eq!(plan(planner, &shrunk, false), []);
+        assert_eq!(plan(planner, &shrunk, 1000), [(2, 0)]);
+        assert_eq!(plan(planner, &shrunk, 1000), []);
+        assert_eq!(plan(planner, &sizes, 0), [(1, 0), (2, 0), (3, 0), (4, 0)]);
     }
 }

@@ -6,3 +6,4 @@ pub mod corruption;
 pub mod log_size;
 pub mod saturation;
 pub mod scrub;
+pub(crate) mod waiting_snapshots;

@@ -13,6 +13,7 @@ use multiraft_engine::raft::read_index::ReadMode;
 use multiraft_engine::raft::{CommitNotice, Limits};
 use multiraft_engine::shard::{ApplyTask, Fetch, PeerBudget, Shard, ShardInput};
 use multiraft_engine::snapshot::{SnapshotStore, SnapshotTask};
+use multiraft_engine::space::{self, Account};
 use multiraft_engine::start::{forget_left, load};
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::traits::{GroupWrite, Log, StoredGroup, WriteBatch};
@@ -307,10 +308,12 @@ impl Node {
         self.config.incarnation = self.incarnation;
         let marks = Arc::new(Marks::default());
         log.set_observer(Arc::<Marks>::clone(&marks));
-        let budget = Arc::<PeerBudget>::default();
-        if seed.is_multiple_of(2) {
-            budget.set_spare_bytes(0); // unused snapshot files go early
-        }
+        let volume = if seed.is_multiple_of(2) {
+            space::Volume::large(0) // unused snapshot files go early
+        } else {
+            space::Volume::UNLIMITED
+        };
+        let budget = Arc::new(PeerBudget::new(Account::fixed(volume)));
         let mut config = self.config.clone();
         if seed.is_multiple_of(8) {
             // A few entries for a slow peer exceed the budget.

@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use multiraft_engine::snapshot::{SnapshotOut, SnapshotView};
+use multiraft_engine::space::{Claim, Priority};
 use multiraft_kv::backup::{self, Bump, Imported, Restored, legacy};
-use multiraft_kv::disk_space::free_bytes;
 use multiraft_proto::admin::{Backup, ImportResponse};
 use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
@@ -19,8 +19,6 @@ const MAX_PART_BYTES: usize = 1 << 20;
 const HASH_BYTES: usize = 32;
 /// Databases have a multiple of this length: more of them tell that a hash follows.
 const SECTOR_BYTES: u64 = 512;
-/// How much comes between two looks at the room that is left.
-const LOOK_BYTES: u64 = 64 << 20;
 /// The most oversized keys that a response lists.
 const MAX_LISTED_KEYS: usize = 10;
 
@@ -29,6 +27,8 @@ pub(super) struct Upload {
     pub parts: mpsc::Receiver<Option<Vec<u8>>>,
     /// Where there is room for it.
     pub dir: PathBuf,
+    /// The space of the spooled file, and afterwards that of the group's state. The snapshot has a claim of its own.
+    pub claim: Claim,
     /// Bytes that a group may have; 0: any.
     pub quota: u64,
     /// A tenant comes back, so its data must not be refused.
@@ -56,6 +56,8 @@ impl SnapshotView for Upload {
         let done = self.done.take().expect("a view is written once");
         let (imported, backup) = incoming.import(self.bump, &mut Awaited { out, by: &done })?;
         let is_full = self.check_quota(imported.restored)?;
+        self.claim
+            .extend(Priority::Accepted, imported.restored.bytes)?;
         let listed = imported.oversized.iter().take(MAX_LISTED_KEYS);
         let response = ImportResponse {
             sha256: backup.sha256.clone(),
@@ -85,7 +87,6 @@ impl Upload {
         } else {
             Framing::File
         };
-        let mut looked = 0;
         while let Some(data) = next {
             match framing {
                 Framing::File if data.len() > MAX_PART_BYTES => {
@@ -98,11 +99,9 @@ impl Upload {
                     incoming.take(&length.to_le_bytes())?;
                 }
             }
+            self.claim.extend(Priority::Puts, data.len() as u64)?;
             incoming.take(&data)?;
-            if incoming.bytes >= looked + LOOK_BYTES {
-                looked = incoming.bytes;
-                self.check_room(looked)?;
-            }
+            self.claim.on_written(data.len() as u64);
             next = self.next_part()?;
         }
         Ok((incoming, framing))
@@ -111,14 +110,6 @@ impl Upload {
     fn next_part(&mut self) -> io::Result<Option<Vec<u8>>> {
         let part = self.parts.blocking_recv();
         part.ok_or_else(|| invalid("it did not come whole"))
-    }
-
-    /// The state is written twice more: as a snapshot, and into the store. Other groups would stop on a full disk.
-    fn check_room(&self, bytes: u64) -> io::Result<()> {
-        if free_bytes(&self.dir)? < 2 * bytes {
-            return Err(ErrorKind::StorageFull.into());
-        }
-        Ok(())
     }
 
     /// A group at its quota takes hardly any put: it would stand still from its first moment on. Returns whether it is.

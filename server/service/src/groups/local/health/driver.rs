@@ -37,6 +37,10 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
             monitor.inputs.lock().push(outcome);
         }
         node.judge();
+        let needing = Arc::clone(&node.gate.backend().verdicts().needing);
+        for account in [node.log.account(), node.host.machine().account()] {
+            account.set_needed(Arc::clone(&needing));
+        }
         let actions = std::mem::take(&mut monitor.stepper.lock().actions);
         for action in actions {
             match action {

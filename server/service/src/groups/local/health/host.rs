@@ -58,9 +58,6 @@ impl HostDriver {
     pub async fn measure(&self) {
         let machine = Arc::clone(self.host.machine());
         self.room.ask(move || machine.look_for_room()).await;
-        self.host
-            .peer_budget()
-            .set_spare_bytes(self.host.machine().room_to_grow());
     }
 
     /// Logs a change, and tells the health service of a new condition.

@@ -1,0 +1,245 @@
+//! The account of a volume's free space. The log, the store, snapshot files, imports and exports all ask it before they write.
+//!
+//! Each kind of work has a [`Priority`], and each priority a floor: the free bytes that it must leave to the higher ones.
+//! A writer takes a [`Claim`] for its bytes, so that two writers do not count on the same ones.
+//!
+//! A snapshot file is a *loan* (`loans.rs`). Its bytes count as free for puts and entries, so it causes no refusal.
+//!
+//! The account has no clock, and does I/O only through its gauge. `docs/operations/resources.md` explains the figures.
+
+mod claim;
+mod loans;
+mod priority;
+mod slots;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+pub use self::claim::Claim;
+use self::claim::Claims;
+pub use self::loans::Purpose;
+pub use self::priority::{Priority, RESERVE_BYTES, Volume};
+pub use self::slots::{Slot, Slots};
+use crate::types::GroupId;
+
+/// Why the account refuses a claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "no room on the disk: {} MiB are needed, and {} MiB are free above the reserve",
+    .needed_bytes.div_ceil(1 << 20),
+    .room_bytes >> 20
+)]
+pub struct NoRoom {
+    pub needed_bytes: u64,
+    pub room_bytes: u64,
+}
+
+impl From<NoRoom> for io::Error {
+    fn from(error: NoRoom) -> Self {
+        Self::new(io::ErrorKind::StorageFull, error)
+    }
+}
+
+/// See the module's documentation.
+pub struct Account {
+    gauge: Box<dyn Fn() -> io::Result<Volume> + Send + Sync>,
+    /// The reserve of a large volume.
+    full_reserve_bytes: u64,
+    /// Never locked during I/O.
+    ledger: Mutex<Ledger>,
+    /// The outcome of the last measurement, for readers on the path of a request.
+    reserve_bytes: AtomicU64,
+    balance_bytes: AtomicU64,
+}
+
+struct Ledger {
+    /// The last measurement, less the bytes that claims have written since.
+    volume: Volume,
+    /// Applied entries that the store has yet to write.
+    unstored_bytes: u64,
+    claims: Claims,
+    /// The loans whose files are not begun.
+    booked: BTreeMap<GroupId, Weak<Claim>>,
+    /// The groups that cannot commit without this volume.
+    needed: Arc<BTreeSet<GroupId>>,
+    /// The number of claims that were refused.
+    refusals: u64,
+}
+
+impl Ledger {
+    /// The bytes that will be free when the store has caught up.
+    fn free_bytes(&self) -> u64 {
+        self.volume.free_bytes.saturating_sub(self.unstored_bytes)
+    }
+
+    fn unclaimed_bytes(&self) -> u64 {
+        let claimed = self.claims.totals().unwritten_bytes;
+        self.free_bytes().saturating_sub(claimed)
+    }
+
+    fn check(&mut self, needed_bytes: u64, room_bytes: u64) -> Result<(), NoRoom> {
+        if needed_bytes <= room_bytes {
+            return Ok(());
+        }
+        self.refusals += 1;
+        Err(NoRoom {
+            needed_bytes,
+            room_bytes,
+        })
+    }
+}
+
+impl Account {
+    /// `reserve_bytes` is the reserve of a large volume, usually [`RESERVE_BYTES`]. `gauge` asks the file system.
+    pub fn new(
+        reserve_bytes: u64,
+        gauge: impl Fn() -> io::Result<Volume> + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        let account = Self {
+            gauge: Box::new(gauge),
+            full_reserve_bytes: reserve_bytes,
+            ledger: Mutex::new(Ledger {
+                volume: Volume::UNLIMITED,
+                unstored_bytes: 0,
+                claims: Claims::default(),
+                booked: BTreeMap::new(),
+                needed: Arc::default(),
+                refusals: 0,
+            }),
+            reserve_bytes: AtomicU64::new(0),
+            balance_bytes: AtomicU64::new(u64::MAX),
+        };
+        account.measure();
+        Arc::new(account)
+    }
+
+    /// The account of a volume that never changes.
+    pub fn fixed(volume: Volume) -> Arc<Self> {
+        Self::new(RESERVE_BYTES, move || Ok(volume))
+    }
+
+    /// Asks the file system, and may block. A failed measurement leaves the last one in force.
+    pub fn measure(&self) -> Volume {
+        let lent_before = self.ledger.lock().claims.totals().lent_bytes;
+        let measured = (self.gauge)();
+        let mut ledger = self.ledger.lock();
+        if let Ok(volume) = measured {
+            ledger.volume = volume;
+        }
+        // The reserve never shrinks. A volume in a shared pool reports a smaller size as its neighbours fill that pool.
+        let reserve = ledger.volume.scale(self.full_reserve_bytes);
+        let reserve = reserve.max(self.reserve_bytes.load(Ordering::Relaxed));
+        // The measurement may include a file that was deleted meanwhile.
+        let lent = ledger.claims.totals().lent_bytes.max(lent_before);
+        let balance = loans::balance(ledger.free_bytes(), lent, reserve);
+        self.reserve_bytes.store(reserve, Ordering::Relaxed);
+        self.balance_bytes.store(balance, Ordering::Relaxed);
+        ledger.volume
+    }
+
+    /// The last measurement.
+    pub fn volume(&self) -> Volume {
+        self.ledger.lock().volume
+    }
+
+    /// Sets the bytes of applied entries that the store has yet to write. The next measurement counts them as used.
+    pub fn set_unstored(&self, bytes: u64) {
+        self.ledger.lock().unstored_bytes = bytes;
+    }
+
+    /// Names the groups whose entries count as [`Priority::Freeing`]: each of their quorums has a voter that lacks room.
+    pub fn set_needed(&self, groups: Arc<BTreeSet<GroupId>>) {
+        self.ledger.lock().needed = groups;
+    }
+
+    pub fn is_needed_by(&self, group: GroupId) -> bool {
+        self.ledger.lock().needed.contains(&group)
+    }
+
+    /// The free bytes that work of this priority must leave.
+    pub fn floor(&self, priority: Priority) -> u64 {
+        priority.floor(self.reserve_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Whether the volume is above the floor of this priority, by the last measurement.
+    pub fn admits(&self, priority: Priority) -> bool {
+        self.fits(priority, 0)
+    }
+
+    /// Whether it stays so after a write of this size.
+    pub fn fits(&self, priority: Priority, bytes: u64) -> bool {
+        self.level(priority) >= self.floor(priority).saturating_add(bytes)
+    }
+
+    /// The bytes above the floor of this priority, by the last measurement.
+    pub fn room(&self, priority: Priority) -> u64 {
+        self.level(priority).saturating_sub(self.floor(priority))
+    }
+
+    /// The free bytes as this priority sees them. The claims of other work hold up only optional work.
+    fn level(&self, priority: Priority) -> u64 {
+        match priority {
+            Priority::Accepted | Priority::Control => self.volume().free_bytes,
+            Priority::Freeing => self.ledger.lock().free_bytes(),
+            Priority::Entries | Priority::SharedEntries | Priority::Puts => {
+                self.balance_bytes.load(Ordering::Relaxed)
+            }
+            Priority::Optional | Priority::Spare => self.ledger.lock().unclaimed_bytes(),
+        }
+    }
+
+    /// Measures the volume, and reserves bytes beside the other claims.
+    pub fn claim(self: &Arc<Self>, priority: Priority, bytes: u64) -> Result<Claim, NoRoom> {
+        let claim = self.hold(0);
+        claim.extend(priority, bytes)?;
+        Ok(claim)
+    }
+
+    /// Reserves bytes without a check, for a writer that limits itself by [`Self::room_to_rewrite`].
+    pub fn hold(self: &Arc<Self>, bytes: u64) -> Claim {
+        let id = self.ledger.lock().claims.open(bytes, None);
+        Claim::new(self, id)
+    }
+
+    /// The bytes that a further claim of this priority can get.
+    fn room_to_claim(&self, ledger: &Ledger, priority: Priority) -> u64 {
+        let level = match priority {
+            Priority::Accepted | Priority::Control => ledger.volume.free_bytes,
+            Priority::Freeing => ledger.free_bytes(),
+            Priority::Entries | Priority::SharedEntries => {
+                let balance = self.balance_bytes.load(Ordering::Relaxed);
+                balance.saturating_sub(ledger.claims.totals().unwritten_bytes)
+            }
+            Priority::Puts | Priority::Optional | Priority::Spare => ledger.unclaimed_bytes(),
+        };
+        level.saturating_sub(self.floor(priority))
+    }
+
+    /// The bytes that all rewrites of the store may add before they free any: half of the room for puts. A volume without
+    /// that room gives them a small part of its reserve.
+    pub fn room_to_rewrite(&self) -> u64 {
+        let free = self.measure().free_bytes;
+        let above_reserve = free.saturating_sub(self.floor(Priority::Puts));
+        let within_reserve = (free / 3).min(self.floor(Priority::Freeing));
+        (above_reserve / 2).max(within_reserve)
+    }
+
+    /// Whether spare segments and unused files should be deleted: the volume is low, or a claim was refused since the
+    /// caller's last question. `refusals` is the caller's memory of that question.
+    pub fn wants_spares(&self, refusals: &mut u64) -> bool {
+        let now = self.ledger.lock().refusals;
+        std::mem::replace(refusals, now) != now || !self.admits(Priority::Spare)
+    }
+}
+
+impl std::fmt::Debug for Account {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_tuple("Account").field(&self.volume()).finish()
+    }
+}

@@ -1,0 +1,161 @@
+//! Bytes that one writer has reserved.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::loans::Loan;
+use super::{Account, NoRoom, Priority};
+
+/// A reservation, which ends when it is dropped. The claim of a snapshot file lives as long as that file.
+#[must_use]
+#[derive(Debug)]
+pub struct Claim {
+    account: Arc<Account>,
+    id: u64,
+}
+
+impl Claim {
+    pub(super) fn new(account: &Arc<Account>, id: u64) -> Self {
+        let account = Arc::clone(account);
+        Self { account, id }
+    }
+
+    /// Measures the volume, and reserves further bytes.
+    pub fn extend(&self, priority: Priority, bytes: u64) -> Result<(), NoRoom> {
+        self.account.measure();
+        let mut ledger = self.account.ledger.lock();
+        let room = self.account.room_to_claim(&ledger, priority);
+        ledger.check(bytes, room)?;
+        ledger
+            .claims
+            .change(self.id, |entry| entry.unwritten_bytes += bytes);
+        Ok(())
+    }
+
+    /// The file system has taken these bytes, so they are no longer reserved.
+    pub fn on_written(&self, bytes: u64) {
+        let mut ledger = self.account.ledger.lock();
+        ledger.volume.free_bytes = ledger.volume.free_bytes.saturating_sub(bytes);
+        ledger.claims.change(self.id, |entry| {
+            entry.unwritten_bytes = entry.unwritten_bytes.saturating_sub(bytes);
+            entry.written_bytes += bytes;
+        });
+    }
+
+    /// The file is whole. The rest of its estimate is free again.
+    pub fn on_finished(&self) {
+        self.account.ledger.lock().claims.change(self.id, |entry| {
+            entry.unwritten_bytes = entry.loan.map_or(0, |loan| loan.growth_bytes);
+            entry.is_finished = true;
+        });
+    }
+
+    /// Measures the volume, and fails if this is a loan that the account needs back.
+    pub fn check_recall(&self) -> Result<(), NoRoom> {
+        self.account.measure();
+        let ledger = self.account.ledger.lock();
+        let entry = &ledger.claims.entries[&self.id];
+        if self.account.recalls(&ledger, entry) {
+            return Err(NoRoom {
+                needed_bytes: entry.bytes(),
+                room_bytes: 0,
+            });
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        let mut ledger = self.account.ledger.lock();
+        if let Some(loan) = ledger.claims.close(self.id).loan
+            && (ledger.booked.get(&loan.group)).is_some_and(|it| it.strong_count() == 0)
+        {
+            ledger.booked.remove(&loan.group);
+        }
+    }
+}
+
+/// The ledger's line for one claim.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Entry {
+    pub unwritten_bytes: u64,
+    pub written_bytes: u64,
+    pub is_finished: bool,
+    pub loan: Option<Loan>,
+}
+
+impl Entry {
+    pub fn bytes(&self) -> u64 {
+        self.unwritten_bytes + self.written_bytes
+    }
+}
+
+/// Sums over all claims.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Totals {
+    pub unwritten_bytes: u64,
+    /// The written bytes of loans.
+    pub lent_bytes: u64,
+    pub large_loans: u64,
+    pub small_loan_bytes: u64,
+}
+
+impl Totals {
+    /// Adds or subtracts an entry.
+    fn count(&mut self, entry: &Entry, apply: fn(u64, u64) -> u64) {
+        self.unwritten_bytes = apply(self.unwritten_bytes, entry.unwritten_bytes);
+        let Some(loan) = entry.loan else {
+            return;
+        };
+        self.lent_bytes = apply(self.lent_bytes, entry.written_bytes);
+        if loan.is_large {
+            self.large_loans = apply(self.large_loans, 1);
+        } else {
+            self.small_loan_bytes = apply(self.small_loan_bytes, entry.bytes());
+        }
+    }
+}
+
+/// The open claims.
+#[derive(Default)]
+pub(super) struct Claims {
+    entries: BTreeMap<u64, Entry>,
+    totals: Totals,
+    last_id: u64,
+}
+
+impl Claims {
+    pub fn totals(&self) -> Totals {
+        self.totals
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (u64, &Entry)> {
+        self.entries.iter().map(|(id, entry)| (*id, entry))
+    }
+
+    pub fn open(&mut self, unwritten_bytes: u64, loan: Option<Loan>) -> u64 {
+        let entry = Entry {
+            unwritten_bytes,
+            loan,
+            ..Entry::default()
+        };
+        self.last_id += 1;
+        self.totals.count(&entry, u64::wrapping_add);
+        self.entries.insert(self.last_id, entry);
+        self.last_id
+    }
+
+    pub fn change(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
+        let entry = self.entries.get_mut(&id).expect("its claim is open");
+        self.totals.count(entry, u64::wrapping_sub);
+        change(entry);
+        self.totals.count(entry, u64::wrapping_add);
+    }
+
+    fn close(&mut self, id: u64) -> Entry {
+        let entry = self.entries.remove(&id).expect("its claim is open");
+        self.totals.count(&entry, u64::wrapping_sub);
+        entry
+    }
+}

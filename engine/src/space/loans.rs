@@ -1,0 +1,182 @@
+//! Snapshot files, which borrow their space.
+//!
+//! A loan's bytes count as free for puts and entries. Otherwise: 1. a wiped peer needs a snapshot of each group; 2. the files
+//! take the leader below its reserve; 3. it refuses puts, hands its groups over and deletes the files; 4. the next leader does
+//! the same.
+//!
+//! A file for a transfer may borrow from the reserve, because a replica could not leave a full volume otherwise:
+//!
+//! | Loans | Must leave | Recalled below |
+//! |---|---|---|
+//! | Any number | The floor of [`Priority::Optional`] | 3/8 of the reserve |
+//! | One large loan | Half of the reserve | The same |
+//! | Small loans, up to 1/32 of the reserve together | The floor of [`Priority::Freeing`] | Never |
+
+use std::sync::Arc;
+
+use super::claim::Entry;
+use super::{Account, Claim, Ledger, NoRoom, Priority};
+use crate::types::GroupId;
+
+/// Why a snapshot file is written here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// A peer or an operator needs it for a moment.
+    Transfer,
+    /// A sole voter keeps it in place of its log and its older file.
+    Fallback,
+    /// The same without such a log. This file frees nothing, so it waits for ample room.
+    NewFallback,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Loan {
+    pub group: GroupId,
+    pub is_large: bool,
+    /// The bytes by which the store grows when it installs the file.
+    pub growth_bytes: u64,
+}
+
+/// The free bytes as puts and entries see them. Loans stop counting as free if their recall has not helped.
+pub(super) fn balance(free_bytes: u64, lent_bytes: u64, reserve_bytes: u64) -> u64 {
+    if free_bytes < reserve_bytes / 4 {
+        return free_bytes;
+    }
+    free_bytes.saturating_add(lent_bytes)
+}
+
+impl Account {
+    /// Reserves a file that is written here, by the last measurement. Its writer gets the claim from [`Self::take_booked`].
+    pub fn book(
+        self: &Arc<Self>,
+        group: GroupId,
+        purpose: Purpose,
+        bytes: u64,
+    ) -> Result<Arc<Claim>, NoRoom> {
+        let mut ledger = self.ledger.lock();
+        let room = self.room_to_lend(&ledger, purpose);
+        ledger.check(bytes, room)?;
+        let claim = Arc::new(self.lend(&mut ledger, group, bytes, 0));
+        ledger.booked.insert(group, Arc::downgrade(&claim));
+        Ok(claim)
+    }
+
+    /// The claim that was booked for this group's next file, if its holder still has it.
+    pub fn take_booked(&self, group: GroupId) -> Option<Arc<Claim>> {
+        let booked = self.ledger.lock().booked.remove(&group);
+        booked?.upgrade()
+    }
+
+    /// Measures the volume, and reserves a peer's file together with the store's growth by it. That growth stays, so it must
+    /// fit above the floor of `priority`.
+    pub fn receive(
+        self: &Arc<Self>,
+        group: GroupId,
+        bytes: u64,
+        growth_bytes: u64,
+        priority: Priority,
+    ) -> Result<Claim, NoRoom> {
+        self.measure();
+        let mut ledger = self.ledger.lock();
+        let room = self.room_to_claim(&ledger, priority);
+        ledger.check(growth_bytes, room)?;
+        let room = self.room_to_lend(&ledger, Purpose::Transfer);
+        ledger.check(bytes.saturating_add(growth_bytes), room)?;
+        Ok(self.lend(&mut ledger, group, bytes, growth_bytes))
+    }
+
+    /// The store has installed a group's file, and the next measurement includes its growth.
+    pub fn on_installed(&self, group: GroupId) {
+        self.change_finished(group, |entry| entry.unwritten_bytes = 0);
+    }
+
+    /// A group's files stay, and count as used from now on. False: a large one would cause refusals, so it remains a loan
+    /// and the caller deletes it.
+    pub fn settle(&self, group: GroupId) -> bool {
+        let ledger = self.ledger.lock();
+        let large = loans_of(&ledger, group).filter(|(_, entry)| self.is_large(entry.bytes()));
+        let bytes = large.map(|(_, entry)| entry.written_bytes).sum::<u64>();
+        drop(ledger);
+        let fits = bytes <= self.room(Priority::Puts);
+        if fits {
+            self.change_finished(group, |entry| *entry = Entry::default());
+        }
+        fits
+    }
+
+    /// Whether the account needs a file of this group back, even if it is in use.
+    pub fn is_recalled(&self, group: GroupId) -> bool {
+        let ledger = self.ledger.lock();
+        self.is_recalling(&ledger)
+            && loans_of(&ledger, group).any(|(_, entry)| self.recalls(&ledger, entry))
+    }
+
+    pub(super) fn recalls(&self, ledger: &Ledger, entry: &Entry) -> bool {
+        // Many small loans, which were granted while there was room, count as a large one.
+        let bytes = entry
+            .bytes()
+            .max(ledger.claims.totals().small_loan_bytes / 2);
+        entry.loan.is_some() && self.is_large(bytes) && self.is_recalling(ledger)
+    }
+
+    fn is_recalling(&self, ledger: &Ledger) -> bool {
+        ledger.free_bytes() < self.floor(Priority::Entries) / 8 * 3
+    }
+
+    fn small_bytes(&self) -> u64 {
+        self.floor(Priority::Entries) / 32
+    }
+
+    fn is_large(&self, bytes: u64) -> bool {
+        bytes > self.small_bytes()
+    }
+
+    fn room_to_lend(&self, ledger: &Ledger, purpose: Purpose) -> u64 {
+        let totals = ledger.claims.totals();
+        let above = |floor| ledger.unclaimed_bytes().saturating_sub(floor);
+        let small = self.small_bytes().saturating_sub(totals.small_loan_bytes);
+        let small = small.min(above(self.floor(Priority::Freeing)));
+        let half_reserve = self.floor(Priority::Entries) / 2;
+        match purpose {
+            Purpose::NewFallback => above(self.floor(Priority::Spare)),
+            Purpose::Transfer
+                if totals.large_loans == 0 && !self.is_large(totals.small_loan_bytes) =>
+            {
+                above(half_reserve).max(small)
+            }
+            Purpose::Transfer | Purpose::Fallback => {
+                above(self.floor(Priority::Optional)).max(small)
+            }
+        }
+    }
+
+    fn lend(
+        self: &Arc<Self>,
+        ledger: &mut Ledger,
+        group: GroupId,
+        file_bytes: u64,
+        growth_bytes: u64,
+    ) -> Claim {
+        let bytes = file_bytes + growth_bytes;
+        let loan = Loan {
+            group,
+            is_large: self.is_large(bytes),
+            growth_bytes,
+        };
+        Claim::new(self, ledger.claims.open(bytes, Some(loan)))
+    }
+
+    fn change_finished(&self, group: GroupId, change: impl Fn(&mut Entry)) {
+        let mut ledger = self.ledger.lock();
+        let finished = loans_of(&ledger, group).filter(|(_, entry)| entry.is_finished);
+        let ids: Vec<u64> = finished.map(|(id, _)| id).collect();
+        for id in ids {
+            ledger.claims.change(id, &change);
+        }
+    }
+}
+
+fn loans_of(ledger: &Ledger, group: GroupId) -> impl Iterator<Item = (u64, &Entry)> {
+    let all = ledger.claims.iter();
+    all.filter(move |(_, entry)| entry.loan.is_some_and(|loan| loan.group == group))
+}

@@ -1,0 +1,65 @@
+//! The claims of snapshot files on their volume's [`Account`].
+
+use std::sync::Arc;
+
+use multiraft_engine::space::{Account, Claim, NoRoom, Priority, Purpose};
+use multiraft_engine::types::GroupId;
+
+use crate::disk::Disk;
+
+/// The size of a group's state in the store.
+type StateBytes = Box<dyn Fn(GroupId) -> u64 + Send + Sync>;
+
+/// How a directory accounts for its files.
+pub(super) struct Room {
+    account: Arc<Account>,
+    /// A store shares the account, and the files are loans. Without one, a file may be the only durable state.
+    store: Option<StateBytes>,
+}
+
+impl Room {
+    pub fn alone(disk: Arc<dyn Disk>, reserve_bytes: u64) -> Self {
+        Self {
+            account: Account::new(reserve_bytes, move || disk.volume()),
+            store: None,
+        }
+    }
+
+    pub fn beside_store(account: Arc<Account>, state_bytes: StateBytes) -> Self {
+        let store = Some(state_bytes);
+        Self { account, store }
+    }
+
+    pub fn shared_account(&self) -> Option<Arc<Account>> {
+        self.store.as_ref().map(|_| Arc::clone(&self.account))
+    }
+
+    /// The claim of a file that is written here. An operator's snapshot and an import have no booking.
+    pub fn claim_own(&self, group: GroupId) -> Result<Arc<Claim>, NoRoom> {
+        let Some(state_bytes) = &self.store else {
+            return Ok(Arc::new(self.account.hold(0)));
+        };
+        if let Some(claim) = self.account.take_booked(group) {
+            return Ok(claim);
+        }
+        self.account.measure();
+        let claim = (self.account).book(group, Purpose::Transfer, state_bytes(group))?;
+        self.account.take_booked(group);
+        Ok(claim)
+    }
+
+    /// The claim of a peer's file.
+    pub fn claim_received(&self, group: GroupId, bytes: u64) -> Result<Arc<Claim>, NoRoom> {
+        let Some(state_bytes) = &self.store else {
+            return self.account.claim(Priority::Entries, bytes).map(Arc::new);
+        };
+        let priority = if self.account.is_needed_by(group) {
+            Priority::Freeing
+        } else {
+            Priority::Puts
+        };
+        let growth_bytes = bytes.saturating_sub(state_bytes(group));
+        let claim = self.account.receive(group, bytes, growth_bytes, priority);
+        claim.map(Arc::new)
+    }
+}

@@ -1,0 +1,76 @@
+//! Opens the log, the store and the snapshot files. Those on one volume share its account of space.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use multiraft_engine::types::GroupId;
+use multiraft_kv::KvMachine;
+use multiraft_logdb::{Disk, LogDb, SnapshotDir, create_private_dir};
+
+use super::NodeError;
+use crate::config::Config;
+
+/// The log is first, because it holds the lock and the identity of the data directory.
+pub(super) async fn open(
+    disk: Arc<dyn Disk>,
+    config: &Config,
+    memory_bytes: u64,
+) -> Result<(Arc<LogDb>, Arc<KvMachine>), NodeError> {
+    let (log_dir, dir) = (config.log_dir(), config.data_dir.join("kv"));
+    let options = config.log_options(log_dir.clone());
+    let member = u64::from(config.node.get());
+    tokio::task::spawn_blocking(move || {
+        let log = LogDb::open_with(disk, options)?;
+        create_private_dir(&dir)?;
+        // A disk of the caller's own tells no capacity, and need not be the directory's.
+        let is_shared = log.account().volume().capacity_bytes > 0 && is_one_volume(&log_dir, &dir);
+        let account = is_shared.then(|| Arc::clone(log.account()));
+        let machine = KvMachine::open_sharing(&dir, member, memory_bytes, account);
+        let machine = machine.map_err(|error| NodeError::Store(error.to_string()))?;
+        create_private_dir(&dir)?;
+        check_together(&machine, &log)?;
+        Ok((log, machine))
+    })
+    .await?
+}
+
+pub(super) async fn open_snapshots(
+    config: &Config,
+    incarnation: u64,
+    machine: &Arc<KvMachine>,
+) -> Result<Arc<SnapshotDir>, NodeError> {
+    let [dir, store_dir] = ["snapshots", "kv"].map(|name| config.data_dir.join(name));
+    let account = Arc::clone(machine.account());
+    let machine = Arc::downgrade(machine);
+    let state_bytes = move |group| machine.upgrade().map_or(0, |it| it.bytes_now(group));
+    let opened = tokio::task::spawn_blocking(move || {
+        create_private_dir(&dir)?;
+        if is_one_volume(&dir, &store_dir) {
+            SnapshotDir::open_beside_store(&dir, incarnation, account, state_bytes)
+        } else {
+            SnapshotDir::open_dir(&dir, incarnation)
+        }
+    });
+    Ok(opened.await??)
+}
+
+fn is_one_volume(one: &Path, other: &Path) -> bool {
+    let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
+    device(one) == device(other)
+}
+
+/// State of a group that the log does not know: the log was lost or is another's. Were it used, a
+/// new group of that id would take over its keys and skip its own first entries as applied; were it
+/// deleted, so might be the last copy of somebody's data.
+fn check_together(machine: &KvMachine, log: &LogDb) -> Result<(), NodeError> {
+    let groups = machine
+        .groups()
+        .map_err(|error| NodeError::Store(error.to_string()))?;
+    let known: BTreeSet<GroupId> = log.groups().into_iter().collect();
+    match groups.into_iter().find(|group| !known.contains(group)) {
+        Some(group) => Err(NodeError::NoLog { group }),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,34 @@
+//! Logs when snapshots begin to wait for disk space, and when that ends. One line covers all groups.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::host::Host;
+use multiraft_kv::KvMachine;
+
+const PERIOD: Duration = Duration::from_secs(5);
+/// The groups that a line names.
+const MOST_NAMED: usize = 10;
+
+/// Never ends.
+pub(crate) async fn report(host: Arc<Host<KvMachine>>) {
+    let mut was_waiting = false;
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let waiting = host.peer_budget().waiting_for_room();
+        let machine = host.machine();
+        let largest = waiting.iter().map(|&group| machine.bytes_now(group)).max();
+        match largest {
+            Some(bytes) if !was_waiting => tracing::warn!(
+                count = waiting.len(),
+                groups = ?waiting.iter().take(MOST_NAMED).map(|it| it.0).collect::<Vec<_>>(),
+                largest_mib = bytes.div_ceil(1 << 20),
+                free_mib = machine.account().volume().free_bytes >> 20,
+                "snapshots wait for disk space: lagging peers stay behind, and sole voters may have no second copy"
+            ),
+            None if was_waiting => tracing::info!("no snapshot waits for disk space any more"),
+            Some(_) | None => {}
+        }
+        was_waiting = largest.is_some();
+    }
+}
