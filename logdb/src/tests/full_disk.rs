@@ -165,3 +165,21 @@ fn the_sizes_of_two_parts_of_a_log_add_up() {
         assert_eq!(bytes(1, cut) + bytes(cut + 1, last), all);
     }
 }
+
+#[test]
+fn spares_go_back_before_other_files_make_the_log_refuse_entries() {
+    let disk = small_disk();
+    let (log, mut writer) = open(&disk);
+    let last = fill(&log, &mut writer, 1);
+    disk.set_free_bytes(1 << 30);
+    compact(&log, last);
+    settle(&log, &mut writer);
+    let spares = || {
+        let names = disk.list().unwrap();
+        names.iter().filter(|it| it.starts_with("spare-")).count()
+    };
+    assert!(spares() > 1);
+    disk.set_free_bytes(MIN_FREE_BYTES - 1);
+    settle(&log, &mut writer);
+    assert_eq!((spares(), log.room()), (1, Room::Free));
+}

@@ -24,7 +24,7 @@ impl KvMachine {
         self.lacks_room() && !(self.account().is_needed_by(group) && may_free())
     }
 
-    /// Whether the disk is full or nearly so: nothing may be proposed here. That ends by itself.
+    /// Whether the disk is full or nearly so: only a group that needs this node may still free space. That ends by itself.
     pub fn lacks_room(&self) -> bool {
         !self.inner.store.space.admits(Priority::Entries)
     }

@@ -21,7 +21,7 @@ const VALUE_BYTES: usize = 64 << 10;
 /// A slow link carries one in so many of the written bytes, however fast the machine is.
 const SLOWDOWN: u64 = 8;
 /// Free space within the reserve that remains for deletions.
-const LOW_BYTES: u64 = space::RESERVE_BYTES - (16 << 20);
+const LOW_BYTES: u64 = space::RESERVE_BYTES - (4 << 20);
 
 impl Controller<'_> {
     /// Writes more to a node's groups than its links carry. Each write must succeed through the other members.

@@ -16,8 +16,9 @@ const SPARE_SEGMENTS: u64 = 2;
 const STATE_BYTES: u64 = MIB / 2;
 /// The most bytes that are written in a second.
 pub const WRITE_RATE: u64 = 2 * MIB;
-/// The space that must stay free.
-pub const RESERVE_BYTES: u64 = 320 * MIB;
+/// The smallest volume that the manual allows, and the space that must stay free on it.
+const VOLUME_BYTES: u64 = 256 * MIB;
+pub const RESERVE_BYTES: u64 = 80 * MIB;
 
 const GROUP_COUNT: u64 = *GROUPS.end() as u64;
 /// The writes between a node's periodic checks.
@@ -29,6 +30,7 @@ const LOG_BYTES: u64 =
 const STORE_BYTES: u64 = GROUP_COUNT * (2 * STATE_BYTES + MIB / 8);
 const SNAPSHOT_BYTES: u64 = GROUP_COUNT * 2 * STATE_BYTES;
 const DIRECTORY_BYTES: u64 = LOG_BYTES + STORE_BYTES + SNAPSHOT_BYTES;
+const _: () = assert!(DIRECTORY_BYTES + RESERVE_BYTES <= VOLUME_BYTES);
 
 /// The time that a snapshot file may stay after its last use.
 const SNAPSHOT_LIFETIME: Duration = Duration::from_secs(30);
@@ -46,7 +48,7 @@ pub fn flags() -> String {
 pub fn size_disks(cluster: &Cluster) -> Result<(), Problem> {
     let mut disks = cluster.disks.values();
     disks
-        .try_for_each(|it| it.resize(DIRECTORY_BYTES + RESERVE_BYTES))
+        .try_for_each(|it| it.resize(VOLUME_BYTES))
         .map_err(Problem)
 }
 
