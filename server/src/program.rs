@@ -1,11 +1,15 @@
 //! The `multiraft` program: reads the command line, does it, reports what failed. A function, so that a tool
 //! that runs nodes of its own build can be the node's process as well.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::io::{self, Write};
+use std::panic::PanicHookInfo;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::ArgMatches;
 use multiraft_kv::is_contained;
+use multiraft_server_service::telemetry::log_queue::LogQueue;
 
 use crate::cli::{Failure, tree};
 use crate::drop_in;
@@ -19,13 +23,19 @@ pub fn run() -> ExitCode {
     abort_on_panic();
     let arguments = drop_in::with_subcommand(std::env::args_os());
     let matches = tree::with_aliases().get_matches_from(arguments);
-    match execute(&matches) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            failure.report();
-            ExitCode::from(failure.exit_code())
-        }
+    let code = execute(&matches).map_or_else(report, |()| ExitCode::SUCCESS);
+    flush_log();
+    code
+}
+
+/// A node's failure follows its log lines.
+fn report(failure: Failure) -> ExitCode {
+    let code = ExitCode::from(failure.exit_code());
+    match LogQueue::of_process() {
+        Some(queue) => queue.defer(move || failure.report()),
+        None => failure.report(),
     }
+    code
 }
 
 /// A broken invariant ends the whole process: all groups share memory and log, and a thread that is
@@ -34,11 +44,36 @@ pub fn run() -> ExitCode {
 fn abort_on_panic() {
     let show = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        show(panic);
+        match LogQueue::of_process() {
+            Some(queue) => {
+                let text = describe(panic);
+                queue.defer(move || drop(writeln!(io::stderr(), "{text}")));
+            }
+            None => show(panic),
+        }
         if !is_contained() {
+            flush_log();
             std::process::abort();
         }
     }));
+}
+
+/// The message of the standard hook, which itself would wait for a blocked standard error.
+fn describe(panic: &PanicHookInfo<'_>) -> String {
+    let thread = std::thread::current();
+    let message = format!("thread '{}' {panic}", thread.name().unwrap_or("<unnamed>"));
+    let backtrace = Backtrace::capture();
+    match backtrace.status() {
+        BacktraceStatus::Captured => format!("{message}\nstack backtrace:\n{backtrace}"),
+        _ => message,
+    }
+}
+
+/// Call it before the process ends or is replaced.
+pub(crate) fn flush_log() {
+    if let Some(queue) = LogQueue::of_process() {
+        queue.flush();
+    }
 }
 
 fn execute(matches: &ArgMatches) -> Result<(), Failure> {
@@ -49,4 +84,39 @@ fn execute(matches: &ArgMatches) -> Result<(), Failure> {
         .build();
     let runtime = runtime.map_err(|source| Failure::node("start the async runtime", source))?;
     runtime.block_on(tree::run(matches))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use tracing_subscriber::fmt::MakeWriter;
+
+    use super::*;
+
+    /// The panic ends the process, so this test runs again in a process of its own.
+    #[test]
+    fn a_panic_appears_behind_the_waiting_lines() -> io::Result<()> {
+        const ALONE: &str = "PANIC_TEST_ALONE";
+        const LINES: usize = 1000;
+        if std::env::var_os(ALONE).is_some() {
+            abort_on_panic();
+            let queue = LogQueue::start(io::stderr)?;
+            for _ in 0..LINES {
+                queue.make_writer().write_all(b"a line\n")?;
+            }
+            panic!("the last words");
+        }
+        let dir = tempfile::tempdir()?; // for a core file
+        let output = Command::new(std::env::current_exe()?)
+            .arg("program::tests::a_panic")
+            .env(ALONE, "1")
+            .current_dir(&dir)
+            .output()?;
+        let log = String::from_utf8_lossy(&output.stderr);
+        assert!(log.starts_with(&"a line\n".repeat(LINES)), "{log}");
+        assert!(log.contains("the last words"), "{log}");
+        assert_eq!(output.status.code(), None);
+        Ok(())
+    }
 }

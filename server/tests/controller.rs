@@ -108,7 +108,7 @@ async fn a_wiped_node_without_a_quorum_says_why_and_goes_on_after_a_restart() {
         bootstrap(node, call).await.unwrap();
     }
     until_page(node, "/readyz", "REJOINING: group 1 (1 of 2)").await;
-    assert!(node.log().contains("the group does not count this replica"));
+    node.until_logged("the group does not count this replica");
     until("top names the cause", || {
         let (_, shown) = multiraft(&[&cluster.nodes[2]], &["top"]);
         (shown.contains("wiped"), shown)

@@ -111,7 +111,7 @@ async fn a_damaged_replica_is_refilled_from_its_log_its_snapshot_or_a_peer() {
         });
         let hurt = cluster.nodes.last().unwrap();
         assert_eq!(read(hurt, GROUP).await[KEY], SOUND, "{size} nodes");
-        assert!(hurt.log().contains("ChecksumMismatch"), "{}", hurt.log());
+        hurt.until_logged("ChecksumMismatch");
     }
 }
 
@@ -145,7 +145,7 @@ async fn the_only_replica_that_cannot_be_refilled_refuses_and_says_why() {
         .await;
         let (_, status) = multiraft(&[node], &["group", "status", &GROUP.to_string()]);
         assert!(status.contains(cause), "{status}");
-        assert!(node.log().contains(logged), "{}", node.log());
+        node.until_logged(logged);
     }
 }
 
@@ -189,7 +189,7 @@ async fn a_member_that_a_majority_knows_better_refuses_until_it_joins_anew() {
     .await;
     assert_eq!(value(hurt).await.unwrap_err().code(), Code::DataLoss);
     let text = "this member's data is not that of the majority";
-    assert!(hurt.log().contains(text), "{}", hurt.log());
+    hurt.until_logged(text);
     for node in [one, two] {
         assert_eq!(value(node).await.unwrap(), SOUND);
         assert!(!node.log().contains(text), "node {}", node.id);
@@ -298,7 +298,7 @@ async fn the_scrub_has_a_replica_refilled_that_nobody_reads() {
     });
     let hurt = &cluster.nodes[1];
     hurt.until_logged("has its state again");
-    assert!(hurt.log().contains("/blobs/"), "{}", hurt.log());
+    hurt.until_logged("/blobs/");
     assert_eq!(read(hurt, GROUP).await["long"], value);
 }
 

@@ -6,6 +6,7 @@
 )]
 
 mod auth;
+mod blocked_log;
 mod broken_link;
 mod clients;
 mod commands;

@@ -119,7 +119,7 @@ async fn a_repeated_bootstrap_corrects_addresses_and_takes_no_wrong_one() {
         }
     }
     let node = &cluster.nodes[0];
-    assert!(node.log().contains("lists this node's API address"));
+    node.until_logged("lists this node's API address");
     let mut demoted = right.clone();
     demoted[2].role = Role::Observer.into();
     bootstrap(node, group(1, &api_ports))

@@ -56,6 +56,7 @@ use crate::net::listener::Listener;
 use crate::net::{forward, group_ports};
 use crate::operations::Operations;
 use crate::tasks::{auto_compaction, clocks, corruption, log_size, saturation, scrub};
+use crate::telemetry::log_queue::LogQueue;
 use crate::telemetry::process;
 use crate::telemetry::traces::otlp;
 use crate::{backup, peers};
@@ -592,6 +593,9 @@ fn registry(node: &NodeParts, snapshots: &SnapshotDir) -> Registry {
     snapshots.metrics().register(own);
     node.transport.metrics().register(own);
     node.host.metrics().register(own);
+    if let Some(queue) = LogQueue::of_process() {
+        queue.register(own);
+    }
     registry
 }
 

@@ -2,16 +2,24 @@
 
 use std::io::{self, IsTerminal};
 
+use multiraft_server_service::telemetry::log_queue::LogQueue;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
 
 use super::{Failure, LogFormat, LoggingArgs};
 
-/// The process's log.
+/// The process's log. A thread writes its lines, and dropping this waits for those logged so far.
 pub struct Logging {
     filter: reload::Handle<EnvFilter, Registry>,
     audit: LevelFilter,
+    queue: LogQueue,
+}
+
+impl Drop for Logging {
+    fn drop(&mut self) {
+        self.queue.flush();
+    }
 }
 
 impl Logging {
@@ -32,15 +40,20 @@ impl Logging {
 pub fn start_logging(args: &LoggingArgs, audit: LevelFilter) -> Result<Logging, Failure> {
     let (layer, filter) = reload::Layer::new(args.filter(audit).map_err(Failure::usage)?);
     let subscriber = Registry::default().with(layer);
+    let queue =
+        LogQueue::start(io::stderr).map_err(|error| Failure::node("start the log", error))?;
     let lines = fmt::layer()
-        // A message that cannot be written is lost. Were that told on standard error too: 1. the disk is full that
-        // has the file behind it; 2. `eprintln!` panics; 3. the node ends, with all its groups.
+        // The layer would report its own errors with `eprintln!`, which can block or panic.
         .log_internal_errors(false)
         .with_ansi(io::stderr().is_terminal())
-        .with_writer(io::stderr);
+        .with_writer(queue.clone());
     match args.log_format {
         LogFormat::Text => subscriber.with(lines).init(),
         LogFormat::Json => subscriber.with(lines.json()).init(),
     }
-    Ok(Logging { filter, audit })
+    Ok(Logging {
+        filter,
+        audit,
+        queue,
+    })
 }

@@ -97,7 +97,7 @@ impl Tree {
     async fn run(self) -> Result<(), Failure> {
         match self {
             Self::Dev(args) => {
-                start_logging(&args.logging, LevelFilter::OFF)?;
+                let _logging = start_logging(&args.logging, LevelFilter::OFF)?;
                 dev::run(*args).await
             }
             Self::Serve(given) => serve::run(&given).await,

@@ -4,6 +4,7 @@ use std::fs::OpenOptions;
 use std::io;
 
 use clap::ValueEnum;
+use multiraft_server_service::telemetry::log_queue::LogQueue;
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -64,10 +65,11 @@ impl Logging {
             writer = BoxMakeWriter::new(writer.and(io::stderr));
         }
         let subscriber = tracing_subscriber::registry().with(self.args.filter(LevelFilter::OFF)?);
+        let queue = LogQueue::start(writer).map_err(|error| format!("the log: {error}"))?;
         let lines = fmt::layer()
             .log_internal_errors(false)
             .with_ansi(false)
-            .with_writer(writer);
+            .with_writer(queue);
         match self.args.log_format {
             LogFormat::Text => subscriber.with(lines).init(),
             LogFormat::Json => subscriber.with(lines.event_format(JsonLine)).init(),

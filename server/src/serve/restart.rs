@@ -11,6 +11,8 @@ use std::{env, io};
 use multiraft_kv::probe_disk;
 use multiraft_server_service::node::Node;
 
+use crate::program::flush_log;
+
 const PROBE_PERIOD: Duration = Duration::from_secs(1);
 /// The probes in a row that must succeed.
 const LEAST_PROBES: u32 = 3;
@@ -46,6 +48,7 @@ pub(super) async fn due(node: &Node, log_dir: &Path) -> u32 {
 /// Replaces the process by a new one with its id and its arguments, which is a crash to the node. Returns only on failure.
 pub(super) fn run(probes: u32) -> io::Error {
     tracing::warn!("the disk works again: the failed node restarts");
+    flush_log();
     let mut arguments = env::args_os();
     let mut command = Command::new(arguments.next().unwrap_or_default());
     command

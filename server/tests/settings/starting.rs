@@ -58,5 +58,5 @@ async fn a_node_without_certificate_authorities_serves_without_traces() {
         .env("SSL_CERT_FILE", authorities.join("empty"));
     node.launch_with(&mut serve);
     until_page(node, "/readyz", " 200 ").await;
-    assert!(node.log().contains("ca-certificates"), "{}", node.log());
+    node.until_logged("ca-certificates");
 }

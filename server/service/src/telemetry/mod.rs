@@ -2,5 +2,7 @@
 
 pub mod calls;
 pub(crate) mod counts;
+#[doc(hidden)]
+pub mod log_queue;
 pub(crate) mod process;
 pub mod traces;

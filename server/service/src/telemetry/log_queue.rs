@@ -1,0 +1,249 @@
+//! A bounded queue between the threads that log and one thread that writes their lines.
+//!
+//! Without it: 1. a pipe is full, or the disk of a log file hangs; 2. each thread that logs waits; 3. no tenant is served.
+//!
+//! - Lines keep their order.
+//! - A line that finds no room is dropped and counted. A warning gives the count when the output works again.
+//! - Audit lines have room of their own, so other lines never displace them.
+
+use std::io::{self, Write};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, OnceLock, mpsc};
+use std::thread;
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+use tracing::Metadata;
+use tracing_subscriber::fmt::MakeWriter;
+
+/// The bytes of waiting lines from which further lines of their kind are dropped.
+const QUEUE_BYTES: usize = 1 << 20;
+/// The longest wait for a blocked output before an exit.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+
+static OF_PROCESS: OnceLock<LogQueue> = OnceLock::new();
+
+/// The writer for a `tracing` layer.
+#[derive(Clone)]
+pub struct LogQueue {
+    jobs: mpsc::Sender<Job>,
+    ordinary: Arc<Account>,
+    audit: Arc<Account>,
+}
+
+/// The counters of one kind of lines.
+#[derive(Default)]
+struct Account {
+    waiting_bytes: AtomicUsize,
+    dropped: Counter,
+    /// The dropped lines that no warning has reported yet.
+    unreported: AtomicU64,
+}
+
+enum Job {
+    Line(Vec<u8>, Arc<Account>),
+    Call(Box<dyn FnOnce() + Send>),
+}
+
+impl LogQueue {
+    /// Starts the queue of this process. A second call fails.
+    pub fn start(output: impl for<'a> MakeWriter<'a> + Send + 'static) -> io::Result<Self> {
+        let queue = Self::spawn(output)?;
+        match OF_PROCESS.set(queue.clone()) {
+            Ok(()) => Ok(queue),
+            Err(_) => Err(io::ErrorKind::AlreadyExists.into()),
+        }
+    }
+
+    /// The queue of this process, if it was started.
+    pub fn of_process() -> Option<&'static Self> {
+        OF_PROCESS.get()
+    }
+
+    fn spawn(output: impl for<'a> MakeWriter<'a> + Send + 'static) -> io::Result<Self> {
+        let (jobs, waiting) = mpsc::channel();
+        let queue = Self {
+            jobs,
+            ordinary: Arc::default(),
+            audit: Arc::default(),
+        };
+        let ordinary = Arc::clone(&queue.ordinary);
+        let audit = Arc::clone(&queue.audit);
+        thread::Builder::new()
+            .name("log-lines".to_owned())
+            .spawn(move || write_lines(waiting, &output, &ordinary, &audit))?;
+        Ok(queue)
+    }
+
+    /// Runs `print` on the writing thread, behind the waiting lines. It is never dropped, so it must be rare.
+    pub fn defer(&self, print: impl FnOnce() + Send + 'static) {
+        self.send(Job::Call(Box::new(print)));
+    }
+
+    /// Waits until the earlier lines are written, unless the output is blocked.
+    pub fn flush(&self) {
+        self.flush_within(FLUSH_TIMEOUT);
+    }
+
+    fn flush_within(&self, timeout: Duration) {
+        let (reached, waiting) = mpsc::channel::<()>();
+        self.defer(move || drop(reached));
+        waiting.recv_timeout(timeout).ok(); // a blocked output cannot be reported
+    }
+
+    fn send(&self, job: Job) {
+        self.jobs.send(job).ok(); // the thread ends only by a panic, which ends the process
+    }
+
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "dropped_log_lines",
+            "Log lines, apart from the audit's, that a blocked or failing output has lost",
+            self.ordinary.dropped.clone(),
+        );
+        registry.register(
+            "dropped_audit_lines",
+            "Audit lines that a blocked or failing output has lost",
+            self.audit.dropped.clone(),
+        );
+    }
+}
+
+impl Account {
+    fn on_dropped(&self) {
+        self.dropped.inc();
+        self.unreported.fetch_add(1, Relaxed);
+    }
+}
+
+fn write_lines(
+    jobs: mpsc::Receiver<Job>,
+    output: &impl for<'a> MakeWriter<'a>,
+    ordinary: &Account,
+    audit: &Account,
+) {
+    for job in jobs {
+        match job {
+            Job::Call(call) => call(),
+            Job::Line(line, account) => {
+                let written = output.make_writer().write_all(&line);
+                account.waiting_bytes.fetch_sub(line.len(), Relaxed);
+                match written {
+                    Ok(()) => report_drops(ordinary, audit),
+                    Err(_) => account.on_dropped(),
+                }
+            }
+        }
+    }
+}
+
+/// The warning passes the queue too, so it waits until that has room.
+fn report_drops(ordinary: &Account, audit: &Account) {
+    if ordinary.waiting_bytes.load(Relaxed) > QUEUE_BYTES / 2 {
+        return;
+    }
+    let lines = ordinary.unreported.swap(0, Relaxed);
+    let audit_lines = audit.unreported.swap(0, Relaxed);
+    if lines > 0 || audit_lines > 0 {
+        tracing::warn!(
+            lines,
+            audit_lines,
+            "log lines were dropped, because their output was blocked or failed"
+        );
+    }
+}
+
+/// Queues each write as one line. `tracing` writes each event with one call.
+pub struct LineWriter<'a> {
+    queue: &'a LogQueue,
+    account: &'a Arc<Account>,
+}
+
+impl Write for LineWriter<'_> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let waiting = &self.account.waiting_bytes;
+        if waiting.load(Relaxed) < QUEUE_BYTES {
+            waiting.fetch_add(line.len(), Relaxed);
+            let job = Job::Line(line.to_vec(), Arc::clone(self.account));
+            self.queue.send(job);
+        } else {
+            self.account.on_dropped();
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl<'a> MakeWriter<'a> for LogQueue {
+    type Writer = LineWriter<'a>;
+
+    fn make_writer(&'a self) -> Self::Writer {
+        LineWriter {
+            queue: self,
+            account: &self.ordinary,
+        }
+    }
+
+    fn make_writer_for(&'a self, event: &Metadata<'_>) -> Self::Writer {
+        let account = match event.target() {
+            "audit" => &self.audit,
+            _ => &self.ordinary,
+        };
+        LineWriter {
+            queue: self,
+            account,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{File, read_to_string};
+
+    use super::*;
+
+    #[test]
+    fn a_blocked_output_drops_the_excess_and_keeps_audit_lines() -> io::Result<()> {
+        let file = tempfile::NamedTempFile::new()?;
+        let queue = LogQueue::spawn(file.reopen()?)?;
+        let (unblock, blocked) = mpsc::channel();
+        queue.defer(move || blocked.recv().expect("the test unblocks it"));
+        let fitting = QUEUE_BYTES / 1024;
+        let line = |number: usize| format!("{number:1023}\n");
+        for number in 0..fitting + 7 {
+            queue.make_writer().write_all(line(number).as_bytes())?;
+        }
+        let subscriber = tracing_subscriber::fmt().with_writer(queue.clone());
+        tracing::subscriber::with_default(subscriber.finish(), || {
+            tracing::info!(target: "audit", "an operator's call");
+        });
+        queue.flush_within(Duration::ZERO);
+        assert_eq!(queue.ordinary.dropped.get(), 7);
+        assert_eq!(queue.audit.dropped.get(), 0);
+
+        unblock.send(()).expect("the thread waits");
+        queue.flush_within(Duration::MAX);
+        let written = read_to_string(file.path())?;
+        let kept: String = (0..fitting).map(line).collect();
+        let rest = written.strip_prefix(&kept).expect("the order stays");
+        assert!(rest.contains("an operator's call"), "{rest}");
+        assert_eq!(queue.ordinary.waiting_bytes.load(Relaxed), 0);
+        assert_eq!(queue.ordinary.unreported.load(Relaxed), 0);
+        Ok(())
+    }
+
+    #[test]
+    fn a_line_whose_write_fails_counts_as_dropped() -> io::Result<()> {
+        let file = tempfile::NamedTempFile::new()?;
+        let queue = LogQueue::spawn(File::open(file.path())?)?;
+        queue.make_writer().write_all(b"a line\n")?;
+        queue.flush_within(Duration::MAX);
+        assert_eq!(queue.ordinary.dropped.get(), 1);
+        Ok(())
+    }
+}

@@ -1,0 +1,80 @@
+//! A node whose standard error is a full pipe.
+
+use std::io::{PipeReader, PipeWriter, Read, Write};
+
+use rustix::fs::{OFlags, fcntl_setfl};
+
+use crate::support::load::put_soon;
+use crate::support::pages::until_page;
+use crate::support::process::program;
+use crate::support::running::Running;
+use crate::support::{Cluster, free_ports};
+
+fn full_pipe() -> (PipeReader, PipeWriter) {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    fcntl_setfl(&writer, OFlags::NONBLOCK).unwrap();
+    while writer.write(b"\n").is_ok() {}
+    fcntl_setfl(&writer, OFlags::empty()).unwrap();
+    (reader, writer)
+}
+
+fn terminate(node: &Running) {
+    let mut kill = std::process::Command::new("kill");
+    assert!(
+        kill.arg(node.0.id().to_string())
+            .status()
+            .unwrap()
+            .success()
+    );
+}
+
+#[tokio::test]
+async fn a_node_serves_meanwhile_and_writes_its_lines_before_it_exits() {
+    let cluster = Cluster::new(1);
+    let node = &cluster.nodes[0];
+    let (mut reader, writer) = full_pipe();
+    let running = Running::spawn(node.command().stderr(writer));
+    until_page(node, "/metrics", "multiraft_dropped_audit_lines_total 0").await;
+    cluster.bootstrap(1).await;
+    put_soon(node, 1, "key", "value").await;
+
+    terminate(&running);
+    let mut log = String::new();
+    reader.read_to_string(&mut log).unwrap();
+    for text in ["ready", "Bootstrap", "stopping"] {
+        assert!(log.contains(text), "{}", log.trim());
+    }
+}
+
+#[tokio::test]
+async fn an_etcd_member_serves_and_stops_without_a_reader() {
+    let cluster = Cluster::new(1);
+    let node = &cluster.nodes[0];
+    let url = |port| format!("http://127.0.0.1:{port}");
+    let (clients, peers) = (url(node.api_port), url(free_ports(1)[0]));
+    let (_reader, writer) = full_pipe();
+    let running = Running::spawn(
+        program()
+            .args(["etcd", "--data-dir"])
+            .arg(&node.data_dir)
+            .args(["--listen-client-urls", &clients])
+            .args(["--advertise-client-urls", &clients])
+            .args(["--listen-peer-urls", &peers])
+            .args(["--initial-advertise-peer-urls", &peers])
+            .args(["--initial-cluster", &format!("default={peers}")])
+            .stderr(writer),
+    );
+    put_soon(node, 1, "key", "value").await;
+    terminate(&running);
+    assert!(running.ended().is_some());
+}
+
+#[test]
+fn a_failed_start_ends_without_a_reader() {
+    let cluster = Cluster::new(1);
+    let node = &cluster.nodes[0];
+    std::fs::write(&node.data_dir, "no directory").unwrap();
+    let (_reader, writer) = full_pipe();
+    let running = Running::spawn(node.command().stderr(writer));
+    assert_eq!(running.ended().unwrap().code(), Some(1));
+}
