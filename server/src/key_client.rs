@@ -11,9 +11,10 @@ use bytes::Bytes;
 use multiraft_engine::types::GroupId;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use multiraft_server_client::etcd_error::EtcdError;
 use multiraft_server_client::{Channel, Client, Error, Failover, GroupRef, Options};
 use multiraft_server_service::config::{DEFAULT_GROUP, GROUP_DOMAIN};
-use multiraft_server_service::error::{BackendError, ELSEWHERE};
+use multiraft_server_service::error::ELSEWHERE;
 use multiraft_server_service::groups::route::Routes;
 use tonic::transport::Uri;
 use tonic::{Code, Request, Response, Status};
@@ -166,13 +167,11 @@ fn was_not_accepted(failure: &Error) -> bool {
     let Error::Status { status, .. } = failure else {
         return false;
     };
-    let refusals = [
-        BackendError::Busy,
-        BackendError::DiskFull,
-        BackendError::NoLeader,
-    ];
-    let is_refusal = |refusal: &BackendError| refusal.to_string() == status.message();
-    refusals.iter().any(is_refusal) || status.metadata().contains_key(ELSEWHERE)
+    let is_refusal = matches!(
+        EtcdError::of(status),
+        Some(EtcdError::Busy | EtcdError::NoSpace | EtcdError::NoLeader)
+    );
+    is_refusal || status.metadata().contains_key(ELSEWHERE)
 }
 
 /// Refuses endpoints that are known to select different groups.

@@ -13,6 +13,8 @@ mod client;
 pub mod cluster;
 mod dial;
 mod error;
+#[doc(hidden)]
+pub mod etcd_error;
 pub mod event;
 #[doc(hidden)]
 pub mod export;

@@ -1,5 +1,8 @@
 //! Why a node has not served a request, and the gRPC status for each cause.
 
+use std::error::Error;
+use std::sync::Arc;
+
 use multiraft_engine::types::GroupId;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
@@ -80,7 +83,7 @@ impl From<BackendError> for Status {
             | BackendError::Stopped
             | BackendError::Fenced => Code::Unavailable,
         };
-        let mut status = Self::new(code, error.to_string());
+        let mut status = caused_by(Self::new(code, error.to_string()), error);
         if is_elsewhere {
             let mark = MetadataValue::from_static("1");
             status.metadata_mut().insert(ELSEWHERE, mark);
@@ -89,5 +92,27 @@ impl From<BackendError> for Status {
     }
 }
 
+/// Attaches the error that a status stands for. It is not sent to the client.
+pub(crate) fn caused_by(mut status: Status, cause: impl Error + Send + Sync + 'static) -> Status {
+    status.set_source(Arc::new(cause));
+    status
+}
+
+/// Whether this process has made the status from this error.
+#[doc(hidden)]
+pub fn has_cause<E: Error + PartialEq + 'static>(status: &Status, cause: &E) -> bool {
+    status.source().and_then(|source| source.downcast_ref()) == Some(cause)
+}
+
 /// In the metadata of a refusal: nothing was done for the call, and another node can do it.
 pub const ELSEWHERE: &str = "multiraft-elsewhere";
+
+#[cfg(test)]
+#[test]
+fn a_status_has_its_cause_by_type_and_not_by_text() {
+    let status = Status::from(BackendError::NoLeader);
+    assert!(has_cause(&status, &BackendError::NoLeader));
+    assert!(!has_cause(&status, &BackendError::Timeout));
+    let same_text = Status::new(status.code(), status.message());
+    assert!(!has_cause(&same_text, &BackendError::NoLeader));
+}

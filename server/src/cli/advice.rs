@@ -4,9 +4,7 @@
 
 use std::error::Error as _;
 
-use multiraft_kv::Refusal;
-use multiraft_kv::auth::AuthRefusal;
-use multiraft_server_service::error::BackendError;
+use multiraft_server_client::etcd_error::EtcdError;
 use tonic::{Code, Status};
 
 use super::failure::chain;
@@ -70,8 +68,8 @@ pub(super) fn for_timeout(what: &str) -> &'static str {
 
 pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
     let message = status.message();
-    if message.starts_with("etcdserver: ") {
-        return for_etcd_error(what, message);
+    if let Some(error) = EtcdError::of(status) {
+        return for_etcd_error(what, error);
     }
     if status
         .source()
@@ -113,28 +111,26 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
 }
 
 /// etcd's clients compare these messages, so a node cannot add advice to them.
-fn for_etcd_error(what: &str, message: &str) -> Option<&'static str> {
-    let compacted = match what {
-        "compact" => COMPACTED_ALREADY,
-        _ => "name a later revision",
-    };
-    let causes: [(&dyn ToString, _); _] = [
-        (&Refusal::NoSpace, NO_SPACE),
-        (&BackendError::Busy, BUSY),
-        (&BackendError::Timeout, UNKNOWN_OUTCOME),
-        (&BackendError::NoLeader, NO_QUORUM),
-        (&BackendError::Stopped, OTHER_NODE),
-        (&AuthRefusal::UserEmpty, LOG_IN),
-        (&AuthRefusal::AuthFailed, LOG_IN),
-        (&Refusal::Compacted, compacted),
-        (&Refusal::Corrupt, "look at `multiraft cluster status`"),
-    ];
-    let is_cause = |(cause, _): &(&dyn ToString, _)| cause.to_string() == message;
-    causes.into_iter().find(is_cause).map(|(_, advice)| advice)
+fn for_etcd_error(what: &str, error: EtcdError) -> Option<&'static str> {
+    Some(match error {
+        EtcdError::NoSpace => NO_SPACE,
+        EtcdError::Busy => BUSY,
+        EtcdError::Timeout => UNKNOWN_OUTCOME,
+        EtcdError::NoLeader => NO_QUORUM,
+        EtcdError::Stopped => OTHER_NODE,
+        EtcdError::UserEmpty | EtcdError::AuthFailed => LOG_IN,
+        EtcdError::Compacted if what == "compact" => COMPACTED_ALREADY,
+        EtcdError::Compacted => "name a later revision",
+        EtcdError::Corrupt => "look at `multiraft cluster status`",
+        EtcdError::LeaseExists | EtcdError::LeaseNotFound | EtcdError::Other => return None,
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use multiraft_kv::Refusal;
+    use multiraft_kv::auth::AuthRefusal;
+    use multiraft_server_service::error::BackendError;
     use multiraft_server_service::groups::status::refused;
 
     use super::*;

@@ -23,6 +23,7 @@ use std::path::Path;
 use clap::Args;
 use multiraft_logdb::Identity;
 use multiraft_server_service::api::etcd::ETCD_VERSION;
+use multiraft_server_service::error::{BackendError, has_cause};
 use multiraft_server_service::node::Node;
 use sd_notify::NotifyState;
 
@@ -263,7 +264,7 @@ async fn enter(node: &Node, setup: &Setup, admission: Option<Admission>) -> Resu
 
 fn not_entered(status: &tonic::Status) -> Failure {
     refused(match status.code() {
-        tonic::Code::ResourceExhausted if status.message().contains("free space") => {
+        tonic::Code::ResourceExhausted if has_cause(status, &BackendError::DiskFull) => {
             "the disk is too full: a member needs 320 MiB that stay free, beside its data and its log (see --segment-size)".to_owned()
         }
         _ => status.message().to_owned(),

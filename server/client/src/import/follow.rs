@@ -26,6 +26,7 @@ use self::replay::{is_deletion, key_of, leases_of};
 use self::watch::{Changes, Watch};
 use super::refused;
 use super::source::{Link, Source};
+use crate::etcd_error::EtcdError;
 use crate::{Client, Error, GroupRef, Options, Warning};
 
 mod beside;
@@ -341,7 +342,7 @@ impl Follower {
             let reached = match sent {
                 Ok(header) => header.map_or(0, |header| header.revision),
                 // A lease has ended in the group, and it is not known here yet.
-                Err(status) if status.message().contains("lease not found") => {
+                Err(status) if EtcdError::LeaseNotFound.matches(&status) => {
                     if let Step::Txn(txn) = &step {
                         for id in leases_of(txn) {
                             self.begin_lease(id).await?;
@@ -408,7 +409,7 @@ impl Follower {
     /// Waits a little, and goes to another node.
     async fn pause(&mut self, status: &Status) -> Result<(), Error> {
         let message = status.message();
-        let advice = if message.contains("space exceeded") {
+        let advice = if EtcdError::NoSpace.matches(status) {
             " (its nodes need more room, or a higher `serve --group-quota`)"
         } else {
             ""

@@ -20,9 +20,10 @@ use multiraft_proto::etcdserverpb::{
 use tokio_stream::StreamExt;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::{Parts, data_part, refused};
+use crate::etcd_error::EtcdError;
 use crate::tls::ClientTls;
 use crate::{Error, dial};
 
@@ -288,7 +289,7 @@ impl Link {
     pub(super) async fn compacted(&self, known: i64) -> Result<Option<i64>, Error> {
         match self.look_at(known.max(1)).await {
             Ok(_) => return Ok(None),
-            Err(status) if is_compacted(&status) => {}
+            Err(status) if EtcdError::Compacted.matches(&status) => {}
             Err(status) => return Err(self.failure(&status)),
         }
         let mut watched = self.watch(1).await?;
@@ -303,10 +304,6 @@ impl Link {
         });
         asked.await.unwrap_or(Ok(None))
     }
-}
-
-fn is_compacted(status: &Status) -> bool {
-    status.code() == Code::OutOfRange && status.message().contains("compacted")
 }
 
 /// For how many seconds a lease was granted; `None`: there is no such one. The time that is left tells less: it is 0 for the

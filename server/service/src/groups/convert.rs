@@ -17,6 +17,8 @@ use multiraft_proto::admin;
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::{GroupConfig, MemberConfig};
 use tonic::Status;
+
+use crate::error::{BackendError, caused_by};
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 
@@ -207,11 +209,14 @@ pub fn bootstrap_status(error: &BootstrapError) -> Status {
         )),
         BootstrapError::Exists(_) => Status::already_exists(text),
         BootstrapError::HasLeft(_) => Status::failed_precondition(text),
-        BootstrapError::DiskFull => {
-            Status::resource_exhausted(format!("{text}: free space, the node resumes by itself"))
-        }
+        BootstrapError::DiskFull => disk_full(&text),
         _ => Status::unavailable(text),
     }
+}
+
+fn disk_full(text: &str) -> Status {
+    let message = format!("{text}: free space, the node resumes by itself");
+    caused_by(Status::resource_exhausted(message), BackendError::DiskFull)
 }
 
 /// Why a node did not join, as the API says it.
@@ -226,9 +231,7 @@ pub fn join_status(error: &JoinError) -> Status {
         JoinError::Refused(_) => Status::failed_precondition(text),
         JoinError::TimedOut => Status::deadline_exceeded(text),
         JoinError::Removed(_) => Status::aborted(text),
-        JoinError::DiskFull => {
-            Status::resource_exhausted(format!("{text}: free space, the node resumes by itself"))
-        }
+        JoinError::DiskFull => disk_full(&text),
         _ => Status::unavailable(text),
     }
 }

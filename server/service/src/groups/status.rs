@@ -4,6 +4,8 @@ use multiraft_kv::auth::AuthRefusal;
 use multiraft_kv::{KvError, Refusal};
 use tonic::{Code, Status};
 
+use crate::error::caused_by;
+
 /// A request that the machine has refused.
 pub fn refused(refusal: Refusal) -> Status {
     let code = match refusal {
@@ -27,7 +29,7 @@ pub fn refused(refusal: Refusal) -> Status {
         Refusal::Auth(refusal) => auth_code(refusal),
         _ => Code::Internal,
     };
-    Status::new(code, refusal.to_string())
+    caused_by(Status::new(code, refusal.to_string()), refusal)
 }
 
 fn auth_code(refusal: AuthRefusal) -> Code {

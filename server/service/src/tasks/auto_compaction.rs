@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::config::Retention;
+use crate::error::has_cause;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 
@@ -145,7 +146,7 @@ async fn begin_history<B: Backend>(gate: Gate<B>, group: GroupId, first: i64) ->
     let compacted = gate.propose::<CompactionResponse>(group, &Credentials::None, request);
     match compacted.await {
         Ok(_) => tracing::debug!(%group, first, "older revisions are forgotten"),
-        Err(status) if status.message() == Refusal::Compacted.to_string() => {}
+        Err(status) if has_cause(&status, &Refusal::Compacted) => {}
         Err(status) => {
             tracing::debug!(%group, %status, "history is not compacted yet");
             return (group, 0);

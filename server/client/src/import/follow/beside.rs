@@ -12,6 +12,7 @@ use tonic::Code;
 
 use super::{Client, Follower, GroupRef, RETRY_PERIOD};
 use crate::Error;
+use crate::etcd_error::EtcdError;
 
 /// The time of a lease that has ended in the etcd, but whose keys the group still gets: their end comes as well.
 const ENDED_LEASE_SECONDS: i64 = 60;
@@ -39,7 +40,7 @@ impl Follower {
             self.ask(async |client: &Client, group: &GroupRef| {
                 let request = client.group_request(group, LeaseRevokeRequest { id });
                 match client.lease().lease_revoke(request).await {
-                    Err(status) if !status.message().contains("lease not found") => Err(status),
+                    Err(status) if !EtcdError::LeaseNotFound.matches(&status) => Err(status),
                     Ok(_) | Err(_) => Ok(tonic::Response::new(())),
                 }
             })
@@ -64,7 +65,7 @@ impl Follower {
         self.ask(async |client: &Client, group: &GroupRef| {
             let request = client.group_request(group, LeaseGrantRequest { id, ttl });
             match client.lease().lease_grant(request).await {
-                Err(status) if !status.message().contains("lease already exists") => Err(status),
+                Err(status) if !EtcdError::LeaseExists.matches(&status) => Err(status),
                 Ok(_) | Err(_) => Ok(tonic::Response::new(())),
             }
         })

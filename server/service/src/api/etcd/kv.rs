@@ -17,6 +17,7 @@ use super::streamed::{MessageStream, Messages, Sink, produce};
 use crate::admission::Permit;
 use crate::admission::responses::{ResponseReservation, counted};
 use crate::api::Reply;
+use crate::error::has_cause;
 use crate::groups::backend::Backend;
 use crate::groups::gate::{Gate, txn_bytes, unanswered};
 use crate::groups::outcome::Answer;
@@ -246,15 +247,11 @@ async fn here_or_newest<T, F: Future<Output = Result<T, Status>>>(
     ask: impl Fn(bool) -> F,
 ) -> Result<T, Status> {
     match ask(is_serializable).await {
-        Err(ahead) if is_serializable && is_future(&ahead) => {
+        Err(ahead) if is_serializable && has_cause(&ahead, &Refusal::FutureRevision) => {
             ask(false).await.map_err(|_| ahead) // as without a quorum
         }
         answer => answer,
     }
-}
-
-fn is_future(status: &Status) -> bool {
-    status.code() == Code::OutOfRange && status.message() == Refusal::FutureRevision.to_string()
 }
 
 #[tonic::async_trait]

@@ -43,7 +43,7 @@ use tonic::server::NamedService;
 use tonic::{Request, Status, Streaming};
 
 use self::dispatcher::Dispatchers;
-use crate::error::BackendError;
+use crate::error::{BackendError, has_cause};
 use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
 use crate::groups::gate::{Gate, needs_leader};
@@ -93,7 +93,7 @@ impl<B: Backend> WatchService<B> {
         let opened = opened.and_then(|index| Ok(index.ok_or(BackendError::NoLeader)?));
         opened.map_err(|status| {
             // etcd's client takes that text for final, also without having asked for a leader.
-            if !needs_leader && status.message() == BackendError::NoLeader.to_string() {
+            if !needs_leader && has_cause(&status, &BackendError::NoLeader) {
                 return Status::unavailable("multiraft: this node knows no leader of the group");
             }
             status
