@@ -228,11 +228,7 @@ async fn a_second_process_yields(begin: impl AsyncFnOnce(&Process, GroupConfig) 
     cluster.nodes[0].signal("-CONT");
     // The quorum needs the member, and the connection that the second process holds.
     put_soon(&cluster.nodes[0], 1, "l", "v").await;
-    assert!(
-        second
-            .log()
-            .contains("another process runs with this node's id")
-    );
+    second.until_logged("another process runs with this node's id");
     cluster.nodes[1].start();
     put_soon(&cluster.nodes[1], 1, "m", "v").await;
     assert!(page(&second, "/readyz").contains("REJOINING"));

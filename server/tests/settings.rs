@@ -122,7 +122,6 @@ async fn a_reload_changes_tokens_roles_and_quotas_or_nothing() {
         put(channel.clone(), 1, "k", &value).await.unwrap(); // 8 units each, and the first 20 are free
     }
     assert!(begin.elapsed() >= Duration::from_millis(990));
-    let log = node.log();
     for told in [
         "outcome=\"refused\"",
         "client=\"ben\"",
@@ -130,8 +129,9 @@ async fn a_reload_changes_tokens_roles_and_quotas_or_nothing() {
         "TRACE",
         "gives it setting=\"node\"",
     ] {
-        assert!(log.contains(told), "{told}");
+        node.until_logged(told);
     }
+    let log = node.log();
     assert!(!log.contains("a-token-of") && !log.contains("vvvvvvvv"));
 }
 

@@ -415,7 +415,11 @@ fn the_log_tells_who_has_deleted_a_group_and_nothing_of_its_data() {
     );
     node.done(&operator, &["kv", "get", "--group", "7", "hidden-key"]);
     node.done(&operator, &["group", "delete", "7", "--confirm", "7"]);
-    let log = node.process.log();
+    let log = wait::until_blocking("the end of the last call is logged", || {
+        let log = node.process.log();
+        let is_end = |line: &str| line.contains("Leave") && line.contains("Ok");
+        wait::require(log.lines().any(is_end), log)
+    });
     for outcome in ["begun", "Ok"] {
         let parts = [
             "audit",
