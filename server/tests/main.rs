@@ -30,6 +30,7 @@ mod kubernetes;
 mod life;
 mod log_repair;
 mod membership;
+mod memory;
 mod moving;
 mod names;
 mod neighbours;

@@ -37,6 +37,8 @@ CASES = {
     "DiskFull": [("multiraft_disk_full", 0, 1)],
     "DiskLow": [("multiraft_disk_free_bytes", 16, 14), ("multiraft_disk_bytes", 100, 100)],
     "GroupNearQuota": [("multiraft_groups_near_quota", 0, 1)],
+    "MemoryLow": [("multiraft_memory_low", "0 1 0", 1)],
+    "MemoryFull": [("multiraft_memory_stopped_groups", 0, 1)],
     "ApiCertificateExpires": [("multiraft_api_certificate_expiry_seconds", 22 * DAY, 20 * DAY)],
     "PeerCertificateExpires": [("multiraft_peer_certificate_expiry_seconds", 22 * DAY, 20 * DAY)],
     "ClocksDiffer": [("multiraft_clock_difference_seconds", "0 7200 0", 2)],

@@ -130,6 +130,19 @@ groups:
         annotations:
           summary: "{{ $value }} groups take four fifths of their quota."
           runbook: docs/operations/recovery.md#a-disk-is-full
+      - alert: MultiraftMemoryLow
+        expr: multiraft_memory_low > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Less than a third of the memory for indexes is left."
+          runbook: docs/operations/monitoring.md#memory-runs-out
+      - alert: MultiraftMemoryFull
+        expr: multiraft_memory_stopped_groups > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} groups refuse new data, because the node lacks memory."
+          runbook: docs/operations/monitoring.md#memory-runs-out
       - alert: MultiraftApiCertificateExpires
         expr: (multiraft_api_certificate_expiry_seconds - time()) / 86400 < 21
         labels: {severity: warning}

@@ -18,6 +18,16 @@ use multiraft_engine::types::Index;
 use self::clock::Clock;
 use super::rows::{SETTING_BYTES, Setting};
 
+/// The memory of a lease with its row, and that of an attached key beside its name.
+const LEASE_BYTES: u64 = 320;
+const ATTACHED_KEY_BYTES: u64 = 40;
+/// The first node of a lease's set of keys.
+const KEY_SET_BYTES: u64 = 192;
+/// The smallest node has the spare memory to delete so many keys at once.
+const FREELY_DELETED_KEYS: u64 = 1 << 16;
+/// A deleted key takes this memory until its checkpoint, beside the copies of its name.
+pub(crate) const DELETED_KEY_BYTES: u64 = 512;
+
 /// A lease.
 #[derive(Debug)]
 pub(crate) struct Lease {
@@ -34,6 +44,13 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
+    /// An estimate. It includes the deletion of a large lease's keys, because an expiry cannot be refused.
+    fn memory_bytes(&self) -> u64 {
+        let keys = self.keys.len() as u64;
+        let set = keys.min(1) * KEY_SET_BYTES + keys * ATTACHED_KEY_BYTES + self.key_bytes;
+        LEASE_BYTES + set + keys.saturating_sub(FREELY_DELETED_KEYS) * DELETED_KEY_BYTES
+    }
+
     /// Its TTL.
     pub fn granted(&self) -> Duration {
         Duration::from_secs(self.ttl.unsigned_abs())
@@ -49,6 +66,8 @@ impl Lease {
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     all: BTreeMap<i64, Lease>,
+    /// The sum over all leases.
+    memory_bytes: u64,
     pub clock: Clock,
 }
 
@@ -68,6 +87,11 @@ impl Leases {
         SETTING_BYTES * self.all.len() as u64
     }
 
+    /// Estimates the memory of the leases with their attached keys.
+    pub fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = (i64, &Lease)> {
         self.all.iter().map(|(&id, lease)| (id, lease))
     }
@@ -81,7 +105,10 @@ impl Leases {
             renewed_by,
             renewed: Instant::now(),
         };
-        self.all.insert(id, lease);
+        self.memory_bytes += lease.memory_bytes();
+        if let Some(replaced) = self.all.insert(id, lease) {
+            self.memory_bytes -= replaced.memory_bytes();
+        }
     }
 
     /// Its owner has spoken. Gives the time that it lives from now on; `None`: there is no such lease.
@@ -106,24 +133,34 @@ impl Leases {
 
     /// Ends it; its keys are still there.
     pub fn revoke(&mut self, id: i64) -> Option<Lease> {
-        self.all.remove(&id)
+        let lease = self.all.remove(&id)?;
+        self.memory_bytes -= lease.memory_bytes();
+        Some(lease)
     }
 
     /// A key lives as long as this lease from now on; 0: as long as nobody deletes it.
     pub fn attach(&mut self, id: i64, key: &[u8]) {
-        if let Some(lease) = self.all.get_mut(&id)
-            && lease.keys.insert(key.into())
-        {
-            lease.key_bytes += key.len() as u64;
-        }
+        self.edit(id, |lease| {
+            if lease.keys.insert(key.into()) {
+                lease.key_bytes += key.len() as u64;
+            }
+        });
     }
 
     /// It does no longer.
     pub fn detach(&mut self, id: i64, key: &[u8]) {
-        if let Some(lease) = self.all.get_mut(&id)
-            && lease.keys.remove(key)
-        {
-            lease.key_bytes -= key.len() as u64;
+        self.edit(id, |lease| {
+            if lease.keys.remove(key) {
+                lease.key_bytes -= key.len() as u64;
+            }
+        });
+    }
+
+    fn edit(&mut self, id: i64, edit: impl FnOnce(&mut Lease)) {
+        if let Some(lease) = self.all.get_mut(&id) {
+            self.memory_bytes -= lease.memory_bytes();
+            edit(lease);
+            self.memory_bytes += lease.memory_bytes();
         }
     }
 
@@ -132,6 +169,7 @@ impl Leases {
         for lease in self.all.values_mut() {
             (lease.keys, lease.key_bytes) = (BTreeSet::new(), 0);
         }
+        self.memory_bytes = self.all.values().map(Lease::memory_bytes).sum();
     }
 
     /// Nobody has spoken for so long.

@@ -19,6 +19,8 @@ use corruption::MOST_CHECKS;
 pub use displace::IndexPin;
 #[doc(hidden)]
 pub use figures::{Activity, Figures};
+#[doc(hidden)]
+pub use footprint::Footprint;
 pub use hash::{Hash, HashedPart, Part};
 pub use history::{Changes, CompactedAt};
 use jobs::Jobs;
@@ -55,6 +57,7 @@ mod consult;
 mod corruption;
 mod displace;
 mod figures;
+mod footprint;
 mod hash;
 mod history;
 mod jobs;
@@ -169,6 +172,8 @@ struct Inner {
     ending: Mutex<BTreeMap<(GroupId, i64), Ending>>,
     /// Whether a group's leases stand still.
     holds_leases: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
+    /// Whether the node lacks the memory for indexes of so many bytes.
+    is_too_much: OnceLock<Box<dyn Fn(u64) -> bool + Send + Sync>>,
     names: Names,
     ports: Ports,
     /// The duration of each checkpoint.
@@ -233,6 +238,7 @@ impl KvMachine {
             missed_checks: corruption::MissedChecks::default(),
             ending: Mutex::default(),
             holds_leases: OnceLock::new(),
+            is_too_much: OnceLock::new(),
             names: Names::default(),
             ports: Ports::default(),
             checkpoint_seconds: Histogram::new(exponential_buckets(0.001, 2.0, 14)),

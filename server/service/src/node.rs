@@ -55,7 +55,7 @@ use crate::groups::{Backend, Gate, NodeInfo, NodeParts, condition};
 use crate::net::listener::Listener;
 use crate::net::{forward, group_ports};
 use crate::operations::Operations;
-use crate::tasks::{auto_compaction, clocks, corruption, log_size, saturation, scrub};
+use crate::tasks::{auto_compaction, clocks, corruption, log_size, memory, saturation, scrub};
 use crate::telemetry::log_queue::LogQueue;
 use crate::telemetry::process;
 use crate::telemetry::traces::otlp;
@@ -202,6 +202,7 @@ impl Node {
         let memory = MemoryShares::of(&settings, process::memory_limit());
         let (bucket, closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
         let (log, machine) = storage::open(disk, config, memory.machine).await?;
+        memory::bound_loads(&machine);
         let records = enrolment::open_records(config, &log)?;
         machine.hold_leases_of(records.imports());
         let snapshots = storage::open_snapshots(config, log.incarnation(), &machine).await?;
@@ -397,6 +398,7 @@ fn watch(node: &NodeParts, config: &Config, collector: Option<Channel>) -> JoinS
     tasks.spawn(log_size::bound(host, log, events, config.snapshot_bytes));
     let gate = node.gate.clone();
     tasks.spawn(async move { gate.backend().keep_directory().await });
+    tasks.spawn(memory::watch(node.clone()));
     let interval = node.gate.settings().scrub_interval;
     tasks.spawn(scrub::mend(node.gate.backend().clone(), interval));
     tasks.spawn(Arc::clone(node.gate.backend()).end_replays());

@@ -14,14 +14,14 @@ use std::sync::Arc;
 use multiraft_proto::cluster::JoinAnswer;
 use multiraft_proto::cluster::join_question::Question;
 use multiraft_proto::console::inquiry::About;
-use multiraft_proto::peer::PeerRequest;
 use multiraft_proto::peer::peer_request::Subject;
+use multiraft_proto::peer::{MemoryNotice, PeerRequest};
 use multiraft_transport::inquiry::Inquiry;
 use prost::Message;
 use tokio::task::JoinSet;
 
 use crate::console::{Reporter, usage};
-use crate::tasks::clocks;
+use crate::tasks::{clocks, memory};
 
 /// A request, by the part of the node that responds.
 #[derive(Debug, PartialEq)]
@@ -30,6 +30,7 @@ enum Request {
     Join(Question),
     Usage,
     Clock,
+    Memory(MemoryNotice),
     /// `None`: the request is malformed, or unknown to this version.
     Report(Option<About>),
 }
@@ -43,6 +44,7 @@ fn decode(bytes: &[u8]) -> Request {
         Some(Subject::Seat(seat)) => Request::Join(Question::Seat(seat)),
         Some(Subject::Usage(true)) => Request::Usage,
         Some(Subject::Clock(true)) => Request::Clock,
+        Some(Subject::Memory(notice)) => Request::Memory(notice),
         Some(Subject::Overview(asked)) => Request::Report(Some(About::Overview(asked))),
         Some(Subject::Group(asked)) => Request::Report(Some(About::Group(asked))),
         Some(Subject::Upkeep(asked)) => Request::Report(Some(About::Upkeep(asked))),
@@ -75,6 +77,10 @@ async fn respond(reporter: Arc<Reporter>, mut inquiry: Inquiry) {
         }
         Request::Usage => usage(operations).encode_to_vec(),
         Request::Clock => clocks::own().encode_to_vec(),
+        Request::Memory(notice) => {
+            memory::notices::on_notice(reporter.node(), inquiry.from, &notice);
+            Vec::new()
+        }
         Request::Report(about) => tokio::select! {
             report = reporter.answer(inquiry.from, about) => report.encode_to_vec(),
             () = inquiry.answer.closed() => return,

@@ -27,8 +27,8 @@ const CLOSED_DURING_WRITE: &str = "the connection was closed, so a write may hav
     of the node's API, not that for Raft";
 const NO_TLS: &str = "the endpoint does not use TLS: write it without https://, and omit --cacert and MULTIRAFT_CACERT";
 const LOG_IN: &str = "the group has authentication enabled: give a valid --user NAME:PASSWORD";
-/// etcd's API has one error for the quota and for the disk.
-const NO_SPACE: &str = "the group is at its quota, unless `multiraft cluster status` shows a full disk or an alarm. Delete keys and run \
+/// etcd's API has one error for the quota, the disk and the memory.
+const NO_SPACE: &str = "the group is at its quota, unless `multiraft cluster status` shows a full disk, a lack of memory or an alarm. Delete keys and run \
     `multiraft kv compact`, or raise the quota with `multiraft group set GROUP --quota SIZE` (without a directory: \
     `serve --group-quota`)";
 const BUSY: &str = "the group is at its rate limit, or the node is busy: try again later. `multiraft group set GROUP \

@@ -17,6 +17,9 @@ use crate::rows::{Revision, RowKind, Setting};
 use crate::span::Span;
 use crate::store::{View, damaged_row};
 
+/// An index grows by this much between two requests for room. A smaller index is always built.
+const STEP_BYTES: usize = 1 << 20;
+
 impl Group {
     /// A stored group without its index. `None`: its tree has no checkpoint.
     pub fn open(
@@ -60,9 +63,16 @@ impl Group {
     }
 
     /// Builds the index of a group that has none. An error changes nothing.
-    pub fn load_keys(&mut self, view: &View) -> Result<(), StoreError> {
+    ///
+    /// `make_room` gets the bytes that the group takes so far.
+    pub fn load_keys(
+        &mut self,
+        view: &View,
+        make_room: impl Fn(u64) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
         let damaged = || damaged_row(self.id, RowKind::Revision);
         let (mut keys, mut last) = (Keys::default(), None);
+        let mut granted_bytes = STEP_BYTES;
         for row in view.heads(Revision::default()) {
             let (revision, row) = row?;
             let head = Head::decode(&row).ok_or_else(damaged)?;
@@ -76,6 +86,10 @@ impl Group {
             let key = |_: Option<&Key>| Key::new(revision, &head.kv, head.bytes, checksum);
             keys.record(&head.kv.key, key);
             last = Some(revision);
+            if keys.memory_bytes() > granted_bytes {
+                make_room(keys.memory_bytes() as u64 + self.leases.memory_bytes())?;
+                granted_bytes = keys.memory_bytes() + STEP_BYTES;
+            }
         }
         if !self.state.fits(last) {
             return Err(damaged());

@@ -6,6 +6,7 @@
 //! | An index that was needed again just after its unloading | Busy groups would displace each other at each request. |
 //!
 //! The largest index does not count for the limit. Otherwise each small load would displace a very large group.
+//! Busy indexes give way only when the node is out of memory (`footprint.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -57,10 +58,12 @@ impl Slot {
         }
     }
 
+    pub(super) fn is_unpinned(&self) -> bool {
+        self.is_loaded.load(Ordering::Relaxed) && self.pins.load(Ordering::SeqCst) == 0
+    }
+
     fn is_displaceable(&self) -> bool {
-        self.is_loaded.load(Ordering::Relaxed)
-            && self.pins.load(Ordering::SeqCst) == 0
-            && !self.is_busy.load(Ordering::Relaxed)
+        self.is_unpinned() && !self.is_busy.load(Ordering::Relaxed)
     }
 }
 
@@ -86,24 +89,34 @@ impl Inner {
 
     /// Unloads the least recently used groups until an index of so many changes fits. The caller holds no lock.
     pub(super) fn displace(&self, changes: u64) {
-        if !self.is_crowded_by(changes) {
-            return;
+        self.unload_until(Slot::is_displaceable, || !self.is_crowded_by(changes));
+    }
+
+    /// Unloads candidates, the least recently used first. Returns whether that has made enough room.
+    pub(super) fn unload_until(
+        &self,
+        is_candidate: fn(&Slot) -> bool,
+        fits: impl Fn() -> bool,
+    ) -> bool {
+        if fits() {
+            return true;
         }
         let mut slots = self.all_slots();
-        slots.retain(|(_, slot)| slot.is_displaceable());
+        slots.retain(|(_, slot)| is_candidate(slot));
         slots.sort_by_cached_key(|(_, slot)| {
             (slot.is_used.load(Ordering::Relaxed), *slot.last_used.lock())
         });
-        for (id, _) in slots.iter().filter(|(_, slot)| slot.is_displaceable()) {
+        for (id, _) in slots.iter().filter(|(_, slot)| is_candidate(slot)) {
             self.attempt(*id, "an index stays in memory", |slot| {
                 slot.take_use(Instant::now());
                 self.store_edits(*id, slot)?;
                 self.unload(*id, slot);
                 Ok(())
             });
-            if !self.is_crowded_by(changes) {
-                return;
+            if fits() {
+                return true;
             }
         }
+        false
     }
 }

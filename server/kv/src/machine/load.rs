@@ -30,8 +30,6 @@ use crate::group::Group;
 pub(super) const MANY_ROWS: u64 = 2_000;
 /// How long the apply stage waits for a group that somebody looks at or builds.
 const PATIENCE: Duration = Duration::from_millis(50);
-/// Bytes of late entries of a group with which the apply stage waits after all.
-const MOST_LATE_BYTES: usize = 64 << 20;
 /// Between two tries to build a group while the store fails.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
@@ -170,6 +168,7 @@ impl Inner {
         slot.note(&memory);
         slot.late.lock().entries.get_or_insert_default();
         if let Err(error) = self.build(id, &mut memory) {
+            slot.note(&memory);
             let mut late = slot.late.lock();
             late.fail(&error);
             if !late.is_empty() {
@@ -199,7 +198,7 @@ impl Inner {
             *memory = Memory::Loading(group);
         }
         if let Memory::Idle(group) | Memory::Loading(group) = memory {
-            group.load_keys(&self.store.view(id)?)?;
+            group.load_keys(&self.store.view(id)?, |bytes| self.make_room(id, bytes))?;
             memory.turn(Memory::Loaded);
         }
         Ok(())
@@ -271,7 +270,7 @@ impl Inner {
             {
                 let mut late = slot.late.lock();
                 let is_built = late.entries.is_some() && (has_waited || !late.is_empty());
-                if is_built && late.bytes < MOST_LATE_BYTES {
+                if is_built && late.bytes < self.budget.late {
                     late.push(run);
                     return None;
                 }

@@ -22,7 +22,7 @@ use crate::check::{MAX_COPIED_BYTES, MAX_DELETED_BYTES, MAX_DELETED_KEYS};
 use crate::command::Request;
 use crate::error::{KvError, Refusal};
 use crate::group::Group;
-use crate::lease::Lease;
+use crate::lease::{DELETED_KEY_BYTES, Lease};
 use crate::read::{descends, has_filters, reads_all_values};
 use crate::span::Span;
 use crate::txn::is_of_value;
@@ -39,8 +39,7 @@ const KEYS_A_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
 const FEW_KEYS: usize = 1;
 /// For keys of at most this length, the limit on their number also bounds their bytes.
 const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
-/// A deleted key takes this memory until its checkpoint, and [`KEY_COPIES`] times its length.
-const DELETED_KEY_BYTES: u64 = 512;
+/// A deleted key's name is in memory so many times until its checkpoint.
 const KEY_COPIES: u64 = 3;
 /// Steps of a count that must not take long.
 const MOST_STEPS_NOW: usize = 6;

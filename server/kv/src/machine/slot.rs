@@ -90,6 +90,9 @@ pub(super) struct Slot {
     pub keys: AtomicU64,
     pub unstored_bytes: AtomicUsize,
     pub index_bytes: AtomicUsize,
+    /// The fields of its [`super::Footprint`].
+    pub resident_bytes: AtomicU64,
+    pub loaded_bytes: AtomicU64,
     /// Whether it has values in memory that can be evicted.
     pub has_values: AtomicBool,
     /// Whether it is known not to ask for users.
@@ -130,6 +133,8 @@ impl Slot {
             keys: AtomicU64::new(0),
             unstored_bytes: AtomicUsize::new(0),
             index_bytes: AtomicUsize::new(0),
+            resident_bytes: AtomicU64::new(0),
+            loaded_bytes: AtomicU64::new(0),
             has_values: AtomicBool::new(false),
             is_open: AtomicBool::new(false),
             token_key: Mutex::default(),
@@ -192,9 +197,29 @@ impl Slot {
             group.keys.memory_bytes() + group.recent.stored_bytes()
         });
         self.index_bytes.store(index, Ordering::Relaxed);
+        self.note_footprint(memory);
         let unstored = group.map_or(0, |group| group.recent.unstored_bytes());
         let before = self.unstored_bytes.swap(unstored, Ordering::Relaxed);
         (self.all_unstored_bytes).fetch_add(unstored.wrapping_sub(before), Ordering::Relaxed);
+    }
+
+    fn note_footprint(&self, memory: &Memory) {
+        let leases = memory
+            .known()
+            .map_or(0, |group| group.leases.memory_bytes());
+        let (resident, loaded) = match memory {
+            Memory::Loaded(group) => {
+                let bytes = leases + group.keys.memory_bytes() as u64;
+                (bytes, bytes)
+            }
+            Memory::Idle(_) | Memory::Loading(_) => (
+                leases,
+                leases.max(self.loaded_bytes.load(Ordering::Relaxed)),
+            ),
+            Memory::Unknown | Memory::Broken | Memory::Damaged => (0, 0),
+        };
+        self.resident_bytes.store(resident, Ordering::Relaxed);
+        self.loaded_bytes.store(loaded, Ordering::Relaxed);
     }
 
     /// Changes what is beside the group's replicated state.

@@ -29,6 +29,7 @@ mod concurrent;
 mod crashes;
 mod damage;
 mod digests;
+mod footprints;
 mod full_disk;
 mod hashes;
 mod histories;

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 /// takes hundreds of holders to leave nothing.
 #[derive(Debug)]
 pub struct Budget<K> {
-    limit: usize,
+    limit: AtomicUsize,
     /// What each holder may have even beyond the limit.
     floor: usize,
     taken: Mutex<Taken<K>>,
@@ -49,7 +50,7 @@ impl<K: Copy + Eq + Hash> Budget<K> {
             by_holder: HashMap::new(),
         });
         Arc::new(Self {
-            limit,
+            limit: limit.into(),
             floor,
             taken,
         })
@@ -57,12 +58,18 @@ impl<K: Copy + Eq + Hash> Budget<K> {
 
     /// The whole budget.
     pub(super) fn limit(&self) -> usize {
-        self.limit
+        self.limit.load(Ordering::Relaxed)
+    }
+
+    /// Reservations beyond a lower limit stay valid.
+    pub(super) fn resize(&self, limit: usize) {
+        self.limit.store(limit, Ordering::Relaxed);
     }
 
     /// The most that one holder can have.
     pub fn most(&self) -> usize {
-        self.limit - self.limit / 4
+        let limit = self.limit();
+        limit - limit / 4
     }
 
     /// Takes `amount` for a holder, if there is room for it.
@@ -90,7 +97,7 @@ impl<K: Copy + Eq + Hash> Budget<K> {
             return true;
         }
         // The allowance falls with the square of what the other holders have left of the last quarter.
-        let [own, total, limit] = [own, total, self.limit].map(|amount| amount as u128);
+        let [own, total, limit] = [own, total, self.limit()].map(|amount| amount as u128);
         total <= limit && own <= ((limit - total + own).min(limit / 4).pow(2) / limit).max(1)
     }
 

@@ -103,6 +103,10 @@ impl ConnectionBudgets {
         })
     }
 
+    pub(super) fn resize(&self, request_bytes: usize) {
+        self.uploads.resize(request_bytes);
+    }
+
     /// A connection may have three quarters of what its address may have.
     pub fn account(self: &Arc<Self>, from: IpAddr) -> Arc<ConnectionUsage> {
         Arc::new(ConnectionUsage {

@@ -27,6 +27,7 @@
 //! | | Request bytes, watches, renewals | budget | group | `Admission::tenants` | [`Tenants::admit`] |
 //! | | Request units, fairness | rate | group | `Admission::tenants` | [`Tenants::admit`] |
 //! | | Storage quota | stored bytes | group | the state machine | `groups::gate` |
+//! | | Memory for indexes | estimated bytes | group | `Admission::growth` | `groups::gate` |
 //! | | Identity lookups | concurrency | group | `Admission::identity_lookups` | `groups::gate` |
 //! | | Expensive writes, and their cost | concurrency, rate | group | `Admission::expensive_writes` | `groups::gate::work` |
 //! | | Store reads on a thread | concurrency, rate | group and lane | `Admission::store_reads` | `groups::gate` |
@@ -49,6 +50,7 @@ pub(crate) mod connection;
 mod cost;
 mod fairness;
 pub(crate) mod frames;
+pub(crate) mod growth;
 pub(crate) mod pacing;
 pub(crate) mod progress;
 mod rate;
@@ -71,6 +73,7 @@ pub use tenants::{Permit, Tenants};
 use self::budget::{Budget, Reservation};
 use self::concurrency::ConcurrencyLimit;
 use self::connection::ConnectionBudgets;
+use self::growth::Growth;
 use self::responses::ResponseBudget;
 use crate::config::memory::MemoryShares;
 use crate::config::{ClientLimits, NodeSettings};
@@ -105,6 +108,7 @@ pub(crate) struct Admission {
     pub audited_calls: ConcurrencyLimit,
     pub responses: ResponseBudget,
     pub tenants: Arc<Tenants>,
+    pub growth: Growth,
     pub identity_lookups: ConcurrencyLimit,
     pub expensive_writes: ConcurrencyLimit,
     pub store_reads: ConcurrencyLimit<(GroupId, Lane)>,
@@ -150,6 +154,7 @@ impl Admission {
             tenants: Arc::new(Tenants::new(limits.request_bytes)),
             audited_calls: ConcurrencyLimit::new(MOST_AUDITED_CALLS),
             responses: ResponseBudget::with_large(limits.answer_bytes, large_response),
+            growth: Growth::default(),
             identity_lookups: ConcurrencyLimit::new(MOST_IDENTITY_LOOKUPS),
             expensive_writes: ConcurrencyLimit::new(MOST_EXPENSIVE_WRITES),
             store_reads: ConcurrencyLimit::new(MOST_STORE_READS),
@@ -162,6 +167,13 @@ impl Admission {
                 node: ConcurrencyLimit::new(MOST_BACKUPS),
             },
         })
+    }
+
+    /// Changes the budgets for the bytes of requests and responses.
+    pub fn resize(&self, limits: &ClientLimits) {
+        self.connections.resize(limits.request_bytes);
+        self.tenants.resize(limits.request_bytes);
+        self.responses.resize(limits.answer_bytes);
     }
 }
 

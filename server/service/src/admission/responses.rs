@@ -85,6 +85,11 @@ impl ResponseBudget {
         }
     }
 
+    pub(super) fn resize(&self, bytes: usize) {
+        self.all.resize(bytes);
+        self.reserve.resize(bytes / 4);
+    }
+
     fn progress(&self, group: GroupId) -> Progress {
         let moments = Arc::clone(&self.moments);
         Progress { group, moments }
@@ -121,9 +126,9 @@ impl ResponseBudget {
         let queue =
             |group| OptionFuture::from((bytes > WRITE_BYTES).then(|| self.queues.take(group)));
         let _first_of_group = queue(Some(group)).await;
-        let mut answer = self.begin_read(group);
         loop {
             let _first = queue(None).await;
+            let mut answer = self.begin_read(group); // the budget may have shrunk since the last turn
             let began = Instant::now();
             while began.elapsed() < TURN {
                 if answer.reserve(bytes.min(answer.limit())) {

@@ -194,6 +194,10 @@ impl Tenants {
         }
     }
 
+    pub(super) fn resize(&self, request_bytes: usize) {
+        self.memory.resize(request_bytes);
+    }
+
     /// Forgets the groups and addresses that have become quiet, and names a throttled address, until it is dropped.
     pub async fn tend(&self) {
         let mut warned = None::<Instant>;

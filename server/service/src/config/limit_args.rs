@@ -87,7 +87,7 @@ pub struct LimitArgs {
     /// The maximum number of open calls of all clients together, apart from those of --max-streams.
     ///
     /// One client address can take at most three quarters of them. One connection can also have up to --max-calls
-    /// open streams.
+    /// open streams. The default shrinks in proportion on a machine or in a cgroup with less than 1 GiB.
     #[arg(long, env = "MULTIRAFT_MAX_CALLS", value_name = "CALLS", default_value_t = ClientLimits::default().calls,
         help_heading = heading::LIMITS)]
     pub max_calls: usize,
@@ -105,8 +105,8 @@ pub struct LimitArgs {
     pub watch_progress_notify_interval: Duration,
     /// The memory for indexes, caches and buffers together, at least 128MiB.
     ///
-    /// The default is half of the machine's or cgroup's memory. Idle groups are unloaded to stay within it. An explicit
-    /// value also shrinks --queue-size, --request-memory and --answer-memory, if they have their defaults.
+    /// The default is half of the machine's or cgroup's memory. Idle groups are unloaded to stay within it. The defaults of
+    /// --queue-size, --request-memory and --answer-memory shrink to fit an explicit value, or else the machine or cgroup.
     #[arg(long, env = "MULTIRAFT_MEMORY", value_name = "SIZE", value_parser = parse_memory, help_heading = heading::LIMITS)]
     pub memory: Option<ByteSize>,
     /// The memory budget for requests and watches.

@@ -4,6 +4,10 @@ use super::{ClientLimits, NodeSettings};
 
 /// The least value of `--memory`.
 pub(super) const LEAST_BYTES: u64 = 128 << 20;
+/// The memory of a busy node without indexes: its code, threads, log and smallest buffers.
+pub(crate) const BASE_BYTES: u64 = 80 << 20;
+/// An open call takes about 8 KiB, so by default all calls may take a quarter of the memory.
+const MEMORY_PER_CALL: u64 = 32 << 10;
 /// A buffer must hold several requests of the largest size.
 const LEAST_BUFFER_BYTES: u64 = 16 << 20;
 /// The default of each buffer that has a flag of its own.
@@ -27,18 +31,32 @@ pub(crate) struct MemoryShares {
 
 impl MemoryShares {
     pub fn of(settings: &NodeSettings, machine_bytes: Option<u64>) -> Self {
+        Self::beside(settings, machine_bytes, 0)
+    }
+
+    /// The shares while indexes take so many bytes.
+    pub fn beside(settings: &NodeSettings, machine_bytes: Option<u64>, index_bytes: u64) -> Self {
         let config = &settings.config;
         let of_machine = || machine_bytes.map_or(4 << 30, |limit| limit / 2);
         let total = settings.memory.unwrap_or_else(of_machine).max(LEAST_BYTES);
         let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-        // A smaller buffer refuses requests, so only an explicit limit shrinks one.
-        let buffer = |bytes: u64, parts: u64| match settings.memory {
-            Some(_) if bytes == DEFAULT_BUFFER_BYTES => {
-                size((total / parts).clamp(LEAST_BUFFER_BYTES, bytes))
-            }
-            Some(_) | None => size(bytes),
+        let limit = machine_bytes.unwrap_or(u64::MAX);
+        // A smaller buffer refuses requests, so by default the buffers get all memory that is not in use.
+        // A response takes twice its size while it is encoded.
+        let for_responses = match settings.memory {
+            Some(_) => total / 8,
+            None => limit.saturating_sub(BASE_BYTES + index_bytes) / 3,
+        };
+        let buffer = |bytes: u64, share: u64| match bytes {
+            DEFAULT_BUFFER_BYTES => size(share.clamp(LEAST_BUFFER_BYTES, bytes)),
+            _ => size(bytes),
         };
         let limits = config.limits;
+        let calls = if limits.calls == ClientLimits::default().calls {
+            limits.calls.min(size(limit / MEMORY_PER_CALL))
+        } else {
+            limits.calls
+        };
         // Up to 2 GiB the other buffers leave slightly less than an eighth.
         let spare = total / 8 - (4 << 20);
         let has_spare = limits.answer_bytes as u64 == DEFAULT_BUFFER_BYTES
@@ -52,10 +70,11 @@ impl MemoryShares {
             machine: total / 2,
             entry_cache: size((total / 512).clamp(2 << 20, 64 << 20)),
             applying: size((total / 32).min(64 << 20)),
-            proposals: buffer(config.queue_bytes, 16),
+            proposals: buffer(config.queue_bytes, for_responses / 2),
             clients: ClientLimits {
-                request_bytes: buffer(limits.request_bytes as u64, 16),
-                answer_bytes: buffer(limits.answer_bytes as u64, 8),
+                request_bytes: buffer(limits.request_bytes as u64, for_responses / 2),
+                answer_bytes: buffer(limits.answer_bytes as u64, for_responses),
+                calls,
                 ..limits
             },
         }
@@ -68,6 +87,31 @@ mod tests {
 
     use super::*;
     use crate::config::Config;
+
+    #[test]
+    fn default_budgets_follow_the_memory_that_the_indexes_leave() {
+        let settings = NodeSettings::default();
+        for (limit_mib, index_mib, want) in [
+            (64, 0, (16, 16, 2048)),
+            (384, 0, (101, 50, 12_288)),
+            (1024, 0, (256, 157, 32_768)),
+            (1024, 590, (118, 59, 32_768)),
+            (2048, 256, (256, 256, 32_768)),
+        ] {
+            let limits =
+                MemoryShares::beside(&settings, Some(limit_mib << 20), index_mib << 20).clients;
+            let found = (
+                limits.answer_bytes >> 20,
+                limits.request_bytes >> 20,
+                limits.calls,
+            );
+            assert_eq!(found, want, "{limit_mib} MiB");
+        }
+        assert_eq!(
+            MemoryShares::of(&settings, None).clients,
+            settings.config.limits
+        );
+    }
 
     #[test]
     fn the_shares_fit_the_limit_and_flags_of_their_own_win() {
@@ -92,7 +136,6 @@ mod tests {
                 + all.large_response;
             assert!(all.machine + buffers as u64 <= total, "{all:?}");
         }
-        assert_eq!(shares(&config, None).clients, config.limits);
         assert_eq!(shares(&config, Some(4 << 30)).large_response, 508 << 20);
         config.limits.answer_bytes = 1 << 30;
         assert_eq!(shares(&config, Some(64 << 30)).large_response, 0);

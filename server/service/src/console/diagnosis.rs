@@ -3,6 +3,7 @@
 mod clock;
 mod conflict;
 mod group;
+mod memory;
 mod planner;
 mod serving;
 
@@ -195,6 +196,7 @@ pub(super) fn of_cluster(
     let live = nodes.iter().filter(|node| node.silence.is_empty());
     problems.extend(live.clone().flat_map(conflict::of_node));
     problems.extend(live.clone().filter_map(clock::of_node));
+    problems.extend(live.clone().filter_map(memory::of_node));
     problems.extend(live.flat_map(|node| serving::of_node(node, nodes)));
     // The states are newer than `full`.
     let is_full = |(id, health): &&(u32, Health)| *health == Health::Quota && full.contains_key(id);

@@ -14,8 +14,8 @@ use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::console::inquiry::About;
 use multiraft_proto::console::upkeep_request::Action;
 use multiraft_proto::console::{
-    Activity, Event, FailingGroup, GroupLoad, Health, Identities, LeaseLoad, Node, Replica, Report,
-    SlowRequest, Transfer,
+    Activity, Event, FailingGroup, GroupLoad, Health, Identities, LeaseLoad, MemoryShortage, Node,
+    Replica, Report, SlowRequest, Transfer,
 };
 use multiraft_server_client::event::describe;
 use multiraft_server_cluster::is_live;
@@ -162,6 +162,7 @@ impl Reporter {
             ),
             cores: self.history.0.lock().1,
             memory_bytes: process::resident_bytes().unwrap_or_default(),
+            memory_shortage: self.memory_shortage(),
             log: Some(space),
             certificate_days: expiry.map(|end| (end - now).div_euclid(DAY_SECONDS)),
             refused_files: refused_files.map(str::to_owned).collect(),
@@ -195,6 +196,16 @@ impl Reporter {
             activity: Some(self.activity()),
             ..Report::default()
         }
+    }
+
+    fn memory_shortage(&self) -> Option<MemoryShortage> {
+        let verdict = self.node().gate.admission.growth.own();
+        let largest = verdict.warning?;
+        Some(MemoryShortage {
+            largest_group: largest.0,
+            largest_name: self.node().host.machine().name(largest).unwrap_or_default(),
+            stopped_groups: u32::try_from(verdict.stops.len()).unwrap_or(u32::MAX),
+        })
     }
 
     fn witnessed(&self, summaries: &[GroupSummary]) -> Vec<u32> {

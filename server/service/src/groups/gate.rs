@@ -34,6 +34,7 @@ use super::outage::OutageMonitor;
 use super::outcome::Answer;
 use super::status::{failed, refused};
 use crate::admission::concurrency::ConcurrencyLimit;
+use crate::admission::growth::policy::Stop;
 use crate::admission::responses::{ResponseBudget, ResponseReservation};
 use crate::admission::{Admission, Cost, Lane, Permit, Tenant, Tenants};
 use crate::config::{ClientLimits, Mode, NodeSettings, is_at_quota};
@@ -418,11 +419,11 @@ impl<B: Backend> Gate<B> {
         .await
     }
 
-    /// Whether the group has come to its quota, or to the end of a disk that it needs: told to clients as etcd does it.
+    /// Whether the group has come to its quota, or to the end of a disk or of memory that it needs: told to clients as etcd does it.
     pub fn is_full(&self, group: GroupId) -> bool {
         let quota = self.backend.group_quota(group);
         let is_over = is_at_quota(self.backend.machine().bytes_now(group), quota);
-        is_over || self.lacks_disk(group)
+        is_over || self.lacks_disk(group) || self.admission.growth.stop_of(group).is_some()
     }
 
     fn lacks_disk(&self, group: GroupId) -> bool {
@@ -444,7 +445,10 @@ impl<B: Backend> Gate<B> {
             return true;
         }
         let quota = self.backend.group_quota(group);
-        let is_near = self.backend.machine().bytes_now(group) < quota + quota / 16;
+        let is_near = !is_at_quota(
+            self.backend.machine().bytes_now(group),
+            quota.saturating_add(quota / 16),
+        ) && self.admission.growth.stop_of(group) != Some(Stop::All);
         is_near && request.encoded_len() <= SMALL_REQUEST_BYTES && !self.lacks_disk(group)
     }
 

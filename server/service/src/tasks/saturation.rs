@@ -8,6 +8,7 @@ use multiraft_engine::host::Host;
 use multiraft_kv::KvMachine;
 use multiraft_logdb::LogDb;
 
+use crate::telemetry::cgroup::CpuLimit;
 use crate::telemetry::process;
 
 /// The utilisation above which queues grow quickly.
@@ -23,8 +24,8 @@ const STALE: Duration = Duration::from_secs(1);
 struct Sample {
     at: Instant,
     process_time: Duration,
-    /// The busy and the total time of the machine's processors.
-    machine_ticks: (u64, u64),
+    /// The busy and the total time of what other programs may share: the machine's processors, and each cgroup's quota.
+    shared_times: Vec<(u64, u64)>,
     shard_times: Vec<Duration>,
     large_batch_time: Duration,
 }
@@ -32,22 +33,25 @@ struct Sample {
 impl Sample {
     /// The highest utilisation of any resource since an earlier sample.
     #[expect(clippy::cast_precision_loss, reason = "an estimate")]
-    fn utilisation(&self, before: &Self, cores: usize) -> f64 {
+    fn utilisation(&self, before: &Self, cores: f64) -> f64 {
         let share = |now: Duration, then| {
             now.saturating_sub(then)
                 .div_duration_f64(self.at - before.at)
         };
         let ratio = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
-        let (busy, total) = self.machine_ticks;
         let shards = self.shard_times.iter().zip(&before.shard_times);
-        let own = share(self.process_time, before.process_time) / cores as f64;
-        let machine = ratio(
-            busy.saturating_sub(before.machine_ticks.0),
-            total.saturating_sub(before.machine_ticks.1),
-        );
+        let own = share(self.process_time, before.process_time) / cores;
+        let busiest = std::iter::zip(&self.shared_times, &before.shared_times)
+            .map(|((busy, total), (was_busy, was_total))| {
+                ratio(
+                    busy.saturating_sub(*was_busy),
+                    total.saturating_sub(*was_total),
+                )
+            })
+            .fold(0.0, f64::max);
         [
             own,
-            if own >= LEAST_OWN_SHARE { machine } else { 0.0 },
+            if own >= LEAST_OWN_SHARE { busiest } else { 0.0 },
             share(self.large_batch_time, before.large_batch_time) / FULL_LOG_SHARE,
         ]
         .into_iter()
@@ -59,12 +63,16 @@ impl Sample {
 /// Each call tells whether a resource was saturated since the call before.
 pub(crate) fn probe(host: Arc<Host<KvMachine>>, log: &LogDb) -> impl FnMut() -> bool + use<> {
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+    let quota = CpuLimit::read();
+    #[expect(clippy::cast_precision_loss, reason = "a small number")]
+    let cores = quota.cores.min(cores as f64);
     let (large_batches, mut last) = (log.large_batch_micros(), None);
     move || {
+        let machine = process::machine_ticks().unwrap_or_default();
         let now = Sample {
             at: Instant::now(),
             process_time: process::cpu_time(),
-            machine_ticks: process::machine_ticks().unwrap_or_default(),
+            shared_times: quota.throttled_periods().chain([machine]).collect(),
             shard_times: host.shard_times(),
             large_batch_time: Duration::from_micros(large_batches.get()),
         };
@@ -87,7 +95,7 @@ mod tests {
         let sample = |seconds, process, busy, shard, log| Sample {
             at: at + Duration::from_secs(seconds),
             process_time: Duration::from_secs(process),
-            machine_ticks: (busy, seconds * 100),
+            shared_times: vec![(0, seconds), (busy, seconds * 100)],
             shard_times: vec![Duration::ZERO, Duration::from_secs(shard)],
             large_batch_time: Duration::from_secs(log),
         };
@@ -100,7 +108,10 @@ mod tests {
             (sample(10, 30, 700, 9, 3), true),
             (sample(10, 30, 700, 7, 5), true),
         ] {
-            assert_eq!(end.utilisation(&start, 4) > SATURATED, is_saturated);
+            assert_eq!(end.utilisation(&start, 4.0) > SATURATED, is_saturated);
         }
+        let on_idle_machine = sample(100, 14, 0, 0, 0);
+        assert!(on_idle_machine.utilisation(&start, 0.15) > SATURATED);
+        assert!(on_idle_machine.utilisation(&start, 0.5) < SATURATED);
     }
 }

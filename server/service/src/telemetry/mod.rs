@@ -1,6 +1,7 @@
 //! Measurements of calls and of the process.
 
 pub mod calls;
+pub(crate) mod cgroup;
 pub(crate) mod counts;
 #[doc(hidden)]
 pub mod log_queue;

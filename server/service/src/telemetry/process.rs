@@ -7,6 +7,8 @@ use std::time::Duration;
 use multiraft_logdb::raise_open_files;
 use rustix::time::{ClockId, clock_gettime};
 
+use super::cgroup::MemoryLimit;
+
 /// What a process may open where the system does not say.
 const USUAL_FILES: u64 = 1024;
 
@@ -40,32 +42,21 @@ pub(crate) fn start_seconds() -> Option<u64> {
 
 /// The machine's memory, or the lowest limit of this process's cgroup and its parents.
 pub fn memory_limit() -> Option<u64> {
-    memory_limit_below(Path::new("/"))
-}
-
-fn memory_limit_below(root: &Path) -> Option<u64> {
-    let mut limits = Vec::from_iter(kibibytes_in(&root.join("proc/meminfo"), "MemTotal:"));
-    let cgroups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
-    for (hierarchy, path) in cgroups.lines().filter_map(|line| line.split_once(":/")) {
-        let (mount, file) = match hierarchy.split_once(':') {
-            Some((_, "")) => ("sys/fs/cgroup", "memory.max"),
-            Some((_, "memory")) => ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-            _ => continue,
-        };
-        let files = Path::new(path)
-            .ancestors()
-            .map(|cgroup| root.join(mount).join(cgroup).join(file));
-        limits
-            .extend(files.filter_map(|file| read_to_string(file).ok()?.trim().parse::<u64>().ok()));
-    }
-    limits.into_iter().min()
+    MemoryLimit::read().bytes
 }
 
 /// The bytes in a line such as `VmRSS: 1024 kB`.
-fn kibibytes_in(file: &Path, field: &str) -> Option<u64> {
-    let text = read_to_string(file).ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix(field))?;
-    Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
+pub(super) fn kibibytes_in(file: &Path, field: &str) -> Option<u64> {
+    Some(number_in(&read_to_string(file).ok()?, field)? << 10)
+}
+
+/// The number behind the word `field` at the start of a line.
+pub(super) fn number_in(text: &str, field: &str) -> Option<u64> {
+    text.lines().find_map(|line| {
+        let mut words = line.split_whitespace();
+        words.next().filter(|name| *name == field)?;
+        words.next()?.parse().ok()
+    })
 }
 
 /// The busy and the total time of the machine's processors, in ticks.
@@ -82,32 +73,4 @@ pub(crate) fn machine_ticks() -> Option<(u64, u64)> {
 
 pub fn cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_lowest_limit_of_machine_and_cgroups_counts() -> std::io::Result<()> {
-        let root = tempfile::tempdir()?;
-        for (file, text, limit) in [
-            ("proc/meminfo", "MemFree: 1 kB\nMemTotal:   8 kB\n", 8192),
-            ("proc/self/cgroup", "4:memory:/old\n0::/slice/unit\n", 8192),
-            ("sys/fs/cgroup/slice/unit/memory.max", "max\n", 8192),
-            ("sys/fs/cgroup/slice/memory.max", "7000\n", 7000),
-            ("sys/fs/cgroup/memory.max", "6000\n", 6000),
-            (
-                "sys/fs/cgroup/memory/old/memory.limit_in_bytes",
-                "5000\n",
-                5000,
-            ),
-        ] {
-            let path = root.path().join(file);
-            std::fs::create_dir_all(path.parent().unwrap_or(root.path()))?;
-            std::fs::write(path, text)?;
-            assert_eq!(memory_limit_below(root.path()), Some(limit), "{file}");
-        }
-        Ok(())
-    }
 }

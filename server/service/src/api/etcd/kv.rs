@@ -11,7 +11,7 @@ use multiraft_proto::etcdserverpb::{
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
 use prost::Message;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::streamed::{MessageStream, Messages, Sink, produce};
 use crate::admission::Permit;

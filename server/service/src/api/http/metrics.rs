@@ -268,7 +268,18 @@ impl Metrics {
             ConstGauge::new(multiraft_kv::clock::offset_seconds().abs()),
         );
         let usage = self.node.host.machine().usage();
+        let memory = self.node.gate.admission.growth.own();
         for (name, help, value) in [
+            (
+                "memory_low",
+                "1 while less than a third of the memory for indexes is left",
+                memory.warning.is_some().into(),
+            ),
+            (
+                "memory_stopped_groups",
+                "Groups that refuse new data, because this node lacks memory for their indexes",
+                memory.stops.len() as u64,
+            ),
             (
                 "store_loaded_groups",
                 "Groups whose index is in memory",

@@ -1,0 +1,77 @@
+//! The memory that grows with a group's data, and the bound on building an index.
+//!
+//! Idle groups may hold more data than fits into memory together. Without the bound: 1. their clients return at the same time;
+//! 2. each request pins an index; 3. the kernel kills the node, and again after each restart.
+//!
+//! An index is measured while it is built, because the store knows only its changes, and not its keys.
+
+use std::io::{self, ErrorKind};
+use std::sync::atomic::Ordering::Relaxed;
+
+use multiraft_engine::types::GroupId;
+
+use super::{Inner, KvMachine, Slot};
+use crate::error::StoreError;
+
+/// Estimates for a group's index and leases.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Footprint {
+    pub group: GroupId,
+    /// The bytes that are in memory now.
+    pub resident_bytes: u64,
+    /// The bytes with a loaded index. This is a lower bound until the first load has ended.
+    pub loaded_bytes: u64,
+}
+
+impl KvMachine {
+    /// The footprint of each group. Never waits.
+    #[doc(hidden)]
+    pub fn footprints(&self) -> Vec<Footprint> {
+        let footprint = |group, slot: &Slot| Footprint {
+            group,
+            resident_bytes: slot.resident_bytes.load(Relaxed),
+            loaded_bytes: slot.loaded_bytes.load(Relaxed),
+        };
+        let slots = self.inner.slots.read();
+        slots
+            .iter()
+            .map(|(id, slot)| footprint(*id, slot))
+            .collect()
+    }
+
+    /// Sets the test whether a sum of resident bytes is too much. Only the first call counts.
+    #[doc(hidden)]
+    pub fn bound_indexes(&self, is_too_much: impl Fn(u64) -> bool + Send + Sync + 'static) {
+        self.inner.is_too_much.get_or_init(|| Box::new(is_too_much));
+    }
+}
+
+impl Inner {
+    /// Counts an index that is being built, and unloads others if it needs their room.
+    ///
+    /// The error is a shortage: a read fails, and an entry waits for a later attempt. The caller holds the memory of a group that
+    /// is not loaded. Only loaded groups are locked here, so two builders cannot wait for each other.
+    pub(super) fn make_room(&self, id: GroupId, built_bytes: u64) -> Result<(), StoreError> {
+        let Some((slot, is_too_much)) = self.find(id).zip(self.is_too_much.get()) else {
+            return Ok(());
+        };
+        slot.resident_bytes.store(built_bytes, Relaxed);
+        slot.loaded_bytes.fetch_max(built_bytes, Relaxed);
+        let fits = || !is_too_much(self.resident_bytes());
+        if self.unload_until(Slot::is_unpinned, fits) {
+            return Ok(());
+        }
+        let cause = format!("this node lacks the memory for the index of group {id}");
+        let cause = io::Error::new(ErrorKind::OutOfMemory, cause);
+        Err(StoreError::Storage(cause.into()))
+    }
+
+    fn resident_bytes(&self) -> u64 {
+        let slots = self.slots.read();
+        slots
+            .values()
+            .map(|slot| slot.resident_bytes.load(Relaxed))
+            .sum()
+    }
+}

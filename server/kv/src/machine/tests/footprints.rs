@@ -1,0 +1,85 @@
+//! The estimates of a group's memory, and the bound on loads.
+
+use multiraft_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+
+/// Two unloaded groups with indexes of 3 MiB, on a machine that has room for one.
+fn tight() -> Bench {
+    let mut bench = Bench::new();
+    for number in 0..3000 {
+        let key = format!("{number:840}").into();
+        bench.put(PutRequest { key, ..put("", "") }).unwrap();
+    }
+    let entries = bench.log.iter().map(|(_, entry)| (OTHER, entry.clone()));
+    bench.machine.apply(&entries.collect::<Vec<_>>()).unwrap();
+    bench.machine.flush().unwrap();
+    let bench = bench.reopen();
+    bench.machine.bound_indexes(|bytes| bytes > 4 * MIB);
+    bench
+}
+
+fn resident_mib(machine: &KvMachine) -> Vec<u64> {
+    let footprints = machine.footprints().into_iter();
+    footprints.map(|it| it.resident_bytes / MIB).collect()
+}
+
+#[test]
+fn a_load_without_room_unloads_even_a_busy_index_whose_size_stays_known() {
+    let bench = tight();
+    let machine = &bench.machine;
+    machine.load(GROUP).unwrap();
+    machine
+        .inner
+        .slot(GROUP)
+        .is_busy
+        .store(true, Ordering::Relaxed);
+    machine.load(OTHER).unwrap();
+    assert_eq!(resident_mib(machine), [0, 3]);
+    assert_eq!(machine.footprints()[0].loaded_bytes / MIB, 3);
+}
+
+#[test]
+fn beside_a_pinned_index_a_read_fails_and_an_entry_waits() {
+    let mut bench = tight();
+    let entry = bench.request_entry(Request::Put(put("late", "value")));
+    let machine = &bench.machine;
+    let pin = machine.pin(OTHER);
+    machine.load(OTHER).unwrap();
+    let error = machine.load(GROUP).unwrap_err();
+    assert!(
+        matches!(&error, KvError::Store(it) if it.passes()),
+        "{error}"
+    );
+    assert!(crate::error::is_transient(&error) && !error.is_damage());
+    assert_eq!(resident_mib(machine), [0, 3]);
+
+    assert!(machine.apply(&[entry]).unwrap()[0].is_ok());
+    drop(pin);
+    until("the entry is applied", || {
+        machine.applied(GROUP).unwrap() == bench.last()
+    });
+    assert_eq!(bench.range(&range("late", "")).count, 1);
+}
+
+#[test]
+fn leases_and_their_keys_count_until_they_end() {
+    let mut bench = Bench::new();
+    let bytes = |bench: &Bench| bench.machine.footprints()[0].resident_bytes;
+    let grant = LeaseGrantRequest { id: 1, ttl: 600 };
+    bench.request(Request::LeaseGrant(grant)).unwrap();
+    assert!(bytes(&bench) > 0);
+    let leased = PutRequest {
+        key: vec![b'k'; 10_000].into(),
+        lease: 1,
+        ..put("", "")
+    };
+    bench.put(leased).unwrap();
+    assert!(bytes(&bench) > 20_000);
+    bench
+        .request(Request::LeaseRevoke(LeaseRevokeRequest { id: 1 }))
+        .unwrap();
+    assert!(bytes(&bench) < 10_300);
+}

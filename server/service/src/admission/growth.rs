@@ -1,0 +1,103 @@
+//! The groups that may not grow, because a node with one of their replicas is short of memory.
+//!
+//! A node refuses a request before it proposes it, and applies each committed entry. Replicas therefore cannot diverge.
+//!
+//! A node also obeys its peers. Otherwise: 1. puts enter at a node with room; 2. a fuller node must apply them; 3. the kernel
+//! kills that node, with all its groups.
+
+pub(crate) mod policy;
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+use multiraft_engine::types::{GroupId, NodeId};
+use parking_lot::{RwLock, RwLockReadGuard};
+
+use self::policy::{Stop, Stops, Verdict};
+
+/// A peer's notice outlasts that peer's restart, but not its loss.
+const NOTICE_LIFETIME: Duration = Duration::from_secs(60);
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub(crate) struct Growth {
+    own: RwLock<Verdict>,
+    /// The last notice of each peer that stops a group, with its time.
+    notices: RwLock<BTreeMap<NodeId, (Instant, Stops)>>,
+}
+
+impl Growth {
+    /// The strictest stop that any node asks for.
+    pub fn stop_of(&self, group: GroupId) -> Option<Stop> {
+        let own = self.own().stops.get(&group).copied();
+        let notices = self.notices.read();
+        let of_peers = notices.values().filter_map(|(_, stops)| stops.get(&group));
+        of_peers.copied().max().max(own)
+    }
+
+    /// The verdict on this node's memory.
+    pub fn own(&self) -> RwLockReadGuard<'_, Verdict> {
+        self.own.read()
+    }
+
+    pub fn set_own(&self, verdict: Verdict) {
+        *self.own.write() = verdict;
+    }
+
+    /// Replaces a peer's stops in a range of ids. Returns all of its stops if they now concern other groups.
+    pub fn on_notice(
+        &self,
+        now: Instant,
+        from: NodeId,
+        ids: RangeInclusive<u32>,
+        mut stops: Stops,
+    ) -> Option<Stops> {
+        let mut notices = self.notices.write();
+        let before = notices
+            .remove(&from)
+            .map(|(_, stops)| stops)
+            .unwrap_or_default();
+        stops.extend(before.iter().filter(|(group, _)| !ids.contains(&group.0)));
+        let changed = before.keys().ne(stops.keys()).then(|| stops.clone());
+        if !stops.is_empty() {
+            notices.insert(from, (now, stops));
+        }
+        changed
+    }
+
+    /// Forgets the notices that were not repeated, and returns their senders.
+    pub fn expire(&self, now: Instant) -> Vec<NodeId> {
+        let mut expired = Vec::new();
+        self.notices.write().retain(|peer, (at, _)| {
+            let is_valid = now < *at + NOTICE_LIFETIME;
+            if !is_valid {
+                expired.push(*peer);
+            }
+            is_valid
+        });
+        expired
+    }
+}
+
+#[cfg(test)]
+#[test]
+fn the_strictest_notice_holds_until_it_is_withdrawn_or_expires() {
+    let growth = Growth::default();
+    let now = Instant::now();
+    let group = GroupId(7);
+    let [first, second] = [1, 2].map(|id| NodeId::new(id).expect("not zero"));
+    let changes = |from, ids, stops| growth.on_notice(now, from, ids, stops).is_some();
+    assert!(changes(first, 0..=9, [(group, Stop::All)].into()));
+    assert!(!changes(first, 0..=9, [(group, Stop::All)].into()));
+    assert!(!changes(first, 8..=9, Stops::new()));
+    assert!(changes(second, 0..=9, [(group, Stop::Large)].into()));
+    assert_eq!(growth.stop_of(group), Some(Stop::All));
+    assert_eq!(growth.stop_of(GroupId(8)), None);
+
+    assert!(changes(first, 0..=9, Stops::new()));
+    assert_eq!(growth.expire(now + NOTICE_LIFETIME / 2), []);
+    assert_eq!(growth.stop_of(group), Some(Stop::Large));
+    assert_eq!(growth.expire(now + NOTICE_LIFETIME), [second]);
+    assert_eq!(growth.stop_of(group), None);
+}

@@ -1,0 +1,125 @@
+//! Decides which groups stop growing. The functions here read no clock and do no I/O.
+//!
+//! A group stops when its index exceeds a multiple of the room that is left for all indexes. The largest group therefore stops
+//! first and leaves room for the others, and equal groups stop together.
+//!
+//! The room follows the estimated sizes of the indexes, which fall with a compaction even if the allocator keeps the pages.
+//! The kernel's figure only lowers the room, for memory that no estimate covers.
+
+use std::collections::BTreeMap;
+
+use multiraft_engine::types::GroupId;
+use multiraft_kv::machine::Footprint;
+use multiraft_server_cluster::is_directory;
+
+use crate::config::memory::BASE_BYTES;
+
+/// The requests with new data that a group refuses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stop {
+    /// Small requests pass, as just beyond a quota: a client may have to record its compaction first.
+    Large,
+    All,
+}
+
+impl Stop {
+    /// The multiple of the room from which an index gets this stop.
+    fn factor(self) -> u64 {
+        match self {
+            Self::Large => 6,
+            Self::All => 12,
+        }
+    }
+}
+
+pub(crate) type Stops = BTreeMap<GroupId, Stop>;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Verdict {
+    pub stops: Stops,
+    /// The group with the largest index, while less than a third of the capacity is left. This precedes each stop.
+    pub warning: Option<GroupId>,
+}
+
+/// A node's memory at one moment.
+#[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_field_names, reason = "names end with their unit")]
+pub(crate) struct Memory {
+    pub limit_bytes: u64,
+    /// The bytes that the kernel would still give.
+    pub available_bytes: u64,
+    /// The estimate for all indexes in memory.
+    pub index_bytes: u64,
+}
+
+impl Memory {
+    /// Indexes up to this sum are never the cause of a shortage. It is their share of the default `--memory`.
+    fn guaranteed_bytes(self) -> u64 {
+        self.limit_bytes / 8
+    }
+
+    /// The most that indexes may take. The rest is for caches, buffers and one large deletion.
+    pub fn capacity_bytes(self) -> u64 {
+        (self.limit_bytes / 4 * 3)
+            .saturating_sub(BASE_BYTES)
+            .max(self.guaranteed_bytes())
+    }
+
+    fn estimated_room(self) -> u64 {
+        self.capacity_bytes().saturating_sub(self.index_bytes)
+    }
+
+    fn measured_room(self) -> u64 {
+        self.available_bytes.saturating_sub(self.limit_bytes / 8)
+    }
+
+    /// The bytes by which the indexes may still grow.
+    pub fn room_bytes(self) -> u64 {
+        self.estimated_room().min(self.measured_room())
+    }
+
+    /// Whether no further index may be built. That stops reads too, so the estimate and the kernel must agree.
+    pub fn is_exhausted(self) -> bool {
+        self.estimated_room() == 0 && self.measured_room() == 0
+    }
+}
+
+/// The next verdict. An unloaded index is judged as if it were loaded, and does not count against other groups.
+///
+/// Otherwise: 1. a stopped group becomes idle, and is unloaded; 2. its stop ends; 3. it grows a little with each load.
+pub(crate) fn decide(memory: Memory, groups: &[Footprint], before: &Verdict) -> Verdict {
+    let capacity = memory.capacity_bytes();
+    // A state ends only with this much further room, so that it does not flap.
+    let hysteresis = |holds: bool| if holds { capacity / 32 } else { 0 };
+    // Small groups go on even without room. Together they take at most an eighth of the capacity.
+    let in_memory = groups.iter().filter(|it| it.resident_bytes > 0).count();
+    let small_bytes = capacity / 8 / in_memory.max(1) as u64;
+
+    let tenants = groups.iter().filter(|it| !is_directory(it.group.0));
+    let mut stops = Stops::new();
+    let mut is_low = false;
+    for tenant in tenants.clone() {
+        let unloaded = tenant.loaded_bytes.saturating_sub(tenant.resident_bytes);
+        if memory.index_bytes + unloaded <= memory.guaranteed_bytes() {
+            continue;
+        }
+        let room = memory.room_bytes().saturating_sub(unloaded);
+        is_low |= room < capacity / 3 + hysteresis(before.warning.is_some());
+        let is_due = |stop: &Stop| {
+            let holds = before.stops.get(&tenant.group) >= Some(stop);
+            let room = room.saturating_sub(hysteresis(holds));
+            tenant.loaded_bytes > room.saturating_mul(stop.factor()).max(small_bytes)
+        };
+        if let Some(stop) = [Stop::All, Stop::Large].into_iter().find(is_due) {
+            stops.insert(tenant.group, stop);
+        }
+    }
+    let largest = tenants.max_by_key(|it| it.loaded_bytes);
+    Verdict {
+        stops,
+        warning: largest.filter(|_| is_low).map(|it| it.group),
+    }
+}
+
+#[cfg(test)]
+mod tests;

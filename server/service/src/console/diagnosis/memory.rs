@@ -1,0 +1,36 @@
+//! A node whose indexes come near its limit of memory.
+
+use multiraft_proto::console::{Health, Node, Problem};
+
+use super::{about, label, problem, remedy};
+
+pub(super) fn of_node(node: &Node) -> Option<Problem> {
+    let shortage = node.memory_shortage.as_ref()?;
+    let (health, state, effect) = match shortage.stopped_groups {
+        0 => (
+            Health::Quota,
+            "is running out of memory",
+            "The groups with the largest indexes will stop growing.".to_owned(),
+        ),
+        // This ranks with a group at its quota.
+        count => (
+            Health::NoLeader,
+            "has no memory for more keys",
+            format!("Groups that can read and delete, but cannot write new data: {count}."),
+        ),
+    };
+    let largest = label(shortage.largest_group, &shortage.largest_name);
+    let found = problem(
+        health,
+        format!("Node {} {state}", node.node_id),
+        format!("{effect} {largest} has the largest index."),
+        vec![
+            remedy("Delete keys of that group, and compact its history.", ""),
+            remedy(
+                "Or restart the node with more memory, or move groups to other nodes.",
+                "",
+            ),
+        ],
+    );
+    Some(about(node.node_id, found))
+}

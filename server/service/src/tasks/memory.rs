@@ -1,0 +1,94 @@
+//! Keeps a node within its memory: measures the indexes, applies the [`policy`], and sizes the buffers by what is left.
+
+pub(crate) mod notices;
+
+use std::time::{Duration, Instant};
+
+use bytesize::ByteSize;
+use multiraft_engine::types::NodeId;
+use multiraft_kv::KvMachine;
+
+use self::notices::Notifier;
+use crate::admission::growth::policy::{self, Memory, Stops, Verdict};
+use crate::config::memory::MemoryShares;
+use crate::groups::NodeParts;
+use crate::telemetry::cgroup::MemoryLimit;
+
+/// The next measurement comes before indexes that grow at this rate have used up the room.
+const GROWTH_BYTES_PER_MILLISECOND: u64 = 512 << 10;
+const SHORTEST_INTERVAL: Duration = Duration::from_millis(50);
+const LONGEST_INTERVAL: Duration = Duration::from_secs(1);
+/// The groups that one log line names.
+const MOST_NAMED: usize = 8;
+
+fn measure(limit: &MemoryLimit, index_bytes: u64) -> Memory {
+    Memory {
+        limit_bytes: limit.bytes.unwrap_or(u64::MAX),
+        available_bytes: limit.available_bytes(),
+        index_bytes,
+    }
+}
+
+/// Keeps the machine from building an index for which the kernel would kill the node. Call it before the log is replayed.
+pub(crate) fn bound_loads(machine: &KvMachine) {
+    let limit = MemoryLimit::read();
+    machine.bound_indexes(move |index_bytes| measure(&limit, index_bytes).is_exhausted());
+}
+
+/// Runs until it is dropped.
+pub(crate) async fn watch(node: NodeParts) {
+    let limit = MemoryLimit::read();
+    let admission = &node.gate.admission;
+    let mut notifier = Notifier::default();
+    loop {
+        let groups = node.host.machine().footprints();
+        let memory = measure(&limit, groups.iter().map(|it| it.resident_bytes).sum());
+        let before = admission.growth.own().clone();
+        let verdict = policy::decide(memory, &groups, &before);
+        log_change(node.about.node, memory, &before, &verdict);
+        notifier.send(&node, &verdict.stops);
+        admission.growth.set_own(verdict);
+        for peer in admission.growth.expire(Instant::now()) {
+            log_stops(peer, &Stops::new());
+        }
+
+        let shares = MemoryShares::beside(&admission.settings, limit.bytes, memory.index_bytes);
+        admission.resize(&shares.clients);
+
+        let interval = Duration::from_millis(memory.room_bytes() / GROWTH_BYTES_PER_MILLISECOND);
+        tokio::time::sleep(interval.clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL)).await;
+    }
+}
+
+fn log_change(node: NodeId, memory: Memory, before: &Verdict, now: &Verdict) {
+    match (before.warning, now.warning) {
+        (None, Some(largest)) => tracing::warn!(
+            %largest,
+            indexes = %ByteSize(memory.index_bytes),
+            capacity = %ByteSize(memory.capacity_bytes()),
+            available = %ByteSize(memory.available_bytes),
+            limit = %ByteSize(memory.limit_bytes),
+            "this node is running out of memory for its groups' indexes"
+        ),
+        (Some(_), None) => tracing::info!("this node has enough memory again"),
+        (None, None) | (Some(_), Some(_)) => {}
+    }
+    if !before.stops.keys().eq(now.stops.keys()) {
+        log_stops(node, &now.stops);
+    }
+}
+
+/// The response must keep etcd's text, so this line is what names the cause.
+fn log_stops(node: NodeId, stops: &Stops) {
+    if stops.is_empty() {
+        tracing::info!(%node, "a node's memory stops no group any more");
+        return;
+    }
+    let groups: Vec<_> = stops.keys().take(MOST_NAMED).map(|group| group.0).collect();
+    tracing::warn!(
+        %node,
+        count = stops.len(),
+        ?groups,
+        "a node is short of memory: the groups with its largest indexes refuse new data with \"database space exceeded\""
+    );
+}

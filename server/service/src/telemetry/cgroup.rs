@@ -1,0 +1,252 @@
+//! The limits that the kernel enforces on this process, in cgroups of version 1 or 2.
+//!
+//! Each visible ancestor of the process's cgroup counts, together with the use of its other members.
+
+use std::fs::read_to_string;
+use std::path::{Path, PathBuf};
+
+use super::process::{kibibytes_in, number_in};
+
+/// The fields of `memory.stat` that the kernel cannot reclaim without swap. The page cache and mapped files are not among them.
+const UNRECLAIMABLE_V1: &[&str] = &["total_rss", "total_shmem"];
+const UNRECLAIMABLE_V2: &[&str] = &[
+    "anon",
+    "shmem",
+    "sock",
+    "kernel_stack",
+    "pagetables",
+    "slab_unreclaimable",
+];
+
+/// The folder of one cgroup.
+#[derive(Debug)]
+enum Cgroup {
+    V1(PathBuf),
+    V2(PathBuf),
+}
+
+/// The process's cgroups for one controller, with their ancestors. A container sees only the last of these folders.
+fn cgroups(root: &Path, controller: &str) -> Vec<Cgroup> {
+    let mount = root.join("sys/fs/cgroup");
+    let memberships = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    let mut found = Vec::new();
+    for (hierarchy, path) in memberships.lines().filter_map(|line| line.split_once(":/")) {
+        let paths = Path::new(path).ancestors();
+        match hierarchy.split_once(':') {
+            Some((_, "")) => found.extend(paths.map(|path| Cgroup::V2(mount.join(path)))),
+            Some((_, names)) if names.split(',').any(|name| name == controller) => {
+                found.extend(paths.map(|path| Cgroup::V1(mount.join(controller).join(path))));
+            }
+            Some(_) | None => {}
+        }
+    }
+    found
+}
+
+impl Cgroup {
+    fn read(&self, file: &str) -> Option<String> {
+        let (Self::V1(folder) | Self::V2(folder)) = self;
+        read_to_string(folder.join(file)).ok()
+    }
+
+    fn number(&self, file: &str) -> Option<u64> {
+        self.read(file)?.trim().parse().ok()
+    }
+
+    fn memory_limit(&self) -> Option<u64> {
+        match self {
+            Self::V1(_) => {
+                // This field includes the ancestors that a container cannot see.
+                let stat = self.read("memory.stat").unwrap_or_default();
+                number_in(&stat, "hierarchical_memory_limit")
+                    .or_else(|| self.number("memory.limit_in_bytes"))
+            }
+            Self::V2(_) => self.number("memory.max"),
+        }
+    }
+
+    fn unreclaimable_bytes(&self) -> Option<u64> {
+        let fields = match self {
+            Self::V1(_) => UNRECLAIMABLE_V1,
+            Self::V2(_) => UNRECLAIMABLE_V2,
+        };
+        let stat = self.read("memory.stat")?;
+        Some(
+            fields
+                .iter()
+                .filter_map(|field| number_in(&stat, field))
+                .sum(),
+        )
+    }
+
+    #[expect(clippy::cast_precision_loss, reason = "microseconds of one period")]
+    fn cores(&self) -> Option<f64> {
+        let (quota, period) = match self {
+            Self::V1(_) => (
+                self.number("cpu.cfs_quota_us")?,
+                self.number("cpu.cfs_period_us")?,
+            ),
+            Self::V2(_) => {
+                let text = self.read("cpu.max")?;
+                let (quota, period) = text.trim().split_once(' ')?;
+                (quota.parse().ok()?, period.parse().ok()?)
+            }
+        };
+        Some(quota as f64 / period as f64)
+    }
+}
+
+/// The limits of memory, as they were at the start.
+#[derive(Debug)]
+pub(crate) struct MemoryLimit {
+    /// The lowest limit, or the machine's memory. `None`: the system tells neither.
+    pub bytes: Option<u64>,
+    /// The cgroups with a limit below the machine's memory.
+    limited: Vec<(Cgroup, u64)>,
+    process_status: PathBuf,
+}
+
+impl MemoryLimit {
+    pub fn read() -> Self {
+        Self::below(Path::new("/"))
+    }
+
+    fn below(root: &Path) -> Self {
+        let machine = kibibytes_in(&root.join("proc/meminfo"), "MemTotal:");
+        let limited: Vec<_> = cgroups(root, "memory")
+            .into_iter()
+            .filter_map(|cgroup| cgroup.memory_limit().map(|limit| (cgroup, limit)))
+            .filter(|(_, limit)| machine.is_none_or(|machine| *limit < machine))
+            .collect();
+        Self {
+            bytes: limited.iter().map(|(_, limit)| *limit).min().or(machine),
+            limited,
+            process_status: root.join("proc/self/status"),
+        }
+    }
+
+    /// The bytes that the process can still take before it meets a limit. A file that cannot be read counts as no use.
+    ///
+    /// Programs outside the limited cgroups do not count. Some caches, such as that of ZFS, look used and give way.
+    pub fn available_bytes(&self) -> u64 {
+        let own = kibibytes_in(&self.process_status, "RssAnon:").unwrap_or(0);
+        self.limited
+            .iter()
+            .filter_map(|(cgroup, limit)| Some(limit.saturating_sub(cgroup.unreclaimable_bytes()?)))
+            .fold(self.bytes.unwrap_or(u64::MAX).saturating_sub(own), u64::min)
+    }
+}
+
+/// The quotas of processor time, as they were at the start.
+#[derive(Debug)]
+pub(crate) struct CpuLimit {
+    /// The lowest quota. It is infinite if there is none.
+    pub cores: f64,
+    limited: Vec<Cgroup>,
+}
+
+impl CpuLimit {
+    pub fn read() -> Self {
+        Self::below(Path::new("/"))
+    }
+
+    fn below(root: &Path) -> Self {
+        let mut limited = cgroups(root, "cpu");
+        limited.retain(|cgroup| cgroup.cores().is_some());
+        let quotas = limited.iter().filter_map(Cgroup::cores);
+        Self {
+            cores: quotas.fold(f64::INFINITY, f64::min),
+            limited,
+        }
+    }
+
+    /// For each quota, the periods that have used it up, and all periods.
+    pub fn throttled_periods(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.limited.iter().map(|cgroup| {
+            let stat = cgroup.read("cpu.stat").unwrap_or_default();
+            let count = |field| number_in(&stat, field).unwrap_or(0);
+            (count("nr_throttled"), count("nr_periods"))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MEMBERSHIPS: &str =
+        "5:cpuset:/other\n4:memory:/old\n3:cpu,cpuacct:/old\n0::/slice/unit\n";
+
+    fn write(root: &Path, file: &str, text: &str) {
+        let path = root.join(file);
+        std::fs::create_dir_all(path.parent().expect("it is below the root")).expect("a folder");
+        std::fs::write(path, text).expect("a file");
+    }
+
+    fn machine() -> tempfile::TempDir {
+        let root = tempfile::tempdir().expect("a folder");
+        write(
+            root.path(),
+            "proc/meminfo",
+            "MemFree: 1 kB\nMemTotal:   8 kB\n",
+        );
+        write(
+            root.path(),
+            "proc/self/status",
+            "VmRSS:\t7 kB\nRssAnon:\t1 kB\n",
+        );
+        write(root.path(), "proc/self/cgroup", MEMBERSHIPS);
+        root
+    }
+
+    #[test]
+    fn the_tightest_level_counts_without_its_page_cache() {
+        let root = machine();
+        let of_v2 = "anon_thp 9\nanon 3000\nfile 3900\nfile_mapped 2000\nshmem 100\nsock 10\n";
+        let of_v1 = "rss 1\nhierarchical_memory_limit 4000\ntotal_cache 2000\ntotal_rss 1500\n";
+        for (file, text, limit, available) in [
+            ("slice/unit/memory.max", "max\n", 8192, 7168),
+            (
+                "memory/memory.limit_in_bytes",
+                "9223372036854771712\n",
+                8192,
+                7168,
+            ),
+            ("slice/memory.max", "7000\n", 7000, 5976),
+            ("memory.max", "6000\n", 6000, 4976),
+            ("slice/memory.stat", of_v2, 6000, 3890),
+            ("memory/old/memory.limit_in_bytes", "5000\n", 5000, 3890),
+            ("memory/old/memory.stat", of_v1, 4000, 2500),
+        ] {
+            write(&root.path().join("sys/fs/cgroup"), file, text);
+            let found = MemoryLimit::below(root.path());
+            assert_eq!(
+                (found.bytes, found.available_bytes()),
+                (Some(limit), available),
+                "{file}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_lowest_quota_counts_also_below_one_core() {
+        let root = machine();
+        for (file, text, cores) in [
+            ("slice/unit/cpu.max", "max 100000\n", "inf"),
+            ("cpu/old/cpu.cfs_period_us", "100000\n", "inf"),
+            ("cpu/old/cpu.cfs_quota_us", "-1\n", "inf"),
+            ("slice/cpu.max", "25000 50000\n", "0.5"),
+            ("cpu/old/cpu.cfs_quota_us", "15000\n", "0.15"),
+            ("slice/cpu.stat", "nr_periods 9\nnr_throttled 4\n", "0.15"),
+        ] {
+            write(&root.path().join("sys/fs/cgroup"), file, text);
+            assert_eq!(
+                CpuLimit::below(root.path()).cores.to_string(),
+                cores,
+                "{file}"
+            );
+        }
+        let periods: Vec<_> = CpuLimit::below(root.path()).throttled_periods().collect();
+        assert_eq!(periods, [(0, 0), (4, 9)]);
+    }
+}
