@@ -25,6 +25,7 @@
 
 #[doc(hidden)]
 pub mod campaign;
+mod cgroup;
 mod clients;
 #[doc(hidden)]
 pub mod controller;

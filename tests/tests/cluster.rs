@@ -107,7 +107,8 @@ async fn wiped_nodes_and_moving_groups_leave_answers_right() {
 #[ignore = "takes long"]
 async fn a_sick_node_hurts_no_tenant() {
     let flags = "campaign --tenants 3 --rate 5 --hold 0 --faults hung-disk,short-pause,kill,store-reads:fails:all:short,log-writes:fails:one:short \
-                 --healing 600 --silence 90 --ledgers 1 --points 1 --mishaps outage,recover-quorum --backup-keep 3600";
+                 --healing 600 --silence 90 --ledgers 1 --points 1 --mishaps outage,recover-quorum --backup-keep 3600 \
+                 --volumes --memory-limits";
     let options = campaign::Options::parse_from(flags.split(' '));
     let report = campaign::run(1, &options, &settings("campaign"))
         .await

@@ -199,7 +199,7 @@ async fn run_campaign(
     mut options: campaign::Options,
 ) -> Result<ExitCode, Problem> {
     if let Err(error) = options.drop_impossible_faults() {
-        println!("no disk can be filled here: {error}");
+        println!("{error}");
     }
     let history = async |seed, settings: &_| campaign::run(seed, &options, settings).await;
     run_reports(arguments, history).await

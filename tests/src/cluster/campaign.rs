@@ -27,14 +27,17 @@
 //! | Replacement | Each replica of the canary works, or is replaced, while one node fails or hangs for long. Sick snapshots only delay a move. |
 //! | Readiness | Beside one sick node, exactly the nodes that answer a read are ready, but a stuck or failed one need not be. Some node is ready while reads succeed. |
 //! | Full disks | `top` and the alert call a disk that refuses puts full. A tenant can be deleted, and a node enrolled, while all disks lack their reserve. |
+//! | Memory | The kernel kills no node. A tenant that grows without end is stopped alone, and `top` and an alert say so. A member restarts under its limit, and deletions lead out. |
 //! | Healing | Within `--healing` (30 s), each replica serves, each node is ready, `top` says "All is well", and no alert's condition holds. No process exits. The planner ends at rest. |
 
 mod alerts;
 mod backup;
 mod canary;
 mod clients;
+mod confinement;
 pub mod disaster;
 mod fault;
+mod growth;
 mod health;
 mod judge;
 mod operations;
@@ -66,10 +69,11 @@ use tokio::time::sleep;
 
 use super::events::watch_all;
 use super::run::REST;
-use super::{Cluster, Problem, Settings, check_small_disks};
+use super::{Cluster, Problem, Settings};
 use backup::{BackupOptions, Ledger};
 use canary::Canary;
 use clients::Tenant;
+use confinement::Confinement;
 use fault::{Fault, Selection};
 use operations::Operation;
 use record::{ClusterId, History};
@@ -96,8 +100,8 @@ pub struct Options {
     /// a rate of 5, no operations and no ledgers.
     #[arg(long, conflicts_with = "rounds")]
     walk: bool,
-    #[arg(skip)]
-    lacks_small_disks: bool,
+    #[command(flatten)]
+    confinement: Confinement,
     /// Kinds of operations on tenants, separated by commas. The flag without a value selects none.
     #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = Operation::value_variants().to_vec(), default_value_if("walk", "true", None))]
     operations: Vec<Operation>,
@@ -133,16 +137,13 @@ pub struct Options {
 }
 
 impl Options {
-    /// Leaves out full disks if this process may mount none. The error is the reason.
+    /// Leaves out the volumes and cgroups that this process may not set up, with their faults. The error has the reasons.
     pub fn drop_impossible_faults(&mut self) -> Result<(), String> {
-        if !self.needs_small_disks() {
+        let reasons = self.confinement.drop_impossible();
+        if reasons.is_empty() {
             return Ok(());
         }
-        check_small_disks().inspect_err(|_| self.lacks_small_disks = true)
-    }
-
-    fn needs_small_disks(&self) -> bool {
-        self.selected().iter().any(|it| it.is(Cell::is_of_space))
+        Err(reasons.join("\n"))
     }
 
     fn selected(&self) -> Vec<Fault> {
@@ -150,7 +151,7 @@ impl Options {
         if faults.is_empty() {
             faults = Fault::all();
         }
-        faults.retain(|it| !(self.lacks_small_disks && it.is(Cell::is_of_space)));
+        faults.retain(|it| self.confinement.has_volumes() || !it.is(Cell::is_of_space));
         faults
     }
 }
@@ -254,6 +255,7 @@ async fn run_history(
     if let Err(Problem(text)) = lived {
         campaign.blame(&text);
     }
+    campaign.verdict("memory", campaign.check_no_kills());
     campaign.end_round();
     // Aborted probes drop their references a moment later.
     while Arc::strong_count(&campaign) > 1 {
@@ -323,6 +325,9 @@ impl Campaign {
                 return Ok(());
             }
             self.check_points(rng).await?;
+        }
+        if let Some(limit_bytes) = self.options.confinement.highest_limit_bytes() {
+            Box::pin(self.outgrow_memory(limit_bytes)).await?;
         }
         self.play_mishaps(rng).await?;
         for round in losses {

@@ -1,4 +1,4 @@
-//! A small disk that can be filled: a tmpfs of its own.
+//! A small disk that can be filled: a tmpfs of its own, or ext4 on a loop device.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
@@ -6,10 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+
+use super::Problem;
+
 /// Enough for a node that keeps 256 MiB free, as long as nobody fills it.
 const DISK_BYTES: u64 = 512 << 20;
-/// The free space of a healthy disk, about which `top` does not warn.
-pub const ROOM_BYTES: u64 = 8 << 30;
+/// A smaller volume has smaller reserves, in proportion to its size.
+const LARGE_VOLUME_BYTES: u64 = 1 << 30;
 const PIECE_BYTES: usize = 1 << 20;
 
 /// Whether there can be small disks here.
@@ -38,9 +42,43 @@ impl SmallDisk {
         Ok(Self { at: at.to_owned() })
     }
 
-    /// Changes its size, so that this many bytes are free. Free bytes take no memory.
+    /// Mounts a volume of a fixed size. The files of a tmpfs would count against their writer's limit of memory.
+    pub fn mount_ext4(at: &Path, bytes: u64) -> Result<Self, Problem> {
+        std::fs::create_dir_all(at)?;
+        // The loop device keeps the deleted image until the volume is unmounted.
+        let image = tempfile::NamedTempFile::new_in(at.with_file_name(""))?;
+        image.as_file().set_len(bytes)?;
+        let mut format = Command::new("mkfs.ext4");
+        run(format.args(["-q", "-m0", "-b4096"]).arg(image.path())).map_err(Problem)?;
+        run(Command::new("mount")
+            .arg("-oloop")
+            .arg(image.path())
+            .arg(at))
+        .map_err(Problem)?;
+        Ok(Self { at: at.to_owned() })
+    }
+
+    /// Grows the ballast until at most so many bytes are free, or their share on a small volume.
+    pub fn occupy(&self, free_of_large: u64) -> std::io::Result<()> {
+        let disk = statvfs(&self.at)?;
+        let capacity = (disk.f_blocks * disk.f_frsize).min(LARGE_VOLUME_BYTES);
+        let wanted = free_of_large * capacity / LARGE_VOLUME_BYTES;
+        let surplus = (disk.f_bavail * disk.f_frsize).saturating_sub(wanted);
+        if surplus > 0 {
+            let ballast = self.open_ballast()?;
+            fallocate(
+                &ballast,
+                FallocateFlags::empty(),
+                ballast.metadata()?.len(),
+                surplus,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Changes the size of a tmpfs, so that this many bytes are free. Free bytes take no memory.
     pub fn leave_free(&self, bytes: u64) -> Result<(), String> {
-        let disk = rustix::fs::statvfs(&self.at).map_err(|error| error.to_string())?;
+        let disk = statvfs(&self.at).map_err(|error| error.to_string())?;
         let used_bytes = (disk.f_blocks - disk.f_bfree) * disk.f_frsize;
         self.resize(used_bytes + bytes)
     }
@@ -53,15 +91,19 @@ impl SmallDisk {
         self.at.join("ballast")
     }
 
+    fn open_ballast(&self) -> std::io::Result<File> {
+        File::options()
+            .create(true)
+            .append(true)
+            .open(self.ballast())
+    }
+
     /// Writes until there is no room, beside what was written before.
     ///
     /// # Errors
     /// Any error but that there is no room.
     pub fn fill(&self) -> std::io::Result<()> {
-        let mut ballast = File::options()
-            .create(true)
-            .append(true)
-            .open(self.ballast())?;
+        let mut ballast = self.open_ballast()?;
         let mut piece = vec![1; PIECE_BYTES];
         while !piece.is_empty() {
             match ballast.write(&piece) {
@@ -92,7 +134,11 @@ fn mount(at: &Path, options: &str) -> Result<(), String> {
     mount
         .args(["-t", "tmpfs", "-o", options, "multiraft-test"])
         .arg(at);
-    let output = mount.output().map_err(|error| error.to_string())?;
+    run(&mut mount)
+}
+
+fn run(command: &mut Command) -> Result<(), String> {
+    let output = command.output().map_err(|error| error.to_string())?;
     if !output.status.success() {
         return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
     }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::disk::ROOM_BYTES;
 use super::files::{self, FileFault};
 use super::network::Direction;
 use super::process::Node;
@@ -29,7 +28,7 @@ pub enum Harm {
     FullDisk(u32),
     /// The node needs the library of `campaign/machine.c`.
     Files(u32, FileFault),
-    /// The node's small disk has this many free bytes, and ample room at the end.
+    /// A foreign file leaves this many free bytes, scaled to the node's volume. A repeated beginning takes what the node has freed.
     Shrink(u32, u64),
     /// The node can open no file and no connection.
     NoFiles(u32),
@@ -63,7 +62,7 @@ impl Harm {
             Self::Kill(node) => return Ok(cluster.node(node).kill()),
             Self::FullDisk(node) => cluster.disks[&node].fill()?,
             Self::Files(node, fault) => fault.begin(cluster.node(node))?,
-            Self::Shrink(node, bytes) => cluster.disks[&node].leave_free(bytes).map_err(Problem)?,
+            Self::Shrink(node, bytes) => cluster.disks[&node].occupy(bytes)?,
             Self::NoFiles(node) => limit_files(cluster.node(node), Some(FEW_FILES))?,
         }
         Ok(true)
@@ -77,11 +76,8 @@ impl Harm {
             Self::Delay(ref links, _) => cluster.network.delay(links, Duration::ZERO),
             Self::Pause(node) => cluster.node(node).resume(),
             Self::Kill(node) => cluster.node(node).start()?,
-            Self::FullDisk(node) => cluster.disks[&node].free()?,
+            Self::FullDisk(node) | Self::Shrink(node, _) => cluster.disks[&node].free()?,
             Self::Files(node, _) => files::mend(cluster.node(node))?,
-            Self::Shrink(node, _) => cluster.disks[&node]
-                .leave_free(ROOM_BYTES)
-                .map_err(Problem)?,
             Self::NoFiles(node) => limit_files(cluster.node(node), None)?,
         }
         Ok(())

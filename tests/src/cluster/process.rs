@@ -16,6 +16,8 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 
+use super::cgroup::MemoryCgroup;
+
 const API_PORT: u16 = 7401;
 const RAFT_PORT: u16 = 7501;
 /// What the nodes tell: also of connections, and of messages and changes that are refused.
@@ -48,6 +50,8 @@ pub struct Node {
     pub flags: Vec<OsString>,
     /// Additions to its environment.
     pub environment: Vec<(&'static str, OsString)>,
+    /// The limit of its memory.
+    pub cgroup: Option<MemoryCgroup>,
     /// All that it stores.
     pub data_dir: PathBuf,
     /// What it says, over all its starts.
@@ -119,6 +123,7 @@ impl Node {
             is_seat: false,
             flags: SMALL_LOG.map(OsString::from).into(),
             environment: Vec::new(),
+            cgroup: None,
             data_dir: dir.join(format!("node-{id}")),
             log: dir.join(format!("node-{id}.log")),
             state: Mutex::new(State::Down),
@@ -205,7 +210,10 @@ impl Node {
         } else {
             ("--node", self.node_id())
         };
-        let mut command = Command::new(&self.program);
+        let mut command = match &self.cgroup {
+            Some(cgroup) => cgroup.command(&self.program),
+            None => Command::new(&self.program),
+        };
         command
             .arg("serve")
             .args([flag, &id.to_string()])

@@ -41,6 +41,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::clients::Client;
+use super::confinement::Confinement;
 use super::setup::{self, Program};
 use super::{Report, name_of};
 use crate::cluster::directory::{Directory, persist, require};
@@ -235,9 +236,16 @@ impl Disaster {
         let flags: Vec<_> = flags.split(' ').map(Into::into).collect();
         let dir = self.program.dir.join(name);
         std::fs::create_dir(&dir)?;
-        let plan = setup::plan(self.seed, nodes, false);
-        let cluster =
-            setup::start_nodes(plan, setup::Ids::Nodes, &self.program, &dir, &flags).await?;
+        let plan = setup::plan(self.seed, nodes);
+        let cluster = setup::start_nodes(
+            plan,
+            setup::Ids::Nodes,
+            &self.program,
+            &dir,
+            &flags,
+            &Confinement::default(),
+        )
+        .await?;
         let site = Site { cluster, entry: 1 };
         match nodes {
             1 => drop(self.insist(&site, "cluster init").await?),

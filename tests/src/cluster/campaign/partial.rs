@@ -25,7 +25,7 @@ use crate::cluster::{Cluster, Problem};
 const SLOW_FILE: Duration = Duration::from_millis(700);
 /// The delay of each direction of a link, or of all writes together.
 const SLOW: Duration = Duration::from_millis(200);
-/// A node refuses puts below 320 MiB, and all entries of tenants below 256 MiB.
+/// On a large volume, a node refuses puts below 320 MiB, and all entries of tenants below 256 MiB.
 const NO_HEADROOM_BYTES: u64 = 304 << 20;
 const NO_RESERVE_BYTES: u64 = 200 << 20;
 /// The free space of a disk before it is filled. The node may write a segment while the disk shrinks.
@@ -122,6 +122,12 @@ impl Campaign {
         }
         let mut calls = JoinSet::new();
         loop {
+            if cell.is_of_space() {
+                // A node gives its spare segments back, which would end the fault.
+                for harm in round.harms(&self.cluster) {
+                    harm.begin(&self.cluster)?;
+                }
+            }
             for node in round.sick() {
                 let client = self.canary_at(node);
                 if cell.what == What::StoreReads {

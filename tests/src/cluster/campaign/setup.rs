@@ -9,11 +9,11 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
+use super::confinement::Confinement;
 use super::fault::Fault;
 use super::pages::METRICS_PORT;
 use super::round::Round;
 use super::{Campaign, NODES, Options};
-use crate::cluster::disk::ROOM_BYTES;
 use crate::cluster::process::Node;
 use crate::cluster::{Cluster, Plan, Problem, files};
 
@@ -132,11 +132,19 @@ pub async fn start(
     prepare(program).await?;
     let mut flags = options.backup.prepare(program).await?;
     flags.push(format!("--metrics-port={METRICS_PORT}").into());
-    let plan = plan(seed, *NODES.end(), options.needs_small_disks());
-    start_nodes(plan, ids, program, &program.dir, &flags).await
+    let plan = plan(seed, *NODES.end());
+    start_nodes(
+        plan,
+        ids,
+        program,
+        &program.dir,
+        &flags,
+        &options.confinement,
+    )
+    .await
 }
 
-pub fn plan(seed: u64, members: u32, has_tmpfs: bool) -> Plan {
+pub fn plan(seed: u64, members: u32) -> Plan {
     Plan {
         seed,
         members,
@@ -144,7 +152,7 @@ pub fn plan(seed: u64, members: u32, has_tmpfs: bool) -> Plan {
         groups: 0,
         keys: 0,
         clients: 0,
-        small_disks: (1..=members).filter(|_| has_tmpfs).collect(),
+        small_disks: Vec::new(),
         rounds: Vec::new(),
     }
 }
@@ -168,6 +176,7 @@ pub async fn start_nodes(
     program: &Program,
     dir: &Path,
     flags: &[OsString],
+    confinement: &Confinement,
 ) -> Result<Cluster, Problem> {
     let mut cluster = Cluster::prepare(plan, &program.path, dir).await?;
     let peers: Vec<_> = cluster.nodes.values().map(|it| it.advertised).collect();
@@ -176,9 +185,7 @@ pub async fn start_nodes(
         equip(node, program, flags).await?;
         node.join(peers.iter(), id == 1);
     }
-    for disk in cluster.disks.values() {
-        disk.leave_free(ROOM_BYTES).map_err(Problem)?;
-    }
+    confinement.apply(&mut cluster)?;
     cluster.start_nodes()?;
     Ok(cluster)
 }
