@@ -6,14 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use multiraft_engine::space::Volume;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use super::Problem;
 
 /// Enough for a node that keeps 256 MiB free, as long as nobody fills it.
 const DISK_BYTES: u64 = 512 << 20;
-/// A smaller volume has smaller reserves, in proportion to its size.
-const LARGE_VOLUME_BYTES: u64 = 1 << 30;
 const PIECE_BYTES: usize = 1 << 20;
 
 /// Whether there can be small disks here.
@@ -61,9 +60,8 @@ impl SmallDisk {
     /// Grows the ballast until at most so many bytes are free, or their share on a small volume.
     pub fn occupy(&self, free_of_large: u64) -> std::io::Result<()> {
         let disk = statvfs(&self.at)?;
-        let capacity = (disk.f_blocks * disk.f_frsize).min(LARGE_VOLUME_BYTES);
-        let wanted = free_of_large * capacity / LARGE_VOLUME_BYTES;
-        let surplus = (disk.f_bavail * disk.f_frsize).saturating_sub(wanted);
+        let volume = Volume::of_blocks(disk.f_blocks, disk.f_bavail, disk.f_frsize);
+        let surplus = volume.free_bytes.saturating_sub(volume.scale(free_of_large));
         if surplus > 0 {
             let ballast = self.open_ballast()?;
             fallocate(
