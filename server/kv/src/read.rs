@@ -158,6 +158,14 @@ impl Selected {
         bytes.sum()
     }
 
+    /// A lower bound for the answer's size while keys are still being found. Zero if a later step may leave keys out.
+    pub fn least_bytes_so_far(&self, request: &RangeRequest) -> usize {
+        if needs_all(request) || needs_values(request) {
+            return 0;
+        }
+        self.found.len() * size_of::<KeyValue>()
+    }
+
     /// Whether the history that is read is still there.
     pub fn is_kept(&self, group: &Group) -> bool {
         group.state.compacted <= self.at

@@ -61,7 +61,9 @@ impl SmallDisk {
     pub fn occupy(&self, free_of_large: u64) -> std::io::Result<()> {
         let disk = statvfs(&self.at)?;
         let volume = Volume::of_blocks(disk.f_blocks, disk.f_bavail, disk.f_frsize);
-        let surplus = volume.free_bytes.saturating_sub(volume.scale(free_of_large));
+        let surplus = volume
+            .free_bytes
+            .saturating_sub(volume.scale(free_of_large));
         if surplus > 0 {
             let ballast = self.open_ballast()?;
             fallocate(

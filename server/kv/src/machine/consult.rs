@@ -185,7 +185,8 @@ impl Reader<'_> {
     }
 
     fn find(&self, request: &RangeRequest) -> Result<(Search, View), Stop> {
-        self.inner.search(self.id, request, |group| {
+        let on_step = |_: &_| Ok(());
+        self.inner.search(self.id, request, on_step, |group| {
             if group.build != self.build || group.state.compacted > self.header.revision {
                 return Err(Stop::Forgotten);
             }

@@ -24,6 +24,8 @@ use crate::store::View;
 pub(super) const STEP_KEYS: usize = if cfg!(test) { 2 } else { 2_000 };
 /// Keys that are looked at where nothing may take long.
 const MOST_KEYS_NOW: usize = 1_000;
+/// A search announces its answer in steps of this size.
+const ANNOUNCED_STEP_BYTES: usize = 1 << 20;
 /// Values of one read that stay in memory.
 const MOST_CACHED: usize = 16;
 
@@ -104,7 +106,19 @@ impl KvMachine {
         request: &RangeRequest,
         goes_on: &mut dyn FnMut(usize) -> bool,
     ) -> Result<RangeResponse, KvError> {
-        let (search, view) = self.inner.search(id, request, |group| {
+        // The list of found keys takes memory too, so a range that fits no answer must end before it has found them all.
+        let mut announced = 0;
+        let on_step = |selected: &Selected| {
+            let more = selected
+                .least_bytes_so_far(request)
+                .saturating_sub(announced);
+            if more < ANNOUNCED_STEP_BYTES {
+                return Ok(());
+            }
+            announced += more;
+            goes_on(more).then_some(()).ok_or(KvError::Interrupted)
+        };
+        let (search, view) = self.inner.search(id, request, on_step, |group| {
             self.inner.check_sound(group)?;
             Search::begin(group, needed, from, request)
         })?;
@@ -113,8 +127,9 @@ impl KvMachine {
             header,
             build,
         } = search;
-        let mut announced = selected.least_bytes(request);
-        if announced > 0 && !goes_on(announced) {
+        let more = selected.least_bytes(request).saturating_sub(announced);
+        announced += more;
+        if more > 0 && !goes_on(more) {
             return Err(KvError::Interrupted);
         }
         let mut fetched = Vec::new();
@@ -329,11 +344,12 @@ impl KvMachine {
 
 impl Inner {
     /// Finds the keys of a range, in steps between which others have their turn with the group, and gives where to fetch
-    /// what is not in memory. `begin` is called again if the group has forgotten meanwhile what is read.
+    /// what is not in memory. `begin` is called again if the group has forgotten meanwhile what is read. `on_step` may end the search.
     pub(super) fn search<E: From<KvError>>(
         &self,
         id: GroupId,
         request: &RangeRequest,
+        mut on_step: impl FnMut(&Selected) -> Result<(), E>,
         begin: impl Fn(&Group) -> Result<Search, E>,
     ) -> Result<(Search, View), E> {
         let _pin = self.pin(id);
@@ -350,7 +366,10 @@ impl Inner {
             });
             match step?? {
                 (done, Some(view)) => return Ok((done, view)),
-                (unfinished, None) => search = Some(unfinished),
+                (unfinished, None) => {
+                    on_step(&unfinished.selected)?;
+                    search = Some(unfinished);
+                }
             }
         }
     }

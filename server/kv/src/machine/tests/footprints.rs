@@ -83,3 +83,23 @@ fn leases_and_their_keys_count_until_they_end() {
         .unwrap();
     assert!(bytes(&bench) < 10_300);
 }
+
+#[test]
+fn a_range_without_room_ends_before_it_has_found_all_keys() {
+    let mut bench = Bench::new();
+    for number in 0..15_000 {
+        let key = format!("k{number:200}").into();
+        bench.put(PutRequest { key, ..put("", "") }).unwrap();
+    }
+    let mut announced = Vec::new();
+    let mut refuse = |bytes: usize| {
+        announced.push(bytes as u64 / MIB);
+        false
+    };
+    let all = range("k", "l");
+    let read = bench
+        .machine
+        .range_while(GROUP, Index::ZERO, &Credentials::None, &all, &mut refuse);
+    assert!(matches!(read, Err(KvError::Interrupted)));
+    assert_eq!(announced, [1]);
+}
