@@ -56,9 +56,10 @@ impl Inner {
         let Some((slot, is_too_much)) = self.find(id).zip(self.is_too_much.get()) else {
             return Ok(());
         };
+        slot.is_building.store(true, Relaxed);
         slot.resident_bytes.store(built_bytes, Relaxed);
         slot.loaded_bytes.fetch_max(built_bytes, Relaxed);
-        let fits = || !is_too_much(self.resident_bytes());
+        let fits = || !is_too_much(self.bytes_ahead_of(id, built_bytes));
         if self.unload_until(Slot::is_unpinned, fits) {
             return Ok(());
         }
@@ -67,11 +68,16 @@ impl Inner {
         Err(StoreError::Storage(cause.into()))
     }
 
-    fn resident_bytes(&self) -> u64 {
+    /// The resident bytes, without the smaller indexes that are being built. Those give way at their next step.
+    ///
+    /// Otherwise: 1. two indexes are built, and only one fits; 2. both builders give up; 3. both begin again, for ever.
+    fn bytes_ahead_of(&self, id: GroupId, built_bytes: u64) -> u64 {
         let slots = self.slots.read();
-        slots
-            .values()
-            .map(|slot| slot.resident_bytes.load(Relaxed))
-            .sum()
+        let counted = slots.iter().filter_map(|(other, slot)| {
+            let bytes = slot.resident_bytes.load(Relaxed);
+            let gives_way = slot.is_building.load(Relaxed) && (bytes, *other) < (built_bytes, id);
+            (!gives_way).then_some(bytes)
+        });
+        counted.sum()
     }
 }

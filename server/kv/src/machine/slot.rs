@@ -93,6 +93,8 @@ pub(super) struct Slot {
     /// The fields of its [`super::Footprint`].
     pub resident_bytes: AtomicU64,
     pub loaded_bytes: AtomicU64,
+    /// Whether `resident_bytes` is that of an unfinished index.
+    pub is_building: AtomicBool,
     /// Whether it has values in memory that can be evicted.
     pub has_values: AtomicBool,
     /// Whether it is known not to ask for users.
@@ -135,6 +137,7 @@ impl Slot {
             index_bytes: AtomicUsize::new(0),
             resident_bytes: AtomicU64::new(0),
             loaded_bytes: AtomicU64::new(0),
+            is_building: AtomicBool::new(false),
             has_values: AtomicBool::new(false),
             is_open: AtomicBool::new(false),
             token_key: Mutex::default(),
@@ -218,6 +221,7 @@ impl Slot {
             ),
             Memory::Unknown | Memory::Broken | Memory::Damaged => (0, 0),
         };
+        self.is_building.store(false, Ordering::Relaxed);
         self.resident_bytes.store(resident, Ordering::Relaxed);
         self.loaded_bytes.store(loaded, Ordering::Relaxed);
     }

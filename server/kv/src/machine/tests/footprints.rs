@@ -65,6 +65,16 @@ fn beside_a_pinned_index_a_read_fails_and_an_entry_waits() {
 }
 
 #[test]
+fn of_two_indexes_that_are_built_at_once_the_larger_goes_on() {
+    let bench = tight();
+    let inner = &bench.machine.inner;
+    inner.make_room(GROUP, MIB).unwrap();
+    inner.make_room(OTHER, 4 * MIB).unwrap();
+    inner.make_room(GROUP, 2 * MIB).unwrap_err();
+    inner.make_room(OTHER, 4 * MIB).unwrap();
+}
+
+#[test]
 fn leases_and_their_keys_count_until_they_end() {
     let mut bench = Bench::new();
     let bytes = |bench: &Bench| bench.machine.footprints()[0].resident_bytes;
