@@ -143,12 +143,7 @@ impl Inner {
         let Some(news) = slot.edit(News::take).flatten() else {
             return Ok(());
         };
-        let began = Instant::now();
-        let written = news.write(self, id);
-        let written = written.map_err(|error| self.store.device().judge(id, error));
-        (self.checkpoint_seconds).observe(began.elapsed().as_secs_f64());
-        (self.store.space).note_write(matches!(written, Err(StoreError::Full)));
-        match written {
+        match self.write_news(id, &news) {
             Ok(()) => {
                 let share = self.budget.recent / self.keeper.loaded_groups().max(1);
                 slot.edit(|group| news.on_stored(group, share.min(MOST_RECENT_BYTES)));
@@ -159,6 +154,28 @@ impl Inner {
                 halt_if_damaged(id, &slot, error)
             }
         }
+    }
+
+    /// As [`Self::checkpoint`], for a caller that holds `storing` and the group's memory. The next checkpoint meets damage again.
+    pub(super) fn checkpoint_locked(&self, group: &mut Group) -> Result<(), StoreError> {
+        let Some(news) = News::take(group) else {
+            return Ok(());
+        };
+        let written = self.write_news(group.id, &news);
+        match written {
+            Ok(()) => news.on_stored(group, 0),
+            Err(_) => news.give_back(group),
+        }
+        written
+    }
+
+    fn write_news(&self, id: GroupId, news: &News) -> Result<(), StoreError> {
+        let began = Instant::now();
+        let written = news.write(self, id);
+        let written = written.map_err(|error| self.store.device().judge(id, error));
+        (self.checkpoint_seconds).observe(began.elapsed().as_secs_f64());
+        (self.store.space).note_write(matches!(written, Err(StoreError::Full)));
+        written
     }
 
     /// Wakes the keeper if memory cannot wait for its next round.

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use multiraft_engine::block::Entry;
 use multiraft_engine::state_machine::GroupError;
 use multiraft_engine::types::GroupId;
-use parking_lot::RwLockWriteGuard;
+use parking_lot::{MutexGuard, RwLockWriteGuard};
 
 use super::apply::{Halted, needs_keys};
 use super::{Inner, KvMachine, Memory, Slot, damaged};
@@ -164,6 +164,7 @@ impl Inner {
         ) {
             return Ok(());
         }
+        let storing = slot.storing.try_lock(); // waiting would break the order of locks
         memory.turn(Memory::Loading);
         slot.note(&memory);
         slot.late.lock().entries.get_or_insert_default();
@@ -177,7 +178,7 @@ impl Inner {
             return Err(error);
         }
         slot.touch();
-        let is_changed = self.catch_up(id, slot, &mut memory);
+        let is_changed = self.catch_up(id, slot, &mut memory, storing);
         slot.note(&memory);
         if is_changed {
             Self::tell(slot, memory);
@@ -231,7 +232,16 @@ impl Inner {
 
     /// Applies the late entries; from then on entries wait for the memory again. Whether there were any. Nobody is told
     /// what they have read, so that there is no room for it.
-    fn catch_up(&self, id: GroupId, slot: &Slot, memory: &mut Memory) -> bool {
+    ///
+    /// With `storing`, it writes checkpoints on the way. Otherwise: 1. a few small entries delete all keys; 2. their changes fill
+    /// the memory; 3. the kernel kills the node, and again at each replay.
+    fn catch_up(
+        &self,
+        id: GroupId,
+        slot: &Slot,
+        memory: &mut Memory,
+        mut storing: Option<MutexGuard<'_, ()>>,
+    ) -> bool {
         let mut halted = Halted::new();
         let mut is_changed = false;
         loop {
@@ -247,6 +257,14 @@ impl Inner {
             };
             is_changed = true;
             for entry in entries {
+                if storing.is_some()
+                    && let Memory::Loaded(group) = memory
+                    && group.recent.unstored_bytes() > self.keeper.checkpoint_threshold()
+                    && let Err(error) = self.checkpoint_locked(group)
+                {
+                    tracing::warn!(group = %id, %error, "a checkpoint has failed");
+                    storing = None;
+                }
                 let failed = match self.outcome(id, memory, &entry, &mut 0, &mut halted) {
                     Ok(Ok(_)) => continue,
                     Ok(Err(error)) => error,

@@ -113,3 +113,24 @@ fn a_range_without_room_ends_before_it_has_found_all_keys() {
     assert!(matches!(read, Err(KvError::Interrupted)));
     assert_eq!(announced, [1]);
 }
+
+#[test]
+fn entries_that_waited_for_an_index_are_stored_on_the_way() {
+    let mut bench = tight();
+    let before = bench.last();
+    let large = PutRequest {
+        value: vec![1; 1 << 20].into(),
+        ..put("large", "")
+    };
+    let entries: Vec<_> = (0..12)
+        .map(|_| bench.request_entry(Request::Put(large.clone())))
+        .collect();
+    let machine = &bench.machine;
+    machine.inner.keeper.close();
+    machine.inner.loads.close();
+    machine.apply(&entries).unwrap();
+    machine.load(GROUP).unwrap();
+    assert!(machine.usage().unstored_bytes < 10 << 20);
+    assert!(crashed(bench.dir.path()).1.applied(GROUP).unwrap() > before);
+    assert_eq!(bench.reopen().range(&range("large", "")).kvs[0].version, 12);
+}
