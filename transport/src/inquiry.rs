@@ -81,11 +81,12 @@ impl Inquiries {
             .ok_or(Error::Refused("too many inquiries"))?;
         let chain = stream.chain.clone();
         let serving = async {
-            let head = read_head(&mut stream).await?;
-            if head == (tunnel::OPEN, 0) {
+            // A path that loses a question loses the end of its connection too. Such inquiries must not keep their slots.
+            let reading =
+                tokio::time::timeout(common.config.handshake_timeout, read_question(&mut stream));
+            let Some(question) = reading.await.unwrap_or(Err(Error::Silent))? else {
                 return Ok(Some(stream));
-            }
-            let question = read(&mut stream, head, QUESTION_BYTES).await?;
+            };
             if let Some(question) = question.strip_prefix(discovery::MARK) {
                 let answer = discovery::answer(common, peer, stream.remote, question).await?;
                 return write(&mut stream, &answer).await.map(|()| None);
@@ -210,6 +211,15 @@ async fn write(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes();
     let message = [&length, &crc32fast::hash(bytes).to_le_bytes(), bytes].concat();
     Ok(stream.writer.send(&message).await?)
+}
+
+/// `None`: the peer opens a tunnel.
+async fn read_question(stream: &mut Stream) -> Result<Option<Vec<u8>>, Error> {
+    let head = read_head(stream).await?;
+    if head == (tunnel::OPEN, 0) {
+        return Ok(None);
+    }
+    read(stream, head, QUESTION_BYTES).await.map(Some)
 }
 
 /// Reads a length and a checksum.

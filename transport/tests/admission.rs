@@ -18,6 +18,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 
+/// The kind of an inquiry's hello.
+const INQUIRY: u32 = 4;
+
 /// A node that ends no connection for its silence.
 async fn node(node: u32, authentication: Authentication) -> End {
     end(node, |config| {
@@ -337,8 +340,11 @@ fn only_a_list_with_a_higher_number_leaves_a_certificate_out() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_node_has_no_use_of_an_open_inquiry_or_of_a_handshake_that_it_has_dragged_out() {
-    const INQUIRY: u32 = 4;
-    let two = node(2, Authentication::None).await;
+    let two = end(2, |config| {
+        config.silence_timeout = 3 * PATIENCE;
+        config.handshake_timeout = 3 * PATIENCE;
+    })
+    .await;
     let _inquiries = two.transport.inquiries();
     let hello = |minor, kind| Hello {
         minor,
@@ -358,6 +364,24 @@ async fn a_refused_node_has_no_use_of_an_open_inquiry_or_of_a_handshake_that_it_
     dragged.write_all(&addresses).await.unwrap();
     rest(dragged).await;
     assert!(two.seen.try_recv().is_err(), "it was connected");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_inquiry_whose_question_is_lost_ends_with_the_handshake_timeout() {
+    let two = end(2, |config| {
+        config.handshake_timeout = Duration::from_secs(2)
+    })
+    .await;
+    let hello = Hello {
+        minor: 6,
+        from: 1,
+        to: 2,
+        kind: INQUIRY,
+    };
+    let mut inquiry = call(&two, hello).await;
+    inquiry.write_u64_le(9).await.unwrap();
+    inquiry.read_u64_le().await.expect("the node's process");
+    assert_eq!(rest(inquiry).await, []);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
