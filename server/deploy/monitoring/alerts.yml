@@ -80,7 +80,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} replicas have not caught up since their start or refill."
+          summary: "{{ $value }} replicas have not caught up with their leaders."
           runbook: docs/operations/monitoring.md#other-obstacles
       - alert: MultiraftGroupFailing
         expr: multiraft_groups_failing > 0

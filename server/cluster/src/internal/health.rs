@@ -12,6 +12,7 @@
 //! - A missing connection counts against a peer. An existing one does not outweigh failed calls or missing progress.
 
 mod calls;
+mod followers;
 mod journal;
 mod leadership;
 mod observations;
@@ -34,6 +35,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::peer::PeerRequest;
 
 pub use self::calls::{Calls, LONG_WAIT, StreamPatience};
+use self::followers::Followers;
 use self::journal::Journal;
 pub use self::journal::{Change, PeerState, Topic};
 pub use self::leadership::{HAND_OVER_TIME, Leadership, Shift};
@@ -81,6 +83,8 @@ pub enum Action {
     Notify(NodeId, Arc<[PeerRequest]>),
     /// It reads the progress of groups that it leads, and returns [`Input::Visited`].
     Visit(Scope),
+    /// It waits for a replica to apply a read index, and returns [`Input::TestPassed`] or [`Input::TestFailed`].
+    Test(GroupId),
     Shift(Shift),
     /// It transfers the leadership of one group.
     Transfer(GroupId, NodeId),
@@ -113,6 +117,7 @@ pub struct Health {
     settings: Settings,
     last: Arc<Verdicts>,
     peers: Peers,
+    followers: Followers,
     progress: Progress,
     full_disks: FullDisks,
     leadership: Leadership,
@@ -130,6 +135,7 @@ impl Health {
             settings,
             last: Arc::new(Verdicts::new(settings.node)),
             peers: Peers::default(),
+            followers: Followers::default(),
             progress: Progress::default(),
             full_disks: FullDisks::default(),
             leadership: Leadership::default(),
@@ -163,6 +169,7 @@ impl Health {
 
         self.judge_peers(at, &mut verdicts, &mut actions);
         self.judge_replicas(at, &mut verdicts);
+        verdicts.behind = self.followers.step(at, &mut actions);
         self.full_disks.step(
             at,
             visited.as_deref(),
@@ -170,7 +177,8 @@ impl Health {
             &mut verdicts,
             &mut actions,
         );
-        self.progress.step(at, &mut verdicts, &mut actions);
+        self.progress
+            .step(at, &self.peers, &mut verdicts, &mut actions);
         self.shift_leadership(at, &verdicts, &mut actions);
         verdicts.unready = self.readiness.step(at, &verdicts, &mut actions);
         let changes = self.journal.step(at, &self.last, &verdicts);
@@ -192,6 +200,8 @@ impl Health {
                 Input::Unanswered(peer) => self.peers.on_silence(peer),
                 Input::Notice(peer, notice) => self.full_disks.on_notice(now, peer, &notice),
                 Input::Notified(peer) => self.full_disks.on_notified(peer),
+                Input::TestPassed(group) => self.followers.on_passed(now, group),
+                Input::TestFailed(group) => self.followers.on_failed(now, group),
                 Input::Visited(scope, groups) => {
                     self.progress.on_visit(now, &groups);
                     visited = (scope == Scope::All).then_some(groups);

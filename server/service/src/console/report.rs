@@ -167,7 +167,7 @@ impl Reporter {
             certificate_days: expiry.map(|end| (end - now).div_euclid(DAY_SECONDS)),
             refused_files: refused_files.map(str::to_owned).collect(),
             missing_replicas: count(missing.len()),
-            replaying_replicas: count(verdicts.long_replays.len()),
+            replaying_replicas: count(verdicts.catching_up().len()),
             lossy_peers: verdicts.lossy_peers.iter().map(|peer| peer.get()).collect(),
             stalled_peers: verdicts
                 .stalled_voters

@@ -42,7 +42,7 @@ pub enum Topic {
     NoQuorum,
     NoLeader,
     CutOff,
-    Replaying,
+    CatchingUp,
     FailingCalls,
     RefusedPuts,
     Declined,
@@ -54,7 +54,7 @@ impl Topic {
         Self::NoQuorum,
         Self::NoLeader,
         Self::CutOff,
-        Self::Replaying,
+        Self::CatchingUp,
         Self::FailingCalls,
         Self::RefusedPuts,
         Self::Declined,
@@ -68,7 +68,7 @@ impl Topic {
             Self::NoQuorum => verdicts.without_quorum.clone(),
             Self::NoLeader => &with_quorum() - &verdicts.cut_off,
             Self::CutOff => &with_quorum() & &verdicts.cut_off,
-            Self::Replaying => verdicts.long_replays.clone(),
+            Self::CatchingUp => verdicts.catching_up(),
             Self::FailingCalls => verdicts.failing_calls.keys().copied().collect(),
             Self::RefusedPuts => verdicts
                 .named_full
@@ -91,7 +91,7 @@ impl Topic {
             Self::NoQuorum => "groups whose quorum this node does not reach",
             Self::NoLeader => "groups without a leader",
             Self::CutOff => "groups whose leader this node does not reach",
-            Self::Replaying => "groups whose replica takes long to catch up",
+            Self::CatchingUp => "groups whose replica takes long to catch up",
             Self::FailingCalls => "groups whose calls keep failing at this node",
             Self::RefusedPuts => "groups that refuse puts, because their quorum needs a full disk",
             Self::Declined => {

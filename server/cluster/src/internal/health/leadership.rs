@@ -20,7 +20,8 @@ pub const HAND_OVER_TIME: Duration = Duration::from_secs(5);
 const SEARCH_PERIOD: Duration = Duration::from_secs(1);
 /// So many illnesses in a row can be chance, and cause no delay.
 const FREE_ILLNESSES: u32 = 2;
-const MOST_DOUBLINGS: u32 = 6;
+/// The delay is limited, because a full leader refuses puts meanwhile, and its illness may have another cause this time.
+const MOST_DOUBLINGS: u32 = 4;
 /// A node forgets its illnesses after it has been well for this time, plus four times its delay.
 const CALM_TIME: Duration = Duration::from_secs(60);
 

@@ -57,6 +57,8 @@ pub enum Input {
     Unanswered(NodeId),
     Notice(NodeId, Box<PeerRequest>),
     Notified(NodeId),
+    TestPassed(GroupId),
+    TestFailed(GroupId),
     Visited(Scope, Vec<LedGroup>),
 }
 

@@ -21,6 +21,8 @@ const QUESTION_PADDING_BYTES: usize = 4000;
 const RESPONSE_PADDING_BYTES: usize = 9500;
 /// A path is lossy after so many questions have each failed right after a successful probe.
 const LOSSY_ROUNDS: u32 = 2;
+/// A peer is down, and not lossy, after so many probes have failed in a row.
+const SILENT_PROBES: u32 = 3;
 
 /// What a peer is asked.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -68,11 +70,16 @@ struct Peer {
     due: Duration,
     /// The response to the last question about health.
     response: Option<Response>,
-    /// The probes that have succeeded since the last response or failed probe.
-    passed_probes: u32,
-    /// A question has failed, and no probe has failed since.
-    is_doubtful: bool,
-    is_lossy: bool,
+    /// A question has failed, and none has succeeded since.
+    failure: Option<Failure>,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Failure {
+    /// The further questions that have failed, each after a successful probe.
+    rounds: u32,
+    /// The probes that have failed in a row.
+    failed_probes: u32,
 }
 
 #[derive(Debug)]
@@ -102,7 +109,6 @@ impl Peers {
                 };
             }
             Question::Probe => {
-                peer.passed_probes = peer.passed_probes.saturating_add(1);
                 peer.question = Question::Health;
                 peer.due = now;
             }
@@ -111,11 +117,19 @@ impl Peers {
 
     pub fn on_silence(&mut self, node: NodeId) {
         let (peer, _) = self.close_question(node);
-        peer.is_doubtful = peer.question == Question::Health;
-        if !peer.is_doubtful {
-            peer.passed_probes = 0;
+        match (&mut peer.failure, peer.question) {
+            (None, _) => peer.failure = Some(Failure::default()),
+            (Some(failure), Question::Health) => {
+                failure.rounds = failure.rounds.saturating_add(1);
+                failure.failed_probes = 0;
+            }
+            (Some(failure), Question::Probe) => {
+                failure.failed_probes = failure.failed_probes.saturating_add(1);
+                if failure.failed_probes >= SILENT_PROBES {
+                    failure.rounds = 0;
+                }
+            }
         }
-        peer.is_lossy = peer.passed_probes >= LOSSY_ROUNDS;
         peer.response = None;
         peer.question = Question::Probe;
     }
@@ -144,7 +158,10 @@ impl Peers {
         actions: &mut Vec<Action>,
     ) {
         let mut wanted = suspects & &at.seen.connected;
-        wanted.extend(self.with(|peer| peer.is_doubtful));
+        wanted.extend(self.with(|peer| {
+            peer.failure
+                .is_some_and(|it| it.failed_probes < SILENT_PROBES)
+        }));
         if !self.lossy().is_empty() {
             // One working path to a peer with a leader shows that this node is not isolated.
             let Some((working, _)) = self.responses().find(|(_, it)| it.may_know_leader()) else {
@@ -174,8 +191,14 @@ impl Peers {
         self.with(|peer| peer.response.as_ref().is_some_and(is_well))
     }
 
+    /// Whether a peer says that its disk is sick, or has not been asked yet.
+    pub fn may_be_sick(&self, node: NodeId) -> bool {
+        let has_failed = self.0.get(&node).is_some_and(|peer| peer.failure.is_some());
+        !has_failed && !self.well().contains(&node)
+    }
+
     pub fn lossy(&self) -> BTreeSet<NodeId> {
-        self.with(|peer| peer.is_lossy)
+        self.with(|peer| peer.failure.is_some_and(|it| it.rounds >= LOSSY_ROUNDS))
     }
 
     /// Whether this node and the responding peers are a minority, in which no peer knows a leader.
@@ -271,8 +294,9 @@ mod tests {
             ("-+-+-", true),
             ("-+-+-+", true),
             ("-+-+-++", false),
-            ("-+-+--", false),
-            ("-+--+-", false),
+            ("-+-+---", true),
+            ("-+-+----", false),
+            ("-+----+-", false),
         ] {
             let (mut peers, mut now) = (Peers::default(), Duration::ZERO);
             for outcome in outcomes.chars() {

@@ -2,6 +2,7 @@
 //!
 //! A voter **stands still** if it lacks committed entries, and has acknowledged nothing between two visits. It is **stalled** if
 //! that lasts, and nothing explains it. The planner replaces a voter that stays stalled, so each of these counts as an explanation:
+//! - Its node has no connection, which is reported by itself.
 //! - The disk of either node is full or slow.
 //! - The voter waits for a snapshot, which may be queued behind many others.
 //! - Its node is catching up in other groups.
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, Index, NodeId};
 
+use super::peers::Peers;
 use super::{Action, LedGroup, Moment, Verdicts};
 
 /// The pause between two visits of the groups with a lagging member.
@@ -93,9 +95,15 @@ impl Progress {
         lag.is_some_and(|lag| lag.since < self.visited_at)
     }
 
-    pub fn step(&mut self, at: Moment, verdicts: &mut Verdicts, actions: &mut Vec<Action>) {
+    pub fn step(
+        &mut self,
+        at: Moment,
+        peers: &Peers,
+        verdicts: &mut Verdicts,
+        actions: &mut Vec<Action>,
+    ) {
         for &node in &self.suspects {
-            let stalled = self.stalled_at(node, verdicts);
+            let stalled = self.stalled_at(node, peers, verdicts);
             if !stalled.is_empty() {
                 verdicts.stalled_voters.insert(node, stalled);
             }
@@ -121,10 +129,11 @@ impl Progress {
         }
     }
 
-    fn stalled_at(&self, node: NodeId, verdicts: &Verdicts) -> BTreeSet<GroupId> {
+    fn stalled_at(&self, node: NodeId, peers: &Peers, verdicts: &Verdicts) -> BTreeSet<GroupId> {
         let is_lossy = verdicts.lossy_peers.contains(&node);
         let is_explained = verdicts.disk.is_sick()
-            || !verdicts.well_peers.contains(&node)
+            || !verdicts.reached.contains(&node)
+            || peers.may_be_sick(node)
             || verdicts.full_nodes.contains(&node)
             || self.catching_up.contains_key(&node);
         if is_explained && !is_lossy {

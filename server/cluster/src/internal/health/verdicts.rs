@@ -45,6 +45,8 @@ pub struct Verdicts {
     pub cut_off: BTreeSet<GroupId>,
     /// The replicas that have a leader, and take long to catch up.
     pub long_replays: BTreeSet<GroupId>,
+    /// The followers that have been current, and now apply no read index in time.
+    pub behind: BTreeSet<GroupId>,
     /// The groups led here in which a peer's voter makes no progress.
     pub stalled_voters: BTreeMap<NodeId, BTreeSet<GroupId>>,
     /// The groups whose calls keep failing here, each with the member of its last failure.
@@ -62,6 +64,7 @@ pub enum Obstacle {
     /// The disk takes what the leader sends, but the node refuses new data from its own clients.
     NearlyFull,
     Replaying,
+    Behind,
     Leaderless,
     /// The replica gets nothing from a leader, and its group may go on without it.
     CutOff,
@@ -99,6 +102,7 @@ impl Verdicts {
             without_quorum: BTreeSet::new(),
             cut_off: BTreeSet::new(),
             long_replays: BTreeSet::new(),
+            behind: BTreeSet::new(),
             stalled_voters: BTreeMap::new(),
             failing_calls: BTreeMap::new(),
         }
@@ -138,6 +142,11 @@ impl Verdicts {
         }
     }
 
+    /// The replicas that have a leader, and forward their calls until they have caught up.
+    pub fn catching_up(&self) -> BTreeSet<GroupId> {
+        &self.long_replays | &self.behind
+    }
+
     /// Whether the leader of a group can count on a voter. The planner replaces one that stays out of work.
     pub fn is_working(&self, group: GroupId, voter: NodeId) -> bool {
         let stalled = self.stalled_voters.get(&voter);
@@ -165,10 +174,12 @@ impl Verdicts {
                 return Some(Obstacle::NoState);
             }
             (Standing::Replaying, _) => Some(Obstacle::Replaying),
-            (Standing::Current, Some(leader)) => self
-                .lossy_peers
-                .contains(&leader)
-                .then_some(Obstacle::CutOff),
+            (Standing::Current, Some(leader)) if self.lossy_peers.contains(&leader) => {
+                Some(Obstacle::CutOff)
+            }
+            (Standing::Current, Some(_)) => {
+                self.behind.contains(&group).then_some(Obstacle::Behind)
+            }
             (Standing::Current, None) if self.cut_off.contains(&group) => Some(Obstacle::CutOff),
             (Standing::Current, None) => self
                 .leaderless
@@ -199,17 +210,20 @@ impl Verdicts {
         let Some(obstacle) = self.obstacle(group, replica) else {
             return Fitness::Fit;
         };
+        let leads = replica.leader == Some(self.node);
         // No member may take a put. The others learn that a moment later, or never if they run an older release.
         if obstacle == Obstacle::NearlyFull
+            && leads
             && replica.standing == Standing::Current
             && self.needs_full_voter(group, || Some((members()?, replica.leader)))
         {
             return Fitness::Fit;
         }
-        let leads = replica.leader == Some(self.node);
         match obstacle {
             Obstacle::DiskFull | Obstacle::NearlyFull if leads => Fitness::FullLeader,
-            Obstacle::Replaying | Obstacle::Leaderless | Obstacle::CutOff => Fitness::Waiting,
+            Obstacle::Replaying | Obstacle::Behind | Obstacle::Leaderless | Obstacle::CutOff => {
+                Fitness::Waiting
+            }
             Obstacle::Stuck | Obstacle::DiskFull | Obstacle::NearlyFull => Fitness::Sick,
             Obstacle::NoState | Obstacle::Corrupt => Fitness::Unable,
         }
@@ -220,7 +234,9 @@ impl Verdicts {
         let follows = replica.leader.is_some_and(|leader| leader != self.node);
         let has_better_member = follows && !self.well_peers.is_empty();
         match self.obstacle(group, replica) {
-            None | Some(Obstacle::NearlyFull | Obstacle::Leaderless) => Streams::Stay,
+            None | Some(Obstacle::NearlyFull | Obstacle::Behind | Obstacle::Leaderless) => {
+                Streams::Stay
+            }
             Some(Obstacle::CutOff) if self.is_evicting => Streams::Evict,
             Some(Obstacle::CutOff) => Streams::Wait("is cut off from its leader"),
             Some(Obstacle::NoState) => Streams::LackState,

@@ -214,8 +214,8 @@ impl Metrics {
             ),
             (
                 "groups_replaying",
-                "Replicas that have a leader, and take long to catch up after a start or a refill",
-                verdicts.long_replays.len(),
+                "Replicas that have a leader, and take long to catch up",
+                verdicts.catching_up().len(),
             ),
             (
                 "groups_failing",

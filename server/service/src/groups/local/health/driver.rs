@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use multiraft_engine::types::NodeId;
+use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::peer::{PeerRequest, PeerResponse};
 use multiraft_server_cluster::address;
 use multiraft_server_cluster::internal::health::{
@@ -47,6 +47,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
                 Action::Ask(peer, question) => drop(tasks.spawn(ask(node.clone(), peer, question))),
                 Action::Notify(peer, parts) => drop(tasks.spawn(notify(node.clone(), peer, parts))),
                 Action::Visit(scope) => drop(tasks.spawn(visit(node.clone(), scope))),
+                Action::Test(group) => drop(tasks.spawn(test(node.clone(), group))),
                 Action::Shift(shift) => host.shift(shift).await,
                 Action::Transfer(group, heir) => node.host.transfer_leadership(group, heir),
                 Action::Decline(groups) => node.host.decline_entries(&groups),
@@ -92,6 +93,14 @@ async fn send(node: &NodeParts, peer: NodeId, request: &PeerRequest) -> Option<P
         .await
         .inspect_err(|error| tracing::debug!(%peer, %error, "a peer has not responded"))
         .ok()
+}
+
+async fn test(node: NodeParts, group: GroupId) -> Input {
+    let patience = node.gate.backend().patience;
+    match node.host.read_index_within(group, patience).await {
+        Ok(_) => Input::TestPassed(group),
+        Err(_) => Input::TestFailed(group),
+    }
 }
 
 async fn visit(node: NodeParts, scope: Scope) -> Input {

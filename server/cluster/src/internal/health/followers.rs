@@ -1,0 +1,69 @@
+//! A follower whose calls keep failing tests itself with a read index, and forwards its calls while that fails too.
+//!
+//! Otherwise: 1. a follower needs a snapshot, which waits for disk space or for a slow link; 2. it hears its leader, and counts
+//! as fit; 3. each call at its node times out, although the other members serve.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use multiraft_engine::types::GroupId;
+
+use super::{Action, Moment, Standing};
+
+/// The pause between two tests of one replica.
+const TEST_PAUSE: Duration = Duration::from_secs(1);
+/// The most tests at a time. They share the shards' inboxes with clients.
+const MOST_OPEN: usize = 256;
+
+#[derive(Debug, Default)]
+pub(super) struct Followers {
+    /// The replicas whose last test has failed.
+    behind: BTreeSet<GroupId>,
+    /// When each suspect may be tested again.
+    due: BTreeMap<GroupId, Duration>,
+    open: BTreeSet<GroupId>,
+}
+
+impl Followers {
+    pub fn on_passed(&mut self, now: Duration, group: GroupId) {
+        self.behind.remove(&group);
+        self.close(now, group);
+    }
+
+    pub fn on_failed(&mut self, now: Duration, group: GroupId) {
+        self.behind.insert(group);
+        self.close(now, group);
+    }
+
+    fn close(&mut self, now: Duration, group: GroupId) {
+        self.open.remove(&group);
+        self.due.insert(group, now + TEST_PAUSE);
+    }
+
+    /// Returns the replicas that are behind.
+    pub fn step(&mut self, at: Moment, actions: &mut Vec<Action>) -> BTreeSet<GroupId> {
+        let follows = |group: &GroupId| {
+            let replica = at.seen.lookups.replica(*group);
+            replica.standing == Standing::Current
+                && replica
+                    .leader
+                    .is_some_and(|leader| leader != at.settings.node)
+        };
+        self.behind.retain(follows);
+        let mut suspects = self.behind.clone();
+        suspects.extend(at.seen.failing_calls.keys().copied().filter(follows));
+        self.due.retain(|group, _| suspects.contains(group));
+
+        // The longest wait comes first, so that replicas that stay behind hold up no other.
+        let waiting: BTreeSet<_> = suspects
+            .difference(&self.open)
+            .map(|group| (self.due.get(group).copied().unwrap_or_default(), *group))
+            .filter(|(due, _)| *due <= at.now)
+            .collect();
+        for (_, group) in waiting.into_iter().take(MOST_OPEN - self.open.len()) {
+            self.open.insert(group);
+            actions.push(Action::Test(group));
+        }
+        self.behind.clone()
+    }
+}
