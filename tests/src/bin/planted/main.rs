@@ -3,7 +3,7 @@
 //! had the bug been there from the start, its text would have it too. So only what a history, a seed or the fuzzer
 //! catches is caught. Where chance has a part in it, the median of several tries counts.
 
-mod control_plane;
+mod cluster;
 mod fuzz;
 mod patches;
 
@@ -143,9 +143,11 @@ fn chosen<'a>(bugs: &'a [Patch], arguments: &Arguments) -> Result<Vec<&'a Patch>
 fn check_baseline(target: &Path, programs: &Path, arguments: &Arguments) -> Result<(), String> {
     // What fails without a bug catches every bug.
     let mut alarm = look_for(NONE, programs, arguments);
-    alarm
-        .seeds
-        .extend(look_in_control_plane(NONE, target, arguments).seeds);
+    for test in [cluster::CONTROL_PLANE, cluster::RESOURCES] {
+        alarm
+            .seeds
+            .extend(look_in_cluster(test, NONE, target, arguments).seeds);
+    }
     alarm
         .seeds
         .extend(look_for(VOLUME_PREFIX, programs, arguments).seeds);
@@ -180,8 +182,10 @@ fn report(
     ]);
     let (mut missed, mut rules) = (Vec::new(), BTreeSet::new());
     for bug in bugs {
-        let found = if bug.is_in_control_plane() {
-            look_in_control_plane(&bug.name, target, arguments)
+        let found = if bug.is_in_resources() {
+            look_in_cluster(cluster::RESOURCES, &bug.name, target, arguments)
+        } else if bug.is_in_control_plane() {
+            look_in_cluster(cluster::CONTROL_PLANE, &bug.name, target, arguments)
         } else {
             look_for(&bug.name, programs, arguments)
         };
@@ -272,10 +276,11 @@ fn look_for(bug: &str, target: &Path, arguments: &Arguments) -> Findings {
     }
 }
 
-/// Only the control plane's own simulator runs its code.
-fn look_in_control_plane(bug: &str, target: &Path, arguments: &Arguments) -> Findings {
+/// Tries one simulator of `server/cluster`. No other test of this program runs that crate.
+fn look_in_cluster(test: &str, bug: &str, target: &Path, arguments: &Arguments) -> Findings {
     let failure = |first| {
-        control_plane::first_failure(
+        cluster::first_failure(
+            test,
             target,
             &arguments.profile,
             bug,

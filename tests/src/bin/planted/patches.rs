@@ -121,6 +121,14 @@ impl Patch {
         self.text.contains("+++ b/engine/src/raft/")
     }
 
+    /// Whether it changes the account of space or the rules of health.
+    pub fn is_in_resources(&self) -> bool {
+        self.text.contains("+++ b/engine/src/space")
+            || self
+                .text
+                .contains("+++ b/server/cluster/src/internal/health")
+    }
+
     /// Whether it changes the rules of the directory or the steward.
     pub fn is_in_control_plane(&self) -> bool {
         self.text.contains("+++ b/server/cluster/")

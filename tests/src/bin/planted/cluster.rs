@@ -1,11 +1,17 @@
-//! The simulator of the control plane, which is a test of its crate and no program.
+//! The simulators of `server/cluster`, which are tests of that crate and no programs.
 
 use std::ops::Range;
 use std::path::Path;
 use std::process::Command;
 
+/// The test of the control plane.
+pub const CONTROL_PLANE: &str = "simulation";
+/// The test of space and health.
+pub const RESOURCES: &str = "resources";
+
 /// The first seed that breaks a rule with a bug, and the rule. `target` is the directory of the build with the bugs.
 pub fn first_failure(
+    test: &str,
     target: &Path,
     profile: &str,
     bug: &str,
@@ -13,7 +19,7 @@ pub fn first_failure(
 ) -> Option<(u64, String)> {
     let output = Command::new(env!("CARGO"))
         .args(["test", "--quiet", "--profile", profile])
-        .args(["-p", "multiraft-server-cluster", "--test", "simulation"])
+        .args(["-p", "multiraft-server-cluster", "--test", test])
         .arg("--target-dir")
         .arg(target)
         .arg("survives")
