@@ -230,7 +230,7 @@ impl World {
             .filter(|voter| **voter != leader)
             .map(|&node| Follower {
                 node,
-                matched: Index(self.nodes[&node].replicas[&id].last as u64),
+                matched: Index(self.matched(leader, node, id)),
                 is_reached: self.is_connected(leader, node),
                 needs_snapshot: self.needs_snapshot(leader, node, id),
             });
@@ -238,6 +238,7 @@ impl World {
             group: id,
             members: group.configuration(),
             commit: Index(group.commit() as u64),
+            last: Index(group.commit() as u64 + u64::from(group.has_pending)),
             followers: followers.collect(),
         }
     }

@@ -10,7 +10,7 @@ use crate::clients::Load;
 use crate::driver::Process;
 use crate::judge::Judge;
 use crate::volume::MIB;
-use crate::world::{Entry, FAST_LINK_BYTES, Replica, SECOND, World};
+use crate::world::{FAST_LINK_BYTES, Replica, SECOND, World};
 
 /// How long the faults last. It exceeds each wait of readiness.
 const FAULT_TIME: Duration = Duration::from_secs(150);
@@ -142,14 +142,7 @@ impl World {
         let mut replicas = self.node(id).replicas.iter_mut();
         let (&group, replica) = replicas.find(|(_, it)| it.leader != Some(id)).unwrap();
         replica.is_deaf = true;
-        let state_bytes = self.groups[&group].state_bytes();
-        self.commit(
-            group,
-            Entry {
-                bytes: 0,
-                state_bytes,
-            },
-        );
+        self.commit_empty(group);
     }
 
     fn slow_down(&mut self, id: NodeId) {

@@ -143,6 +143,33 @@ impl World {
             .then_some(voters)
     }
 
+    pub fn commit_pending(&mut self, id: GroupId) {
+        let is_blocked = self.acceptors(id).is_none();
+        let group = self.groups.get_mut(&id).unwrap();
+        if std::mem::replace(&mut group.has_pending, is_blocked) && !is_blocked {
+            self.commit_empty(id);
+        }
+    }
+
+    pub fn commit_empty(&mut self, group: GroupId) {
+        let state_bytes = self.groups[&group].state_bytes();
+        self.commit(
+            group,
+            Entry {
+                bytes: 0,
+                state_bytes,
+            },
+        );
+    }
+
+    /// The last entry that a follower has acknowledged.
+    pub fn matched(&self, leader: NodeId, node: NodeId, group: GroupId) -> u64 {
+        let has_pending = self.groups[&group].has_pending
+            && self.has_all_entries(node, group)
+            && self.takes_entries(leader, node, group);
+        self.nodes[&node].replicas[&group].last as u64 + u64::from(has_pending)
+    }
+
     pub fn commit(&mut self, group: GroupId, entry: Entry) {
         let acceptors = self.acceptors(group).unwrap();
         self.groups.get_mut(&group).unwrap().entries.push(entry);

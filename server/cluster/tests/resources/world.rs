@@ -59,6 +59,8 @@ pub struct Group {
     pub leader_changed_at: Duration,
     /// The committed entries. The first has index 1.
     pub entries: Vec<Entry>,
+    /// An empty entry waits for a quorum. It stands for the writes that have timed out.
+    pub has_pending: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -195,6 +197,7 @@ impl World {
                 leader: Some(voters[0]),
                 voters,
                 leader_changed_at: Duration::ZERO,
+                has_pending: false,
                 entries: vec![Entry {
                     bytes: 0,
                     state_bytes,
@@ -226,6 +229,7 @@ impl World {
         for group in self.group_ids() {
             self.elect(group);
             self.replicate(group);
+            self.commit_pending(group);
         }
         self.advance_transfers();
         self.run_clients();

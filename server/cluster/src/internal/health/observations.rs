@@ -215,6 +215,7 @@ pub struct LedGroup {
     pub group: GroupId,
     pub members: Configuration,
     pub commit: Index,
+    pub last: Index,
     pub followers: Vec<Follower>,
 }
 
@@ -240,6 +241,7 @@ impl From<&GroupStatus> for LedGroup {
             group: status.group,
             members: status.membership.configuration(),
             commit: status.commit,
+            last: status.last,
             followers: followers.collect(),
         }
     }

@@ -23,6 +23,9 @@ const VISIT_PERIOD: Duration = Duration::from_secs(5);
 const FULL_VISIT_PERIOD: Duration = Duration::from_millis(400);
 /// How long a voter stands still before it is stalled.
 const STALL_TIME: Duration = Duration::from_secs(10);
+/// A voter also stands still if it has lacked an uncommitted entry for so long. Otherwise: 1. one follower hangs; 2. the other
+/// declines the group, which seems not to need it; 3. nothing commits, so neither ever lacks a committed entry.
+const UNCOMMITTED_TIME: Duration = Duration::from_secs(3);
 
 /// The led groups that a visit covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +37,7 @@ pub enum Scope {
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// The voters that lacked committed entries at the last visit.
+    /// The voters that lacked entries at the last visit.
     lagging: BTreeMap<NodeId, BTreeMap<GroupId, Lag>>,
     /// The nodes with a voter that stands still.
     suspects: BTreeSet<NodeId>,
@@ -92,7 +95,14 @@ impl Progress {
 
     pub fn stands_still(&self, group: GroupId, node: NodeId) -> bool {
         let lag = self.lagging.get(&node).and_then(|lags| lags.get(&group));
-        lag.is_some_and(|lag| lag.since < self.visited_at)
+        lag.is_some_and(|lag| {
+            let patience = if lag.matched < lag.commit {
+                Duration::ZERO
+            } else {
+                UNCOMMITTED_TIME
+            };
+            lag.since + patience < self.visited_at
+        })
     }
 
     pub fn step(
@@ -141,7 +151,9 @@ impl Progress {
         }
         self.lagging[&node]
             .iter()
-            .filter(|(_, lag)| self.visited_at >= lag.since + STALL_TIME)
+            .filter(|(_, lag)| {
+                lag.matched < lag.commit && self.visited_at >= lag.since + STALL_TIME
+            })
             .filter(|(_, lag)| is_lossy || !lag.needs_snapshot)
             .map(|(group, _)| *group)
             .collect()
@@ -154,7 +166,7 @@ fn lags(now: Duration, groups: &[LedGroup]) -> BTreeMap<NodeId, BTreeMap<GroupId
         let is_voter =
             |node| led.members.voters.contains(node) || led.members.outgoing.contains(node);
         for follower in &led.followers {
-            if follower.matched < led.commit && is_voter(&follower.node) {
+            if follower.matched < led.last && is_voter(&follower.node) {
                 let lag = Lag {
                     matched: follower.matched,
                     commit: led.commit,
@@ -168,4 +180,40 @@ fn lags(now: Duration, groups: &[LedGroup]) -> BTreeMap<NodeId, BTreeMap<GroupId
         }
     }
     lags
+}
+
+#[cfg(test)]
+mod tests {
+    use multiraft_engine::raft::membership::Configuration;
+
+    use super::super::Follower;
+    use super::*;
+
+    #[test]
+    fn a_voter_that_lacks_only_uncommitted_entries_stands_still_later() {
+        let (group, node) = (GroupId(7), NodeId::new(2).expect("not 0"));
+        for case @ (matched, seconds, want) in
+            [(4, 1, true), (5, 1, false), (5, 4, true), (6, 4, false)]
+        {
+            let led = [LedGroup {
+                group,
+                members: Configuration {
+                    voters: [node].into(),
+                    ..Configuration::default()
+                },
+                commit: Index(5),
+                last: Index(6),
+                followers: vec![Follower {
+                    node,
+                    matched: Index(matched),
+                    is_reached: true,
+                    needs_snapshot: false,
+                }],
+            }];
+            let mut progress = Progress::default();
+            progress.on_visit(Duration::ZERO, &led);
+            progress.on_visit(Duration::from_secs(seconds), &led);
+            assert_eq!(progress.stands_still(group, node), want, "{case:?}");
+        }
+    }
 }
