@@ -125,6 +125,10 @@ impl Replicas for Replica {
         true
     }
 
+    fn is_working(&self, _: GroupId, voter: NodeId) -> bool {
+        self.is_connected(voter)
+    }
+
     fn copied(&self, _: GroupId, _: NodeId) -> Option<(u64, u64)> {
         self.copied
     }
