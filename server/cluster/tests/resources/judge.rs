@@ -188,7 +188,13 @@ impl World {
             })
         };
         let has_room = has_quorum_above(Priority::Puts);
-        let mut rules = vec![(RESERVE, has_room || !is_served(Call::Put))];
+        // A connected voter shows its fault only when it misses an entry.
+        let seems_to_have_room = self.groups[&group].has_quorum(|voter| {
+            self.is_connected(id, voter)
+                && self.has_all_entries(voter, group)
+                && self.has_room(voter, Priority::Puts)
+        });
+        let mut rules = vec![(RESERVE, seems_to_have_room || !is_served(Call::Put))];
         let leader = self.groups[&group].leader.unwrap();
         if self.writes(leader, group) {
             rules.push((READS, is_served(Call::Read)));
