@@ -194,7 +194,9 @@ impl fmt::Display for Change {
                 let effect = match condition {
                     Condition::Well => "it takes all writes",
                     Condition::NearlyFull => "it refuses puts, and takes deletions",
-                    Condition::Full => "it refuses all writes",
+                    Condition::Full => {
+                        "it takes entries only to free space in the groups that need it"
+                    }
                     Condition::Stuck => "its disk hangs or returns errors",
                     Condition::Failed => "it serves nothing until a restart",
                 };
