@@ -36,7 +36,7 @@ TENANTS = int(sys.argv[4]) if len(sys.argv) > 4 else 200
 NAMES = [f"tenant-{number}" for number in range(TENANTS)]
 SAMPLE_EVERY, CHURN_EVERY, KILL_EVERY = max(SECONDS // 360, 1), max(SECONDS // 30, 5), max(SECONDS // 10, 60)
 MIB = 1 << 20
-# The bound of docs/operations/install.md#disk beyond twice the live data, with default flags and no lagging peer.
+# The bound of docs/operations/resources.md#sizing-a-disk beyond twice the live data, with default flags and no lagging peer.
 LOG_MIB, SEGMENT_MIB = 928, 32
 DISK_CONSTANT_MIB = LOG_MIB + TENANTS * (512 + 128) / 1024
 # The time of a sync varies severalfold on a shared disk. The bound is half of the default of --slow-request.
