@@ -80,7 +80,7 @@ pub(crate) enum Stock {
     Optional,
     /// A spare was made, and the next round may make another.
     Growing,
-    /// The volume has no room for the next segment or its spare.
+    /// The volume has no room for the next segment or its spares.
     Lacking,
 }
 
@@ -416,7 +416,9 @@ impl Reserve {
         }
         let is_wanted_back = self.give_back_spares(files)?;
         match files.spares.len() {
-            0 if !fits(Priority::Entries) => return Ok(Stock::Lacking),
+            count if count < self.preallocated && !fits(Priority::Entries) => {
+                return Ok(Stock::Lacking);
+            }
             0 => {}
             1 if self.preallocated == 1 => return Ok(Stock::Complete),
             count if count < self.preallocated && fits(Priority::Spare) && !is_wanted_back => {}

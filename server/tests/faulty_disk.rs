@@ -120,14 +120,25 @@ async fn put_until(channel: &Channel, wanted: Code) {
 async fn after_a_failed_sync_nothing_is_accepted_and_everything_acknowledged_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let disk = SimDisk::new();
-    let (node, channel) = start(dir.path(), &disk).await;
+    let (mut node, mut channel) = start(dir.path(), &disk).await;
     bootstrap(&channel, 1).await.unwrap();
     for key in ["a", "b", "c"] {
         put(&channel, key).await.unwrap();
     }
     disk.fail_next_sync();
     // The one under way is told at once that nobody knows what becomes of it.
-    let lost = put(&channel, "lost").await.unwrap_err();
+    let mut lost = put(&channel, "lost").await.unwrap_err();
+    // A write of the log's own can meet the failure first, and the put is then never under way.
+    for _ in 0..10 {
+        if !lost.message().contains("log or store failed") {
+            break;
+        }
+        node.shut_down().await.unwrap();
+        (node, channel) = start(dir.path(), &disk).await;
+        put_until(&channel, Code::Ok).await;
+        disk.fail_next_sync();
+        lost = put(&channel, "lost").await.unwrap_err();
+    }
     assert_eq!(lost.message(), "etcdserver: request timed out");
     // The disk works again, and is not believed: its pages are gone.
     put_until(&channel, Code::Unavailable).await;

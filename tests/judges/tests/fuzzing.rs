@@ -56,7 +56,12 @@ fn a_target_without_a_corpus_refuses_to_run_unguided() {
 #[test]
 fn a_short_search_reaches_each_situation_and_breaks_no_rule() {
     let mut search = schedules::Search::new(1);
-    for _ in 0..6_000 {
+    for run in 0..60_000 {
+        // Each change of the core draws other runs, and the rarest situation may then come later.
+        let is_reached = |&(situation, _): &_| search.coverage.tally.of(situation) > 0;
+        if run >= 6_000 && Situation::NAMES.iter().all(is_reached) {
+            break;
+        }
         if let Err(finding) = search.run(Guidance::States) {
             let finding = finding.shrunk();
             panic!("{}\n{}", finding.explanation(), finding.scenario());

@@ -1,4 +1,4 @@
-//! The bound on a data directory from `docs/operations/install.md`, and the lifetime of snapshot files.
+//! The bound on a data directory from `docs/operations/resources.md`, and the lifetime of snapshot files.
 
 use std::collections::BTreeSet;
 use std::path::Path;
