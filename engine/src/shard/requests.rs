@@ -11,6 +11,7 @@ use crate::error::{ChangeMembershipError, ProposeError, ReadError};
 use crate::raft::RoleName;
 use crate::raft::effects::{Input, ProposalOutcome, Refusal};
 use crate::raft::message::{Envelope, Message};
+use crate::traits::Room;
 use crate::types::{GroupId, Index, NodeId};
 
 /// Ticks after which a question to the leader that has no answer is asked again, as etcd does after half a
@@ -177,10 +178,9 @@ impl<P, R> Replica<P, R> {
         else {
             return false;
         };
-        let reason = if turn.log.has_room() {
-            turn.is_overfull.then_some(Refusal::Busy)
-        } else {
-            Some(Refusal::DiskFull)
+        let reason = match turn.room_of(self.group) {
+            Room::Free | Room::Busy => turn.is_overfull.then_some(Refusal::Busy),
+            Room::Full => Some(Refusal::DiskFull),
         };
         let is_leader = self.raft.role() == RoleName::Leader;
         let Some(reason) = reason.filter(|_| is_leader) else {
