@@ -7,7 +7,7 @@ use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::raft::{Group, RoleName};
 use multiraft_engine::types::{Index, Term};
 
-use super::leadership::place;
+use super::leadership::{Leadership, place};
 use super::{Configuration, End, Judge, Node, Nodes, Rule, Situation, Verdict, View};
 use crate::model::Replica;
 
@@ -92,10 +92,32 @@ impl Judge {
                 "n{node} commits entry {index} of {configuration}, which only {holders} have stored"
             ));
         }
+        if !is_alone {
+            self.check_remaining_voters(leadership, view)?;
+        }
         let needs_witness =
             !is_alone && !configuration.is_quorum(holders - configuration.witnesses);
         self.tally
             .count_if(needs_witness, Situation::WitnessDecides);
+        Ok(())
+    }
+
+    /// A voter that a change removes ignores the later entries in an election. Each quorum must therefore have a remaining voter
+    /// that holds them, together with an entry of the leader's term (Raft §5.4.2).
+    fn check_remaining_voters(&self, leadership: &Leadership, view: View) -> Verdict {
+        let (index, present) = (view.commit, self.configuration_at(view.membership));
+        let is_passed = |it: &&Configuration| view.membership < it.index && it.index < index;
+        let Some(next) = self.configurations.iter().find(is_passed) else {
+            return Ok(());
+        };
+        let guards = self.holders(leadership, index.max(leadership.first())) & next.voting();
+        let others = present.voting() - guards;
+        if present.is_quorum(others) {
+            return Rule::Commit.broken(format!(
+                "n{} commits entry {index} behind change {}, but {others} could elect a leader without it",
+                leadership.node, next.index
+            ));
+        }
         Ok(())
     }
 
