@@ -369,7 +369,7 @@ async fn a_refused_node_has_no_use_of_an_open_inquiry_or_of_a_handshake_that_it_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_inquiry_whose_question_is_lost_ends_with_the_handshake_timeout() {
     let two = end(2, |config| {
-        config.handshake_timeout = Duration::from_secs(2)
+        config.handshake_timeout = Duration::from_secs(2);
     })
     .await;
     let hello = Hello {

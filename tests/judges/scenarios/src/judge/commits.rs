@@ -110,9 +110,10 @@ impl Judge {
         let Some(next) = self.configurations.iter().find(is_passed) else {
             return Ok(());
         };
-        let guards = self.holders(leadership, index.max(leadership.first())) & next.voting();
-        let others = present.voting() - guards;
-        if present.is_quorum(others) {
+        let holders = self.holders(leadership, index.max(leadership.first()));
+        let others = present.voting() - (holders & next.voting());
+        // A commit without that quorum is Figure 8 itself, which leader completeness explains better.
+        if present.is_quorum(holders) && present.is_quorum(others) {
             return Rule::Commit.broken(format!(
                 "n{} commits entry {index} behind change {}, but {others} could elect a leader without it",
                 leadership.node, next.index
