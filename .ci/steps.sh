@@ -26,6 +26,13 @@ choose_go() {
     [ "$(command -v go)" != /usr/bin/go ] || export GOTOOLCHAIN=auto
 }
 
+# A test that hangs fails its own program, and the others still run.
+limit_test_programs() {
+    local host
+    host=$(rustc --print host-tuple | tr 'a-z-' 'A-Z_')
+    export "CARGO_TARGET_${host}_RUNNER=timeout --foreground --verbose 30m"
+}
+
 # Third-party tools and libraries stay in the cache. This project's crates are built anew, because Cargo compares file
 # times, which mean nothing between two checkouts.
 prepare_machine() {
@@ -35,6 +42,7 @@ prepare_machine() {
     PATH=$(.ci/install 9>&-)
     choose_go
     export CARGO_TARGET_DIR=$cache/target
+    limit_test_programs
     cargo clean --workspace --locked
     CARGO_TARGET_DIR=$cache/clippy cargo clean --workspace --locked
     CARGO_TARGET_DIR=$cache/target/tmp/rust_client cargo clean --workspace --locked --manifest-path tests/rust_client/Cargo.toml

@@ -38,6 +38,17 @@ fn large_values(bench: &mut Bench) -> Vec<(GroupId, Entry)> {
     (0..VALUES).map(entry).collect()
 }
 
+/// Ends the wait of the applying thread when an assertion fails. Its scope would otherwise wait for that thread for ever.
+struct StopOnPanic<'a>(&'a KvMachine);
+
+impl Drop for StopOnPanic<'_> {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            self.0.stop_waiting();
+        }
+    }
+}
+
 #[test]
 #[ignore = "needs root, to mount a tmpfs"]
 fn applies_go_on_in_memory_then_wait_and_reads_go_on() {
@@ -51,11 +62,13 @@ fn applies_go_on_in_memory_then_wait_and_reads_go_on() {
                 assert!(outcomes[0].is_ok());
             }
         });
-        while !machine.lacks_room() {
+        let _stop = StopOnPanic(machine);
+        // The measurement comes first, and the refused checkpoint a moment later.
+        while !machine.is_stopped() {
             assert!(!applies.is_finished(), "there was room");
             thread::yield_now();
         }
-        assert!(machine.is_stopped());
+        assert!(machine.lacks_room());
         for key in ["old", "new 0"] {
             assert_eq!(machine.range(GROUP, &range(key, "")).unwrap().count, 1);
         }
