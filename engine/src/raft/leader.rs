@@ -143,6 +143,7 @@ impl Leader {
     /// Gives back the room of empty queues.
     pub(super) fn shrink_queues(&mut self) {
         self.room.shrink_to_fit();
+        self.reads.shrink_queues();
         for (_, peer) in &mut self.peers {
             peer.shrink_queues();
         }

@@ -29,6 +29,7 @@ pub mod log;
 pub mod lost;
 pub mod membership;
 pub mod message;
+pub(crate) mod overlap;
 pub mod preferred;
 mod prefetching;
 pub mod progress;

@@ -2,7 +2,7 @@
 //!
 //! A leader that answers a read must still be the leader when the read began. It notes its commit
 //! index, sends a round of heartbeats, and answers when a quorum has echoed that round or a later
-//! one. Reads that come while a round is waited for wait for the next: one round serves all.
+//! one. Reads that come while a round is open need a later one, which may begin at once (`overlap.rs`).
 //! Rounds are numbered through a leadership and no number is used twice, so an answer held up by a
 //! pause proves nothing new.
 //!
@@ -32,8 +32,10 @@ use litemap::LiteMap;
 
 use super::effects::{ReadOutcome, Refusal};
 use super::message::Message;
+use super::overlap::Overlap;
 use super::quorum::joint_index;
 use super::{Group, Role};
+use crate::small_queue::SmallQueue;
 use crate::types::{Index, Moment, NodeId, Term};
 
 /// How a leader makes sure that it still is one before it serves a read.
@@ -71,7 +73,9 @@ pub struct ReadRounds {
     sent_at: VecDeque<(u64, Moment)>,
     /// The newest round that each peer echoed.
     echoed: LiteMap<NodeId, u64>,
-    open: Option<OpenRound>,
+    /// Oldest first.
+    open: SmallQueue<OpenRound>,
+    overlap: Overlap,
     waiting: Vec<Reader>,
 }
 
@@ -79,6 +83,7 @@ pub struct ReadRounds {
 struct OpenRound {
     /// This round or a later one must be echoed.
     round: u64,
+    began: Moment,
     index: Index,
     readers: Vec<Reader>,
 }
@@ -107,10 +112,16 @@ impl ReadRounds {
     /// Waits for the next round if reads wait and none is waited for. `commit` is the leader's
     /// commit index, with an entry of its own term committed (thesis §6.4 step 1). True: send it.
     pub fn start(&mut self, commit: Index) -> bool {
-        if self.open.is_some() || self.waiting.is_empty() {
+        !self.is_open() && self.start_at(commit, Moment::UNKNOWN)
+    }
+
+    /// The same beside open rounds, if the link is slow.
+    fn start_at(&mut self, commit: Index, began: Moment) -> bool {
+        if self.waiting.is_empty() || !self.overlap.admits(self.open.len()) {
             return false;
         }
-        self.open = Some(OpenRound {
+        self.open.push_back(OpenRound {
+            began,
             round: self.sent + 1,
             index: commit,
             readers: std::mem::take(&mut self.waiting),
@@ -128,17 +139,21 @@ impl ReadRounds {
 
     /// Whether reads wait for an echo.
     pub(super) fn is_open(&self) -> bool {
-        self.open.is_some()
+        !self.open.is_empty()
     }
 
     /// Whether an echo of this round counts for the waiting reads.
     pub(super) fn awaits(&self, round: u64) -> bool {
-        self.open.as_ref().is_some_and(|open| open.round <= round)
+        self.open.front().is_some_and(|open| open.round <= round)
     }
 
     /// The peer has to echo anew before the group rests.
     pub(super) fn forget_echo(&mut self, id: NodeId) {
         self.echoed.remove(&id);
+    }
+
+    pub(super) fn shrink_queues(&mut self) {
+        self.open.shrink_to_fit();
     }
 
     /// The group has work.
@@ -159,15 +174,18 @@ impl ReadRounds {
         Index(if id == leader { self.sent } else { echoed })
     }
 
-    /// The waiting round's readers and index once a quorum has echoed `confirmed`.
-    fn take_confirmed(&mut self, confirmed: u64) -> Option<(Vec<Reader>, Index)> {
-        let open = self.open.take_if(|open| open.round <= confirmed)?;
+    /// The oldest round's readers and index once a quorum has echoed `confirmed`.
+    fn take_confirmed(&mut self, confirmed: u64, now: Moment) -> Option<(Vec<Reader>, Index)> {
+        self.open.front().filter(|open| open.round <= confirmed)?;
+        let open = self.open.pop_front()?;
+        self.overlap.on_round_trip(open.began, now);
         Some((open.readers, open.index))
     }
 
     /// All readers, unanswered: the leader is none any more.
     pub fn take_all(&mut self) -> Vec<Reader> {
-        let mut readers = self.open.take().map(|o| o.readers).unwrap_or_default();
+        let rounds = std::mem::take(&mut self.open).into_iter();
+        let mut readers: Vec<Reader> = rounds.flat_map(|open| open.readers).collect();
         readers.append(&mut self.waiting);
         readers
     }
@@ -258,16 +276,16 @@ impl Group {
             let Role::Leader(leader) = &mut self.role else {
                 return;
             };
-            if leader.reads.start(commit) {
+            if leader.reads.start_at(commit, self.now) {
                 self.send_heartbeats();
-            } else if leader.reads.open.is_none() {
+            } else if !leader.reads.is_open() {
                 return; // nobody waits
             }
             let confirmed = self.confirmed_round();
             let Role::Leader(leader) = &mut self.role else {
                 return;
             };
-            let Some((readers, index)) = leader.reads.take_confirmed(confirmed) else {
+            let Some((readers, index)) = leader.reads.take_confirmed(confirmed, self.now) else {
                 return;
             };
             for reader in readers {

@@ -94,7 +94,7 @@ impl<P, R> Replica<P, R> {
     /// Whether somebody waits here for something that takes time, or may never come.
     fn is_awaited(&self) -> bool {
         !(self.proposals.is_empty()
-            && self.question.is_none()
+            && self.questions.is_empty()
             && self.unserved.is_empty()
             && self.arrived.is_empty())
             || self.is_changing(|it| it.is_awaited() || it.failures.wait_ticks > 0)
@@ -139,6 +139,7 @@ impl<P, R> Replica<P, R> {
             self.clock.rests_until = turn.ticks + u64::from(rest);
             self.set_timer(turn);
             self.proposals.shrink_to_fit();
+            self.questions.shrink_to_fit();
             self.unserved.shrink_to_fit();
             self.raft.shrink_queues();
         }

@@ -124,7 +124,7 @@ impl<P, R> Replica<P, R> {
             .for_each(|(at, _)| anew(at));
         let placed = self.changing().placed_changes.values_mut();
         placed.for_each(|placed| anew(&mut placed.asked));
-        if let Some(question) = &mut self.question {
+        for question in self.questions.iter_mut() {
             anew(&mut question.asked);
             question.readers.iter_mut().for_each(|(at, _)| anew(at));
         }

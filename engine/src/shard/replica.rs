@@ -21,6 +21,7 @@ use crate::events::GroupEvent;
 use crate::raft::Group;
 use crate::raft::effects::{Effects, Input, ReadOutcome, Snapshot};
 use crate::raft::membership::DataMembers;
+use crate::raft::overlap::Overlap;
 use crate::small_queue::SmallQueue;
 use crate::traits::{GroupWrite, LogError};
 use crate::types::{GroupId, Index, Term};
@@ -36,7 +37,8 @@ pub(super) struct Replica<P, R> {
     pub(super) paced_from: u64,
     pub(super) unlisted: Option<UnlistedWrite>,
     /// Reads that have no index yet.
-    pub(super) question: Option<Question<R>>,
+    pub(super) questions: SmallQueue<Question<R>>,
+    pub(super) overlap: Overlap,
     /// Reads that wait until their index is applied.
     pub(super) unserved: Vec<(Index, Reader<R>)>,
     /// Reads that the core is to be given with this turn.
@@ -77,7 +79,8 @@ impl<P, R> Replica<P, R> {
             held: None,
             paced_from: 0,
             unlisted: None,
-            question: None,
+            questions: SmallQueue::default(),
+            overlap: Overlap::default(),
             unserved: Vec::new(),
             arrived: Vec::new(),
             handed_out: Index::ZERO,

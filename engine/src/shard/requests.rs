@@ -12,7 +12,7 @@ use crate::raft::RoleName;
 use crate::raft::effects::{Input, ProposalOutcome, Refusal};
 use crate::raft::message::{Envelope, Message};
 use crate::traits::Room;
-use crate::types::{GroupId, Index, NodeId};
+use crate::types::{GroupId, Index, Moment, NodeId};
 
 /// Ticks after which a question to the leader that has no answer is asked again, as etcd does after half a
 /// second: it or its answer may have been lost with a connection.
@@ -34,6 +34,7 @@ pub(super) struct Question<R> {
     request: u64,
     /// In which tick.
     pub asked: u64,
+    began: Moment,
     pub readers: Vec<Reader<R>>,
 }
 
@@ -41,7 +42,7 @@ impl<P, R> Replica<P, R> {
     /// Whether another node has not answered a question for so long that it or the answer may be lost. Not
     /// while no leader is known: the next one is asked at once.
     pub(super) fn has_old_question(&self, tick: u64) -> bool {
-        let question = self.question.as_ref();
+        let question = self.questions.front();
         question.is_some_and(|question| tick >= question.asked + ASK_AGAIN_TICKS)
             && self
                 .raft
@@ -49,10 +50,10 @@ impl<P, R> Replica<P, R> {
                 .is_some_and(|leader| leader != self.raft.node())
     }
 
-    /// The open question is asked again, under a new number. A read may be asked for as often as one likes;
+    /// The open questions are asked again, under one new number. A read may be asked for as often as one likes;
     /// an answer to an old number is not waited for any more.
     pub(super) fn ask_again(&mut self) {
-        let questions = self.question.take().into_iter();
+        let questions = std::mem::take(&mut self.questions).into_iter();
         self.arrived
             .extend(questions.flat_map(|question| question.readers));
     }
@@ -71,12 +72,17 @@ impl<P, R> Replica<P, R> {
     /// The reads that came until this tick, and wait still.
     fn take_readers_until(&mut self, tick: u64) -> Vec<R> {
         let is_old = |reader: &mut Reader<R>| reader.0 <= tick;
-        let questions = self.question.iter_mut();
+        let questions = self.questions.iter_mut();
         let mut old: Vec<Reader<R>> = questions
             .flat_map(|question| question.readers.extract_if(.., is_old))
             .collect();
-        self.question
-            .take_if(|question| question.readers.is_empty());
+        while self
+            .questions
+            .front()
+            .is_some_and(|it| it.readers.is_empty())
+        {
+            self.questions.pop_front();
+        }
         let unserved = self.unserved.extract_if(.., |(_, reader)| is_old(reader));
         old.extend(unserved.map(|(_, reader)| reader));
         old.extend(self.arrived.extract_if(.., is_old));
@@ -121,7 +127,7 @@ impl<P, R> Replica<P, R> {
 
     /// A leader is known, or another one: reads that wait for the one before are asked again.
     pub(super) fn ask_new_leader(&mut self, turn: &mut Turn<P, R>) {
-        if self.question.is_some() {
+        if !self.questions.is_empty() {
             self.ask_again();
             self.touch(turn);
             turn.out.wants_turn = true;
@@ -205,17 +211,18 @@ impl<P, R> Replica<P, R> {
         turn.out.reads.push((waiter, Err(error)));
     }
 
-    /// All reads of a group that come until the last question is answered are one question to the leader.
+    /// All reads that have arrived are one question to the leader. On a fast link they wait for the open question first.
     pub(super) fn start_reads(&mut self, turn: &mut Turn<P, R>) {
-        if self.arrived.is_empty() || self.question.is_some() {
+        if self.arrived.is_empty() || !self.overlap.admits(self.questions.len()) {
             return;
         }
         let request = turn.number_request();
         let readers = std::mem::take(&mut self.arrived);
         let asked = turn.ticks;
-        self.question = Some(Question {
+        self.questions.push_back(Question {
             request,
             asked,
+            began: turn.now,
             readers,
         });
         self.tell(turn, Input::Read { request });
@@ -269,9 +276,14 @@ impl<P, R> Replica<P, R> {
         request: u64,
         index: &Result<Index, ReadError>,
     ) {
-        let Some(Question { readers, .. }) = self.question.take_if(|q| q.request == request) else {
+        let at = self.questions.iter().position(|it| it.request == request);
+        let Some(Question { readers, began, .. }) = at.and_then(|at| self.questions.remove(at))
+        else {
             return; // it was asked again meanwhile
         };
+        if index.is_ok() {
+            self.overlap.on_round_trip(began, turn.now);
+        }
         if !self.arrived.is_empty() {
             self.touch(turn); // the next question
             turn.out.wants_turn = true;

@@ -1,0 +1,37 @@
+//! Whether a read may begin its own round trip while earlier ones are open.
+//!
+//! A read cannot share a round trip that began before it. If it waits for the end of that one, all waiting reads share the next,
+//! and each takes up to two round trips. That saves messages on a fast link, and doubles the latency on a slow one.
+//!
+//! No safety rule depends on this choice.
+
+use crate::types::Moment;
+
+/// A shorter round trip shows a fast link. The unit is a thousandth of a tick, so this is 4 ms by default.
+const FAST_ROUND_TRIP: u64 = 40;
+/// A link counts as fast until so many round trips in a row were slow. A busy node makes single ones slow.
+const SLOW_ROUND_TRIPS: u8 = 4;
+/// Further reads wait for the oldest round trip, which bounds the messages to a peer that does not respond.
+const MOST_OPEN: usize = 32;
+
+/// What one replica has seen of its round trips.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct Overlap {
+    /// The slow round trips that remain until reads overlap.
+    patience: u8,
+}
+
+impl Overlap {
+    pub fn on_round_trip(&mut self, began: Moment, ended: Moment) {
+        self.patience = if ended.0.saturating_sub(began.0) < FAST_ROUND_TRIP {
+            SLOW_ROUND_TRIPS
+        } else {
+            self.patience.saturating_sub(1)
+        };
+    }
+
+    /// Whether a round trip may begin beside so many open ones.
+    pub fn admits(self, open: usize) -> bool {
+        open == 0 || (self.patience == 0 && open < MOST_OPEN)
+    }
+}
