@@ -31,6 +31,7 @@ mod replicas;
 mod requests;
 mod retention;
 mod run_queue;
+mod silence;
 mod snapshots;
 mod spread;
 mod status;

@@ -1,6 +1,8 @@
 //! What the engine asks of the log and the network, and what they tell the engine.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -250,6 +252,10 @@ impl Unsent {
     }
 }
 
+/// The longest pause between two frames of a peer that has a pulse: see [`Transport::pulses`].
+#[doc(hidden)]
+pub const PULSE_PERIOD: Duration = Duration::from_millis(200);
+
 /// The way to the other nodes.
 pub trait Transport: Send + Sync + 'static {
     /// Queues messages; never blocks. Appends, snapshots and forwarded proposals to one peer keep their
@@ -275,6 +281,12 @@ pub trait Transport: Send + Sync + 'static {
     #[doc(hidden)]
     fn may_displace(&self, _address: &PeerAddress, _is_called: bool) -> bool {
         true
+    }
+
+    /// The connected peers that send a frame in each [`PULSE_PERIOD`], each with a number that changes with every frame.
+    #[doc(hidden)]
+    fn pulses(&self) -> BTreeMap<NodeId, u64> {
+        BTreeMap::new()
     }
 
     /// Sends the file of the snapshot that this [`crate::raft::message::Message::InstallSnapshot`]

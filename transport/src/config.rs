@@ -56,7 +56,7 @@ pub struct Config {
     pub receive_bytes: usize,
     /// How long a peer may take to say who it is, and to be reached.
     pub handshake_timeout: Duration,
-    /// A connection without other traffic carries an empty frame this often.
+    /// A connection without other traffic carries an empty frame this often, and at least every 200 ms from protocol 2.8 on.
     pub ping_period: Duration,
     /// A connection on which nothing arrives for so long is given up; at least three pings.
     pub silence_timeout: Duration,

@@ -1,11 +1,13 @@
 //! A connection for messages: frames both ways until one end fails, or a newer connection comes.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use multiraft_engine::budget::Budget;
 use multiraft_engine::raft::message::Envelope;
+use multiraft_engine::traits::PULSE_PERIOD;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -13,7 +15,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::codec::Item;
 use crate::error::Error;
 use crate::frame::{self, HEADER_BYTES};
-use crate::handshake::Peer;
+use crate::handshake::{HAS_PULSE, Peer};
 use crate::link::{Common, Link};
 use crate::outlet::Outlet;
 use crate::stream::{Reader, Stream, Writer};
@@ -36,9 +38,14 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
         ..
     } = stream;
     let common = &link.common;
+    let ping_period = if peer.minor >= HAS_PULSE {
+        common.config.ping_period.min(PULSE_PERIOD)
+    } else {
+        common.config.ping_period
+    };
     let others = async {
         tokio::select! {
-            result = write_frames(writer, link, generation) => result,
+            result = write_frames(writer, link, generation, ping_period) => result,
             error = common.admission.revoked(&common.credentials, link.node, &chain) => Err(error),
             error = common.admission.contradicted(link.node, peer.incarnation) => Err(error),
             () = link.replaced(generation) => Err(Error::Replaced(link.node)),
@@ -51,7 +58,12 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     link.disconnect(generation, &result.err().unwrap_or(Error::Closed));
 }
 
-async fn write_frames(writer: Writer, link: &Link, generation: u64) -> Result<(), Error> {
+async fn write_frames(
+    writer: Writer,
+    link: &Link,
+    generation: u64,
+    ping_period: Duration,
+) -> Result<(), Error> {
     let Common {
         config, metrics, ..
     } = &*link.common;
@@ -59,7 +71,7 @@ async fn write_frames(writer: Writer, link: &Link, generation: u64) -> Result<()
         .map(|family| family.get_or_create(&link.label).clone());
     let shared = Arc::new(Mutex::new(Outlet::new(writer, frames, bytes)));
     link.share(generation, &shared);
-    let mut ping_at = Instant::now() + config.ping_period;
+    let mut ping_at = Instant::now() + ping_period;
     loop {
         let mut outlet = shared.lock().await;
         let filled = loop {
@@ -71,7 +83,7 @@ async fn write_frames(writer: Writer, link: &Link, generation: u64) -> Result<()
                 Some(_) => link.on_idle(), // a ping follows
             }
             outlet.put(|item| link.on_oversized(item));
-            ping_at = Instant::now() + config.ping_period;
+            ping_at = Instant::now() + ping_period;
         };
         drop(outlet);
         let deadline = link.deadline().map_or(ping_at, |due| due.min(ping_at));
@@ -106,6 +118,7 @@ async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Resul
         }
         let received = (HEADER_BYTES + body_bytes) as u64;
         bytes_received.inc_by(received);
+        link.received_frames.fetch_add(1, Ordering::Relaxed);
         deliver(link, incarnation, header, body)?;
     }
 }

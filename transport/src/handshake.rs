@@ -30,6 +30,8 @@
 //! applies its [`Roster`](multiraft_engine::enrolment::Roster) to all connections but inquiries. An inquiry may name node 0
 //! as its receiver, which means whoever listens there.
 //!
+//! From minor version 8 on each end of a connection for messages sends a frame at least every 200 ms, if both know that version.
+//!
 //! Within TLS the certificate of each end has to be for the node that it says it is ([`crate::credentials`]). A node with a
 //! secret of its cluster sets the highest bit of the kind; then both ends prove that they know it, right behind the hellos
 //! ([`crate::secret`]).
@@ -59,7 +61,7 @@ const MAGIC: &[u8; 4] = b"MRFT";
 /// With these bytes every connection within TLS begins.
 const TLS_HANDSHAKE: &[u8] = &[0x16, 0x03];
 const MAJOR: u16 = 2;
-const MINOR: u16 = 7;
+const MINOR: u16 = 8;
 const MESSAGES: u32 = 1;
 const SNAPSHOTS: u32 = 2;
 const INTRODUCTION: u32 = 3;
@@ -76,6 +78,8 @@ const TELLS_CLIENT_ADDRESS: u16 = 3;
 const TELLS_PROCESS: u16 = 6;
 /// From this minor version on both ends name their directory.
 const TELLS_DIRECTORY: u16 = 7;
+/// From this minor version on.
+pub(crate) const HAS_PULSE: u16 = 8;
 /// In a hello's kind: who says it has a secret to prove.
 const HAS_SECRET: u32 = 1 << 31;
 /// Bytes of a hello.

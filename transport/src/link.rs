@@ -13,6 +13,7 @@
 //! [`crate::links`].
 
 use std::num::NonZeroU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use multiraft_engine::budget::Budget;
@@ -34,7 +35,7 @@ use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::deferral::Deferral;
 use crate::error::Error;
-use crate::handshake::Peer;
+use crate::handshake::{HAS_PULSE, Peer};
 use crate::metrics::{Metrics, PeerLabel, label};
 use crate::outlet::Outlet;
 use crate::queue::Queue;
@@ -96,6 +97,7 @@ pub struct Link {
     /// For its figures.
     pub label: PeerLabel,
     pub(crate) traffic: Arc<Traffic>,
+    pub(crate) received_frames: AtomicU64,
     state: Mutex<State>,
     /// Wakes all who wait for a state.
     changed: Notify,
@@ -184,6 +186,7 @@ impl Link {
             common,
             label: label(node),
             traffic: Arc::default(),
+            received_frames: AtomicU64::new(0),
             state: Mutex::default(),
             changed: Notify::new(),
         }
@@ -271,6 +274,12 @@ impl Link {
     pub fn client_address(&self) -> Option<PeerAddress> {
         let state = self.state.lock();
         state.connection.as_ref()?.peer.client_address.clone()
+    }
+
+    /// The frames received so far, if the peer is connected and its version has a pulse.
+    pub(crate) fn pulse(&self) -> Option<u64> {
+        let has_pulse = self.state.lock().connection.as_ref()?.peer.minor >= HAS_PULSE;
+        has_pulse.then(|| self.received_frames.load(Ordering::Relaxed))
     }
 
     /// A connection for messages is up, and the peer has said this: returns its generation. An older one is closed.

@@ -172,6 +172,14 @@ impl Links {
             .collect()
     }
 
+    pub(crate) fn pulses(&self) -> BTreeMap<NodeId, u64> {
+        let links = self.known.lock();
+        let pulses = links
+            .iter()
+            .filter_map(|(&node, link)| Some((node, link.pulse()?)));
+        pulses.collect()
+    }
+
     /// The peers that groups name, each with its first address.
     pub fn named(&self) -> BTreeMap<NodeId, PeerAddress> {
         let links = self.known.lock();

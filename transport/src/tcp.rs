@@ -286,6 +286,10 @@ impl Transport for TcpTransport {
         twin::is_ruled_out(&self.shared.common, &self.shared.links, address, is_called)
     }
 
+    fn pulses(&self) -> BTreeMap<NodeId, u64> {
+        self.shared.links.pulses()
+    }
+
     fn send_snapshot(&self, envelope: Envelope) {
         let link = self.shared.links.get(envelope.to);
         self.shared.snapshots.send(envelope, link);

@@ -145,6 +145,7 @@ impl<M: StateMachine> Inner<M> {
                 Chore::Decline(groups) => running.shard.decline_entries(groups),
             }
         }
+        running.shard.on_pulses(&self.parts.transport.pulses());
         self.check_stall(at, running.shard.log_wait_ticks(), stall);
         self.turns[at].is_busy.store(false, Ordering::Relaxed);
         running.timelines.tend();

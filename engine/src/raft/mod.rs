@@ -42,6 +42,7 @@ pub mod replicate;
 pub mod rest;
 #[cfg(feature = "scenarios")]
 pub mod scenarios;
+mod silence;
 mod spare;
 pub mod stateless;
 mod strangers;
@@ -141,6 +142,8 @@ pub struct Group {
     election_timeout: u32,
     /// Ticks for which the leader is silent, by its own word.
     rest: u32,
+    /// The last word of its leader began a rest, so its election timer lacks the time since.
+    has_rested: bool,
     /// Ticks in which nothing has happened.
     calm: u32,
     /// The leader's node is known to be gone: stickiness does not protect it.
@@ -240,6 +243,7 @@ impl Group {
             election_elapsed: 0,
             election_timeout: 0,
             rest: 0,
+            has_rested: false,
             calm: 0,
             leader_lost: false,
             first_candidate,

@@ -18,6 +18,7 @@
 //! - A node's log fails, but not its connections: each replica calls the others before it is silent for good.
 //! - A node loses its power: the transport tells within seconds (its `silence_timeout`). Until then the node counts as there, also
 //!   where a change of the membership depends on it; in a group that does not rest it counts for an election timeout only.
+//!   A group with a request does not wait for the transport (`silence.rs`).
 //! - A voter was away before the rest, for an election timeout at least, and comes back: it hears nothing, and asks for votes.
 //!   A wiped one may know no present member, so the leader also wakes when its node connects.
 //! - A member is removed, and the append that says so is lost: the leader wakes it, and it asks.
@@ -238,6 +239,7 @@ impl Group {
             self.send(from, Message::AmIMember);
         } else {
             self.rest = ticks.max(self.limits.rest_ticks).min(MOST_TICKS);
+            self.has_rested = true;
         }
     }
 }

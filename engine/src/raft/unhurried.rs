@@ -26,6 +26,7 @@ impl Group {
         matches!(self.role, Role::Follower)
             && self.leader.is_some()
             && self.rest == 0
+            && !self.has_rested
             && self.silence < ticks
             && self.election_elapsed.saturating_add(ticks) < self.election_timeout
             && self.life.is_settled()

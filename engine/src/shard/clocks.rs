@@ -176,6 +176,7 @@ impl<P, R> Replica<P, R> {
         } else {
             self.raft.step(Input::Tick);
         }
+        self.raft.heed_silence(&turn.silence.silent, &Input::Tick);
         self.check_invariants(turn);
         self.maybe_refill_again(turn);
         if let Some(held) = &mut self.held {

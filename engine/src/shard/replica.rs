@@ -127,6 +127,7 @@ impl<P, R> Replica<P, R> {
         self.catch_up(turn.ticks);
         self.raft.set_time(turn.now);
         self.raft.set_room(turn.room_of(self.group));
+        self.raft.heed_silence(&turn.silence.silent, &input);
         self.raft.step(input);
         self.check_invariants(turn);
     }

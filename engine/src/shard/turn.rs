@@ -16,6 +16,7 @@ use super::pacing::Sharing;
 use super::peer_budget::PeerBudget;
 use super::preferred::Wanted;
 use super::rejoining::Uncounted;
+use super::silence::Silence;
 use super::spread::Spread;
 use super::supervision::Supervision;
 use crate::config::Config;
@@ -63,6 +64,7 @@ pub(super) struct Turn<P, R> {
     pub descriptions: BTreeMap<GroupId, Bytes>,
     pub memberships: SharedMemberships,
     pub clocks: Clocks,
+    pub silence: Silence,
     /// Groups that another node leads in the place of this one.
     pub wanted: Wanted,
     pub spread: Arc<Mutex<Spread>>,
@@ -119,6 +121,7 @@ impl<P, R> Turn<P, R> {
             descriptions: BTreeMap::new(),
             memberships: SharedMemberships::default(),
             clocks: Clocks::default(),
+            silence: Silence::default(),
             wanted: Wanted::default(),
             spread: Arc::default(),
             uncounted: Uncounted::Rejoins,

@@ -1,0 +1,39 @@
+//! Which peers have sent nothing for an election timeout. Quiesced followers go by this count (`raft/silence.rs`).
+//!
+//! It counts ticks, and a pause of this process is one tick. A node that was paused itself therefore suspects nobody.
+
+use std::collections::BTreeMap;
+
+use super::Shard;
+use crate::traits::PULSE_PERIOD;
+use crate::types::NodeId;
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub(super) struct Silence {
+    /// Each peer's pulse, and the tick in which it last changed.
+    heard: BTreeMap<NodeId, (u64, u64)>,
+    pub silent: Vec<NodeId>,
+}
+
+impl<P, R> Shard<P, R> {
+    /// Takes [`crate::traits::Transport::pulses`], once before each tick.
+    #[doc(hidden)]
+    pub fn on_pulses(&mut self, pulses: &BTreeMap<NodeId, u64>) {
+        let turn = &mut self.turn;
+        // A peer may have lived for a pulse period after its last frame, and that frame came up to a tick before it was seen.
+        let period = PULSE_PERIOD
+            .as_nanos()
+            .div_ceil(turn.config.tick.as_nanos().max(1));
+        let patience = u128::from(turn.limits.election_ticks) + period - 1;
+        let Silence { heard, silent } = &mut turn.silence;
+        heard.retain(|node, (pulse, _)| pulses.get(node) == Some(pulse));
+        silent.clear();
+        for (&node, &pulse) in pulses {
+            let (_, since) = heard.entry(node).or_insert((pulse, turn.ticks));
+            if u128::from(turn.ticks - *since) >= patience {
+                silent.push(node);
+            }
+        }
+    }
+}
