@@ -37,6 +37,9 @@ use super::message::{JoinRefusal, JoinRequest, Message};
 use super::{Group, Joins, Role};
 use crate::types::{Index, NodeId};
 
+/// The ticks between two requests that count as a repetition, and not as one burst.
+const REPEAT_TICKS: u64 = 2;
+
 /// What this node wants of its membership, until it is so or the caller drops it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wish {
@@ -136,6 +139,16 @@ impl Group {
             Wish::Join(member) if self.has_place(&member) => self.life.set_pursuit(None),
             Wish::Join(member) => self.ask_to_join(member),
             Wish::Leave => self.leave(),
+        }
+    }
+
+    /// The replica has its group's state, which is what its vote has waited for.
+    pub(super) fn on_state_arrived(&mut self) {
+        if self.wants_to_join()
+            && let Some(pursuit) = self.life.pursuit_mut()
+        {
+            pursuit.wait = 0;
+            self.pursue();
         }
     }
 
@@ -291,7 +304,10 @@ impl Group {
                 return Err(JoinRefusal::NotInvited);
             }
             return Ok(Some(match member.role {
-                MemberRole::Voter | MemberRole::Learner => Change::Learner(node),
+                MemberRole::Voter | MemberRole::Learner => {
+                    self.note_round(node); // its snapshot is its first round
+                    Change::Learner(node)
+                }
                 MemberRole::Witness if self.asks_again(node) => Change::Witness(node),
                 MemberRole::Witness => return Ok(None),
             }));
@@ -350,7 +366,27 @@ impl Group {
             return false;
         };
         let pause = before.map(|round| leader.ticks - round.tick);
-        pause.is_some_and(|pause| (2..=patience).contains(&pause))
+        pause.is_some_and(|pause| (REPEAT_TICKS..=patience).contains(&pause))
+    }
+
+    /// The node and the incarnation for which this leader is removing a former incarnation.
+    pub(crate) fn successor(&self) -> Option<(NodeId, u64)> {
+        let Role::Leader(leader) = &self.role else {
+            return None;
+        };
+        let request = leader.returning.as_ref()?;
+        Some((request.node, request.incarnation))
+    }
+
+    /// Lets the node's next request count as a repetition, however soon it follows. Only for a node that replaces a former
+    /// incarnation here, and has done so in another group.
+    pub(crate) fn waive_pause(&mut self, node: NodeId, incarnation: u64) {
+        if self.membership.disowns(node, incarnation)
+            && let Role::Leader(leader) = &mut self.role
+            && let Some(round) = leader.rounds.get_mut(&node)
+        {
+            round.tick = round.tick.min(leader.ticks.saturating_sub(REPEAT_TICKS));
+        }
     }
 
     /// Somebody asks for a vote now. Gives when it asked last.

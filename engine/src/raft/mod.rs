@@ -486,7 +486,11 @@ impl Group {
 
     fn on_applied(&mut self, index: Index) {
         let had_unknown_kinds = self.log.has_unknown_kinds();
+        let lacked_state = self.log.has_pending_snapshot();
         self.log.on_applied(index);
+        if lacked_state && !self.log.has_pending_snapshot() {
+            self.on_state_arrived();
+        }
         if let Role::Leader(leader) = &mut self.role {
             leader.give_back_room(index);
         }

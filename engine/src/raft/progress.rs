@@ -390,6 +390,7 @@ impl Progress {
             self.state_missing = Some(from);
             if from == Index::ZERO {
                 self.matched = Index::ZERO;
+                self.paused = false; // this is a joiner's response to the probe
             }
             self.want(Wanted::Append);
         }

@@ -419,6 +419,18 @@ impl Group {
         true
     }
 
+    /// A new snapshot is ready for the peers that have asked for one.
+    pub(crate) fn on_snapshot_saved(&mut self) {
+        let Role::Leader(leader) = &mut self.role else {
+            return;
+        };
+        for (_, peer) in &mut leader.peers {
+            if peer.state_missing.is_some() {
+                peer.want(Wanted::Append);
+            }
+        }
+    }
+
     /// The snapshot's files have reached the peer, or have not.
     pub(super) fn on_snapshot_sent(&mut self, to: NodeId, outcome: SnapshotOutcome) {
         let Role::Leader(leader) = &mut self.role else {

@@ -24,6 +24,7 @@ use crate::raft::membership::{Member, Membership};
 use crate::raft::message::{Envelope, JoinRefusal, Message};
 use crate::state_machine::{GroupError, Withdrawal};
 use crate::traits::PeerAddress;
+use crate::types::NodeId;
 
 /// What becomes of a replica that its group does not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,6 +76,21 @@ impl<P, R> Replica<P, R> {
             changed: changed_nodes(&Membership::default(), self.raft.membership()),
         });
         self.step(turn, Input::Wish(Some(Wish::Join(place))));
+    }
+
+    /// A leader takes a request to join. The pause before a replacement gives the new process time to find a twin. That search
+    /// concerns the whole node, so the pause is kept only until one group has accepted this incarnation.
+    pub(super) fn on_join_request(
+        &mut self,
+        turn: &mut Turn<P, R>,
+        (node, incarnation): (NodeId, u64),
+        request: Envelope,
+    ) {
+        if turn.successors.get(&node) == Some(&incarnation) {
+            self.raft.waive_pause(node, incarnation);
+        }
+        self.step(turn, Input::Message(request));
+        turn.successors.extend(self.raft.successor());
     }
 
     /// A caller's place replaces the replica's own.

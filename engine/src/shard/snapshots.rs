@@ -409,6 +409,7 @@ impl<P, R> Replica<P, R> {
                     self.snapshots.wanted = Index::ZERO; // it may be deleted: a peer asks again
                 }
                 self.take_as_newest(snapshot);
+                self.raft.on_snapshot_saved();
                 turn.tell_snapshot(group, index, SnapshotEvent::Created);
                 turn.tell_removed(group, &removed);
                 self.compact_behind(turn, index);
@@ -492,6 +493,9 @@ impl<P, R> Replica<P, R> {
                 let group = self.group;
                 tracing::warn!(%group, from = %envelope.from, "a snapshot without its file: ignored");
             }
+        } else if let Message::Join(request) = &envelope.message {
+            let joiner = (request.node, request.incarnation);
+            self.on_join_request(turn, joiner, envelope);
         } else if !matches!(envelope.message, Message::Propose { .. }) {
             self.step(turn, Input::Message(envelope));
         } else if !self.refuses_forwarded(turn, &envelope) {

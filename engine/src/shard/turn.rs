@@ -69,6 +69,8 @@ pub(super) struct Turn<P, R> {
     pub wanted: Wanted,
     pub spread: Arc<Mutex<Spread>>,
     pub uncounted: Uncounted,
+    /// For each wiped node, the incarnation that a leader here has last accepted in place of a former one.
+    pub successors: BTreeMap<NodeId, u64>,
     /// A simulator runs the shard.
     pub checks_invariants: bool,
     /// Of proposals in the groups led here.
@@ -125,6 +127,7 @@ impl<P, R> Turn<P, R> {
             wanted: Wanted::default(),
             spread: Arc::default(),
             uncounted: Uncounted::Rejoins,
+            successors: BTreeMap::new(),
             checks_invariants: false,
             uncommitted_bytes: 0,
             fetches: Fetches::new(shard, config.share_of(config.fetch_bytes)),
