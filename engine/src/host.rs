@@ -39,7 +39,7 @@ pub use self::leadership::HandedOver;
 use self::observer::Observer;
 use self::places::Places;
 pub use self::requests::Pending;
-use self::saves::{Saves, Work};
+use self::saves::Saves;
 use self::threads::Thread;
 pub use self::timeline::{Stage, Timeline};
 use self::turns::Turns;
@@ -129,8 +129,6 @@ struct Inner<M: StateMachine> {
     /// For each shard, what it does at its next tick.
     chores: Vec<Mutex<Vec<Chore>>>,
     appliers: Vec<ApplyStage<M>>,
-    /// Work on snapshots, of all shards.
-    snapshot_tasks: TaskQueue<Work>,
     saves: Saves,
     /// Entries that shards have no longer in memory.
     fetches: TaskQueue<Fetch>,
@@ -184,8 +182,7 @@ impl<M: StateMachine> Host<M> {
             appliers: (0..count)
                 .map(|_| ApplyStage::new(&parts.machine))
                 .collect(),
-            snapshot_tasks: TaskQueue::default(),
-            saves: Saves::default(),
+            saves: Saves::new(),
             fetches: TaskQueue::default(),
             addresses: AddressBook::default(),
             leading: Leading::default(),
@@ -248,6 +245,9 @@ impl<M: StateMachine> Host<M> {
         }
         for at in 0..host.inner.config.snapshot_threads {
             host.spawn(Thread::Snapshots(at), |inner| inner.run_snapshots())?;
+        }
+        if host.inner.parts.machine.small_snapshot_bytes() > 0 {
+            host.spawn(Thread::SmallSnapshots, |inner| inner.run_small_snapshots())?;
         }
         for at in 0..host.inner.config.reader_threads {
             host.spawn(Thread::Reader(at), |inner| inner.run_reader())?;
@@ -394,7 +394,6 @@ impl<M: StateMachine> Host<M> {
         for shard in &self.inner.shards {
             shard.close();
         }
-        self.inner.snapshot_tasks.close();
         self.inner.saves.close();
         self.inner.fetches.close();
         for thread in self.threads.lock().drain(..) {

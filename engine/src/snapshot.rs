@@ -323,7 +323,8 @@ impl SnapshotTask {
                 // later; after, for a state may fail that was not written yet.
                 let is_there = || machine.applied(group).is_ok_and(|applied| index <= applied);
                 let was_there = is_there();
-                if !machine.flush_group(group)? || !was_there || !is_there() {
+                let is_flushed = index == Index::ZERO || machine.flush_group(group)?;
+                if !is_flushed || !was_there || !is_there() {
                     return Ok(SnapshotDone::NotSaved);
                 }
                 let removed = remove_older(store, group, begin);

@@ -66,6 +66,13 @@ pub trait StateMachine: Send + Sync + 'static {
         0
     }
 
+    /// The size below which the snapshot work of many groups may run at once, beside
+    /// [`crate::config::Config::snapshot_threads`]. Zero: all work is left to those threads.
+    #[doc(hidden)]
+    fn small_snapshot_bytes(&self) -> u64 {
+        0
+    }
+
     /// Whether nodes propose this command by themselves, and it holds no data of a client.
     #[doc(hidden)]
     fn is_upkeep(&self, command: &Bytes) -> bool {

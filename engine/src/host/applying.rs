@@ -88,7 +88,7 @@ impl<M: StateMachine> Inner<M> {
         tasks.retain(|task| {
             match task {
                 ApplyTask::Save(group, _) if !self.saves.answers_call(*group) => {
-                    if self.snapshot_tasks.push(Work::Begin(*group)).is_err() {
+                    if !self.push_snapshot_work(Work::Begin(*group)) {
                         tracing::debug!(%group, "a snapshot while stopping");
                     }
                     return false;

@@ -19,6 +19,8 @@ pub(super) enum Thread {
     Applier(usize),
     /// Works on snapshots.
     Snapshots(u32),
+    /// Works on the snapshots of small groups.
+    SmallSnapshots,
     /// Reads old entries.
     Reader(u32),
     /// Tells the state machine that time passes.
@@ -31,6 +33,7 @@ impl fmt::Display for Thread {
             Self::Shard(at) => write!(f, "shard-{at}"),
             Self::Applier(at) => write!(f, "apply-{at}"),
             Self::Snapshots(at) => write!(f, "snapshot-{at}"),
+            Self::SmallSnapshots => f.write_str("snapshot-small"),
             Self::Reader(at) => write!(f, "reader-{at}"),
             Self::Clock => f.write_str("clock"),
         }
@@ -93,7 +96,7 @@ impl<M: StateMachine> Inner<M> {
                 self.parts.transport.shut_down();
             }
             Thread::Applier(at) => self.appliers[at].abandon(),
-            Thread::Snapshots(_) | Thread::Reader(_) | Thread::Clock => {}
+            Thread::Snapshots(_) | Thread::SmallSnapshots | Thread::Reader(_) | Thread::Clock => {}
         }
         let reason = io::Error::other(format!("the thread {thread} died"));
         self.fence(&LogError::Fenced(Arc::new(reason)));

@@ -43,6 +43,8 @@ pub(super) struct Retention {
     target: Index,
     /// The highest index of a snapshot file here, even of one that the core has ignored; zero without files.
     last_file: Index,
+    /// The index of the snapshot that the state machine has last restored.
+    restored: Index,
     /// Sweeps since a file was last used.
     idle_sweeps: u32,
     /// A peer was sent a snapshot, and has not caught up.
@@ -73,7 +75,8 @@ impl Retention {
     }
 
     /// A snapshot replaces the state, and may be older than the target.
-    pub fn on_restore(&mut self) {
+    pub fn on_restore(&mut self, index: Index) {
+        self.restored = index;
         self.target = Index::ZERO;
     }
 }
@@ -214,7 +217,12 @@ impl<P, R> Replica<P, R> {
         } else {
             is_obsolete && self.booking.lacks_room
         };
-        if is_deleted && turn.keeps_state {
+        if !is_deleted || !turn.keeps_state {
+            return;
+        }
+        if last == self.retention.restored && self.failure().is_none() {
+            self.delete_restored(turn, last);
+        } else {
             self.flush(turn, last.next());
         }
     }

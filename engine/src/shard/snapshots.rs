@@ -298,12 +298,23 @@ impl<P, R> Replica<P, R> {
     /// Has the state machine make durable all that is handed to the apply stage: then the log can go. The snapshot files
     /// before `begin` are deleted, and nobody is offered them from now on.
     pub(super) fn flush(&mut self, turn: &mut Turn<P, R>, begin: Index) {
-        let Some(index) = self.savable(turn) else {
-            return;
-        };
+        if let Some(index) = self.savable(turn) {
+            self.snapshots.bytes = 0;
+            self.keep(turn, index, begin);
+        }
+    }
+
+    /// Deletes the files up to one that the state machine has restored. It has that state durably, so no flush is needed.
+    pub(super) fn delete_restored(&mut self, turn: &mut Turn<P, R>, restored: Index) {
+        if self.savable(turn).is_some() {
+            self.snapshots.kept = self.snapshots.kept.max(restored);
+            self.keep(turn, Index::ZERO, restored.next());
+        }
+    }
+
+    fn keep(&mut self, turn: &mut Turn<P, R>, index: Index, begin: Index) {
         let snapshots = &mut self.snapshots;
         snapshots.is_making = true;
-        snapshots.bytes = 0;
         snapshots.deletes_before = begin;
         if snapshots.wanted <= snapshots.index() {
             snapshots.wanted = Index::ZERO;
@@ -423,7 +434,9 @@ impl<P, R> Replica<P, R> {
                 self.retention
                     .on_files_deleted(self.snapshots.deletes_before);
                 turn.tell_removed(group, &removed);
-                self.compact_behind(turn, index);
+                if index > Index::ZERO || self.raft.log().applying() == Index::ZERO {
+                    self.compact_behind(turn, index);
+                }
             }
             SnapshotDone::Unsound(error) => {
                 self.snapshots.is_making = false;
@@ -437,7 +450,7 @@ impl<P, R> Replica<P, R> {
             }
             SnapshotDone::Restored { snapshot, removed } => {
                 let index = snapshot.index;
-                self.retention.on_restore();
+                self.retention.on_restore(index);
                 turn.peer_budget.account.on_installed(group);
                 self.take_as_newest(snapshot);
                 turn.tell_snapshot(group, index, SnapshotEvent::Recovered);

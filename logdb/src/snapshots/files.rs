@@ -8,7 +8,7 @@
 //! ```
 //! Invariants:
 //! - What is listed is synced, has its name durably, and its two ends were right.
-//! - `names` is held while final names change, `table` for moments; `names` is taken first. Neither
+//! - A group's lock in `names` is held while its final names change, `table` for moments; `names` is taken first. Neither
 //!   is held while content is read or written.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::snapshot::SnapshotError;
 use multiraft_engine::space::Claim;
 use multiraft_engine::types::{GroupId, Index};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::format::{Flaw, Header};
 use super::names::Name;
@@ -55,6 +55,8 @@ struct Table {
     unfinished: BTreeMap<u64, Unfinished>,
     /// Not listed, but there under a final name: neither could it be made durable nor be deleted.
     stray: BTreeSet<(GroupId, Index)>,
+    /// The groups of which a crash could leave a final name, because they have had one since they were last forgotten.
+    named: BTreeSet<GroupId>,
     next_number: u64,
 }
 
@@ -79,7 +81,8 @@ pub(super) struct Files {
     pub(super) limits: Limits,
     pub(super) room: Room,
     pub(super) metrics: SnapshotMetrics,
-    names: Mutex<()>,
+    /// Groups with different locks share the syncs of the directory.
+    names: [Mutex<()>; 61],
     table: Mutex<Table>,
 }
 
@@ -125,9 +128,13 @@ impl Files {
             limits,
             room,
             metrics: SnapshotMetrics::default(),
-            names: Mutex::new(()),
+            names: std::array::from_fn(|_| Mutex::new(())),
             table: Mutex::default(),
         }
+    }
+
+    fn lock_names(&self, group: GroupId) -> MutexGuard<'_, ()> {
+        self.names[group.0 as usize % self.names.len()].lock()
     }
 
     /// Lists a file that is there, whole and durable.
@@ -136,6 +143,7 @@ impl Files {
         let serial = table.number();
         let place = (header.group, header.snapshot.index);
         let snapshot = header.snapshot;
+        table.named.insert(header.group);
         table.stray.remove(&place);
         table.whole.insert(
             place,
@@ -169,7 +177,7 @@ impl Files {
     /// Deletes one, if it is there; its name may come back after a crash, see
     /// [`Files::remove_others`].
     pub(super) fn remove_one(&self, group: GroupId, index: Index) -> Result<(), SnapshotError> {
-        let _names = self.names.lock();
+        let _names = self.lock_names(group);
         if self.table.lock().whole.contains_key(&(group, index)) {
             self.remove(Name::Whole(group, index))?;
             self.table.lock().whole.remove(&(group, index));
@@ -274,7 +282,7 @@ impl Files {
     ) -> Result<(), SnapshotError> {
         let (group, index) = (header.group, header.snapshot.index);
         temporary.check_whole()?;
-        let _names = self.names.lock();
+        let _names = self.lock_names(group);
         {
             let table = self.table.lock();
             let unfinished = table.unfinished.get(&temporary.number);
@@ -288,6 +296,7 @@ impl Files {
         }
         let from = temporary.name.as_deref().expect("published once");
         let name = Name::Whole(group, index).file_name();
+        self.table.lock().named.insert(group);
         self.disk.rename(from, &name)?;
         temporary.name = None;
         // Without this, 1. the log forgets the entries, 2. power fails, 3. the snapshot is gone.
@@ -313,7 +322,7 @@ impl Files {
 
     /// A listed file turned out to be damaged: it does not count any more.
     fn set_aside(&self, group: GroupId, index: Index, serial: u64, what: &'static str) {
-        let _names = self.names.lock();
+        let _names = self.lock_names(group);
         if self.unlist(group, index, serial) {
             self.rename_damaged(group, index, what);
         }
@@ -321,7 +330,7 @@ impl Files {
 
     /// A file found at the start is damaged.
     pub(super) fn set_aside_found(&self, group: GroupId, index: Index, what: &'static str) {
-        let _names = self.names.lock();
+        let _names = self.lock_names(group);
         self.rename_damaged(group, index, what);
     }
 
@@ -340,6 +349,7 @@ impl Files {
 
     /// The file set aside at `index` is the one to keep of its group.
     pub(super) fn keep_damaged(&self, group: GroupId, index: Index) {
+        self.table.lock().named.insert(group);
         let before = self.table.lock().damaged.insert(group, index);
         if let Some(before) = before.filter(|before| *before != index) {
             let name = Name::Damaged(group, before).file_name();
@@ -362,7 +372,7 @@ impl Files {
         group: GroupId,
         keep: Option<Index>,
     ) -> Result<Vec<Index>, SnapshotError> {
-        let _names = self.names.lock();
+        let _names = self.lock_names(group);
         let mut indexes = self.table.lock().indexes(group);
         if let Some(keep) = keep {
             let Some(at) = indexes.iter().position(|index| *index == keep) else {
@@ -377,8 +387,12 @@ impl Files {
         if keep.is_none() {
             self.forget_group(group)?;
         }
-        if keep.is_none_or(|keep| indexes.last() > Some(&keep)) {
+        let is_named = self.table.lock().named.contains(&group);
+        if is_named && keep.is_none_or(|keep| indexes.last() > Some(&keep)) {
             self.disk.sync_dir()?;
+        }
+        if keep.is_none() {
+            self.table.lock().named.remove(&group);
         }
         Ok(indexes)
     }

@@ -65,6 +65,10 @@ impl StateMachine for KvMachine {
         self.bytes_now(group)
     }
 
+    fn small_snapshot_bytes(&self) -> u64 {
+        self.small_group_bytes()
+    }
+
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<KvError>> {
         let view = match self.snapshot_group(group) {
             Err(error) if is_transient(&error) => {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use multiraft_engine::types::{GroupId, Index};
 use prometheus_client::metrics::histogram::Histogram;
 
+use super::load::MANY_ROWS;
 use super::{Inner, KvMachine, Memory, Slot, jobs};
 use crate::change::Change;
 use crate::error::{KvError, StoreError};
@@ -25,6 +26,10 @@ use crate::store::Batch;
 const MOST_RECENT_BYTES: usize = 1 << 20;
 /// How long a stopping node writes checkpoints. The next start applies the rest again.
 const STOP_PATIENCE: Duration = Duration::from_secs(15);
+/// The small groups that a stopping node stores. A node with few groups thus leaves nothing to apply again.
+const SMALL_STOP_CHECKPOINTS: usize = 32;
+/// See [`KvMachine::small_group_bytes`].
+const SMALL_BYTES: u64 = 1 << 20;
 
 /// What is new of a group.
 struct News {
@@ -120,16 +125,37 @@ impl KvMachine {
         }
     }
 
-    /// Stores the groups that the next start would have to load. An election alone is applied again instead.
+    /// Stores the groups that the next start would be slow to load, and those with new rules. The log has the rest, and applying
+    /// a small group's entries again costs less than the syncs of its checkpoint. An election alone is never stored.
     pub(crate) fn flush_edits(&self) -> Result<(), KvError> {
         let (inner, began) = (&self.inner, Instant::now());
-        let has_edits =
-            |slot: Arc<Slot>| slot.edit(|group| group.unstored.has_edits()) == Some(true);
+        let (mut due, mut small) = (Vec::new(), Vec::new());
+        for (id, slot) in inner.all_slots() {
+            slot.edit(|group| {
+                let is_large = group.keys.changes() > MANY_ROWS || group.bytes() > SMALL_BYTES;
+                if group.unstored.is_urgent() || (is_large && group.unstored.has_edits()) {
+                    due.push(id);
+                } else if group.unstored.has_edits() {
+                    small.push(id);
+                }
+            });
+        }
+        due.extend(small.into_iter().take(SMALL_STOP_CHECKPOINTS));
         let flush = |id| {
-            let is_due = began.elapsed() < STOP_PATIENCE && inner.find(id).is_some_and(has_edits);
-            if is_due { inner.checkpoint(id) } else { Ok(()) }
+            let has_time = began.elapsed() < STOP_PATIENCE;
+            if has_time {
+                inner.checkpoint(id)
+            } else {
+                Ok(())
+            }
         };
-        Ok(jobs::for_each(&inner.all_groups(), flush)?)
+        Ok(jobs::for_each(&due, flush)?)
+    }
+
+    /// The size below which the time of a checkpoint or a snapshot is that of its syncs. Dozens of such groups are in memory at
+    /// once, so it is less on a small node.
+    pub(crate) fn small_group_bytes(&self) -> u64 {
+        SMALL_BYTES.min(self.inner.budget.indexes as u64 / 256)
     }
 }
 
