@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use multiraft_engine::space::Volume;
+use prometheus_client::metrics::counter::Counter;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::io::Errno;
 
@@ -68,6 +69,11 @@ pub trait Disk: Send + Sync + 'static {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes all names durable.
     fn sync_dir(&self) -> io::Result<()>;
+    /// The count of all syncs of this directory and its files. A durable write counts as one.
+    #[doc(hidden)]
+    fn sync_counter(&self) -> Counter {
+        Counter::default()
+    }
     /// Bytes that new files can still take.
     fn free_bytes(&self) -> io::Result<u64>;
     /// The same with the size of the file system.
@@ -122,6 +128,7 @@ pub struct FsDisk {
     dir: PathBuf,
     access: Access,
     writes: Writes,
+    syncs: Counter,
 }
 
 /// How durable writes of a log's batches are made.
@@ -152,6 +159,7 @@ impl FsDisk {
             dir: dir.to_owned(),
             access,
             writes: Writes::default(),
+            syncs: Counter::default(),
         }
     }
 
@@ -184,7 +192,17 @@ impl FsDisk {
             std::fs::remove_file(&path)?;
             return Err(error);
         }
-        Ok(FsFile::buffered(file))
+        self.syncs.inc();
+        Ok(self.file(file, None))
+    }
+
+    fn file(&self, file: File, direct: Option<File>) -> Arc<dyn DiskFile> {
+        let syncs = self.syncs.clone();
+        Arc::new(FsFile {
+            file,
+            direct,
+            syncs,
+        })
     }
 
     fn write_zeros(&self, file: &File, bytes: u64, pause: &dyn Fn(u64)) -> io::Result<()> {
@@ -253,14 +271,14 @@ impl Disk for FsDisk {
         let mut options = OpenOptions::new();
         // Never through a link, and never into a file that is there.
         let options = options.read(true).write(true).create_new(true).mode(0o600);
-        Ok(FsFile::buffered(options.open(self.dir.join(name))?))
+        Ok(self.file(options.open(self.dir.join(name))?, None))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let write = self.access == Access::ReadWrite;
         let mut options = OpenOptions::new();
         let file = options.read(true).write(write).open(self.dir.join(name))?;
-        Ok(FsFile::buffered(file))
+        Ok(self.file(file, None))
     }
 
     fn open_durable(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
@@ -276,7 +294,7 @@ impl Disk for FsDisk {
             Err(error) if is_unsupported(&error) => None,
             Err(error) => return Err(error),
         };
-        Ok(Arc::new(FsFile { file, direct }))
+        Ok(self.file(file, direct))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -288,7 +306,12 @@ impl Disk for FsDisk {
     }
 
     fn sync_dir(&self) -> io::Result<()> {
+        self.syncs.inc();
         File::open(&self.dir)?.sync_all()
+    }
+
+    fn sync_counter(&self) -> Counter {
+        self.syncs.clone()
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
@@ -322,13 +345,7 @@ struct FsFile {
     file: File,
     /// The same file, opened as [`DIRECT`] says.
     direct: Option<File>,
-}
-
-impl FsFile {
-    fn buffered(file: File) -> Arc<dyn DiskFile> {
-        let direct = None;
-        Arc::new(Self { file, direct })
-    }
+    syncs: Counter,
 }
 
 impl DiskFile for FsFile {
@@ -351,10 +368,12 @@ impl DiskFile for FsFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        self.syncs.inc();
         self.file.sync_data()
     }
 
     fn write_durable_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.syncs.inc();
         let written = self.direct.as_ref().map(|d| d.write_all_at(bytes, offset));
         match written {
             // The kernel may have written a part that ends off a page; all of it is written again.

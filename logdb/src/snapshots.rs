@@ -188,6 +188,12 @@ impl SnapshotDir {
         Ok(Arc::new(Self { files }))
     }
 
+    /// See [`Disk::sync_counter`].
+    #[doc(hidden)]
+    pub fn sync_counter(&self) -> Counter {
+        self.files.disk.sync_counter()
+    }
+
     /// What the store counts.
     pub fn metrics(&self) -> SnapshotMetrics {
         self.files.metrics.clone()

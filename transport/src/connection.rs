@@ -69,7 +69,8 @@ async fn write_frames(
     } = &*link.common;
     let [frames, bytes] = [&metrics.frames_sent, &metrics.bytes_sent]
         .map(|family| family.get_or_create(&link.label).clone());
-    let shared = Arc::new(Mutex::new(Outlet::new(writer, frames, bytes)));
+    let heartbeats = link.heartbeats_per_frame.clone();
+    let shared = Arc::new(Mutex::new(Outlet::new(writer, frames, bytes, heartbeats)));
     link.share(generation, &shared);
     let mut ping_at = Instant::now() + ping_period;
     loop {

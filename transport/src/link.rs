@@ -25,6 +25,7 @@ use multiraft_engine::traits::{
 use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard};
 use tokio::time::Instant;
 
@@ -97,6 +98,7 @@ pub struct Link {
     /// For its figures.
     pub label: PeerLabel,
     pub(crate) traffic: Arc<Traffic>,
+    pub(crate) heartbeats_per_frame: Histogram,
     pub(crate) received_frames: AtomicU64,
     state: Mutex<State>,
     /// Wakes all who wait for a state.
@@ -186,6 +188,7 @@ impl Link {
             common,
             label: label(node),
             traffic: Arc::default(),
+            heartbeats_per_frame: Histogram::new([]),
             received_frames: AtomicU64::new(0),
             state: Mutex::default(),
             changed: Notify::new(),

@@ -13,6 +13,7 @@ use multiraft_engine::raft::message::Envelope;
 use multiraft_engine::traits::{PeerAddress, Unsent};
 use multiraft_engine::types::NodeId;
 use parking_lot::{Mutex, MutexGuard};
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::runtime::Handle;
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
@@ -29,6 +30,7 @@ use crate::{connection, discovery};
 pub struct Links {
     common: Arc<Common>,
     pub(crate) traffic: Arc<Traffic>,
+    pub(crate) heartbeats_per_frame: Histogram,
     /// Held while a link gets an address or a connection, so that it is not removed meanwhile.
     known: Mutex<BTreeMap<NodeId, Arc<Link>>>,
     runtime: Handle,
@@ -45,6 +47,7 @@ impl Links {
         Arc::new(Self {
             common,
             traffic: Arc::default(),
+            heartbeats_per_frame: Histogram::new(exponential_buckets(1.0, 4.0, 7)),
             known: Mutex::default(),
             runtime,
             started: SetOnce::new(),
@@ -140,6 +143,7 @@ impl Links {
     fn known_or_new(&self, links: &mut BTreeMap<NodeId, Arc<Link>>, node: NodeId) -> Arc<Link> {
         let new = || {
             let mut link = Link::new(node, Arc::clone(&self.common));
+            link.heartbeats_per_frame = self.heartbeats_per_frame.clone();
             link.traffic = Arc::clone(&self.traffic);
             Arc::new(link)
         };

@@ -8,7 +8,9 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use multiraft_engine::raft::message::Message;
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::histogram::Histogram;
 
 use crate::codec::Item;
 use crate::error::Error;
@@ -29,10 +31,18 @@ pub(crate) struct Outlet {
     failure: Option<Error>,
     frames_sent: Counter,
     bytes_sent: Counter,
+    /// The heartbeats in the frame that is being built.
+    heartbeats: u32,
+    heartbeats_per_frame: Histogram,
 }
 
 impl Outlet {
-    pub fn new(writer: Writer, frames_sent: Counter, bytes_sent: Counter) -> Self {
+    pub fn new(
+        writer: Writer,
+        frames_sent: Counter,
+        bytes_sent: Counter,
+        heartbeats_per_frame: Histogram,
+    ) -> Self {
         Self {
             writer,
             items: Vec::new(),
@@ -41,6 +51,8 @@ impl Outlet {
             failure: None,
             frames_sent,
             bytes_sent,
+            heartbeats: 0,
+            heartbeats_per_frame,
         }
     }
 
@@ -58,13 +70,13 @@ impl Outlet {
             return self.put_frame();
         }
         for item in items.drain(..) {
-            if self.builder.push(&item).is_ok() {
+            if self.push(&item) {
                 continue;
             }
             if !self.builder.is_empty() {
                 self.put_frame();
             }
-            if self.builder.push(&item).is_err() {
+            if !self.push(&item) {
                 on_oversized(&item);
             }
         }
@@ -74,7 +86,18 @@ impl Outlet {
         self.items = items;
     }
 
+    /// False: the frame has no room for it.
+    fn push(&mut self, item: &Item) -> bool {
+        let fits = self.builder.push(item).is_ok();
+        self.heartbeats += u32::from(fits && matches!(item.message, Message::Heartbeat { .. }));
+        fits
+    }
+
     fn put_frame(&mut self) {
+        if self.heartbeats > 0 {
+            let heartbeats = std::mem::take(&mut self.heartbeats);
+            self.heartbeats_per_frame.observe(heartbeats.into());
+        }
         self.frames_sent.inc();
         self.builder.drain(COPIED_BYTES, |piece| {
             self.bytes_sent.inc_by(piece.len() as u64);

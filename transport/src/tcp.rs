@@ -11,6 +11,7 @@ use multiraft_engine::snapshot::{SnapshotStore, Travelling};
 use multiraft_engine::traits::{PeerAddress, Transport, TransportObserver, Unsent};
 use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;
+use prometheus_client::metrics::histogram::Histogram;
 use tokio::io::DuplexStream;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -261,6 +262,12 @@ impl TcpTransport {
     /// The tunnels that other nodes open from now on. Without a call of this they are refused.
     pub fn tunnels(&self) -> mpsc::Receiver<Tunnel> {
         self.shared.tunnels.listen()
+    }
+
+    /// The number of heartbeats in each sent frame that has any.
+    #[doc(hidden)]
+    pub fn heartbeats_per_frame(&self) -> Histogram {
+        self.shared.links.heartbeats_per_frame.clone()
     }
 
     /// Its figures.

@@ -23,7 +23,7 @@ const FILES: [&str; 3] = [
     include_str!("golden/snapshots.txt"),
 ];
 /// The version that this node speaks.
-const OWN: &str = "2.7";
+const OWN: &str = "2.8";
 
 fn find(name: &str) -> Option<Vec<u8>> {
     let mut lines = FILES.iter().flat_map(|file| file.lines());
@@ -111,7 +111,7 @@ fn each_snapshot_frame_keeps_its_bytes() {
     }
 }
 
-/// A real node that sends no pings.
+/// A real node that sends pings only where the protocol demands them.
 async fn node(node: u32, introduce_after: Duration) -> End {
     end(node, |config| {
         config.advertise = Some(local(1));
@@ -140,11 +140,11 @@ async fn greet(stream: &mut TcpStream, version: &str, kind: &str, played: u32) {
     hear(stream, &format!("{OWN}-{kind}-{}", 3 - played)).await;
     if version != "2.5" {
         stream.write_u64_le(5).await.unwrap();
-        if version == "2.7" {
+        if version != "2.6" {
             stream.write_u64_le(0).await.unwrap();
         }
         assert_ne!(stream.read_u64_le().await.unwrap(), 0, "its process");
-        if version == "2.7" {
+        if version != "2.6" {
             assert_eq!(stream.read_u64_le().await.unwrap(), 0, "no directory");
         }
     }
@@ -162,7 +162,7 @@ async fn delivers_messages(stream: &mut TcpStream, node: &End) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_accepts_each_kind_of_connection_from_each_version() {
-    for version in ["2.5", "2.6", "2.7"] {
+    for version in ["2.5", "2.6", "2.7", "2.8"] {
         let (one, two) = (node(1, PATIENCE).await, node(2, PATIENCE).await);
         let call = async |node: &End, kind, played| {
             let mut stream = TcpStream::connect(node.transport.local_addr())
@@ -197,7 +197,7 @@ async fn a_node_accepts_each_kind_of_connection_from_each_version() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_dials_each_kind_of_connection_to_each_version() {
-    for version in ["2.5", "2.6", "2.7"] {
+    for version in ["2.5", "2.6", "2.7", "2.8"] {
         let called = async |node: &End, kind, played| {
             let place = Place::new().await;
             node.transport.set_peer(id(played), vec![local(place.port)]);

@@ -168,7 +168,6 @@ impl<M: StateMachine> Inner<M> {
             Err(error) => {
                 tracing::error!(%error, "the state machine failed: this node stops serving");
                 self.fence(&LogError::Fenced(Arc::new(io::Error::other(error))));
-                self.saves.close();
             }
         }
     }

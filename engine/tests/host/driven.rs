@@ -178,11 +178,14 @@ impl Driven {
                     let restored = SnapshotDone::Restored { snapshot, removed };
                     self.inbox.push(ShardInput::SnapshotDone(group, restored));
                 }
+                ApplyTask::Remove(group) => {
+                    let removed = SnapshotDone::Removed(Vec::new());
+                    self.inbox.push(ShardInput::SnapshotDone(group, removed));
+                }
                 ApplyTask::Detach(group) => self.detached.push(group),
                 ApplyTask::Attach(..)
                 | ApplyTask::Await(..)
                 | ApplyTask::Pass(..)
-                | ApplyTask::Remove(_)
                 | ApplyTask::Stop(..)
                 | ApplyTask::Resume(_)
                 | ApplyTask::GiveUp => {}

@@ -27,7 +27,9 @@ mod spare;
 mod spread;
 mod strangers;
 mod support;
+mod trio;
 mod turns;
+mod waits;
 
 use std::io;
 

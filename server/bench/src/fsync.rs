@@ -2,6 +2,7 @@
 
 mod files;
 mod other_load;
+mod verdict;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -98,7 +99,8 @@ fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
     let printed = if args.json {
         rows.iter().try_for_each(|row| print(Form::Json, row, ""))
     } else {
-        print_line(&table(&rows, args.payload))
+        let verdict = verdict::sentence(&rows, sync_ms(&rows, args, stop)?);
+        print_line(&format!("{}\n{verdict}", table(&rows, args.payload)))
     };
     for load in [cpu_load, disk_load].into_iter().flatten() {
         eprintln!(
@@ -109,6 +111,15 @@ fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
         write_page(path, &plot(&rows)?)?;
     }
     printed
+}
+
+/// The median time of a sync that has the disk to itself.
+fn sync_ms(rows: &[Row], args: &FsyncArgs, stop: &Stop) -> Result<f64, BenchError> {
+    let of = |row: &Row| row.unbatched.latency_us.p50.0 / 1e3;
+    match rows.iter().find(|row| row.groups == 1) {
+        Some(row) => Ok(of(row)),
+        None => Ok(of(&measure(args, 1, stop, &ProgressBar::hidden())?)),
+    }
 }
 
 fn measure(

@@ -9,11 +9,10 @@ use bytes::Bytes;
 use multiraft_engine::block::{Block, EntryKind};
 use multiraft_engine::traits::{GroupWrite, Log, LogError, WriteBatch};
 use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
-use multiraft_logdb::{Identity, LogDb, Options, Writes};
+use multiraft_logdb::{Access, Disk, FsDisk, Identity, LogDb, Options, Writes};
 
 use super::payload::payload;
 use super::store::{Append, Store, Writer};
-use super::sync_counter::{CountingDisk, SyncCounter};
 use super::work_dir::check_room;
 use super::{BenchError, Stop};
 
@@ -25,7 +24,7 @@ const LOAD_WINDOW_BYTES: u64 = 16 << 20;
 pub(super) struct LogStore {
     pub(super) log: Arc<LogDb>,
     options: Options,
-    syncs: SyncCounter,
+    disk: Arc<FsDisk>,
     payload_bytes: u32,
     pub(super) stop: Stop,
 }
@@ -46,13 +45,12 @@ impl LogStore {
             writes,
             ..Options::new(dir, identity)
         };
-        let syncs = SyncCounter::default();
-        let disk = Arc::new(CountingDisk::new(&options, syncs.clone()));
-        let log = LogDb::open_with(disk, options.clone())?;
+        let disk = Arc::new(FsDisk::new(dir, Access::ReadWrite).with_writes(writes));
+        let log = LogDb::open_with(disk.clone(), options.clone())?;
         Ok(Self {
             log,
             options,
-            syncs,
+            disk,
             payload_bytes,
             stop: stop.clone(),
         })
@@ -179,7 +177,7 @@ impl Store for LogStore {
     }
 
     fn syncs(&self) -> u64 {
-        self.syncs.get()
+        self.disk.sync_counter().get()
     }
 
     fn written_bytes(&self) -> u64 {

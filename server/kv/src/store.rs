@@ -28,6 +28,7 @@ use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::space::Priority;
 use multiraft_engine::types::GroupId;
 use parking_lot::RwLock;
+use prometheus_client::metrics::counter::Counter;
 pub(crate) use reclaim::Effort;
 use space::Space;
 use tree::{Caches, Tree};
@@ -47,6 +48,7 @@ mod manifest;
 mod reclaim;
 mod scrub;
 mod space;
+mod syncs;
 mod tree;
 mod view;
 
@@ -140,6 +142,11 @@ impl Store {
         &self.caches.device
     }
 
+    /// The count of the syncs of all trees.
+    pub fn sync_counter(&self) -> Counter {
+        self.caches.syncs.clone()
+    }
+
     fn tree(&self, group: GroupId) -> Option<Arc<Tree>> {
         self.trees.read().get(&group).map(Arc::clone)
     }
@@ -196,7 +203,9 @@ impl Store {
         let older = self.trees.write().insert(group, Arc::clone(&tree));
         // A later attempt would not know the older tree.
         self.space.outlast_shortage(|| {
-            sync_dir(&self.dir.join(GROUPS)).map_err(|error| tree.failed(storage_error(error)))?;
+            self.caches
+                .sync_dir(&self.dir.join(GROUPS))
+                .map_err(|error| tree.failed(storage_error(error)))?;
             older.as_ref().map_or(Ok(()), |older| older.retire())?;
             tree.create()
         })?;

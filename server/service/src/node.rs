@@ -5,6 +5,7 @@ mod enrolment;
 #[doc(hidden)]
 pub mod founding_order;
 pub mod member;
+mod series;
 mod storage;
 mod waiting;
 
@@ -30,7 +31,6 @@ use multiraft_logdb::{Disk, FsDisk, LogDb, SnapshotDir};
 use multiraft_transport::certificates::CertificateError;
 use multiraft_transport::socket::Bound;
 use multiraft_transport::{Authentication, PemFile, Secret, SnapshotLimits, TcpTransport};
-use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::transport::Channel;
@@ -56,7 +56,6 @@ use crate::net::listener::Listener;
 use crate::net::{forward, group_ports};
 use crate::operations::Operations;
 use crate::tasks::{auto_compaction, clocks, corruption, log_size, memory, saturation, scrub};
-use crate::telemetry::log_queue::LogQueue;
 use crate::telemetry::process;
 use crate::telemetry::traces::otlp;
 use crate::{backup, peers};
@@ -201,7 +200,7 @@ impl Node {
         let config = &settings.config;
         let memory = MemoryShares::of(&settings, process::memory_limit());
         let (bucket, closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
-        let (log, machine) = storage::open(disk, config, memory.machine).await?;
+        let (log, machine) = storage::open(disk.clone(), config, memory.machine).await?;
         memory::bound_loads(&machine);
         let records = enrolment::open_records(config, &log)?;
         machine.hold_leases_of(records.imports());
@@ -256,7 +255,7 @@ impl Node {
         let operations = Operations::new(parts.clone(), bucket);
         let page = Arc::new(Metrics {
             cluster: ClusterMetrics::new(operations.clone()),
-            registry: registry(&parts, &snapshots),
+            registry: series::registry(&parts, &snapshots, &*disk),
             calls: Arc::default(),
             probes: Probes::default(),
             node: parts.clone(),
@@ -580,25 +579,6 @@ fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares) -> EngineC
     engine.limits.stuck_disk_ticks = engine.limits.election_ticks.saturating_mul(4);
     engine.limits.commit_notice = CommitNotice::AtOnce; // clients watch keys at followers
     engine
-}
-
-fn registry(node: &NodeParts, snapshots: &SnapshotDir) -> Registry {
-    let mut registry = Registry::default();
-    let own = registry.sub_registry_with_prefix("multiraft");
-    node.log.metrics().register(own);
-    own.register(
-        "log_entries",
-        "Entries that became durable",
-        node.log.durable_entries(),
-    );
-    node.gate.tenants().register(own);
-    snapshots.metrics().register(own);
-    node.transport.metrics().register(own);
-    node.host.metrics().register(own);
-    if let Some(queue) = LogQueue::of_process() {
-        queue.register(own);
-    }
-    registry
 }
 
 /// Until the events have told of each group that is here.

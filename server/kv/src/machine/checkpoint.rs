@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use multiraft_engine::types::{GroupId, Index};
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 
 use super::load::MANY_ROWS;
@@ -114,6 +115,12 @@ impl KvMachine {
     /// The durations of the checkpoints of all groups.
     pub fn checkpoint_seconds(&self) -> Histogram {
         self.inner.checkpoint_seconds.clone()
+    }
+
+    /// The count of the store's syncs.
+    #[doc(hidden)]
+    pub fn sync_counter(&self) -> Counter {
+        self.inner.store.sync_counter()
     }
 
     /// Makes all that was applied of one group durable. False: space or descriptors are lacking, or the group is damaged.

@@ -17,12 +17,14 @@ use lsm_tree::{
 use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::types::GroupId;
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 use rustix::process::{Resource, getrlimit};
 
 use super::file::ListedFile;
 use super::manifest::{self, guarded};
 use super::reclaim::{Effort, Waste};
 use super::space::Space;
+use super::syncs::{self, Counted};
 use super::{Batch, Device, View, storage_error, sync_dir};
 use crate::error::StoreError;
 use crate::rows::head::MOST_WHOLE_BYTES;
@@ -50,6 +52,7 @@ pub(super) struct Caches {
     /// The directories of deleted trees whose removal has found no descriptor.
     trash: Mutex<Vec<PathBuf>>,
     pub device: Device,
+    pub syncs: Counter,
 }
 
 impl Caches {
@@ -62,7 +65,13 @@ impl Caches {
             files: Arc::new(DescriptorTable::new(files)),
             trash: Mutex::default(),
             device,
+            syncs: Counter::default(),
         }
+    }
+
+    pub fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.syncs.inc();
+        sync_dir(dir)
     }
 
     /// Repeats the removals that have found no descriptor.
@@ -78,7 +87,7 @@ impl Caches {
     }
 
     fn remove_trash(&self, dir: PathBuf) {
-        let synced = dir.parent().map_or(Ok(()), sync_dir);
+        let synced = dir.parent().map_or(Ok(()), |dir| self.sync_dir(dir));
         match synced.and_then(|()| fs::remove_dir_all(&dir)) {
             Ok(()) => {}
             Err(error) if is_shortage(&error) => self.trash.lock().push(dir),
@@ -116,6 +125,7 @@ struct State {
 
 struct Open {
     lsm: AnyTree,
+    counted: Counted,
     /// Rises with each new version of the tree.
     visible: SequenceNumberCounter,
     /// Shared by the views of the newest version.
@@ -178,8 +188,11 @@ impl Tree {
     /// Writes the first manifest.
     pub fn create(&self) -> Result<(), StoreError> {
         self.opened(&mut self.state.lock())?;
+        self.caches.syncs.inc_by(syncs::CREATION);
         // The library does not sync the entry of the value files' directory.
-        sync_dir(&self.dir).map_err(|error| self.failed(storage_error(error)))?;
+        self.caches
+            .sync_dir(&self.dir)
+            .map_err(|error| self.failed(storage_error(error)))?;
         self.is_created.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -198,7 +211,7 @@ impl Tree {
             }
             created => created.map(drop),
         };
-        let synced = marked.and_then(|()| sync_dir(&self.dir));
+        let synced = marked.and_then(|()| self.caches.sync_dir(&self.dir));
         synced.map_err(|error| self.failed(storage_error(error)))?;
         self.is_retired.store(true, Ordering::Relaxed);
         Ok(())
@@ -300,7 +313,9 @@ impl Tree {
         let first = lsm.get_highest_persisted_seqno().unwrap_or(0) + 1;
         next.set(first);
         visible.set(first);
+        self.caches.syncs.inc_by(syncs::OPENING);
         Ok(Open {
+            counted: Counted::of(&lsm),
             lsm,
             visible,
             pin: Arc::new(first),
@@ -392,6 +407,7 @@ impl Tree {
         let deleted_bytes = state.waste.unwrap_or_default().deleted_bytes;
         state.waste = Some(waste.with_deleted(deleted_bytes));
         let open = state.open.as_mut().expect("a change keeps the tree open");
+        self.caches.syncs.inc_by(open.counted.advance(&open.lsm));
         let newest = open.visible.get();
         if newest != *open.pin {
             let old = std::mem::replace(&mut open.pin, Arc::new(newest));

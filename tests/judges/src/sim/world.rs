@@ -244,6 +244,7 @@ impl World {
             self.node(to).receive(envelopes);
         }
         self.tell_ended_connections();
+        self.tell_pulses();
         self.turn_transfers();
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         order.shuffle(&mut self.rng);

@@ -92,6 +92,34 @@ impl World {
         });
     }
 
+    /// A peer's pulse stands still while it is down, paused or cut off.
+    pub(super) fn tell_pulses(&mut self) {
+        if self.rests.is_none() {
+            return;
+        }
+        for at in 0..self.nodes.len() {
+            let id = self.nodes[at].id;
+            let pulse = |peer: &Node| {
+                let runs = peer.process.is_some() && peer.is_awake(self.tick);
+                let is_heard = runs && self.network.is_open(peer.id, id);
+                (peer.id, if is_heard { self.tick } else { 0 })
+            };
+            let pulses = self
+                .nodes
+                .iter()
+                .filter(|peer| peer.id != id)
+                .map(pulse)
+                .collect();
+            for shard in self.nodes[at]
+                .process
+                .iter_mut()
+                .flat_map(|it| &mut it.shards)
+            {
+                shard.on_pulses(&pulses);
+            }
+        }
+    }
+
     /// The cut links return, and a host tells its shards so. The simulator does that only where nothing else can help: 1. a leader
     /// hands over; 2. its wake-up call to a follower is lost or overtaken; 3. the successor does not reach that follower, and rests.
     /// Further notices would hide other lost wake-ups.

@@ -1,0 +1,48 @@
+//! The sentence about the disk with which `bench fsync` ends.
+
+use super::Row;
+use crate::groups::readable;
+
+/// A smaller gain is within the noise of a short measurement.
+const LEAST_GAIN: f64 = 1.5;
+
+/// `rows` are in the order of their groups.
+pub(super) fn sentence(rows: &[Row], sync_ms: f64) -> String {
+    let gain = |row: &Row| row.batched.appends_per_s.0 / row.unbatched.appends_per_s.0;
+    let gains: Vec<_> = rows.iter().map(|row| (row.groups, gain(row))).collect();
+    let sharing = match first_paying(&gains) {
+        Some((groups, gain)) => {
+            format!("pays from {groups} groups, where it appends {gain:.1} times as fast")
+        }
+        None => "shows no lasting gain for these numbers of groups".to_owned(),
+    };
+    format!(
+        "A sync takes {} ms on this disk, and sharing the log {sharing}.",
+        readable(sync_ms)
+    )
+}
+
+/// The fewest groups from which every measurement has a gain. One group has nobody to share with.
+fn first_paying(gains: &[(u32, f64)]) -> Option<(u32, f64)> {
+    let measured = gains.iter().copied().filter(|(_, gain)| gain.is_finite());
+    let pays = |&(groups, gain): &(u32, f64)| groups > 1 && gain >= LEAST_GAIN;
+    measured.rev().take_while(pays).last()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sharing_pays_from_the_first_gain_that_lasts() {
+        for (gains, expected) in [
+            ([2.0, 2.0, 3.0, 9.0], Some(4)),
+            ([1.0, 1.6, 1.2, 9.0], Some(64)),
+            ([1.0, 1.1, 2.0, f64::INFINITY], Some(16)),
+            ([1.0, 2.0, 2.0, 1.1], None),
+        ] {
+            let gains: Vec<_> = [1, 4, 16, 64].into_iter().zip(gains).collect();
+            assert_eq!(first_paying(&gains).map(|it| it.0), expected, "{gains:?}");
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! The count of the syncs that the library makes.
+//!
+//! The library has no hook for them, so they are counted by the files that it has written. The figures are those of its pinned
+//! version, and a test compares their sum with the system calls. The syncs of a failed change are not counted.
+
+use std::collections::BTreeSet;
+
+use lsm_tree::{AbstractTree, AnyTree, Table};
+
+/// The manifest and the directory; then the file that names it, before and after its rename, and the directory again.
+const MANIFEST: u64 = 5;
+/// The file and its directory.
+const TABLE: u64 = 2;
+/// Two directories and the first manifest.
+pub(super) const CREATION: u64 = 2 + MANIFEST;
+/// The directory of the value files.
+pub(super) const OPENING: u64 = 1;
+
+/// The files of a tree whose syncs are counted.
+pub(super) struct Counted {
+    manifest: u64,
+    tables: BTreeSet<u64>,
+    value_files: BTreeSet<u64>,
+}
+
+impl Counted {
+    pub fn of(lsm: &AnyTree) -> Self {
+        let version = lsm.current_version();
+        Self {
+            manifest: version.id(),
+            tables: version.iter_tables().map(Table::id).collect(),
+            value_files: version.blob_files.list_ids().copied().collect(),
+        }
+    }
+
+    /// Returns the syncs of the files that are new since the last call.
+    pub fn advance(&mut self, lsm: &AnyTree) -> u64 {
+        let before = std::mem::replace(self, Self::of(lsm));
+        let manifests = self.manifest.saturating_sub(before.manifest);
+        let tables = self.tables.difference(&before.tables).count() as u64;
+        let value_files = self.value_files.difference(&before.value_files).count() as u64;
+        let value_directory = value_files.min(1);
+        manifests * MANIFEST + tables * TABLE + value_files + value_directory
+    }
+}

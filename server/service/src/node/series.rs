@@ -1,0 +1,59 @@
+//! The series that a node's parts count by themselves.
+
+use std::fmt;
+
+use multiraft_logdb::{Disk, SnapshotDir};
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+
+use super::NodeParts;
+use crate::telemetry::log_queue::LogQueue;
+
+/// One series with a counter for each origin.
+#[derive(Debug)]
+struct Syncs([(&'static str, Counter); 3]);
+
+impl EncodeMetric for Syncs {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        for (origin, syncs) in &self.0 {
+            syncs.encode(encoder.encode_family(&[("origin", *origin)])?)?;
+        }
+        Ok(())
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Counter
+    }
+}
+
+pub(super) fn registry(node: &NodeParts, snapshots: &SnapshotDir, log_disk: &dyn Disk) -> Registry {
+    let mut registry = Registry::default();
+    let own = registry.sub_registry_with_prefix("multiraft");
+    node.log.metrics().register(own);
+    own.register(
+        "log_entries",
+        "Entries that became durable",
+        node.log.durable_entries(),
+    );
+    let syncs = Syncs([
+        ("log", log_disk.sync_counter()),
+        ("store", node.host.machine().sync_counter()),
+        ("snapshots", snapshots.sync_counter()),
+    ]);
+    own.register("fsyncs", "Syncs of files and directories", syncs);
+    node.gate.tenants().register(own);
+    snapshots.metrics().register(own);
+    node.transport.metrics().register(own);
+    own.register(
+        "transport_heartbeats_per_frame",
+        "Heartbeats that share a frame",
+        node.transport.heartbeats_per_frame(),
+    );
+    node.host.metrics().register(own);
+    if let Some(queue) = LogQueue::of_process() {
+        queue.register(own);
+    }
+    registry
+}
