@@ -181,7 +181,7 @@ impl Group {
         self.leader_lost = false;
         self.election_elapsed = 0;
         self.silence = 0;
-        self.has_rested = false;
+        self.rested_under = None;
         self.adopt_history(from);
         true
     }

@@ -64,6 +64,7 @@ pub(super) struct Pursuit {
 /// What a leader remembers of a node that wants a vote: how far the log went when it asked, and when.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Round {
+    incarnation: u64,
     target: Index,
     pub(super) tick: u64,
 }
@@ -305,10 +306,10 @@ impl Group {
             }
             return Ok(Some(match member.role {
                 MemberRole::Voter | MemberRole::Learner => {
-                    self.note_round(node); // its snapshot is its first round
+                    self.note_round(request); // its snapshot is its first round
                     Change::Learner(node)
                 }
-                MemberRole::Witness if self.asks_again(node) => Change::Witness(node),
+                MemberRole::Witness if self.asks_again(request) => Change::Witness(node),
                 MemberRole::Witness => return Ok(None),
             }));
         };
@@ -316,7 +317,7 @@ impl Group {
         if request.incarnation != 0 && known.is_some_and(|known| known != request.incarnation) {
             // Its former life has the membership. If that one speaks the request is older than it, and comes late.
             // A first request only gets the membership, from which its sender learns where a twin would run.
-            let is_due = self.asks_again(node) && !self.is_heard(node);
+            let is_due = self.asks_again(request) && !self.is_heard(node);
             return Ok(is_due.then_some(Change::Remove(node)));
         }
         if present.role == member.role {
@@ -325,7 +326,7 @@ impl Group {
         }
         match (present.role, member.role) {
             (MemberRole::Learner, MemberRole::Voter) => {
-                Ok(self.keeps_up(node).then_some(Change::Voter(node)))
+                Ok(self.keeps_up(request).then_some(Change::Voter(node)))
             }
             _ => Err(JoinRefusal::OtherRole),
         }
@@ -345,13 +346,16 @@ impl Group {
 
     /// Whether a learner has in little time got all that there was when it asked last: a vote that is
     /// far behind would only make quorums slower (thesis §4.2.1).
-    fn keeps_up(&mut self, node: NodeId) -> bool {
-        let before = self.note_round(node);
+    fn keeps_up(&mut self, request: &JoinRequest) -> bool {
+        let before = self.note_round(request);
         let patience = u64::from(2 * self.limits.election_ticks);
         let Role::Leader(leader) = &self.role else {
             return false;
         };
-        let matched = leader.peers.get(&node).map_or(Index::ZERO, |p| p.matched);
+        let matched = leader
+            .peers
+            .get(&request.node)
+            .map_or(Index::ZERO, |p| p.matched);
         let is_recent = |round: &Round| leader.ticks - round.tick <= patience;
         before.is_some_and(|round| matched >= round.target && is_recent(&round))
     }
@@ -359,8 +363,8 @@ impl Group {
     /// Whether a node has asked before, a little while ago. A witness has a vote at once, and nobody
     /// would know whether it is there. Else: 1. its request is late, in a process that stood still; 2. its caller gives up,
     /// and nothing is left of it; 3. the request arrives, and the group counts on a vote that nobody gives.
-    fn asks_again(&mut self, node: NodeId) -> bool {
-        let before = self.note_round(node);
+    fn asks_again(&mut self, request: &JoinRequest) -> bool {
+        let before = self.note_round(request);
         let patience = u64::from(4 * self.limits.election_ticks);
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -389,14 +393,19 @@ impl Group {
         }
     }
 
-    /// Somebody asks for a vote now. Gives when it asked last.
-    fn note_round(&mut self, node: NodeId) -> Option<Round> {
+    /// Somebody asks for a vote now. Gives when the same incarnation asked last.
+    fn note_round(&mut self, request: &JoinRequest) -> Option<Round> {
         let target = self.log.commit();
         let Role::Leader(leader) = &mut self.role else {
             return None;
         };
-        let tick = leader.ticks;
-        leader.rounds.insert(node, Round { target, tick })
+        let round = Round {
+            incarnation: request.incarnation,
+            target,
+            tick: leader.ticks,
+        };
+        let before = leader.rounds.insert(request.node, round);
+        before.filter(|before| before.incarnation == round.incarnation)
     }
 
     /// The leader says that this node cannot be what it asked for.

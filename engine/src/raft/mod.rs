@@ -142,8 +142,8 @@ pub struct Group {
     election_timeout: u32,
     /// Ticks for which the leader is silent, by its own word.
     rest: u32,
-    /// The last word of its leader began a rest, so its election timer lacks the time since.
-    has_rested: bool,
+    /// The last word of this leader began a rest, so the election timer lacks the time since.
+    rested_under: Option<NodeId>,
     /// Ticks in which nothing has happened.
     calm: u32,
     /// The leader's node is known to be gone: stickiness does not protect it.
@@ -243,7 +243,7 @@ impl Group {
             election_elapsed: 0,
             election_timeout: 0,
             rest: 0,
-            has_rested: false,
+            rested_under: None,
             calm: 0,
             leader_lost: false,
             first_candidate,
@@ -563,6 +563,7 @@ impl Group {
     /// Draws the timeout anew, so that ties are rare (Raft §5.2).
     fn reset_election_timer(&mut self) {
         self.election_elapsed = 0;
+        self.rested_under = None;
         let base = self.limits.election_ticks;
         self.election_timeout = if self.first_candidate && self.hard_state.term == Term::ZERO {
             1 + self.rng.random_range(0..2)

@@ -239,7 +239,7 @@ impl Group {
             self.send(from, Message::AmIMember);
         } else {
             self.rest = ticks.max(self.limits.rest_ticks).min(MOST_TICKS);
-            self.has_rested = true;
+            self.rested_under = Some(from);
         }
     }
 }

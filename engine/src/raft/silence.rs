@@ -6,16 +6,16 @@
 //!
 //! The evidence leads to a pre-vote, as the end of a connection does. A voter whose node still hears the leader ignores it.
 
+use super::Group;
 use super::effects::Input;
 use super::message::Message;
 use super::read_index::ReadMode;
-use super::{Group, Role};
 use crate::types::NodeId;
 
 impl Group {
     /// Acts on the nodes that have been silent for an election timeout, if the replica is awake or this input wakes it.
     pub(crate) fn heed_silence(&mut self, silent: &[NodeId], input: &Input) {
-        let Some(leader) = self.leader.filter(|leader| silent.contains(leader)) else {
+        let Some(leader) = self.rested_under.filter(|leader| silent.contains(leader)) else {
             return;
         };
         let is_asked_to_vote = match input {
@@ -24,12 +24,12 @@ impl Group {
             _ => false,
         };
         self.wake_for(input);
-        let is_waiting = matches!(self.role, Role::Follower) && !self.is_resting();
-        let can_ask = self.limits.pre_vote && self.limits.reads == ReadMode::Index;
-        if !(is_waiting && can_ask && self.has_rested) || self.leader_lost {
+        if self.is_resting() || !self.limits.pre_vote || self.limits.reads != ReadMode::Index {
             return;
         }
-        self.leader_lost = true;
+        // A replica whose own timer has expired asks again, because the others ignored it then.
+        self.rested_under = None;
+        self.leader_lost = self.leader.is_some();
         self.election_elapsed = 0;
         self.election_timeout = self.grace_after(leader);
         if is_asked_to_vote {

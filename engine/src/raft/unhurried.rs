@@ -26,7 +26,7 @@ impl Group {
         matches!(self.role, Role::Follower)
             && self.leader.is_some()
             && self.rest == 0
-            && !self.has_rested
+            && self.rested_under.is_none()
             && self.silence < ticks
             && self.election_elapsed.saturating_add(ticks) < self.election_timeout
             && self.life.is_settled()

@@ -432,6 +432,9 @@ fn a_request_to_join_does_not_outlive_the_next_life() {
     assert_eq!(incarnations(&mut node)[&id(2)], 22, "it speaks");
     ticks(&mut node, 20);
     say(&mut node, 33, join(33));
+    assert_eq!(incarnations(&mut node)[&id(2)], 22, "it has asked once");
+    ticks(&mut node, 2);
+    say(&mut node, 33, join(33));
     assert_eq!(incarnations(&mut node)[&id(2)], 33, "it is replaced");
 }
 

@@ -47,6 +47,8 @@ pub struct Driven {
     /// For each message of `outbox`, whether it may be deferred. Only [`Self::defers`] fills it.
     pub may_wait: Vec<bool>,
     pub defers: bool,
+    /// Whether the deletion of a state ends by itself.
+    pub deletes: bool,
     pub last_read: Option<Index>,
     /// Appends that the transport has dropped; `None`: it drops none.
     pub dropped: Option<usize>,
@@ -89,6 +91,7 @@ impl Driven {
             snapshots: Vec::new(),
             may_wait: Vec::new(),
             defers: false,
+            deletes: false,
             last_read: None,
             dropped: None,
             visits: 0,
@@ -178,7 +181,7 @@ impl Driven {
                     let restored = SnapshotDone::Restored { snapshot, removed };
                     self.inbox.push(ShardInput::SnapshotDone(group, restored));
                 }
-                ApplyTask::Remove(group) => {
+                ApplyTask::Remove(group) if self.deletes => {
                     let removed = SnapshotDone::Removed(Vec::new());
                     self.inbox.push(ShardInput::SnapshotDone(group, removed));
                 }
@@ -186,6 +189,7 @@ impl Driven {
                 ApplyTask::Attach(..)
                 | ApplyTask::Await(..)
                 | ApplyTask::Pass(..)
+                | ApplyTask::Remove(_)
                 | ApplyTask::Stop(..)
                 | ApplyTask::Resume(_)
                 | ApplyTask::GiveUp => {}

@@ -30,7 +30,9 @@ fn start(at: usize, incarnation: u64) -> Driven {
         lead_again_ticks: 0,
         ..Config::new(node_at(at))
     };
-    Driven::with(config, true)
+    let mut node = Driven::with(config, true);
+    node.deletes = true;
+    node
 }
 
 impl Trio {
