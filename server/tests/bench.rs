@@ -169,6 +169,8 @@ fn the_fsync_command_of_the_readme_prints_a_table_and_writes_a_plot() {
         table.contains("PER FSYNC") && table.contains("UNBATCHED"),
         "{table}"
     );
+    let last = table.lines().last().unwrap();
+    assert!(last.starts_with("A sync takes "), "{table}");
     assert_eq!(names(dir.path()), ["fsync.svg"]);
     let plot = std::fs::read_to_string(dir.path().join("fsync.svg")).unwrap();
     assert_eq!(plot.matches("one fsync each").count(), 3, "{plot}");

@@ -75,6 +75,12 @@ fn a_cluster_from_the_manifest_or_the_chart_heals_and_serves_kamaji() {
 }
 
 #[test]
+#[ignore = "needs Python 3.11, root, xfsprogs and strace"]
+fn a_refill_a_stop_and_deletions_survive_power_cuts() {
+    passes("power_cuts");
+}
+
+#[test]
 #[ignore = "needs Python 3.11 and Prometheus"]
 fn alerts_and_dashboard_find_their_metrics() {
     passes("monitoring");

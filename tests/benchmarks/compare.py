@@ -2,11 +2,13 @@
 """Measures three multiraft nodes beside three etcd members, and prints the table of docs/benchmarks/service.md.
 
 The rounds alternate between the systems. Each benchmark gets a new cluster, on the disk of $TMPDIR.
+Under cloud/run, each node has one of its volumes instead.
 """
 
 import argparse
 import contextlib
 import json
+import os
 import shutil
 import statistics
 import sys
@@ -50,6 +52,9 @@ def cluster(system, etcd):
     """Yields a function that runs `multiraft bench` against a new cluster, and returns its reports."""
     nodes = [Node(number) for number in (1, 2, 3)]
     endpoints = ",".join(node.api for node in nodes)
+    if volumes := os.environ.get("VOLUMES"):
+        for node in nodes:
+            node.data.symlink_to(tempfile.mkdtemp(dir=Path(volumes, str(node.id))))
     if system == "etcd":
         start_etcd(nodes, etcd)
     else:
@@ -59,7 +64,8 @@ def cluster(system, etcd):
     yield lambda line: map(json.loads, run(PROGRAM, "bench", *line.split(), *flags, timeout=None).splitlines())
     for node in nodes:
         node.kill()
-        shutil.rmtree(node.data)
+        shutil.rmtree(node.data.resolve())
+        node.data.unlink(missing_ok=True)
 
 
 def figures(rate, call, servers):

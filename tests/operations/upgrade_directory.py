@@ -48,6 +48,12 @@ def test(older):
     writers = [Writer(node, group) for node in nodes for group in GROUPS]
     progress(writers)
 
+    # An enrolled disk can go back until the last node is upgraded.
+    for program in PROGRAM, older:
+        three.stop()
+        three.start(program)
+        progress(writers)
+
     # The directory has an old leader at the first stage, and only new voters at the second.
     for upgraded, entries in ([three], [three, one]), ([two, one], [one, four]), ([four], [four]):
         for node in upgraded:

@@ -223,3 +223,18 @@ fn busy_groups_do_not_displace_each_other() {
     }
     assert_eq!(bench.machine.usage().loaded_groups, groups.len());
 }
+
+#[test]
+fn a_stop_leaves_most_small_groups_to_the_log() {
+    let mut bench = Bench::new();
+    let (_, small) = bench.request_entry(Request::Put(put("k", "v")));
+    let mut entries: Vec<_> = (1..=50).map(|id| (GroupId(id), small.clone())).collect();
+    entries[49].1.payload = payload(&PutRequest {
+        value: vec![0; 1100 << 10].into(),
+        ..put("k", "")
+    });
+    bench.machine.apply(&entries).unwrap();
+    StateMachine::flush_before_stop(&*bench.machine).unwrap();
+    let stored = bench.machine.inner.store.groups();
+    assert_eq!((stored.len(), stored.last()), (33, Some(&GroupId(50))));
+}
