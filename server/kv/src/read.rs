@@ -148,7 +148,7 @@ impl Selected {
 
     /// A lower bound for the answer's size, from the index. Zero if only the values tell.
     pub fn least_bytes(&self, request: &RangeRequest) -> usize {
-        if request.keys_only || needs_all(request) || needs_values(request) {
+        if request.keys_only || may_leave_out(request) {
             return 0;
         }
         let bytes = self.found.iter().map(|found| match found {
@@ -158,10 +158,11 @@ impl Selected {
         bytes.sum()
     }
 
-    /// A lower bound for the answer's size while keys are still being found. Zero if a later step may leave keys out.
+    /// A lower bound for the memory of the read while keys are still being found. If a later step may leave keys out, only
+    /// their list counts.
     pub fn least_bytes_so_far(&self, request: &RangeRequest) -> usize {
-        if needs_all(request) || needs_values(request) {
-            return 0;
+        if may_leave_out(request) {
+            return self.found.capacity() * size_of::<Found>();
         }
         self.found.len() * size_of::<KeyValue>()
     }
@@ -280,7 +281,12 @@ impl Selected {
             .ok()
             .filter(|limit| *limit > 0)
             .map_or(usize::MAX, |limit| limit.saturating_add(1));
-        let (mut kvs, mut freed) = (Vec::with_capacity(found.len().min(best)), 0);
+        let expected = if has_filters(request) {
+            0
+        } else {
+            found.len().min(best)
+        };
+        let (mut kvs, mut freed) = (Vec::with_capacity(expected), 0);
         for found in found {
             let change = found.change(&mut fetch)?;
             let mut kept = 0;
@@ -340,6 +346,11 @@ pub fn is_in_key_order(request: &RangeRequest) -> bool {
 /// Whether the value of each key of a range is read, whatever its limit.
 pub(crate) fn reads_all_values(request: &RangeRequest) -> bool {
     needs_all(request) && needs_values(request)
+}
+
+/// Whether the answer may lack some of the keys that the index gives.
+fn may_leave_out(request: &RangeRequest) -> bool {
+    has_filters(request) || (request.limit > 0 && (needs_all(request) || needs_values(request)))
 }
 
 /// Whether a limit applies to something else than the first keys. Where no order is asked for, etcd sorts only those.

@@ -15,6 +15,10 @@ const DEFAULT_BUFFER_BYTES: u64 = 256 << 20;
 /// The largest message that gRPC's libraries take.
 const MOST_RESPONSE_BYTES: u64 = (2 << 30) - 1;
 
+/// The flags whose defaults follow the memory limit.
+pub(super) const BUDGET_FLAGS: [&str; 4] =
+    ["queue-size", "request-memory", "answer-memory", "max-calls"];
+
 /// Bytes for each consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MemoryShares {
@@ -47,12 +51,13 @@ impl MemoryShares {
             Some(_) => total / 8,
             None => limit.saturating_sub(BASE_BYTES + index_bytes) / 3,
         };
-        let buffer = |bytes: u64, share: u64| match bytes {
-            DEFAULT_BUFFER_BYTES => size(share.clamp(LEAST_BUFFER_BYTES, bytes)),
+        let is_given = |flag| settings.given_budgets.contains(&flag);
+        let buffer = |flag, bytes: u64, share: u64| match bytes {
+            DEFAULT_BUFFER_BYTES if !is_given(flag) => size(share.clamp(LEAST_BUFFER_BYTES, bytes)),
             _ => size(bytes),
         };
         let limits = config.limits;
-        let calls = if limits.calls == ClientLimits::default().calls {
+        let calls = if limits.calls == ClientLimits::default().calls && !is_given("max-calls") {
             limits.calls.min(size(limit / MEMORY_PER_CALL))
         } else {
             limits.calls
@@ -70,10 +75,14 @@ impl MemoryShares {
             machine: total / 2,
             entry_cache: size((total / 512).clamp(2 << 20, 64 << 20)),
             applying: size((total / 32).min(64 << 20)),
-            proposals: buffer(config.queue_bytes, for_responses / 2),
+            proposals: buffer("queue-size", config.queue_bytes, for_responses / 2),
             clients: ClientLimits {
-                request_bytes: buffer(limits.request_bytes as u64, for_responses / 2),
-                answer_bytes: buffer(limits.answer_bytes as u64, for_responses),
+                request_bytes: buffer(
+                    "request-memory",
+                    limits.request_bytes as u64,
+                    for_responses / 2,
+                ),
+                answer_bytes: buffer("answer-memory", limits.answer_bytes as u64, for_responses),
                 calls,
                 ..limits
             },

@@ -36,6 +36,8 @@ pub(crate) struct NodeSettings {
 
     /// `None`: half of the machine's or cgroup's memory.
     pub memory: Option<u64>,
+    /// The flags of the budgets that the operator has set, if only to the default value.
+    pub given_budgets: Vec<&'static str>,
     /// `None`: a number that follows from the memory.
     pub max_streams: Option<usize>,
     pub max_txn_ops: usize,

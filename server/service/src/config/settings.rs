@@ -13,6 +13,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use super::args::{LoggingArgs, ServeArgs};
 use super::backup_args::BackupArgs;
 use super::cluster_args::ClusterArgs;
+use super::memory::BUDGET_FLAGS;
 use super::spelling::{parse_switch, with_usual_spellings};
 use super::{Config, ConfigError, PeerIdentity, Tuning, file};
 
@@ -162,10 +163,15 @@ impl Given {
         let default_group = rows.iter().find(|row| row.name() == "default-group");
         let default_group = default_group.and_then(|row| row.values.last()?.to_str());
         let default_group = default_group.unwrap_or_default().to_owned();
+        let is_given = |flag: &&str| {
+            rows.iter()
+                .any(|row| row.name() == *flag && row.source != Source::Default)
+        };
         Ok(Settings {
             config,
             tuning: Tuning {
                 backup: backup.settings()?,
+                given_budgets: BUDGET_FLAGS.into_iter().filter(is_given).collect(),
                 ..Tuning::of(&args, cluster, &default_group)
             },
             logging: args.logging,

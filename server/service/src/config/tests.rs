@@ -422,3 +422,19 @@ fn every_setting_has_an_environment_variable_of_its_name() {
         assert_eq!(flag.get_env().unwrap(), &*format!("MULTIRAFT_{name}"));
     }
 }
+
+#[test]
+fn a_budget_that_is_set_to_its_default_does_not_follow_the_memory() {
+    let budgets = |flags: &str| {
+        let flags: Vec<_> = flags.split(' ').collect();
+        let loaded = serve_args(&flags).load().unwrap();
+        let settings = NodeSettings::new(&loaded.config, loaded.tuning);
+        let shares = memory::MemoryShares::of(&settings, Some(512 << 20));
+        let limits = shares.clients;
+        let bytes = [shares.proposals, limits.request_bytes, limits.answer_bytes];
+        (bytes.map(|bytes| bytes >> 20), limits.calls)
+    };
+    assert_eq!(budgets("--node=1"), ([72, 72, 144], 16_384));
+    let all = "--node=1 --queue-size=256MiB --request-memory=256MiB --answer-memory=256MiB --max-calls=32768";
+    assert_eq!(budgets(all), ([256; 3], 32_768));
+}

@@ -53,6 +53,7 @@ pub struct Tuning {
     /// A blank seat waits for its id without a time limit.
     #[doc(hidden)]
     pub waits_for_cluster: bool,
+    pub(crate) given_budgets: Vec<&'static str>,
 }
 
 /// A default group that has no id.
@@ -100,6 +101,7 @@ impl Default for Tuning {
             watch_progress_interval: Duration::from_secs(60),
             scrub_interval: Duration::from_secs(6 * 3600),
             backup: None,
+            given_budgets: Vec::new(),
             max_txn_ops: MAX_TXN_OPS,
             max_request_bytes: MAX_REQUEST_BYTES,
             default_group: None,
@@ -123,6 +125,7 @@ impl Tuning {
             watch_progress_interval: args.limits.watch_progress_notify_interval,
             scrub_interval: cluster.scrub_interval,
             backup: None,
+            given_budgets: Vec::new(),
             max_txn_ops: args.limits.max_txn_ops.into(),
             max_request_bytes: args.limits.max_request_bytes,
             default_group: DefaultGroup::parse(default_group.trim()).ok().flatten(),
@@ -161,6 +164,7 @@ impl NodeSettings {
             },
             group_port_offset: tuning.group_port_offset,
             memory: tuning.memory,
+            given_budgets: tuning.given_budgets,
             max_streams: tuning.max_streams,
             max_txn_ops: tuning.max_txn_ops,
             max_request_bytes: tuning.max_request_bytes,

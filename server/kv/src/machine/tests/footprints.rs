@@ -101,17 +101,25 @@ fn a_range_without_room_ends_before_it_has_found_all_keys() {
         let key = format!("k{number:200}").into();
         bench.put(PutRequest { key, ..put("", "") }).unwrap();
     }
-    let mut announced = Vec::new();
-    let mut refuse = |bytes: usize| {
-        announced.push(bytes as u64 / MIB);
-        false
-    };
-    let all = range("k", "l");
-    let read = bench
-        .machine
-        .range_while(GROUP, Index::ZERO, &Credentials::None, &all, &mut refuse);
-    assert!(matches!(read, Err(KvError::Interrupted)));
-    assert_eq!(announced, [1]);
+    // In key order, descending, and by the last change.
+    for (sort_order, sort_target) in [(0, 0), (2, 0), (1, 3)] {
+        let mut announced = Vec::new();
+        let mut refuse = |bytes: usize| {
+            announced.push(bytes as u64 / MIB);
+            false
+        };
+        let all = RangeRequest {
+            sort_order,
+            sort_target,
+            ..range("k", "l")
+        };
+        let read =
+            bench
+                .machine
+                .range_while(GROUP, Index::ZERO, &Credentials::None, &all, &mut refuse);
+        assert!(matches!(read, Err(KvError::Interrupted)));
+        assert_eq!(announced, [1]);
+    }
 }
 
 #[test]

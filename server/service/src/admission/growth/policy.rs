@@ -37,7 +37,8 @@ pub(crate) type Stops = BTreeMap<GroupId, Stop>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Verdict {
     pub stops: Stops,
-    /// The group with the largest index, while less than a third of the capacity is left. This precedes each stop.
+    /// The group with the largest index, while less than a third of the capacity is left, or while the indexes would not
+    /// fit together. This precedes each stop.
     pub warning: Option<GroupId>,
 }
 
@@ -97,7 +98,9 @@ pub(crate) fn decide(memory: Memory, groups: &[Footprint], before: &Verdict) -> 
 
     let tenants = groups.iter().filter(|it| !is_directory(it.group.0));
     let mut stops = Stops::new();
-    let mut is_low = false;
+    // Groups that have grown in turns may each fit, and fail only when their clients return together.
+    let all_bytes: u64 = groups.iter().map(|it| it.loaded_bytes).sum();
+    let mut is_low = all_bytes + hysteresis(before.warning.is_some()) > capacity;
     for tenant in tenants.clone() {
         let unloaded = tenant.loaded_bytes.saturating_sub(tenant.resident_bytes);
         if memory.index_bytes + unloaded <= memory.guaranteed_bytes() {

@@ -195,3 +195,15 @@ fn check(node: &Node, memory: Memory, before: &Verdict, seed: u64) {
         );
     }
 }
+
+#[test]
+fn unloaded_indexes_that_would_not_fit_together_cause_a_warning() {
+    for (count, warns) in [(2, false), (3, true)] {
+        let mut node = Node::new(1024, vec![300 * MIB; count]);
+        for group in &mut node.groups {
+            group.resident_bytes = 0;
+        }
+        assert!(node.stopped().is_empty());
+        assert_eq!(node.verdict.warning.is_some(), warns);
+    }
+}
