@@ -259,6 +259,23 @@ impl<P, R> Shard<P, R> {
         std::mem::take(&mut self.turn.out)
     }
 
+    /// The write after the last turn: the commit indexes that were worth no write so far. The next start then applies all that
+    /// was served here, even without a quorum, and whatever the state machine has stored.
+    pub(crate) fn last_write(&mut self) -> Option<WriteBatch> {
+        let writes = self.groups.iter_mut().filter_map(|(_, replica)| {
+            Some(GroupWrite {
+                hard_state: Some(replica.raft.unwritten_commit()?),
+                ..GroupWrite::new(replica.group)
+            })
+        });
+        let writes: Vec<_> = writes.collect();
+        (self.turn.fenced.is_none() && !writes.is_empty()).then(|| WriteBatch {
+            shard: self.id,
+            ticket: self.ticket + 1,
+            writes,
+        })
+    }
+
     /// Shares the state of the node's control plane.
     #[doc(hidden)]
     pub fn supervise(&mut self, supervision: Arc<Supervision>) {

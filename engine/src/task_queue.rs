@@ -1,6 +1,7 @@
 //! A queue of long tasks for a few threads that share them: urgent ones go first, then the oldest.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 
@@ -73,6 +74,14 @@ impl<T> TaskQueue<T> {
             self.wake.wait(&mut state);
         }
         Vec::new()
+    }
+
+    /// Waits until [`Self::take`] would return at once. False: the deadline has passed. Only for a queue with one taker.
+    pub(crate) fn wait_until(&self, deadline: Instant) -> bool {
+        let is_idle = |it: &mut State<T>| !it.closed && it.urgent.is_empty() && it.tasks.is_empty();
+        self.wake
+            .wait_while_until(&mut self.state.lock(), is_idle, deadline);
+        Instant::now() < deadline
     }
 
     /// Takes and gives nothing more.

@@ -6,6 +6,7 @@ The node's series must also count the syncs that strace sees.
 
 import contextlib
 import re
+import signal
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -80,6 +81,20 @@ def has_all(node, version):
     for_all(lambda group: until(f"group {group} is whole", lambda: stored(node, group) == [b64(value(group, version))]))
 
 
+def exports(node, group, version):
+    """An export needs no quorum, so it shows what the node has by itself."""
+    file = Path(f"{group}.db")
+    node.ask("group", "export", group, file)
+    assert value(group, version).encode() in file.read_bytes(), f"group {group} lacks its last write"
+
+
+@contextlib.contextmanager
+def paused(node):
+    node.process.send_signal(signal.SIGSTOP)
+    yield
+    node.process.send_signal(signal.SIGCONT)
+
+
 def test():
     need("strace", "xfs_io", "mkfs.ext4")
     one, two, three = nodes = Node(1).start(), Node(2), OnVolume(3).start()
@@ -116,9 +131,12 @@ def test():
     assert metric(three.metrics, "snapshots_received_total") == 0, "a peer had to repair the store"
 
     put_all(three, 2)
-    three.stop()
-    three.cut_power()
-    has_all(three.start(), 2)
+    with paused(one), paused(two):
+        three.stop()
+        three.cut_power()
+        three.start()
+        for_all(lambda group: exports(three, group, 2))
+    has_all(three, 2)
     assert metric(three.metrics, "snapshots_received_total") == 0, "a peer had to repair the log"
 
     for_all(lambda group: three.ask("group", "leave", group))

@@ -16,6 +16,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, mpsc};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -29,7 +30,11 @@ use crate::traits::LogError;
 use crate::types::GroupId;
 
 /// The small groups whose work runs at once.
-const SMALL_THREADS: usize = 32;
+const SMALL_THREADS: usize = 64;
+/// So few joins at once leave the disk idle, and would only be slower in waves.
+const FEW_JOINS: usize = 8;
+/// The longest time that a restore waits for its wave.
+const WAVE_PATIENCE: Duration = Duration::from_secs(2);
 
 /// What waits for a thread that works on snapshots.
 pub(super) enum Work {
@@ -104,11 +109,7 @@ impl<M: StateMachine> Inner<M> {
         let (ended, ends) = mpsc::channel();
         let mut running = 0;
         thread::scope(|scope| {
-            while let Some(work) = self.saves.unsorted.take() {
-                if !self.is_small(&work) {
-                    work.join(&self.saves.large);
-                    continue;
-                }
+            self.sort_work(&mut |work| {
                 if running == SMALL_THREADS && ends.recv().is_ok() {
                     running -= 1;
                 }
@@ -127,8 +128,38 @@ impl<M: StateMachine> Inner<M> {
                 } else {
                     work.join(&self.saves.large); // the process may have no further thread
                 }
-            }
+            });
         });
+    }
+
+    /// Calls `start` with the work of each small group, until the host stops.
+    ///
+    /// Snapshots arrive one after the other, so each restore would end before the next begins, and share no commit. While many
+    /// groups are joining, restores therefore start in waves.
+    fn sort_work(&self, start: &mut dyn FnMut(Work)) {
+        let Saves {
+            unsorted, large, ..
+        } = &self.saves;
+        let is_called = |group| self.waiting.lock().contains_key(&group);
+        let (mut wave, mut deadline) = (Vec::new(), Instant::now());
+        while let Some(work) = unsorted.take() {
+            match work {
+                _ if !self.is_small(&work) => drop(work.join(large)),
+                Work::Task(SnapshotTask::Restore(group, _)) if is_called(group) => {
+                    if wave.is_empty() {
+                        deadline = Instant::now() + WAVE_PATIENCE;
+                    }
+                    wave.push(work);
+                }
+                Work::Begin(_) | Work::Task(_) => start(work),
+            }
+            // One half of the joins gets its snapshots while the other half is restored.
+            let joins = self.waiting.lock().len().saturating_sub(FEW_JOINS);
+            let expected = (joins / 2).min(SMALL_THREADS);
+            if wave.len() >= expected || !unsorted.wait_until(deadline) {
+                wave.drain(..).for_each(&mut *start);
+            }
+        }
     }
 
     fn is_small(&self, work: &Work) -> bool {

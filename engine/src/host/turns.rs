@@ -131,7 +131,12 @@ impl<M: StateMachine> Inner<M> {
             }
         }
         self.appliers[at].mailbox.close();
-        turns.end();
+        let running = turns.running.lock().take();
+        if let Some(batch) = running.and_then(|mut running| running.shard.last_write())
+            && let Err(error) = self.parts.log.append(batch)
+        {
+            tracing::warn!(%error, "the log refused the last commit indexes");
+        }
     }
 
     fn on_tick(&self, at: usize, running: &mut Running<M>, stall: &mut Stall) {

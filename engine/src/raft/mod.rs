@@ -634,6 +634,15 @@ impl Group {
         self.effects().write = Some((self.write_number, write));
     }
 
+    /// The written hard state with a commit index that covers all applied entries, if the log lacks that.
+    pub(crate) fn unwritten_commit(&self) -> Option<HardState> {
+        let commit = self.log.applying().min(self.log.durable());
+        (commit > self.written.commit).then_some(HardState {
+            commit,
+            ..self.written
+        })
+    }
+
     fn effects(&mut self) -> &mut Effects {
         self.effects.get_or_insert_default()
     }

@@ -36,6 +36,7 @@ impl Group {
             self.election_timeout += 1; // a campaign within this tick would split the votes
         } else if self.election_timeout == 1 {
             self.on_election_timeout();
+            self.election_timeout = 1; // the other nodes may have heard the leader a moment longer
         } else {
             self.wake_voters(leader);
         }

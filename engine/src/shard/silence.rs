@@ -8,6 +8,9 @@ use super::Shard;
 use crate::traits::PULSE_PERIOD;
 use crate::types::NodeId;
 
+/// A peer must miss so many pulses, however short the election timeout is.
+const LEAST_PULSES: u32 = 3;
+
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub(super) struct Silence {
@@ -21,11 +24,10 @@ impl<P, R> Shard<P, R> {
     #[doc(hidden)]
     pub fn on_pulses(&mut self, pulses: &BTreeMap<NodeId, u64>) {
         let turn = &mut self.turn;
-        // A peer may have lived for a pulse period after its last frame, and that frame came up to a tick before it was seen.
-        let period = PULSE_PERIOD
+        let least_ticks = (LEAST_PULSES * PULSE_PERIOD)
             .as_nanos()
             .div_ceil(turn.config.tick.as_nanos().max(1));
-        let patience = u128::from(turn.limits.election_ticks) + period - 1;
+        let patience = least_ticks.max(turn.limits.election_ticks.into());
         let Silence { heard, silent } = &mut turn.silence;
         heard.retain(|node, (pulse, _)| pulses.get(node) == Some(pulse));
         silent.clear();

@@ -11,7 +11,7 @@ use super::trio::Trio;
 use super::{COMMAND, voters};
 
 /// The ticks in which a node finds its peer silent.
-const SILENT_TICKS: u32 = 12;
+const SILENT_TICKS: u32 = 11;
 /// The delay of one hop, in thousandths of a tick.
 const NEAR: u64 = 5;
 const FAR: u64 = 200;

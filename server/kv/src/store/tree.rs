@@ -187,12 +187,11 @@ impl Tree {
 
     /// Writes the first manifest.
     pub fn create(&self) -> Result<(), StoreError> {
+        // The library would create this directory after its last sync of the parent.
+        fs::create_dir_all(self.dir.join(VALUES))
+            .map_err(|error| self.failed(storage_error(error)))?;
         self.opened(&mut self.state.lock())?;
         self.caches.syncs.inc_by(syncs::CREATION);
-        // The library does not sync the entry of the value files' directory.
-        self.caches
-            .sync_dir(&self.dir)
-            .map_err(|error| self.failed(storage_error(error)))?;
         self.is_created.store(true, Ordering::Relaxed);
         Ok(())
     }
