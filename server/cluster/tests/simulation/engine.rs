@@ -144,7 +144,7 @@ pub struct Engine {
     pub may_conflict: BTreeSet<GroupId>,
     /// The deleted replicas that the judge has not seen yet, with their values.
     pub removed: Vec<(GroupId, Vec<u64>)>,
-    supervision: Arc<Supervision>,
+    pub supervision: Arc<Supervision>,
     wants_turn: bool,
 }
 

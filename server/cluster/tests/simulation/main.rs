@@ -46,6 +46,7 @@ mod node;
 mod office;
 mod operator;
 mod outcasts;
+mod recoveries;
 mod rollbacks;
 mod settle;
 mod tenants;
@@ -110,6 +111,7 @@ fn the_control_plane_survives_faults_and_operators() {
         "quorum recovery",
         "directory recovery",
         "discard",
+        "group given up",
         "hung node replaced",
         "seat healed",
         "halted replica replaced",
@@ -129,32 +131,6 @@ fn the_control_plane_survives_faults_and_operators() {
             "no seed has a {event}"
         );
     }
-}
-
-/// The outcasts of these recoveries are alive, and meet the new leader before their removal.
-#[test]
-fn a_recovery_beside_its_outcasts_is_no_conflict() {
-    for seed in [537, 798, 813, 1692] {
-        assert!(run(seed).contains_key("quorum recovery"), "seed {seed}");
-    }
-}
-
-/// The survivor is an outcast of a recovery that the directory has never recorded.
-#[test]
-fn an_outcast_that_the_record_counts_can_recover_its_group() {
-    assert!(run(145)["quorum recovery"] >= 2);
-}
-
-/// The survivor has never heard of its group's first leader, so its recovery is a second founding.
-#[test]
-fn a_recovery_from_an_empty_log_comes_to_rest() {
-    assert!(run(1026).contains_key("quorum recovery"));
-}
-
-/// Only a removed voter knows that its removal is committed, and the group has lost another voter since.
-#[test]
-fn a_group_without_a_quorum_keeps_no_leader_by_a_removed_voter() {
-    assert!(run(1256).contains_key("group given up"));
 }
 
 /// The leader of an earlier term has logged the removal of the present one, and another voter is wiped.
