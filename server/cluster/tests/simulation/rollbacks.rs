@@ -10,6 +10,7 @@ use multiraft_logdb::Disk;
 use multiraft_logdb::sim::SimDisk;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{CreateGroupsRequest, DeleteGroupRequest, UpdateClusterRequest};
+use multiraft_server_cluster::is_directory;
 
 use crate::judge::{Judge, OWNER};
 use crate::tenants::Choice;
@@ -115,6 +116,9 @@ impl World {
         let [group] = groups[..] else {
             return; // the planner has chosen another node
         };
+        if is_directory(group.0) {
+            return; // the same, and this replica would be a true second history of the directory
+        }
         let values = self.nodes[&id].engine.values(group);
         self.crash(id);
         let machine = self.machines.remove(&id).unwrap();
