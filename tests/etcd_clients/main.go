@@ -75,7 +75,8 @@ func main() {
 }
 
 func judge(part, endpoints string) []string {
-	ctx, cancel := context.WithTimeout(context.Background(), 6*patience)
+	// This only ends a part that hangs. A part makes thousands of calls, which take minutes on a busy machine.
+	ctx, cancel := context.WithTimeout(context.Background(), 30*patience)
 	defer cancel()
 	all := strings.Split(endpoints, ",")
 	switch part {
