@@ -214,6 +214,7 @@ pub enum SnapshotTask {
     /// Write this state to a file, and forget older ones.
     Save(GroupId, Snapshot, Box<dyn SnapshotView>),
     /// Flush the state, which is to be durable up to the first index, and forget the snapshots before the second one.
+    /// A first index of zero needs no flush.
     Keep(GroupId, Index, Index),
     /// Take this snapshot over into the state machine.
     Restore(GroupId, Snapshot),

@@ -118,7 +118,7 @@ impl Group {
         matches!(wish, Some(Wish::Join(member)) if !self.has_place(member))
     }
 
-    /// One step towards what is wished, at most two in an election timeout.
+    /// One step towards what is wished, at most two in an election timeout unless an event ends the pause.
     pub(super) fn pursue(&mut self) {
         let pause = (self.limits.election_ticks / 2).max(1);
         let Some(pursuit) = self.life.pursuit_mut() else {
