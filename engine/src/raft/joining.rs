@@ -143,11 +143,16 @@ impl Group {
         }
     }
 
-    /// The replica has its group's state, which is what its vote has waited for.
-    pub(super) fn on_state_arrived(&mut self) {
-        if self.wants_to_join()
-            && let Some(pursuit) = self.life.pursuit_mut()
-        {
+    /// The replica has its group's state, or the group has logged its format. Its vote has waited for both.
+    ///
+    /// Otherwise: 1. the join ends, and the node stops; 2. the group has a voter of unknown format; 3. it refuses newer commands.
+    pub(super) fn advance_join(&mut self) {
+        if !self.wants_to_join() {
+            return;
+        }
+        if self.has_news_of_format() {
+            self.tell_format();
+        } else if let Some(pursuit) = self.life.pursuit_mut() {
             pursuit.wait = 0;
             self.pursue();
         }

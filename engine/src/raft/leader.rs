@@ -428,6 +428,9 @@ impl Group {
                 tracing::warn!(group = %self.id, %index, %reason, "configuration change without effect");
             }
         }
+        if change.formats.contains_key(&self.node) {
+            self.advance_join();
+        }
     }
 
     /// Follows a new configuration: other quorums, other peers.

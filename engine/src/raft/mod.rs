@@ -489,7 +489,7 @@ impl Group {
         let lacked_state = self.log.has_pending_snapshot();
         self.log.on_applied(index);
         if lacked_state && !self.log.has_pending_snapshot() {
-            self.on_state_arrived();
+            self.advance_join();
         }
         if let Role::Leader(leader) = &mut self.role {
             leader.give_back_room(index);

@@ -73,6 +73,8 @@ pub struct Progress {
     has_no_room: bool,
     /// Its last acknowledgement was that of an empty log, as after a snapshot that it has ignored.
     pub(super) has_declined: bool,
+    /// A transfer has ended on its own connection, and may have overtaken a request for that state.
+    expects_stale_request: bool,
     /// When it may be sent a snapshot again.
     pub snapshot_retry: Retry,
     /// The highest commit index on its way to the peer.
@@ -144,6 +146,7 @@ impl Progress {
             state_missing: None,
             has_no_room: false,
             has_declined: false,
+            expects_stale_request: false,
             snapshot_retry: Retry::default(),
             sent_commit: Index::ZERO,
             awaited: Index::ZERO,
@@ -292,6 +295,7 @@ impl Progress {
         let is_news = last > self.matched;
         self.has_no_room = false;
         self.has_declined = false;
+        self.expects_stale_request = false;
         if is_news {
             self.matched = last;
             self.next = self.next.max(last.next());
@@ -386,6 +390,9 @@ impl Progress {
     /// do, or it asks again. From zero on: it left and came back, and has nothing more of what it
     /// acknowledged before.
     pub fn on_state_missing(&mut self, from: Index) {
+        if std::mem::take(&mut self.expects_stale_request) && from == Index::ZERO {
+            return; // a joiner that does lack the state asks again at the next heartbeat
+        }
         if !matches!(self.state, ProgressState::Snapshot(_)) {
             self.state_missing = Some(from);
             if from == Index::ZERO {
@@ -410,7 +417,7 @@ impl Progress {
             return;
         }
         match outcome {
-            SnapshotOutcome::Sent => {}
+            SnapshotOutcome::Sent => self.expects_stale_request = true,
             SnapshotOutcome::Failed => self.state = ProgressState::Probe, // from the match again
         }
         self.become_probe();

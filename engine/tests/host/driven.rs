@@ -17,6 +17,22 @@ use super::voters;
 
 pub type Input = ShardInput<u64, u64>;
 
+/// The sender's input when this message has arrived, if it carries a snapshot.
+pub fn completion(envelope: &Envelope) -> Option<Input> {
+    let Message::InstallSnapshot { snapshot } = &envelope.message else {
+        return None;
+    };
+    let sent = Travelling {
+        group: envelope.group,
+        to: envelope.to,
+        index: snapshot.index,
+    };
+    Some(ShardInput::SnapshotSending(
+        sent,
+        SnapshotSending::Completed,
+    ))
+}
+
 /// What the log tells, for the next turn.
 #[derive(Default)]
 struct Marks(Mutex<Vec<u64>>);
@@ -206,15 +222,7 @@ impl Driven {
         let messages = std::mem::take(&mut self.outbox);
         to.inbox.push(ShardInput::Messages(messages));
         for envelope in std::mem::take(&mut self.snapshots) {
-            if let Message::InstallSnapshot { snapshot } = &envelope.message {
-                let sent = Travelling {
-                    group: envelope.group,
-                    to: envelope.to,
-                    index: snapshot.index,
-                };
-                let sent = ShardInput::SnapshotSending(sent, SnapshotSending::Completed);
-                self.inbox.push(sent);
-            }
+            self.inbox.extend(completion(&envelope));
             to.inbox.push(ShardInput::SnapshotReceived(envelope));
         }
     }

@@ -1,12 +1,11 @@
 //! Three driven nodes with incarnations, pulses and a clock.
 
 use multiraft_engine::config::Config;
-use multiraft_engine::raft::message::{Envelope, Message};
+use multiraft_engine::raft::message::Envelope;
 use multiraft_engine::shard::ShardInput;
-use multiraft_engine::snapshot::{SnapshotSending, Travelling};
 use multiraft_engine::types::{GroupId, Moment, NodeId};
 
-use super::driven::{Driven, Input};
+use super::driven::{Driven, Input, completion};
 use super::support::id;
 use super::voters;
 
@@ -28,6 +27,7 @@ fn start(at: usize, incarnation: u64) -> Driven {
     let config = Config {
         incarnation,
         lead_again_ticks: 0,
+        command_format: 2,
         ..Config::new(node_at(at))
     };
     let mut node = Driven::with(config, true);
@@ -105,13 +105,7 @@ impl Trio {
     fn deliver(&mut self, from: usize, mut envelope: Envelope) {
         let to = envelope.to.get() as usize - 1;
         envelope.incarnation = self.incarnations[from];
-        if let Message::InstallSnapshot { snapshot } = &envelope.message {
-            let sent = Travelling {
-                group: envelope.group,
-                to: envelope.to,
-                index: snapshot.index,
-            };
-            let sent = ShardInput::SnapshotSending(sent, SnapshotSending::Completed);
+        if let Some(sent) = completion(&envelope) {
             self.nodes[from].inbox.push(sent);
             self.nodes[to]
                 .inbox

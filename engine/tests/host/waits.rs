@@ -2,7 +2,7 @@
 
 use std::sync::mpsc;
 
-use multiraft_engine::raft::message::Message;
+use multiraft_engine::raft::message::{AppendResponse, Envelope, Message};
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::types::{GroupId, Index, Term};
 
@@ -149,4 +149,49 @@ fn a_restored_file_is_deleted_without_a_flush() {
     assert_eq!(joiner.flushing, [(GroupId(3), Index::ZERO)]);
     assert_eq!(joiner.deleted_before, leader.deleted_before);
     assert!(leader.flushing[0].1 > Index::ZERO);
+}
+
+/// The third node has left group 3.
+fn pair() -> Trio {
+    let mut trio = Trio::resting(&groups(1));
+    trio.give(2, ShardInput::Leave(GroupId(3), Box::new(drop)));
+    trio.pass(30);
+    assert_eq!(trio.nodes[0].status()[0].membership.members.len(), 2);
+    trio.wipe();
+    trio.pass(5);
+    trio
+}
+
+#[test]
+fn a_new_member_reports_its_format_before_it_votes() {
+    let mut trio = pair();
+    assert_eq!(ticks_to_rejoin(&mut trio, GroupId(3)), 0);
+    assert_eq!(trio.nodes[0].status()[0].membership.usable_format(), 2);
+}
+
+#[test]
+fn a_request_that_its_snapshot_has_overtaken_starts_no_second_transfer() {
+    let mut trio = pair();
+    trio.give(
+        2,
+        ShardInput::Join(GroupId(3), voters([1, 2, 3]), Box::new(drop)),
+    );
+    let is_request = |it: &&Envelope| {
+        matches!(
+            it.message,
+            Message::AppendResponse(AppendResponse::StateMissing { .. })
+        )
+    };
+    let (mut request, mut transfers) = (None, 0);
+    while trio.hop(0) > 0 {
+        let [leader, _, joiner] = &mut trio.nodes;
+        if let Some(sent) = joiner.outbox.iter().find(is_request) {
+            request = Some(sent.clone());
+        }
+        if !leader.snapshots.is_empty() {
+            transfers += 1;
+            joiner.outbox.extend(request.take());
+        }
+    }
+    assert_eq!(transfers, 1);
 }
