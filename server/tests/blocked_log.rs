@@ -1,6 +1,6 @@
 //! A node whose standard error is a full pipe.
 
-use std::io::{PipeReader, PipeWriter, Read, Write};
+use std::io::{PipeReader, PipeWriter, Write};
 
 use rustix::fs::{OFlags, fcntl_setfl};
 
@@ -32,15 +32,16 @@ fn terminate(node: &Running) {
 async fn a_node_serves_meanwhile_and_writes_its_lines_before_it_exits() {
     let cluster = Cluster::new(1);
     let node = &cluster.nodes[0];
-    let (mut reader, writer) = full_pipe();
+    let (reader, writer) = full_pipe();
     let running = Running::spawn(node.command().stderr(writer));
     until_page(node, "/metrics", "multiraft_dropped_audit_lines_total 0").await;
     cluster.bootstrap(1).await;
     put_soon(node, 1, "key", "value").await;
 
     terminate(&running);
-    let mut log = String::new();
-    reader.read_to_string(&mut log).unwrap();
+    let reading = std::thread::spawn(|| std::io::read_to_string(reader).unwrap());
+    assert!(running.ended().is_some());
+    let log = reading.join().unwrap();
     for text in ["ready", "Bootstrap", "stopping"] {
         assert!(log.contains(text), "{}", log.trim());
     }

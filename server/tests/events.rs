@@ -210,6 +210,8 @@ async fn all_fourteen_kinds_tell_what_really_happened() {
     watchers[3] = Watcher::start(&cluster.nodes[3]).await;
     let [first, fourth] = [0, 3].map(|at| &cluster.nodes[at]);
     add(&[first], GROUP, fourth, "member");
+    let completed = |kind: &Kind| sending(4)(kind).filter(|(what, _)| *what == "completed");
+    watchers[0].first("a whole transfer", completed).await;
     let sent = watchers[0].all(sending(4));
     let pairs = sent
         .chunks(2)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::support::cli::{multiraft, until};
 use crate::support::load::{Load, put_soon};
-use crate::support::{Cluster, Process, group_status, overview, put, to_group, wait};
+use crate::support::{Cluster, Process, group_status, overview, put, retried, to_group, wait};
 use multiraft_proto::admin::NodeCondition;
 use multiraft_proto::admin::StatusRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
@@ -191,7 +191,7 @@ async fn delete(node: &Process) {
         ..DeleteRangeRequest::default()
     };
     let mut client = KvClient::new(node.channel().await);
-    client.delete_range(to_group(1, delete)).await.unwrap();
+    retried(async || client.delete_range(to_group(1, delete.clone())).await).await;
 }
 
 /// Waits until a put at the node has this outcome.
@@ -228,13 +228,14 @@ async fn puts_leave_the_reserve_of_a_needed_voter_to_deletions() {
     }
     survivors[0].until_logged("changed to DISK_FULL: it refuses puts");
     survivors[1].until_logged("groups that refuse puts, because their quorum needs a full disk: 1");
-    let problems = overview(&survivors[1]).await.problems;
-    assert!(
-        problems
+    wait::until("the overview names the cause", async || {
+        let problems = overview(&survivors[1]).await.problems;
+        let is_named = problems
             .iter()
-            .any(|problem| problem.group_id == 1 && problem.title.ends_with("disk space")),
-        "{problems:?}"
-    );
+            .any(|problem| problem.group_id == 1 && problem.title.ends_with("disk space"));
+        wait::require(is_named, problems)
+    })
+    .await;
     drop(ballast);
     for node in survivors {
         put_gives(node, Ok(())).await;

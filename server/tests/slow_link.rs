@@ -150,6 +150,8 @@ async fn a_snapshot_over_a_slow_link_that_breaks_twice_arrives_once() {
         _ => None,
     };
     let index = group_status(a, 1).await.unwrap().snapshot_index;
+    let completed = |kind: &Kind| of_group(kind).filter(|(what, _)| *what == "completed");
+    sender.first("the transfer's end", completed).await;
     assert_eq!(
         sender.all(of_group),
         [("started", index), ("completed", index)]

@@ -7,6 +7,7 @@ The node's series must also count the syncs that strace sees.
 import contextlib
 import re
 import signal
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -108,17 +109,24 @@ def test():
     def join(group):
         return three.ask("group", "join", group, *members)
 
-    def try_join(group):
-        with contextlib.suppress(AssertionError):
-            run(PROGRAM, "group", "join", group, "--endpoint", three.api, "--timeout=3s", *members)
+    def try_join(group, cut):
+        while not cut.is_set():
+            with contextlib.suppress(AssertionError):
+                run(PROGRAM, "group", "join", group, "--endpoint", three.api, "--timeout=3s", *members)
+                return
 
     three.kill()
     three.move_to(three.volume / "second")
     three.start()
     for first in 0, 12:
+        cut = threading.Event()
         with ThreadPoolExecutor(12) as pool:
-            pool.map(try_join, GROUPS[first : first + 12])
-            until("a restore has begun", lambda first=first: len(three.files("kv/groups/*")) > first)
+            for group in GROUPS[first : first + 12]:
+                pool.submit(try_join, group, cut)
+            try:
+                until("a restore has begun", lambda first=first: len(three.files("kv/groups/*")) > first)
+            finally:
+                cut.set()
             three.cut_power()
         three.start()
     for_all(join)

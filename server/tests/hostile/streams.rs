@@ -197,7 +197,9 @@ async fn a_tenant_does_not_flood_the_audit() {
         .move_leader(to_group(2, MoveLeaderRequest { target_id: 1 }))
         .await
         .unwrap();
-    let lines = node.log().matches("MoveLeader").count() as u64;
+    let count = || node.log().matches("MoveLeader").count() as u64;
+    until("the audit has the calls", || (count() >= 2, node.log())).await;
+    let lines = count();
     assert!(
         (2..70 + 3 * begin.elapsed().as_secs()).contains(&lines),
         "{lines}"
