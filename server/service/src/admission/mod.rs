@@ -134,12 +134,11 @@ impl Admission {
                 .max(usize::try_from(by_memory).unwrap_or(usize::MAX))
         });
         let shares = MemoryShares::of(&settings, process::memory_limit());
+        let responses = ResponseBudget::new(limits.answer_bytes);
         // A gate without a node may have limits that are not those of its settings.
-        let large_response = if shares.clients == *limits {
-            shares.large_response
-        } else {
-            0
-        };
+        if shares.clients == *limits {
+            responses.resize_large(shares.large_response, shares.large_deposit);
+        }
         Arc::new(Self {
             limits: *limits,
             // `--request-memory` sizes two pools: bytes on the wire by address, and decoded requests by group.
@@ -153,7 +152,7 @@ impl Admission {
             counts: CountsByGroup::default(),
             tenants: Arc::new(Tenants::new(limits.request_bytes)),
             audited_calls: ConcurrencyLimit::new(MOST_AUDITED_CALLS),
-            responses: ResponseBudget::with_large(limits.answer_bytes, large_response),
+            responses,
             growth: Growth::default(),
             identity_lookups: ConcurrencyLimit::new(MOST_IDENTITY_LOOKUPS),
             expensive_writes: ConcurrencyLimit::new(MOST_EXPENSIVE_WRITES),
@@ -170,10 +169,13 @@ impl Admission {
     }
 
     /// Changes the budgets for the bytes of requests and responses.
-    pub fn resize(&self, limits: &ClientLimits) {
+    pub fn resize(&self, shares: &MemoryShares) {
+        let limits = &shares.clients;
         self.connections.resize(limits.request_bytes);
         self.tenants.resize(limits.request_bytes);
         self.responses.resize(limits.answer_bytes);
+        self.responses
+            .resize_large(shares.large_response, shares.large_deposit);
     }
 }
 

@@ -5,9 +5,11 @@
 //! No single group gets all of it.
 //!
 //! A read that exceeds its group's whole share moves to a second budget, which grows with the node's memory. Smaller responses
-//! never use that one, so unread ones keep a node small on any machine.
+//! never use that one, so unread ones keep a node small on any machine. A node without memory for both budgets takes a deposit
+//! from the first for such a read.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -40,6 +42,8 @@ pub struct ResponseBudget {
     reserve: Arc<Budget<GroupId>>,
     /// For reads that exceed a group's share of `all`.
     large: Arc<Budget<GroupId>>,
+    /// The bytes of `all` that such a read holds too.
+    deposit_bytes: Arc<AtomicUsize>,
     /// One read of each group is in the node's queue, `None`. The others wait in that of their group.
     queues: Arc<ConcurrencyLimit<Option<GroupId>>>,
     moments: Moments,
@@ -47,12 +51,21 @@ pub struct ResponseBudget {
 
 /// Goes with an answer as long as it is here: in its extensions, then with its bytes.
 #[derive(Debug, Clone)]
-pub struct ResponseReservation(Arc<(Reservation<GroupId>, Progress)>);
+pub struct ResponseReservation(Arc<Held>);
+
+#[derive(Debug)]
+struct Held {
+    share: Reservation<GroupId>,
+    progress: Progress,
+    _deposit: Option<Reservation<GroupId>>,
+}
 
 impl ResponseReservation {
     /// The extension for [`super::progress::track`], if the response is large.
     pub(super) fn progress(&self) -> Option<Progress> {
-        let (share, progress) = &*self.0;
+        let Held {
+            share, progress, ..
+        } = &*self.0;
         (share.amount() > PIECE_BYTES).then(|| progress.clone())
     }
 }
@@ -64,20 +77,24 @@ pub struct PartialResponse {
     bytes: usize,
     /// The limit of `share`.
     most: usize,
-    /// The empty share that replaces it beyond that limit, and its higher limit.
-    large: Option<(Reservation<GroupId>, usize)>,
+    /// The room beyond that limit.
+    large: Option<LargeRoom>,
+    deposit: Option<Reservation<GroupId>>,
+}
+
+struct LargeRoom {
+    /// It is empty until it replaces the response's share.
+    share: Reservation<GroupId>,
+    most: usize,
+    deposit_bytes: usize,
 }
 
 impl ResponseBudget {
     /// With so many bytes for all.
     pub fn new(bytes: usize) -> Self {
-        Self::with_large(bytes, 0)
-    }
-
-    /// The same, with further room for one read of `large_bytes`.
-    pub(crate) fn with_large(bytes: usize, large_bytes: usize) -> Self {
         Self {
-            large: Budget::new(large_bytes + large_bytes / 3),
+            large: Budget::new(0),
+            deposit_bytes: Arc::default(),
             all: Budget::with_floor(bytes, FLOOR_BYTES),
             reserve: Budget::with_floor(bytes / 4, WRITE_BYTES),
             queues: Arc::new(ConcurrencyLimit::new(1)),
@@ -88,6 +105,12 @@ impl ResponseBudget {
     pub(super) fn resize(&self, bytes: usize) {
         self.all.resize(bytes);
         self.reserve.resize(bytes / 4);
+    }
+
+    /// Sets the further room for one read of `bytes`.
+    pub(super) fn resize_large(&self, bytes: usize, deposit_bytes: usize) {
+        self.deposit_bytes.store(deposit_bytes, Ordering::Relaxed);
+        self.large.resize(bytes + bytes / 3);
     }
 
     fn progress(&self, group: GroupId) -> Progress {
@@ -103,6 +126,7 @@ impl ResponseBudget {
             bytes: 0,
             most: self.all.most(),
             large: None,
+            deposit: None,
         }
     }
 
@@ -110,7 +134,11 @@ impl ResponseBudget {
     pub(crate) fn begin_read(&self, group: GroupId) -> PartialResponse {
         let most = self.large.most();
         PartialResponse {
-            large: (most > self.most()).then(|| (self.large.nothing(group), most)),
+            large: (most > self.most()).then(|| LargeRoom {
+                share: self.large.nothing(group),
+                most,
+                deposit_bytes: self.deposit_bytes.load(Ordering::Relaxed),
+            }),
             ..self.begin(group)
         }
     }
@@ -187,10 +215,11 @@ impl ResponseBudget {
         let bytes = response.encoded_len();
         let held = match self.hold(group, bytes) {
             Ok(held) => held,
-            Err(_) => Some(ResponseReservation(Arc::new((
-                self.reserve.take(group, bytes)?,
-                self.progress(group),
-            )))),
+            Err(_) => Some(ResponseReservation(Arc::new(Held {
+                share: self.reserve.take(group, bytes)?,
+                progress: self.progress(group),
+                _deposit: None,
+            }))),
         };
         Some(counted(response, held))
     }
@@ -220,16 +249,13 @@ impl PartialResponse {
     }
 
     fn limit(&self) -> usize {
-        self.large.as_ref().map_or(self.most, |(_, most)| *most)
+        self.large.as_ref().map_or(self.most, |large| large.most)
     }
 
     /// Large answers leave room for their group's gets.
     fn reserve(&mut self, bytes: usize) -> bool {
-        if bytes > self.most {
-            let Some(large) = self.large.take_if(|(share, _)| share.grow_to(bytes)) else {
-                return false;
-            };
-            (self.share, self.most) = large;
+        if bytes > self.most && !self.move_to_large(bytes) {
+            return false;
         }
         let headroom = if bytes > WRITE_BYTES {
             (self.most - bytes).min(self.most / 64)
@@ -237,6 +263,24 @@ impl PartialResponse {
             0
         };
         self.share.grow_leaving(bytes, headroom)
+    }
+
+    /// Takes both the large room and the deposit, or neither.
+    fn move_to_large(&mut self, bytes: usize) -> bool {
+        let fits = |large: &mut LargeRoom| {
+            let has_both = large.share.grow_to(bytes) && self.share.grow_to(large.deposit_bytes);
+            if !has_both {
+                large.share.shrink_to(0);
+            }
+            has_both
+        };
+        let Some(large) = self.large.take_if(fits) else {
+            return false;
+        };
+        self.share.shrink_to(large.deposit_bytes);
+        self.deposit = Some(std::mem::replace(&mut self.share, large.share));
+        self.most = large.most;
+        true
     }
 
     /// The size to wait for after [`Self::add`] has failed. `None`: no room is large enough.
@@ -264,8 +308,13 @@ impl PartialResponse {
     /// The answer is whole.
     pub fn end(mut self) -> Option<ResponseReservation> {
         self.share.shrink_to(self.bytes);
-        (self.bytes >= UNIT_BYTES)
-            .then(|| ResponseReservation(Arc::new((self.share, self.progress))))
+        (self.bytes >= UNIT_BYTES).then(|| {
+            ResponseReservation(Arc::new(Held {
+                share: self.share,
+                progress: self.progress,
+                _deposit: self.deposit,
+            }))
+        })
     }
 }
 
@@ -357,9 +406,26 @@ mod tests {
         assert!(answers.room_for(GROUP, 1).is_some());
     }
 
+    #[test]
+    fn a_large_read_holds_its_deposit_until_the_client_has_it() -> Result<(), Status> {
+        let answers = ResponseBudget::new(16 * MIB);
+        answers.resize_large(19 * MIB, 8 * MIB);
+        let [mut refused, mut large] = [(); 2].map(|()| answers.begin_read(GROUP));
+        let other = answers.hold(GroupId(2), 5 * MIB)?;
+        assert!(!refused.add(19 * MIB) && refused.wanted().is_some());
+        drop(other);
+        assert!((0..19).all(|_| large.add(MIB)));
+        let unread = large.end();
+        answers.hold(GroupId(2), 4 * MIB)?;
+        answers.hold(GroupId(2), 5 * MIB).unwrap_err();
+        drop(unread);
+        answers.hold(GroupId(2), 12 * MIB).map(drop)
+    }
+
     #[tokio::test]
     async fn a_read_beyond_its_share_waits_for_the_room_of_large_ones() -> Result<(), Status> {
-        let answers = ResponseBudget::with_large(16 * MIB, 30 * MIB);
+        let answers = ResponseBudget::new(16 * MIB);
+        answers.resize_large(30 * MIB, 0);
         let [mut first, mut second, mut small] = [(); 3].map(|()| answers.begin_read(GROUP));
         assert!((0..30).all(|_| first.add(MIB)));
         assert!(!first.add(1) && first.wanted().is_none());

@@ -31,6 +31,8 @@ pub(crate) struct MemoryShares {
     pub clients: ClientLimits,
     /// One response that is too large for the budget in `clients`. It takes twice its size while it is encoded.
     pub large_response: usize,
+    /// The part of the budget in `clients` that such a response blocks, because the memory does not suffice for both.
+    pub large_deposit: usize,
 }
 
 impl MemoryShares {
@@ -47,9 +49,10 @@ impl MemoryShares {
         let limit = machine_bytes.unwrap_or(u64::MAX);
         // A smaller buffer refuses requests, so by default the buffers get all memory that is not in use.
         // A response takes twice its size while it is encoded.
+        let unused = limit.saturating_sub(BASE_BYTES + index_bytes);
         let for_responses = match settings.memory {
             Some(_) => total / 8,
-            None => limit.saturating_sub(BASE_BYTES + index_bytes) / 3,
+            None => unused / 3,
         };
         let is_given = |flag| settings.given_budgets.contains(&flag);
         let buffer = |flag, bytes: u64, share: u64| match bytes {
@@ -66,12 +69,19 @@ impl MemoryShares {
         let spare = total / 8 - (4 << 20);
         let has_spare = limits.answer_bytes as u64 == DEFAULT_BUFFER_BYTES
             && spare > DEFAULT_BUFFER_BYTES * 3 / 4;
+        let answer_bytes = buffer("answer-memory", limits.answer_bytes as u64, for_responses);
+        let is_lowered = settings.memory.is_none() && answer_bytes < limits.answer_bytes;
+        let (large_response, large_deposit) = if is_lowered {
+            let most = DEFAULT_BUFFER_BYTES * 3 / 4;
+            (size(most.min(unused / 5 * 2)), answer_bytes / 2)
+        } else if has_spare {
+            (size(spare.min(MOST_RESPONSE_BYTES)), 0)
+        } else {
+            (0, 0)
+        };
         Self {
-            large_response: if has_spare {
-                size(spare.min(MOST_RESPONSE_BYTES))
-            } else {
-                0
-            },
+            large_response,
+            large_deposit,
             machine: total / 2,
             entry_cache: size((total / 512).clamp(2 << 20, 64 << 20)),
             applying: size((total / 32).min(64 << 20)),
@@ -82,7 +92,7 @@ impl MemoryShares {
                     limits.request_bytes as u64,
                     for_responses / 2,
                 ),
-                answer_bytes: buffer("answer-memory", limits.answer_bytes as u64, for_responses),
+                answer_bytes,
                 calls,
                 ..limits
             },
@@ -120,6 +130,17 @@ mod tests {
             MemoryShares::of(&settings, None).clients,
             settings.config.limits
         );
+    }
+
+    #[test]
+    fn a_lowered_budget_leaves_room_for_one_large_response() {
+        for (limit_mib, index_mib, want_mib) in [(256, 96, 32), (512, 0, 172), (768, 0, 192)] {
+            let settings = NodeSettings::default();
+            let all = MemoryShares::beside(&settings, Some(limit_mib << 20), index_mib << 20);
+            assert_eq!(all.large_response >> 20, want_mib);
+            let at_once = 2 * all.large_response + all.clients.answer_bytes - all.large_deposit;
+            assert!(BASE_BYTES + at_once as u64 <= (limit_mib - index_mib) << 20);
+        }
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub(crate) async fn watch(node: NodeParts) {
         }
 
         let shares = MemoryShares::beside(&admission.settings, limit.bytes, memory.index_bytes);
-        admission.resize(&shares.clients);
+        admission.resize(&shares);
 
         let interval = Duration::from_millis(memory.room_bytes() / GROWTH_BYTES_PER_MILLISECOND);
         tokio::time::sleep(interval.clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL)).await;
