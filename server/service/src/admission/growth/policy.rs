@@ -85,6 +85,26 @@ impl Memory {
     }
 }
 
+/// The size up to which a group goes on even without room. Such groups share an eighth of the capacity.
+///
+/// Each has its equal part of that. Large indexes need no part, so the groups that they dwarf may use all of it while the kernel
+/// has memory. Otherwise: 1. large groups grow in turns; 2. they return together, and take all room; 3. a bystander stops.
+fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
+    let shared = memory.capacity_bytes() / 8;
+    let resident = groups.iter().filter(|it| it.resident_bytes > 0);
+    let equal_part = shared / resident.clone().count().max(1) as u64;
+
+    let largest = groups.iter().map(|it| it.loaded_bytes).max().unwrap_or(0);
+    let dwarfed_bytes = shared.min(largest / 8);
+    let dwarfed = resident.filter(|it| it.loaded_bytes <= dwarfed_bytes);
+    let used: u64 = dwarfed.map(|it| it.resident_bytes).sum();
+    if used <= shared && memory.available_bytes > memory.limit_bytes / 16 {
+        equal_part.max(dwarfed_bytes)
+    } else {
+        equal_part
+    }
+}
+
 /// The next verdict. An unloaded index is judged as if it were loaded, and does not count against other groups.
 ///
 /// Otherwise: 1. a stopped group becomes idle, and is unloaded; 2. its stop ends; 3. it grows a little with each load.
@@ -92,9 +112,7 @@ pub(crate) fn decide(memory: Memory, groups: &[Footprint], before: &Verdict) -> 
     let capacity = memory.capacity_bytes();
     // A state ends only with this much further room, so that it does not flap.
     let hysteresis = |holds: bool| if holds { capacity / 32 } else { 0 };
-    // Small groups go on even without room. Together they take at most an eighth of the capacity.
-    let in_memory = groups.iter().filter(|it| it.resident_bytes > 0).count();
-    let small_bytes = capacity / 8 / in_memory.max(1) as u64;
+    let small_bytes = exempt_bytes(memory, groups);
 
     let tenants = groups.iter().filter(|it| !is_directory(it.group.0));
     let mut stops = Stops::new();

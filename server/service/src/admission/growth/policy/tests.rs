@@ -207,3 +207,14 @@ fn unloaded_indexes_that_would_not_fit_together_cause_a_warning() {
         assert_eq!(node.verdict.warning.is_some(), warns);
     }
 }
+
+#[test]
+fn large_indexes_that_return_together_stop_no_bystander_while_the_kernel_has_memory() {
+    let mut node = Node::new(256, [70 * MIB, 70 * MIB, 8 * MIB, 4 * MIB, 1024]);
+    assert_eq!(node.stopped(), [1, 2]);
+    node.other_bytes = 90 * MIB;
+    assert_eq!(node.stopped(), [1, 2, 3, 4]);
+    node.other_bytes = 40 * MIB;
+    node.resize(3, 7 * MIB);
+    assert_eq!(node.stopped(), [1, 2, 3, 4], "they exceed their share");
+}
