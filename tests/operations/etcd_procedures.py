@@ -77,6 +77,8 @@ def grow(cluster):
     for name in 'etcd_server_version{server_version="3.7.', "etcd_server_id{", "etcd_server_slow_apply_total", "process_start_time_seconds":
         assert f"\n{name}" in page, name
     yield "checks", checks(one, "/readyz?verbose", "/livez?verbose=1", "/livez/serializable_read", "/readyz/data_corruption", "/readyz/x")
+    pages = "/health", "/livez", "/readyz", "/readyz/data_corruption", "/version", "/metrics"
+    yield "methods", [one.client.page(path, method)[0] for path in pages for method in ("OPTIONS", "POST")]
     add([one, two], two, "--learner")
     yield "a learner's checks", checks(two, "/readyz/non_learner", "/readyz?exclude=linearizable_read", "/livez")
     one.ctl("member", "promote", one.id_of(two))

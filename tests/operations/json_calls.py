@@ -34,8 +34,8 @@ class Endpoint:
         link.request(method, path, body, self.headers)
         return link.getresponse()
 
-    def page(self, path):
-        with self.open("GET", path) as response:
+    def page(self, path, method="GET"):
+        with self.open(method, path) as response:
             return response.status, response.read().decode()
 
     def attempt(self, path, body):

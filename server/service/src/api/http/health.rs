@@ -10,7 +10,7 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{MethodFilter, any, on};
 use multiraft_engine::types::GroupId;
 use multiraft_proto::admin::NodeCondition;
 use multiraft_proto::etcdserverpb::AlarmType;
@@ -24,6 +24,9 @@ use crate::config::Role;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 use crate::groups::route::{PortGroup, metadata_of};
+
+/// A load balancer may check with `OPTIONS`. `GET` includes `HEAD`.
+const METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
 
 /// The pages, for a node behind this gate.
 pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
@@ -45,14 +48,14 @@ pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
             }
         };
     Router::new()
-        .route("/version", get(version))
-        .route("/health", get(health::<B>))
-        .route("/livez", get(livez::<B>))
-        .route("/readyz", get(readyz::<B>))
-        .route("/livez/{check}", get(livez::<B>))
-        .route("/readyz/{check}", get(readyz::<B>))
-        .route("/healthz", get(livez::<B>))
-        .route("/metrics", get(page))
+        .route("/version", on(METHODS, version))
+        .route("/health", on(METHODS, health::<B>))
+        .route("/livez", on(METHODS, livez::<B>))
+        .route("/readyz", on(METHODS, readyz::<B>))
+        .route("/livez/{check}", on(METHODS, livez::<B>))
+        .route("/readyz/{check}", on(METHODS, readyz::<B>))
+        .route("/healthz", on(METHODS, livez::<B>))
+        .route("/metrics", any(page))
         .with_state(gate)
 }
 
