@@ -9,6 +9,7 @@ mod first_use;
 mod recovery;
 mod rollbacks;
 mod seats;
+mod zones;
 
 use std::path::Path;
 use std::process::{Command, Stdio};

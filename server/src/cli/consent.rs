@@ -5,9 +5,10 @@ use std::io::{IsTerminal, stderr, stdin};
 
 use multiraft_proto::admin::GroupStatus;
 use multiraft_proto::cluster::ListGroupsRequest;
+use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::node::member_config::Role;
 use multiraft_server_client::cluster::Directory;
-use multiraft_server_client::text::group_label;
+use multiraft_server_client::text::{group_label, groups};
 use multiraft_server_client::{Client, GroupRef};
 
 use super::{Failure, print_note};
@@ -34,9 +35,17 @@ pub(super) fn warn(risks: &BTreeSet<String>) {
 }
 
 /// A fourth or sixth voter or zone survives no further failure, so its loss is no risk.
+fn is_weaker(before: usize, after: usize) -> bool {
+    after < before && (after < 3 || after.div_ceil(2) < before.div_ceil(2))
+}
+
 fn fewer(group: &str, unit: &str, before: usize, after: usize) -> Option<String> {
-    let is_weaker = after < before && (after < 3 || after.div_ceil(2) < before.div_ceil(2));
-    is_weaker.then(|| format!("group {group} goes from {before} {unit} to {after}"))
+    is_weaker(before, after).then(|| format!("group {group} goes from {before} {unit} to {after}"))
+}
+
+fn count_zones(directory: &Directory, ids: &[u32]) -> usize {
+    let nodes = directory.nodes().filter(|node| ids.contains(&node.node_id));
+    nodes.map(|node| &node.zone).collect::<BTreeSet<_>>().len()
 }
 
 /// The risks of another number of voters. An empty `destination` leaves their nodes to the planner.
@@ -47,14 +56,36 @@ pub(super) async fn placement(
     destination: &[u32],
 ) -> Result<BTreeSet<String>, Failure> {
     let (record, name) = (directory.group(group).await?.0, group.to_string());
-    let zones = |ids: &[u32]| {
-        let nodes = directory.nodes().filter(|node| ids.contains(&node.node_id));
-        nodes.map(|node| &node.zone).collect::<BTreeSet<_>>().len()
-    };
+    let zones = |ids| count_zones(directory, ids);
     let spread = fewer(&name, "zones", zones(&record.nodes), zones(destination));
     let spread = spread.filter(|_| !destination.is_empty());
     let count = fewer(&name, "voters", record.voters as usize, voters);
     Ok(count.or(spread).into_iter().collect())
+}
+
+/// The risk that a node's groups find fewer zones without it.
+pub(super) async fn lost_zone(
+    directory: &Directory,
+    node: u32,
+) -> Result<BTreeSet<String>, Failure> {
+    let staying: Vec<_> = directory
+        .nodes()
+        .filter(|it| it.node_id != node && matches!(it.wish(), Wish::Active | Wish::Maintenance))
+        .map(|it| it.node_id)
+        .collect();
+    let left = count_zones(directory, &staying);
+    let mut weakened = directory.list(ListGroupsRequest::default()).await?.groups;
+    weakened.retain(|group| {
+        group.nodes.contains(&node) && is_weaker(count_zones(directory, &group.nodes), left)
+    });
+    if weakened.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    Ok([format!(
+        "without node {node}, the number of zones falls to {left} for {}: first add a node in its zone",
+        groups(weakened.len())
+    )]
+    .into())
 }
 
 /// The risk of taking a node's vote in a group.

@@ -64,6 +64,7 @@ pub(in crate::cli) async fn decommission(
         ..Changed::default()
     };
     if changed.nodes.is_empty() {
+        consent::ask(what, &consent::lost_zone(&directory, args.node()).await?)?;
         let request = UpdateNodeRequest {
             node_id: args.node(),
             wish: Wish::Leaving.into(),
