@@ -41,6 +41,7 @@ mod net;
 pub mod node;
 mod operations;
 mod peers;
+mod spawning;
 mod tasks;
 pub mod telemetry;
 pub mod transcode;

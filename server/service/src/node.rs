@@ -55,6 +55,7 @@ use crate::groups::{Backend, Gate, NodeInfo, NodeParts, condition};
 use crate::net::listener::Listener;
 use crate::net::{forward, group_ports};
 use crate::operations::Operations;
+use crate::spawning::SpawnBoxed;
 use crate::tasks::{auto_compaction, clocks, corruption, log_size, memory, saturation, scrub};
 use crate::telemetry::process;
 use crate::telemetry::traces::otlp;
@@ -220,8 +221,8 @@ impl Node {
         let events = Arc::new(EventHub::new(config.node).with_incarnation(log.incarnation()));
         events.left_to(left_groups(&log, config.node));
         let mut waking = JoinSet::new();
-        waking.spawn(events.waking());
-        waking.spawn(forward::decline_calls(transport.tunnels()));
+        waking.spawn_boxed(events.waking());
+        waking.spawn_boxed(forward::decline_calls(transport.tunnels()));
         let parts = Parts {
             log: log.clone(),
             transport: transport.clone(),
@@ -272,12 +273,12 @@ impl Node {
         operations.agent.spawn(&mut watching);
         let compared = clocks::spawn(&parts, &mut watching);
         let shipping = backup::Shipping::start(operations.shipper.clone().zip(closer), compared);
-        watching.spawn(peers::serve(reporter));
-        watching.spawn(console.clone().keep_history());
-        watching.spawn(driver::run(parts.clone(), health.clone()));
+        watching.spawn_boxed(peers::serve(reporter));
+        watching.spawn_boxed(console.clone().keep_history());
+        watching.spawn_boxed(driver::run(parts.clone(), health.clone()));
         let toll = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
         let mut port = Listener::new(api, tls, process::files_for_clients(), toll);
-        watching.spawn(group_ports::keep(parts.clone(), port.doors()));
+        watching.spawn_boxed(group_ports::keep(parts.clone(), port.doors()));
         doors::open(&settings, &mut port, &mut watching).await?;
         let server = serve(&operations, health_service, page, console, port, stopped)?;
         let about = &parts.about;
@@ -375,33 +376,33 @@ fn set_limits(node: &NodeParts, config: &Config) {
 fn watch(node: &NodeParts, config: &Config, collector: Option<Channel>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     if let Some(certificates) = node.certificates.clone() {
-        tasks.spawn(certificates.renew_forever());
+        tasks.spawn_boxed(certificates.renew_forever());
     }
-    tasks.spawn(auto_compaction::compact_by_policy(
+    tasks.spawn_boxed(auto_compaction::compact_by_policy(
         node.gate.clone(),
         config.retention,
     ));
     if let Some(collector) = collector {
         let (gate, id) = (node.gate.clone(), config.node);
-        tasks.spawn(async move { otlp::export(&gate.tenants().traces, id, collector).await });
+        tasks.spawn_boxed(async move { otlp::export(&gate.tenants().traces, id, collector).await });
     }
     let gate = node.gate.clone();
-    tasks.spawn(async move { gate.tenants().tend().await });
+    tasks.spawn_boxed(async move { gate.tenants().tend().await });
     let (gate, is_saturated) = (
         node.gate.clone(),
         saturation::probe(node.host.clone(), &node.log),
     );
-    tasks.spawn(async move { gate.tenants().share_fairly(is_saturated).await });
+    tasks.spawn_boxed(async move { gate.tenants().share_fairly(is_saturated).await });
     let (host, log, events) = (node.host.clone(), node.log.clone(), node.events.clone());
-    tasks.spawn(crate::tasks::waiting_snapshots::report(Arc::clone(&host)));
-    tasks.spawn(log_size::bound(host, log, events, config.snapshot_bytes));
+    tasks.spawn_boxed(crate::tasks::waiting_snapshots::report(Arc::clone(&host)));
+    tasks.spawn_boxed(log_size::bound(host, log, events, config.snapshot_bytes));
     let gate = node.gate.clone();
-    tasks.spawn(async move { gate.backend().keep_directory().await });
-    tasks.spawn(memory::watch(node.clone()));
+    tasks.spawn_boxed(async move { gate.backend().keep_directory().await });
+    tasks.spawn_boxed(memory::watch(node.clone()));
     let interval = node.gate.settings().scrub_interval;
-    tasks.spawn(scrub::mend(node.gate.backend().clone(), interval));
-    tasks.spawn(Arc::clone(node.gate.backend()).end_replays());
-    tasks.spawn(corruption::watch(
+    tasks.spawn_boxed(scrub::mend(node.gate.backend().clone(), interval));
+    tasks.spawn_boxed(Arc::clone(node.gate.backend()).end_replays());
+    tasks.spawn_boxed(corruption::watch(
         node.gate.clone(),
         config.corrupt_check_time,
     ));

@@ -38,6 +38,7 @@ use self::feed::Feed;
 use self::records::RecordsFeed;
 use crate::config::{BackupSettings, NodeSettings};
 use crate::groups::{Backend, NodeParts};
+use crate::spawning::SpawnBoxed;
 
 /// Uploads at a time. Each holds one part of its object in memory.
 const UPLOADS: usize = 16;
@@ -162,9 +163,9 @@ impl Shipper {
 
     async fn run(self: Arc<Self>, _closer: Closer, mut stop: oneshot::Receiver<()>) {
         let (mut tasks, mut farewells) = (JoinSet::new(), JoinSet::new());
-        tasks.spawn(Arc::clone(&self).keep_beating());
-        tasks.spawn(Arc::clone(&self).ship_records());
-        tasks.spawn(Arc::clone(&self).thin_records());
+        tasks.spawn_boxed(Arc::clone(&self).keep_beating());
+        tasks.spawn_boxed(Arc::clone(&self).ship_records());
+        tasks.spawn_boxed(Arc::clone(&self).thin_records());
         loop {
             while tasks.try_join_next().is_some() {}
             while farewells.try_join_next().is_some() {}
@@ -194,7 +195,7 @@ impl Shipper {
             return;
         }
         for (feed, _) in self.feeds.lock().values() {
-            farewells.spawn(Arc::clone(feed).end(Arc::clone(self), Occasion::Stop));
+            farewells.spawn_boxed(Arc::clone(feed).end(Arc::clone(self), Occasion::Stop));
         }
         while farewells.join_next().await.is_some() {}
         self.beat(Time::now()).await;
@@ -269,7 +270,7 @@ impl Shipper {
                 task.abort();
             }
             if !goes_on && is_shipped(group) && self.records.newest.borrow().is_some() {
-                farewells.spawn(Arc::clone(feed).end(Arc::clone(self), Occasion::Interval));
+                farewells.spawn_boxed(Arc::clone(feed).end(Arc::clone(self), Occasion::Interval));
             }
             goes_on
         });
@@ -277,7 +278,10 @@ impl Shipper {
         for (group, term) in led {
             feeds.entry(group).or_insert_with(|| {
                 let feed = Feed::new(group, term);
-                (Arc::clone(&feed), tasks.spawn(feed.run(Arc::clone(self))))
+                (
+                    Arc::clone(&feed),
+                    tasks.spawn_boxed(feed.run(Arc::clone(self))),
+                )
             });
         }
     }

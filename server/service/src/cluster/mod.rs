@@ -47,6 +47,7 @@ use self::leader::Leader;
 use self::links::Links;
 use crate::groups::records::{LocalRecords, now};
 use crate::groups::{Backend, NodeParts};
+use crate::spawning::SpawnBoxed;
 
 /// How long an order waits for a leader.
 const LEADER_PATIENCE: Duration = Duration::from_secs(8);
@@ -111,20 +112,20 @@ impl Agent {
 
     /// Adds the node's tasks. Those of the directory sleep until it is enrolled.
     pub fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
-        tasks.spawn(Arc::clone(self.records()).keep_saved());
+        tasks.spawn_boxed(Arc::clone(self.records()).keep_saved());
         self.node.host.supervision().begin_exports();
-        tasks.spawn(Arc::clone(self).export_kept());
+        tasks.spawn_boxed(Arc::clone(self).export_kept());
         let agent = Arc::clone(self);
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             agent.join().await;
             agent.until(|| agent.is_enrolled()).await;
             agent.records().supervise(agent.node.host.supervision());
             let mut tasks = JoinSet::new();
-            tasks.spawn(Arc::clone(&agent).expire_exports());
-            tasks.spawn(Arc::clone(&agent).follow());
-            tasks.spawn(Arc::clone(&agent).tell());
-            tasks.spawn(Arc::clone(&agent).lead());
-            tasks.spawn(agent.steward());
+            tasks.spawn_boxed(Arc::clone(&agent).expire_exports());
+            tasks.spawn_boxed(Arc::clone(&agent).follow());
+            tasks.spawn_boxed(Arc::clone(&agent).tell());
+            tasks.spawn_boxed(Arc::clone(&agent).lead());
+            tasks.spawn_boxed(agent.steward());
             tasks.join_all().await;
         });
     }

@@ -16,6 +16,7 @@ use tonic_health::server::HealthReporter;
 use super::host::HostDriver;
 use crate::groups::local::peers::inquire;
 use crate::groups::{Backend, NodeParts};
+use crate::spawning::SpawnBoxed;
 
 /// Runs until it is dropped.
 pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
@@ -44,10 +45,14 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
         let actions = std::mem::take(&mut monitor.stepper.lock().actions);
         for action in actions {
             match action {
-                Action::Ask(peer, question) => drop(tasks.spawn(ask(node.clone(), peer, question))),
-                Action::Notify(peer, parts) => drop(tasks.spawn(notify(node.clone(), peer, parts))),
-                Action::Visit(scope) => drop(tasks.spawn(visit(node.clone(), scope))),
-                Action::Test(group) => drop(tasks.spawn(test(node.clone(), group))),
+                Action::Ask(peer, question) => {
+                    drop(tasks.spawn_boxed(ask(node.clone(), peer, question)))
+                }
+                Action::Notify(peer, parts) => {
+                    drop(tasks.spawn_boxed(notify(node.clone(), peer, parts)))
+                }
+                Action::Visit(scope) => drop(tasks.spawn_boxed(visit(node.clone(), scope))),
+                Action::Test(group) => drop(tasks.spawn_boxed(test(node.clone(), group))),
                 Action::Shift(shift) => host.shift(shift).await,
                 Action::Transfer(group, heir) => node.host.transfer_leadership(group, heir),
                 Action::Decline(groups) => node.host.decline_entries(&groups),
