@@ -11,7 +11,7 @@ use multiraft_server_service::config::CLUSTER_ID;
 use multiraft_transport::Authentication;
 
 use crate::certs;
-use crate::cli::{BenchArgs, BenchCommand, ConnectionArgs, Failure};
+use crate::cli::{BenchArgs, BenchCommand, ConnectionArgs, Failure, print_note};
 
 /// Runs a benchmark until it is done or told to stop: SIGINT or SIGTERM.
 pub async fn run(args: BenchArgs) -> Result<(), Failure> {
@@ -30,6 +30,11 @@ pub(crate) enum BenchVerb {
 
 impl BenchVerb {
     pub(crate) async fn run(self) -> Result<(), Failure> {
+        if cfg!(debug_assertions) {
+            print_note(
+                "warning: this build is not optimised, so its figures mislead: use `cargo run --release`",
+            );
+        }
         match self {
             Self::Offline(command) => run(BenchArgs { command }).await,
             Self::Workload(command) => {

@@ -28,6 +28,11 @@ fn figures(dir: &Path, arguments: &[&str]) -> Value {
 fn json(output: &Output) -> Value {
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{error}");
+    assert_eq!(
+        error.contains("not optimised"),
+        cfg!(debug_assertions),
+        "{error}"
+    );
     let text = String::from_utf8(output.stdout.clone()).unwrap();
     assert_eq!(text.lines().count(), 1, "one object a run: {text}");
     serde_json::from_str(&text).unwrap()
