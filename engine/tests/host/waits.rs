@@ -179,7 +179,7 @@ fn a_request_that_its_snapshot_has_overtaken_starts_no_second_transfer() {
     let is_request = |it: &&Envelope| {
         matches!(
             it.message,
-            Message::AppendResponse(AppendResponse::StateMissing { .. })
+            Message::AppendEntriesResponse(AppendResponse::StateMissing { .. })
         )
     };
     let (mut request, mut transfers) = (None, 0);

@@ -46,10 +46,10 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
         for action in actions {
             match action {
                 Action::Ask(peer, question) => {
-                    drop(tasks.spawn_boxed(ask(node.clone(), peer, question)))
+                    drop(tasks.spawn_boxed(ask(node.clone(), peer, question)));
                 }
                 Action::Notify(peer, parts) => {
-                    drop(tasks.spawn_boxed(notify(node.clone(), peer, parts)))
+                    drop(tasks.spawn_boxed(notify(node.clone(), peer, parts)));
                 }
                 Action::Visit(scope) => drop(tasks.spawn_boxed(visit(node.clone(), scope))),
                 Action::Test(group) => drop(tasks.spawn_boxed(test(node.clone(), group))),
