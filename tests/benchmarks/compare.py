@@ -8,7 +8,6 @@ Under cloud/run, each node has one of its volumes instead.
 import argparse
 import contextlib
 import json
-import os
 import shutil
 import statistics
 import sys
@@ -19,6 +18,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "operations"))
 
+from confinement import use_volume
 from json_calls import Endpoint
 from support import PROGRAM, SMALL_SEGMENTS, Node, main, run, spawn
 from update import readable, table
@@ -52,9 +52,8 @@ def cluster(system, etcd):
     """Yields a function that runs `multiraft bench` against a new cluster, and returns its reports."""
     nodes = [Node(number) for number in (1, 2, 3)]
     endpoints = ",".join(node.api for node in nodes)
-    if volumes := os.environ.get("VOLUMES"):
-        for node in nodes:
-            node.data.symlink_to(tempfile.mkdtemp(dir=Path(volumes, str(node.id))))
+    for node in nodes:
+        use_volume(node)
     if system == "etcd":
         start_etcd(nodes, etcd)
     else:

@@ -2,9 +2,10 @@
 """Three nodes with TLS and a continuous backup serve many tenants for an hour, and nothing may grow without a bound.
 
 The load has watches, compactions, lists, leases, a slow snapshot reader, deleted and new tenants, and killed nodes.
+Each node has a memory cgroup. Under cloud/run, it also has one of the emulated volumes.
 
-Usage: soak.py PROGRAM BASE-PORT [MINUTES [TENANTS]]. It needs etcdctl and a release build, and is no part of `cargo test`.
-A shorter run has the same events at shorter intervals, and fewer kills. It may end before its figures are steady.
+Usage: soak.py PROGRAM BASE-PORT [MINUTES [TENANTS]]. It needs root, etcdctl and a release build.
+A shorter run has the same events at shorter intervals, so it needs fewer tenants. It may end before its figures are steady.
 """
 
 import contextlib
@@ -20,22 +21,26 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "operations"))
 
 from bucket import CONFIG, FOLDER, backup, configure
+from confinement import limited_program, use_volume
 from fleet import OPERATOR, as_operator, form
 from json_calls import b64
 from soak_verdict import Figure, follows_kill, p99
-from support import PATIENCE_SECONDS, PROGRAM, Node, cleanup, main, metric, need, run, spawn, until
+from support import PATIENCE_SECONDS, PROGRAM, Node, cleanup, fetch, main, metric, need, run, spawn, until
 
 SECONDS = round(60 * float(sys.argv[3])) if len(sys.argv) > 3 else 3600
-TENANTS = int(sys.argv[4]) if len(sys.argv) > 4 else 200
+TENANTS = int(sys.argv[4]) if len(sys.argv) > 4 else 100
 NAMES = [f"tenant-{number}" for number in range(TENANTS)]
 SAMPLE_EVERY, CHURN_EVERY, KILL_EVERY = max(SECONDS // 360, 1), max(SECONDS // 30, 5), max(SECONDS // 10, 60)
 MIB = 1 << 20
+# The limit includes the page cache, and is below the size of a data directory.
+MEMORY_LIMIT_BYTES = max(512, 2 * TENANTS) * MIB
 # The bound of docs/operations/resources.md#sizing-a-disk beyond twice the live data, with default flags and no lagging peer.
 LOG_MIB, SEGMENT_MIB = 928, 32
 DISK_CONSTANT_MIB = LOG_MIB + TENANTS * (512 + 128) / 1024
@@ -180,7 +185,7 @@ class Resources:
     def sample(self, second: int) -> None:
         process = Path(f"/proc/{self.nodes[0].process.pid}")
         memory = int((process / "status").read_text().split("RssAnon:")[1].split()[0]) / 1024
-        disk = max(disk_mib(node.data) for node in self.nodes)
+        disk = max(disk_mib(node.data.resolve()) for node in self.nodes)
         values = [memory, *descriptors(self.nodes[0]), len(os.listdir(process / "task")), disk_mib(FOLDER), disk]
         for figure, value in zip(self.figures, values, strict=True):
             figure.samples.append((time.monotonic(), value))
@@ -189,17 +194,32 @@ class Resources:
         print(second, *map(round, values), sep="\t", flush=True)
 
 
-def restart(node: Node) -> None:
+def form_confined() -> dict[Node, Path]:
+    """Returns the running nodes, each with the program that starts it in its cgroup."""
+    for number in 1, 2, 3:
+        use_volume(Node(number))
+    programs = {node: limited_program(MEMORY_LIMIT_BYTES) for node in form(3, flags=NODE_FLAGS)}
+    for node, program in programs.items():
+        # A node reads its limit only when it starts.
+        node.stop()
+        node.start(program)
+        until(f"node {node.id} is ready", partial(fetch, f"http://{node.metrics}/readyz"))
+    return programs
+
+
+def restart(node: Node, program: Path) -> None:
+    assert node.process.poll() is None, "a node has ended"
     node.kill()
     time.sleep(5)
-    node.start()
+    node.start(program)
     until("the node has caught up", lambda: node.ask("kv", "get", "none", "--prefix") or True)
 
 
 def test() -> None:
     need("etcdctl")
     configure()
-    nodes = form(3, flags=NODE_FLAGS)
+    programs = form_confined()
+    nodes = list(programs)
     command = create_tenants(nodes, NAMES, f"{WORKLOAD} --seconds {SECONDS}")
     kills: list[float] = []
     backups, leases, resources = SlowBackups(nodes[0]), Leases(nodes[0], kills), Resources(nodes)
@@ -226,7 +246,8 @@ def test() -> None:
             visitors += 1
         if second > len(kills) * KILL_EVERY + SECONDS // 120:
             kills.append(time.time())
-            restart(next(victims))
+            victim = next(victims)
+            restart(victim, programs[victim])
         time.sleep(1)
 
     leases.stop.set()
