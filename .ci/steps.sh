@@ -50,7 +50,7 @@ prepare_machine() {
 
 # The fuzz targets are a workspace of their own, whose lock file must follow this one's.
 check_fuzz_targets() {
-    cargo metadata --locked --format-version 1 --manifest-path fuzz/Cargo.toml >/dev/null && fuzz/run.py --status
+    cargo metadata --locked --format-version 1 --manifest-path fuzz/Cargo.toml >/dev/null
 }
 
 check_dependencies() {

@@ -1,83 +1,25 @@
 #!/usr/bin/env python3
 """Fuzzes each target until it has had its processor time on the present code. Needs Linux and cargo-fuzz.
 
-Each run is a row of ledger.tsv, kept up to date while it runs: an interrupted campaign goes on where it was.
-A row counts as long as the code that its target reaches is the same, but for comments and files with tests only.
+Each target is a step of .ci/release, which keeps its result in .ci/ledger.tsv. A run with --seconds records nothing.
 """
 
 import argparse
-import csv
-import datetime
-import hashlib
 import os
 import re
 import signal
 import subprocess
 import sys
 import time
+import tomllib
 from pathlib import Path
 
 FUZZ = Path(__file__).resolve().parent
-LEDGER = FUZZ / "ledger.tsv"
-COLUMNS = ["date", "target", "code", "cpu_seconds", "inputs", "edges", "peak_mib", "finding"]
+RELEASE = FUZZ.parent / ".ci/release"
 SAVE_SECONDS = 10
-RELEASE_SECONDS = 600
 MESSAGE_CHARACTERS = 200
-
-ENGINE, LOG = "engine/src", "logdb/src"
-WIRE = [ENGINE, "transport/src/codec", "transport/src/frame"]
-SNAPSHOTS = ["logdb/src/snapshots", "logdb/src/sim"]
-# The directories and modules whose code a target runs.
-REACH = {
-    "raft_search": [ENGINE, "tests/judges/scenarios/src"],
-    "raft_step": [*WIRE, LOG, "transport/src/queue", "transport/src/snapshot"],
-    "raft_input": [*WIRE, LOG],
-    "handshake": ["transport/src"],
-    "wire_frame": WIRE,
-    "message_decode": WIRE,
-    "logdb_ops": [ENGINE, LOG],
-    "logdb_recover": [ENGINE, LOG],
-    "snapshot_chunks": [*WIRE, *SNAPSHOTS, "transport/src/snapshot"],
-    "kv_ops": [ENGINE, *SNAPSHOTS, "server/kv/src"],
-    "config_file": ["server/service/src/config", "server/client/src/address", "server/client/src/group_ref"],
-    "gateway_json": ["server/service/src/transcode"],
-    "backup_bucket": ["server/backup/src", "server/kv/src/backup", "server/kv/src/snapshot"],
-}
-
-
-def fingerprint(target, root=FUZZ.parent):
-    """A hash of the code that a target reaches."""
-    digest = hashlib.sha256()
-    for module in sorted(REACH[target]):
-        files = [*root.glob(f"{module}.rs"), *root.glob(f"{module}/**/*.rs")]
-        if not files:
-            sys.exit(f"{target} reaches {module}, which is gone: mend REACH in {__file__}")
-        for file in sorted(files):
-            if "tests" not in file.relative_to(root).with_suffix("").parts:
-                lines = (line.strip() for line in file.read_bytes().splitlines())
-                digest.update(b"\n".join(line for line in lines if line and not line.startswith(b"//")))
-    return digest.hexdigest()[:12]
-
-
-def load():
-    with LEDGER.open(newline="") as file:
-        return list(csv.DictReader(file, delimiter="\t"))
-
-
-def save(rows):
-    new = LEDGER.with_suffix(".new")
-    with new.open("w", newline="") as file:
-        writer = csv.DictWriter(file, COLUMNS, restval="-", delimiter="\t", lineterminator="\n")
-        writer.writeheader()
-        writer.writerows(rows)
-    new.replace(LEDGER)
-
-
-def standing(rows, target):
-    """The seconds that a target has had on the present code, and the finding that ended its last run, or "-"."""
-    code = fingerprint(target)
-    own = [row for row in rows if row["target"] == target]
-    return sum(int(row["cpu_seconds"]) for row in own if row["code"] == code), own[-1]["finding"] if own else "-"
+# The Cargo features of each target.
+FEATURES = {it["name"]: it.get("required-features", []) for it in tomllib.loads((FUZZ / "Cargo.toml").read_text())["bin"]}
 
 
 def finding_in(log: str, exit_code: int) -> str:
@@ -96,7 +38,7 @@ class Run:
 
     def __init__(self, program, target, seconds):
         self.seconds = seconds
-        self.row = {"date": datetime.date.today(), "target": target, "code": fingerprint(target), "cpu_seconds": 0, "finding": "-"}
+        self.row = {"target": target, "cpu_seconds": 0, "finding": "-"}
         corpus, found = FUZZ / "corpus" / target, FUZZ / "artifacts" / target
         for directory in corpus, found:
             directory.mkdir(parents=True, exist_ok=True)
@@ -149,64 +91,58 @@ def build(targets):
     out = FUZZ / "target"
     for target in targets:
         command = ["cargo", "fuzz", "build", "--sanitizer", "none", "--fuzz-dir", FUZZ, "--target-dir", out, target]
-        if any(module.startswith("server/") for module in REACH[target]):
-            command += ["--features", "server"]
+        if FEATURES[target]:
+            command += ["--features", ",".join(FEATURES[target])]
         if subprocess.run(command, env=environment, cwd=FUZZ.parent).returncode != 0:
             sys.exit(f"{target} was not built; if cargo-fuzz is missing: cargo install --locked cargo-fuzz")
     return {target: next(out.glob(f"*/release/{target}")) for target in targets}
 
 
-def fuzz(rows, lacking, jobs):
-    """Gives each target the seconds that it lacks."""
-    programs, waiting, running = build(lacking), list(lacking), []
+def fuzz(targets, seconds, jobs):
+    """Gives each target this processor time. Returns whether all have had it without a finding."""
+    programs, waiting, running, rows = build(targets), list(targets), [], []
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         while waiting or running:
             while waiting and len(running) < jobs:
                 target = waiting.pop(0)
-                print(f"{target}: fuzzing for {max(lacking[target], 0)} more seconds", flush=True)
-                running.append(Run(programs[target], target, lacking[target]))
+                print(f"{target}: fuzzing for {seconds} seconds", flush=True)
+                running.append(Run(programs[target], target, seconds))
                 rows.append(running[-1].row)
             time.sleep(SAVE_SECONDS)
             running = [run for run in running if run.look()]
-            save(rows)
     except KeyboardInterrupt:
         for run in running:
             if run.look():
                 run.stop()
-        save(rows)
+        return False
+    for row in rows:
+        figures = "{cpu_seconds} s of CPU, {inputs} inputs, {edges} edges, {peak_mib} MiB".format(**row)
+        print(f"{row['target']}: {figures if row['finding'] == '-' else row['finding']}")
+    return all(row["finding"] == "-" for row in rows)
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"default: all of {', '.join(REACH)}")
+    parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"default: all of {', '.join(FEATURES)}")
     parser.add_argument("--seconds", type=int, help="fuzz each target for this processor time, whatever the ledger has (default: until it has had ten minutes)")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="targets at a time (default: one for each core)")
-    parser.add_argument("--status", action="store_true", help="only show how far each target is")
+    parser.add_argument("--status", action="store_true", help="only show each target's result")
     arguments = parser.parse_args()
-    if missing := {file.stem for file in FUZZ.glob("fuzz_targets/*.rs")} ^ set(REACH):
-        sys.exit(f"REACH in {__file__} and fuzz_targets differ in {', '.join(missing)}")
-    if unknown := set(arguments.targets) - set(REACH):
-        parser.error(f"no target is called {', '.join(unknown)}; there are {', '.join(REACH)}")
+    if unknown := set(arguments.targets) - set(FEATURES):
+        parser.error(f"no target is called {', '.join(unknown)}; there are {', '.join(FEATURES)}")
     if arguments.jobs < 1:
         parser.error("--jobs has to be at least 1")
     if arguments.seconds is not None and arguments.seconds < 1:
         parser.error("--seconds has to be at least 1")
-    rows, targets = load(), arguments.targets or list(REACH)
-    goals = dict.fromkeys(targets, arguments.seconds or RELEASE_SECONDS)
-    if arguments.seconds and not arguments.status:
-        goals = {target: standing(rows, target)[0] + arguments.seconds for target in targets}
-
-    def lacking():
-        had = {target: standing(rows, target) for target in targets}
-        return {target: goals[target] - seconds for target, (seconds, finding) in had.items() if seconds < goals[target] or finding != "-"}
-
-    if not arguments.status:
-        fuzz(rows, lacking(), arguments.jobs)
-    for target in targets:
-        seconds, finding = standing(rows, target)
-        print(f"{target:16} {seconds:5} of {goals[target]} s on the present code" + (f"; open finding: {finding}" if finding != "-" else ""))
-    return 1 if lacking() and not arguments.status else 0
+    targets = arguments.targets or list(FEATURES)
+    release = [RELEASE, f"--jobs={arguments.jobs}", *(f"fuzz/{target}" for target in targets)]
+    if arguments.status:
+        # The exit code 1 means only that results are missing.
+        return 0 if subprocess.run([*release, "--status"]).returncode in (0, 1) else 1
+    if not arguments.seconds:
+        os.execv(RELEASE, release)
+    return 0 if fuzz(targets, arguments.seconds, arguments.jobs) else 1
 
 
 if __name__ == "__main__":

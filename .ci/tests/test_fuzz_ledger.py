@@ -1,4 +1,4 @@
-"""What the fuzzer's ledger says of a finding."""
+"""What the ledger says of a finding of libFuzzer."""
 
 import runpy
 import unittest
