@@ -31,13 +31,15 @@ from bucket import CONFIG, FOLDER, backup, configure
 from confinement import limited_program, use_volume
 from fleet import OPERATOR, as_operator, form
 from json_calls import b64
-from soak_verdict import Figure, follows_kill, p99
+from soak_verdict import KILL_SECONDS, Figure, follows_kill, p99
 from support import PATIENCE_SECONDS, PROGRAM, Node, cleanup, fetch, main, metric, need, run, spawn, until
 
 SECONDS = round(60 * float(sys.argv[3])) if len(sys.argv) > 3 else 3600
 TENANTS = int(sys.argv[4]) if len(sys.argv) > 4 else 100
 NAMES = [f"tenant-{number}" for number in range(TENANTS)]
 SAMPLE_EVERY, CHURN_EVERY, KILL_EVERY = max(SECONDS // 360, 1), max(SECONDS // 30, 5), max(SECONDS // 10, 60)
+# A watch loses events if a compaction overtakes it while it moves away from a killed node.
+COMPACT_EVERY = max(CHURN_EVERY, 2 * KILL_SECONDS)
 MIB = 1 << 20
 # The limit includes the page cache, and is below the size of a data directory.
 MEMORY_LIMIT_BYTES = max(512, 2 * TENANTS) * MIB
@@ -47,7 +49,7 @@ DISK_CONSTANT_MIB = LOG_MIB + TENANTS * (512 + 128) / 1024
 # The time of a sync varies severalfold on a shared disk. The bound is half of the default of --slow-request.
 P99_BOUND_MS = 50
 TLS = ["--cacert", "certs/ca.pem", "--cert", f"{OPERATOR}.pem", "--key", f"{OPERATOR}.key"]
-WORKLOAD = f"--writes 0.5 --reads 0.5 --lists {10 / SECONDS} --compact-every {CHURN_EVERY} --kinds 20"
+WORKLOAD = f"--writes 0.5 --reads 0.5 --lists {10 / SECONDS} --compact-every {COMPACT_EVERY} --kinds 20"
 # Segments have their default size. The bucket begins to drop old objects in the first third.
 NODE_FLAGS = [CONFIG, f"--segment-size={SEGMENT_MIB}MiB", f"--default-group={NAMES[0]}"]
 NODE_FLAGS += [f"--backup-interval={2 * SAMPLE_EVERY}s", f"--backup-keep={2 * CHURN_EVERY}s"]
