@@ -27,6 +27,16 @@ new_id() { multiraft node list --json | jq '[.nodes[].record.nodeId] | max + 1';
 await_moves() {
     until multiraft cluster plan --json | jq -en 'input | .moves + .steps + .blocked | length == 0'; do sleep 1; done
 }
-await_health() {    # HOST: waits until this node sees no problem in the cluster
-    until multiraft top --json --endpoint "$1:8080" | jq -en 'input | .problems | length == 0'; do sleep 1; done
+is_healthy() {    # HOST: this node sees no problem, apart from the quotas and alarms of tenants
+    local problems
+    problems=$(multiraft top --json --endpoint "$1:8080" | jq -cen 'input | .problems // []') || return
+    [ "$problems" != '[]' ] || return 0
+    jq -e 'all(.groupId > 0 and (.title | test("(its quota|has an alarm)$")))' <<<"$problems" || return
+    # `top` shows only a group's worst state, so a quota hides a lagging member. This limit is that of `top`.
+    multiraft group status --json --endpoint "$1:8080" | jq -es '
+        def count: . // 0 | tonumber;
+        length > 0 and all(.[].groups[]? | (.followers[]?.lag | count), (.commitIndex | count) - (.appliedIndex | count); . < 1000)'
+}
+await_health() {    # HOST
+    until is_healthy "$1"; do sleep 1; done
 }

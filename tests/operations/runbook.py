@@ -98,6 +98,7 @@ def a_node_is_lost(step, one, two, three):
     until("the node is restarted", lambda: three.service("MainPID") not in (pid, "0"))
     three.run(f"systemctl stop multiraft && rm -r {drop_in} && systemctl daemon-reload")
     write("one")
+    until("the stopped node counts as a problem", lambda: fails("is_healthy one"))
     assert "watchdog" in step().lower()
     check_data()
 
@@ -122,6 +123,8 @@ def a_disk_is_full(step, one, two, three):
         machine.run(f"sed -i /mistake/d {SETTINGS} && echo 'group-quota = \"64KiB\"' >>{SETTINGS} && systemctl reload multiraft")
     large = "head -c 500000 /dev/zero | multiraft kv put --group orders large"
     until("the quota is reached", lambda: "RESOURCE_EXHAUSTED" in shell(large, attempt).stderr)
+    until("top shows the quota", lambda: "its quota" in shell("multiraft top --json --endpoint one:8080"))
+    shell("await_health one")
     step()
     until("the quota is raised", lambda: shell(large))
     shell("multiraft kv del --group orders large")
