@@ -36,6 +36,8 @@ def pods(found):
 
 def check_defaults(found):
     assert "podAntiAffinity" in pods(found)[0]["spec"]["affinity"]
+    (spread,) = pods(found)[0]["spec"]["topologySpreadConstraints"]
+    assert spread["topologyKey"] == "topology.kubernetes.io/zone" and spread["labelSelector"] == found["StatefulSet/it"]["selector"]
     assert "it-client.storage.svc.cluster.local" in found["Certificate/it-api"]["dnsNames"]
     copied = {f"AWS_{name}" for name in re.search(r"AWS_\((.*?)\)", steps("Backup and alerts")[0])[1].split("|")}
     for pod in pods(found):
@@ -126,6 +128,10 @@ def check_conflicts():
         "podSecurityContext.runAsUsr=1": "runAsUsr",
         "terminationGracePeriodSeconds=0": "terminationGracePeriodSeconds",
         "podAnnotations.checksum/settings=fixed": "podAnnotations cannot",
+        "podAnnotations.multiraft/settings=fixed": "podAnnotations cannot",
+        "replicas=31": "maxSeats",
+        "backup.url=s3://bucket": "backup.secret",
+        "settings=memory": "settings",
         "extraEnv[0].name=MULTIRAFT_CLUSTER_ID": "extraEnv cannot",
         "topologySpreadConstraints[0].topologyKey=topology.kubernetes.io/zone": "see requireZones",
         "certificates.peerIssuer.name=ours": "need certificates.certManager",
@@ -134,7 +140,29 @@ def check_conflicts():
         assert done.returncode and problem in done.stderr, done
 
 
+def check_schema():
+    done = attempt("helm", "template", "it", CHART, "--set=image=,replica=3,storage.size=20GB,service.port=0,backup.url=bucket")
+    names = ["/image", "'replica'", "/storage/size", "/service/port", "/backup/url"]
+    assert done.returncode and all(name in done.stderr for name in names), done
+
+
+def check_settings():
+    """The settings file comes from the pod itself."""
+    settings = 'group-quota = "4GiB"\n# a comment\n'
+    pod, _ = pods(specs(template(f"--set-literal=settings={settings}")))
+    (file,) = next(volume for volume in pod["spec"]["volumes"] if volume["name"] == "settings")["downwardAPI"]["items"]
+    assert pod["metadata"]["annotations"][file["fieldRef"]["fieldPath"].split("'")[1]] == settings
+
+
+def check_monitor(found):
+    monitor, (node, job) = found["PodMonitor/it"], pods(found)
+    assert [monitor["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items() for pod in (node, job)] == [True, False]
+    assert {"name": monitor["podMetricsEndpoints"][0]["port"], "containerPort": 8081} in node["spec"]["containers"][0]["ports"]
+
+
 def check_alerts(rules):
+    names = [rule["alert"] for group in rules["groups"] for rule in group["rules"]]
+    assert names == re.findall(r"- alert: (\w+)", (DEPLOY / "monitoring/alerts.yml").read_text()) + ["MultiraftPodMissing"]
     for link in {rule["annotations"]["runbook"] for group in rules["groups"] for rule in group["rules"]}:
         assert resolves(REPOSITORY, link) and not link.endswith("recovery.md#a-node-is-lost"), link
     Path("rules.json").write_text(json.dumps(rules))
@@ -155,6 +183,9 @@ def test():
     check_placement(default)
     check_cluster_ids()
     check_conflicts()
+    check_schema()
+    check_settings()
+    check_monitor(default)
     check_alerts(default["PrometheusRule/it"])
 
 

@@ -34,6 +34,15 @@ app.kubernetes.io/name: {{ .Release.Name | quote }}
 {{- $id }}
 {{- end }}
 
+{{/* The pods of the installed StatefulSet in the order of their seats, as JSON. A missing pod is an empty object. */}}
+{{- define "multiraft.livePods" -}}
+{{- $pods := list }}
+{{- range lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name | dig "spec" "replicas" 0 | int | until }}
+{{- $pods = append $pods (lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $.Release.Name (add1 .))) }}
+{{- end }}
+{{- toJson $pods }}
+{{- end }}
+
 {{- define "multiraft.pod" -}}
 automountServiceAccountToken: false
 # The variables of a service such as multiraft-client would be taken for settings.

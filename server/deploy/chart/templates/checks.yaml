@@ -28,8 +28,8 @@
 {{- end }}
 {{- end }}
 {{- range $annotation, $_ := .Values.podAnnotations }}
-{{- if eq $annotation "checksum/settings" }}
-{{- fail "podAnnotations cannot set checksum/settings: that annotation restarts the nodes for new settings" }}
+{{- if has $annotation (list "checksum/settings" "multiraft/settings") }}
+{{- fail (printf "podAnnotations cannot set %s: the chart takes it from the value settings" $annotation) }}
 {{- end }}
 {{- end }}
 {{- range .Values.extraEnv }}
@@ -38,10 +38,21 @@
 {{- end }}
 {{- end }}
 
-{{- /* A rolling update of parallel pods stops the last one even while an earlier one is not ready. */}}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
-{{- $ready := int (dig "status" "readyReplicas" 0 .) }}
-{{- if and (gt $ready 0) (lt $ready (int .spec.replicas)) (not $.Values.upgradeUnready) }}
-{{- fail (printf "only %d of %d pods are ready, and stopping another may cost groups their quorum: wait, or set upgradeUnready=true" $ready (int .spec.replicas)) }}
+{{- /*
+A rolling update goes from the last pod to the first, and waits only for the pods that it has passed. It therefore stops a ready pod
+while an earlier one is not ready. Unready pods at the end, as after a wrong setting, are replaced before any ready pod stops.
+*/}}
+{{- $unready := "" }}
+{{- range $index, $pod := include "multiraft.livePods" . | fromJsonArray }}
+{{- $isReady := false }}
+{{- range dig "status" "conditions" list $pod }}
+{{- if and (eq .type "Ready") (eq .status "True") (not $pod.metadata.deletionTimestamp) }}
+{{- $isReady = true }}
+{{- end }}
+{{- end }}
+{{- if not $isReady }}
+{{- $unready = printf "%s-%d" $.Release.Name (add1 $index) }}
+{{- else if and $unready (not $.Values.upgradeUnready) }}
+{{- fail (printf "the pod %s is not ready, and stopping %s may cost groups their quorum: wait, or set upgradeUnready=true as in docs/operations/kubernetes.md#a-rollout-is-stuck" $unready $pod.metadata.name) }}
 {{- end }}
 {{- end }}

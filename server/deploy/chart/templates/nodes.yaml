@@ -1,13 +1,5 @@
 {{- $name := .Release.Name }}
 {{- $domain := include "multiraft.domain" . -}}
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: {{ $name }}
-  labels: {{ include "multiraft.labels" (list $) }}
-data:
-  multiraft.toml: {{ toJson .Values.settings }}
----
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -40,6 +32,8 @@ spec:
       labels: {{ include "multiraft.labels" (list $ .Values.podLabels (include "multiraft.selector" . | fromYaml)) }}
       annotations:
         checksum/settings: {{ sha256sum .Values.settings | quote }}
+        # Each revision has its own settings. A shared file would also stop the old pods at their next start, if it were wrong.
+        multiraft/settings: {{ toJson .Values.settings }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -149,7 +143,10 @@ spec:
             {{- end }}
       volumes:
         - name: settings
-          configMap: {name: {{ $name }}}
+          downwardAPI:
+            items:
+              - path: multiraft.toml
+                fieldRef: {fieldPath: "metadata.annotations['multiraft/settings']"}
         - name: api
           secret: {secretName: {{ $name }}-api, defaultMode: 0440}
         - name: peer
