@@ -26,13 +26,15 @@ def use_only_this_server():
     os.environ.update(AWS_ACCESS_KEY_ID=ACCESS_KEY, AWS_SECRET_ACCESS_KEY=SECRET_KEY)
 
 
-def s3(method, path, *flags):
+def s3(method, path, *flags, url=S3):
     signature = ["--aws-sigv4", f"aws:amz:{REGION}:s3", "--user", f"{ACCESS_KEY}:{SECRET_KEY}"]
     signature += ["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]
-    return run("curl", "-sS", "--fail-with-body", "-X", method, *signature, *flags, f"{S3}/backups{path}")
+    return run("curl", "-sS", "--fail-with-body", "-X", method, *signature, *flags, f"{url}/backups{path}")
 
 
-def start_seaweedfs():
+def start_seaweedfs(address="127.0.0.1"):
+    """Only the S3 server listens at this address."""
+    url = f"http://{address}:{PORTS['s3']}"
     Path("weed").mkdir()
     identity = {"name": "test", "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}], "actions": ["Admin"]}
     Path("s3.json").write_text(json.dumps({"identities": [identity]}))
@@ -40,9 +42,9 @@ def start_seaweedfs():
     flags += "-volume.max=32 -s3 -s3.config=s3.json -s3.port.iceberg=0 -s3.localSocket=s3.sock -filer.localSocket=filer.sock".split()
     for part, port in PORTS.items():
         flags += [f"-{part}.port={port}", f"-{part}.port.grpc={port + 1}"]
-    server = spawn("weed", "weed", "-logtostderr", "server", *flags)
-    until("the bucket exists", lambda: s3("PUT", "") == "")
-    until("the bucket takes objects", lambda: s3("PUT", "/neighbour", "--data", "kept") == "")
+    server = spawn("weed", "weed", "-logtostderr", "server", f"-s3.ip.bind={address}", *flags)
+    until("the bucket exists", lambda: s3("PUT", "", url=url) == "")
+    until("the bucket takes objects", lambda: s3("PUT", "/neighbour", "--data", "kept", url=url) == "")
     return server
 
 
