@@ -68,8 +68,8 @@ fn a_cluster_of_packaged_machines_is_mended_by_the_manual() {
 }
 
 #[test]
-#[ignore = "needs Python 3.11, root, Go, buildah, Helm, seaweedfs and the programs of Kubernetes"]
-fn a_cluster_from_the_manifest_or_the_chart_heals_and_serves_kamaji() {
+#[ignore = "needs Python 3.11, root, Go, Helm, Prometheus, kubectl and kube-apiserver"]
+fn an_api_server_accepts_the_chart_and_runs_as_a_tenant_of_kamaji() {
     let clients = crate::support::judge::build_go("etcd_clients").unwrap();
     passes_with("kubernetes", &[clients.to_str().unwrap()]);
 }

@@ -1,4 +1,4 @@
-"""A real API server, scheduler and controller manager. The API server stores its objects as a tenant of Kamaji does."""
+"""A real API server, which stores its objects as a tenant of Kamaji does."""
 
 import json
 import os
@@ -14,25 +14,13 @@ from support import PROGRAM, attempt, run, spawn, until
 KUBECONFIG = """{apiVersion: v1, kind: Config, current-context: it, users: [{name: it, user: {token: secret}}],
     clusters: [{name: it, cluster: {server: 'https://127.0.0.1:6443', insecure-skip-tls-verify: true}}],
     contexts: [{name: it, context: {cluster: it, user: it}}]}"""
-# No driver provides volumes.
-SCHEDULER = """{apiVersion: kubescheduler.config.k8s.io/v1, kind: KubeSchedulerConfiguration,
-    clientConnection: {kubeconfig: kubeconfig}, leaderElection: {leaderElect: false},
-    profiles: [{plugins: {multiPoint: {disabled: [{name: VolumeBinding}, {name: VolumeZone}]}}}]}"""
-# Most machines are in one zone, so chance does not spread the pods.
-ZONES = "aaaaaabbcc"
-KINDS = {
-    "cert-manager.io/v1": ["Certificate", "Issuer"],
-    "monitoring.coreos.com/v1": ["PodMonitor", "PrometheusRule"],
-    "kamaji.clastix.io/v1alpha1": ["DataStore"],
-}
 SELF_SIGNED = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 SELF_SIGNED.check_hostname, SELF_SIGNED.verify_mode = False, ssl.CERT_NONE
 
 
 def api(method, path, body=None):
     """Returns None for an object that does not exist."""
-    kind = "application/strategic-merge-patch+json" if method == "PATCH" else "application/json"
-    server = Endpoint(6443, SELF_SIGNED, Authorization="Bearer secret", Content_Type=kind)
+    server = Endpoint(6443, SELF_SIGNED, Authorization="Bearer secret", Content_Type="application/json")
     with server.open(method, path, body and json.dumps(body)) as response:
         text = response.read()
     assert response.status < 300 or response.status == 404, f"{method} {path}: {text}"
@@ -59,12 +47,6 @@ class ControlPlane:
         self.store.ask("group", "create", "host", "--retention", "5m")
         self.issue_credentials()
         self.start_api_server()
-        flags = "--kubeconfig=kubeconfig --leader-elect=false --controllers=statefulset,serviceaccount,disruption,garbagecollector,job"
-        spawn("controllers", "kube-controller-manager", "--secure-port=0", *flags.split())
-        Path("scheduler.yaml").write_text(f"---\n{SCHEDULER}")
-        spawn("scheduler", "kube-scheduler", "--secure-port=0", "--config=scheduler.yaml")
-        add_machines()
-        define_resources()
 
     def issue_credentials(self):
         Path("host").write_text(self.store.ask("group", "credentials", "host", "--format", "kamaji", "--out", "-", "--json"))
@@ -77,7 +59,6 @@ class ControlPlane:
         run("openssl", "genrsa", "-out", "accounts.key")
         server = f"""kube-apiserver --etcd-servers=https://{self.store.api} --etcd-prefix=/host --etcd-compaction-interval=0
             --etcd-cafile=host.ca --etcd-certfile=host.crt --etcd-keyfile=host.key
-            --feature-gates=PodTopologyLabelsAdmission=true --disable-admission-plugins=TaintNodesByCondition
             --advertise-address={OWN_ADDRESS} --cert-dir=apiserver
             --token-auth-file=tokens --service-cluster-ip-range=10.0.0.0/24 --service-account-issuer=https://it
             --service-account-key-file=accounts.key --service-account-signing-key-file=accounts.key"""
@@ -105,24 +86,3 @@ class ControlPlane:
         create("later")
         until("the API server's cache has the restored state", lambda: cached() == {"kept", "later"})
         assert self.server.poll() is None and attempt(*former).returncode != 0
-
-
-def add_machines():
-    for number, zone in enumerate(ZONES):
-        name, room = f"machine-{number}", {"cpu": "8", "memory": "32Gi", "pods": "10"}
-        labels = {"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": zone}
-        api("POST", "/api/v1/nodes", {"metadata": {"name": name, "labels": labels}, "status": {"capacity": room}})
-
-
-def define_resources():
-    if real := os.environ.get("MULTIRAFT_TEST_CRDS"):
-        run("kubectl", "create", "-f", real)
-        return
-    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    for name, kinds in KINDS.items():
-        group, version = name.split("/")
-        for kind in kinds:
-            plural, scope = f"{kind.lower()}s", "Cluster" if kind == "DataStore" else "Namespaced"
-            versions = [{"name": version, "served": True, "storage": True, "schema": schema}]
-            spec = {"group": group, "scope": scope, "names": {"kind": kind, "plural": plural}, "versions": versions}
-            api("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", {"metadata": {"name": f"{plural}.{group}"}, "spec": spec})

@@ -48,12 +48,12 @@ def prepare():
     os.environ["PATH"] = f"{Path('target/release').resolve()}:{os.environ['PATH']}"
 
 
-def add_host(name, *aliases):
+def add_host(name):
     """Returns the words that run a command in the new host's network."""
     number = next(host_numbers)
     run("ip", "netns", "add", name)
     run("ip", "link", "add", f"port{number}", "up", "master", "lan", "type", "veth", "peer", "name", "eth0", "netns", name)
     run("ip", "-n", name, "-batch", "-", input=f"link set lo up\nlink set eth0 up\naddr add 10.9.0.{number}/24 dev eth0\n")
     with open(Path(os.environ[INSIDE], "hosts"), "a") as hosts:
-        print(f"10.9.0.{number} {name}", *aliases, file=hosts)
+        print(f"10.9.0.{number} {name}", file=hosts)
     return ["nsenter", f"--net=/run/netns/{name}"]
