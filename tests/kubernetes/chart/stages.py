@@ -213,6 +213,8 @@ def settings_of(name):
 @stage
 def wrong_setting(arguments):
     """The mistake comes with the upgrade from the previous chart. Later rollouts have no pauses, which saves time."""
+    assert images() == {arguments.previous_image}, "this stage must follow `install` or `rollback`"
+    check_out(DEPLOY)
     corrected = 'group-quota = "4GiB"\n'
     with checked_load():
         misspell_a_setting()
