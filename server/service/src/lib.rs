@@ -24,6 +24,7 @@
 //! | `methods` | The table of RPC methods |
 //! | [`config`] | Settings and their sources |
 //! | [`error`] | Why a request was not served |
+//! | `spawning` | Tasks that share their generated code |
 
 #![forbid(unsafe_code)]
 

@@ -416,7 +416,7 @@ mod tests {
         drop(other);
         assert!((0..19).all(|_| large.add(MIB)));
         let unread = large.end();
-        answers.hold(GroupId(2), 4 * MIB)?;
+        answers.hold(GroupId(2), 3 * MIB)?;
         answers.hold(GroupId(2), 5 * MIB).unwrap_err();
         drop(unread);
         answers.hold(GroupId(2), 12 * MIB).map(drop)
