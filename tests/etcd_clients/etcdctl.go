@@ -116,7 +116,9 @@ func etcdctl(endpoints, line, input string) (string, error) {
 func start(ctx context.Context, endpoints, line string) *exec.Cmd {
 	program, err := os.Executable()
 	check(err)
-	arguments := append([]string{"etcdctl", "--endpoints", endpoints}, strings.Fields(line)...)
+	// The default dial timeout of two seconds includes a login, whose hash takes that long on a busy machine.
+	arguments := []string{"etcdctl", "--endpoints", endpoints, "--dial-timeout=60s", "--command-timeout=60s"}
+	arguments = append(arguments, strings.Fields(line)...)
 	return exec.CommandContext(ctx, program, arguments...)
 }
 
@@ -207,7 +209,7 @@ func changeMembers(endpoints string) error {
 	last := strings.Split(lines[len(lines)-1], ", ")
 	id, url := last[0], last[3]
 	run := func(line string) (string, error) {
-		return etcdctl(endpoints, "--command-timeout=60s "+line, "")
+		return etcdctl(endpoints, line, "")
 	}
 	for _, step := range []struct{ line, wanted string }{
 		{"member add new --peer-urls=" + url, "Peer URLs already exists"},

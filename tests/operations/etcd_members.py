@@ -62,7 +62,7 @@ class Member(Process):
 
     def ctl(self, *words):
         """Repeats a command while the cluster refuses it."""
-        command = [reference(), "etcdctl", f"--endpoints={self.url(0)}", "--command-timeout=60s", *words]
+        command = [reference(), "etcdctl", f"--endpoints={self.url(0)}", "--dial-timeout=60s", "--command-timeout=60s", *words]
         return until(f"{words} at {self.data}", lambda: [run(*command)])[0]
 
     def id_of(self, other):
