@@ -73,7 +73,9 @@ impl MemoryShares {
         let is_lowered = settings.memory.is_none() && answer_bytes < limits.answer_bytes;
         let (large_response, large_deposit) = if is_lowered {
             let most = DEFAULT_BUFFER_BYTES * 3 / 4;
-            (size(most.min(unused / 5 * 2)), answer_bytes / 2)
+            // The search for many small keys takes memory in proportion to their index.
+            let left = unused.saturating_sub(index_bytes);
+            (size(most.min(left / 5 * 2)), answer_bytes / 2)
         } else if has_spare {
             (size(spare.min(MOST_RESPONSE_BYTES)), 0)
         } else {
@@ -134,7 +136,7 @@ mod tests {
 
     #[test]
     fn a_lowered_budget_leaves_room_for_one_large_response() {
-        for (limit_mib, index_mib, want_mib) in [(256, 96, 32), (512, 0, 172), (768, 0, 192)] {
+        for (limit_mib, index_mib, want_mib) in [(256, 96, 0), (512, 0, 172), (768, 0, 192)] {
             let settings = NodeSettings::default();
             let all = MemoryShares::beside(&settings, Some(limit_mib << 20), index_mib << 20);
             assert_eq!(all.large_response >> 20, want_mib);

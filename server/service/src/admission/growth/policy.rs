@@ -14,6 +14,9 @@ use multiraft_server_cluster::is_directory;
 
 use crate::config::memory::BASE_BYTES;
 
+/// Less free memory than this is a shortage on a machine of any size.
+const CRITICAL_BYTES: u64 = 64 << 20;
+
 /// The requests with new data that a group refuses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stop {
@@ -80,8 +83,13 @@ impl Memory {
     }
 
     /// Whether no further index may be built. That stops reads too, so the estimate and the kernel must agree.
+    ///
+    /// The kernel decides alone just before it would kill the node. Otherwise: 1. the allocator keeps the pages of unloaded
+    /// indexes; 2. other threads build them again, within the estimate; 3. the node needs that memory twice.
     pub fn is_exhausted(self) -> bool {
-        self.estimated_room() == 0 && self.measured_room() == 0
+        let is_critical = self.available_bytes < CRITICAL_BYTES.min(self.limit_bytes / 12);
+        (self.estimated_room() == 0 && self.measured_room() == 0)
+            || (is_critical && self.index_bytes > self.guaranteed_bytes())
     }
 }
 

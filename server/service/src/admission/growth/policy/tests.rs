@@ -101,7 +101,15 @@ fn other_memory_stops_only_indexes_that_matter() {
     assert!(node.stopped().is_empty());
     node.resize(0, 130 * MIB);
     assert_eq!(node.stopped(), [1]);
-    assert!(!node.step().is_exhausted());
+}
+
+#[test]
+fn other_memory_ends_a_load_only_just_before_a_kill() {
+    for (index_mib, other_mib, ends) in [(130, 820, false), (130, 850, true), (100, 900, false)] {
+        let mut node = Node::new(1024, [index_mib * MIB]);
+        node.other_bytes = other_mib * MIB;
+        assert_eq!(node.step().is_exhausted(), ends);
+    }
 }
 
 #[test]
