@@ -297,6 +297,11 @@ impl Keys {
         found.map(|(key, at)| (&**key, at))
     }
 
+    /// The keys of a span that are not deleted.
+    pub fn live<'a>(&'a self, span: Span<'a>) -> impl Iterator<Item = (&'a [u8], &'a Key)> {
+        self.range(span).filter(|(_, key)| key.is_live())
+    }
+
     /// Notes a change, newer than all before. `make` makes of the key as it is what it is then; gives what it was, without
     /// its past.
     ///

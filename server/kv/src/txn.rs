@@ -26,6 +26,9 @@ use super::rows::{GroupState, Revision};
 use super::span::Span;
 use super::store::Store;
 
+/// A deletion copies so many names at a time, because it cannot change the index while it reads it.
+const NAMES_AT_A_TIME: usize = if cfg!(test) { 3 } else { 256 };
+
 /// One entry at work on a group.
 pub(crate) struct Writer<'a> {
     pub group: &'a mut Group,
@@ -152,30 +155,34 @@ impl Writer<'_> {
         request: &DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, StoreError> {
         let span = Span::new(&request.key, &request.range_end);
-        let live = self.group.keys.range(span).filter(|(_, key)| key.is_live());
-        let doomed: Vec<(Bytes, Revision)> = live
-            .map(|(name, key)| (Bytes::copy_from_slice(name), key.modified))
-            .collect();
         let mut response = DeleteRangeResponse::default();
         if request.prev_kv {
-            response.prev_kvs = self.before(&doomed)?;
+            response.prev_kvs = self.before(span)?;
         }
-        for (name, _) in doomed {
-            self.delete(&name);
-            response.deleted += 1;
+        let mut next = Some(request.key.clone());
+        while let Some(first) = next {
+            let mut names = (self.group.keys.live(span.rest(&first)))
+                .map(|(name, _)| Bytes::copy_from_slice(name));
+            let doomed: Vec<Bytes> = names.by_ref().take(NAMES_AT_A_TIME).collect();
+            next = names.next();
+            drop(names);
+            for name in doomed {
+                self.delete(&name);
+                response.deleted += 1;
+            }
         }
         response.header = Some(self.header());
         Ok(response)
     }
 
     /// Keys as they are before they are deleted; some of them, if the answer is left out anyway.
-    fn before(&mut self, doomed: &[(Bytes, Revision)]) -> Result<Vec<KeyValue>, StoreError> {
+    fn before(&mut self, span: Span<'_>) -> Result<Vec<KeyValue>, StoreError> {
         let mut kvs = Vec::new();
-        for (name, at) in doomed {
+        for (name, key) in self.group.keys.live(span) {
             if self.room.left().is_none() {
                 break;
             }
-            let old = self.group.fetch(self.store, name, *at)?;
+            let old = self.group.fetch(self.store, name, key.modified)?;
             if self.room.take(&old) {
                 kvs.push(old.kv.clone());
             }

@@ -4,7 +4,6 @@
 //!
 //! `docs/internals/store.md#checkpoints` lists what causes a checkpoint, and which thread writes it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -55,28 +54,24 @@ impl News {
         })
     }
 
-    fn write(&self, inner: &Inner, id: GroupId) -> Result<(), StoreError> {
-        let puts = self
-            .changes
-            .iter()
-            .map(|change| (change.revision, Ok(change)));
-        let deletions = self
-            .dropped
-            .iter()
-            .map(|change| (change.revision, Err(*change)));
+    /// Merges the changes and the deletions by revision. A sorted copy of both would take half as much memory as the changes.
+    fn write(&mut self, inner: &Inner, id: GroupId) -> Result<(), StoreError> {
+        self.dropped.sort_unstable_by_key(|change| change.revision);
         // A deletion replaces the put of a change that was never stored.
-        let rows: BTreeMap<_, _> = puts.chain(deletions).collect();
-        let bytes = rows
-            .values()
-            .flatten()
-            .map(|change| change.row().len() as u64);
+        let puts = self.changes.iter().filter(|change| {
+            let found = (self.dropped).binary_search_by_key(&change.revision, |it| it.revision);
+            found.is_err()
+        });
+        let bytes = puts.clone().map(|change| change.row().len() as u64);
         inner.store.write(id, bytes.sum(), |batch: &mut Batch<'_>| {
-            for (&revision, row) in &rows {
-                match row {
-                    Ok(change) => batch.put_change(revision, change.row())?,
-                    Err(dropped) => batch.remove_change(*dropped)?,
+            let mut deletions = self.dropped.iter().peekable();
+            for change in puts.clone() {
+                while let Some(dropped) = deletions.next_if(|it| it.revision < change.revision) {
+                    batch.remove_change(*dropped)?;
                 }
+                batch.put_change(change.revision, change.row())?;
             }
+            deletions.try_for_each(|dropped| batch.remove_change(*dropped))?;
             for (key, value) in &self.settings {
                 batch.put_setting(key, value.as_deref())?;
             }
@@ -173,10 +168,10 @@ impl Inner {
             return Ok(());
         };
         let _storing = slot.storing.lock();
-        let Some(news) = slot.edit(News::take).flatten() else {
+        let Some(mut news) = slot.edit(News::take).flatten() else {
             return Ok(());
         };
-        match self.write_news(id, &news) {
+        match self.write_news(id, &mut news) {
             Ok(()) => {
                 let share = self.budget.recent / self.keeper.loaded_groups().max(1);
                 slot.edit(|group| news.on_stored(group, share.min(MOST_RECENT_BYTES)));
@@ -191,10 +186,10 @@ impl Inner {
 
     /// As [`Self::checkpoint`], for a caller that holds `storing` and the group's memory. The next checkpoint meets damage again.
     pub(super) fn checkpoint_locked(&self, group: &mut Group) -> Result<(), StoreError> {
-        let Some(news) = News::take(group) else {
+        let Some(mut news) = News::take(group) else {
             return Ok(());
         };
-        let written = self.write_news(group.id, &news);
+        let written = self.write_news(group.id, &mut news);
         match written {
             Ok(()) => news.on_stored(group, 0),
             Err(_) => news.give_back(group),
@@ -202,7 +197,35 @@ impl Inner {
         written
     }
 
-    fn write_news(&self, id: GroupId, news: &News) -> Result<(), StoreError> {
+    /// As [`Self::look_at`], for a view that keeps the group's unstored changes until its stream ends.
+    ///
+    /// Changes beyond the share of all groups are stored first. Otherwise: 1. a backup keeps a large deletion in memory; 2. its
+    /// checkpoint admits the next deletion; 3. the kernel kills a node whose tenant was making room.
+    pub(super) fn take_view<T>(
+        &self,
+        id: GroupId,
+        needs_keys: bool,
+        view: impl Fn(&Group) -> T,
+    ) -> Result<T, KvError> {
+        let is_light = |group: &Group| group.recent.unstored_bytes() <= self.budget.unstored;
+        if let Some(view) = self.look_at(id, needs_keys, |it| is_light(it).then(|| view(it)))? {
+            return Ok(view);
+        }
+        let stored = self.find(id).and_then(|slot| {
+            let _storing = slot.storing.lock();
+            self.with_loaded(id, |group| {
+                if !is_light(group)
+                    && let Err(error) = self.checkpoint_locked(group)
+                {
+                    tracing::debug!(group = %id, %error, "a view keeps unstored changes");
+                }
+                view(group)
+            })
+        });
+        stored.map_or_else(|| self.look_at(id, needs_keys, view), Ok)
+    }
+
+    fn write_news(&self, id: GroupId, news: &mut News) -> Result<(), StoreError> {
         let began = Instant::now();
         let written = news.write(self, id);
         let written = written.map_err(|error| self.store.device().judge(id, error));

@@ -251,7 +251,7 @@ impl KvMachine {
     pub fn snapshot_group(&self, group: GroupId) -> Result<impl SnapshotView + use<>, KvError> {
         let store = &self.inner.store;
         let view = |group: &Group| Ok(GroupView::new(store.view(group.id)?, group));
-        self.inner.peek(group, view)?
+        self.inner.take_view(group, false, view)?
     }
 
     /// The state of a group that has applied at least this entry, as a file of etcd. Reads all of it, for as long as it is
@@ -263,7 +263,7 @@ impl KvMachine {
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<Backup, KvError> {
         let store = &self.inner.store;
-        let view = self.inner.peek(group, |group| {
+        let view = self.inner.take_view(group, false, |group| {
             check_applied(group, needed)?;
             Ok::<_, KvError>(GroupView::new(store.view(group.id)?, group))
         })??;
@@ -276,7 +276,7 @@ impl KvMachine {
     /// A group as it is now, for a slice of the revisions that follow `after`, or a base. An idle group stays unloaded.
     #[doc(hidden)]
     pub fn cut(&self, id: GroupId, after: Option<i64>, streams: Streams) -> Result<Cut, KvError> {
-        self.inner.peek(id, |group| {
+        self.inner.take_view(id, false, |group| {
             self.inner.check_sound(group)?;
             Ok(Cut::new(group, &self.inner.store, after, streams)?)
         })?
@@ -289,7 +289,7 @@ impl KvMachine {
         if cut.digest.is_some() {
             return Ok(cut);
         }
-        self.inner.look(id, |group| {
+        self.inner.take_view(id, true, |group| {
             let mut cut = Cut::new(group, &self.inner.store, after, Streams::Slice)?;
             cut.digest = Some(group.swept_digest().changes.0);
             Ok(cut)

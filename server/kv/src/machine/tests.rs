@@ -28,6 +28,7 @@ mod comparing;
 mod concurrent;
 mod crashes;
 mod damage;
+mod deletions;
 mod digests;
 mod footprints;
 mod full_disk;
