@@ -79,16 +79,24 @@ impl Directory {
     }
 
     /// Hands a group back to the planner when a node that the operator has chosen for it is dead, unfit, leaving or retired.
+    ///
+    /// A request also ends when its tenant has another number of voters. Otherwise: 1. a pinned import inherits three chosen nodes;
+    /// 2. its record follows its five voters; 3. the planner takes it over, and keeps it two voters short.
     pub(super) fn end_requests(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         let is_lost = |group: &GroupRecord, node| {
             let has_failed = self.planner.has_failed(group.group_id, node);
             !self.planner.is_staying(node) || (has_failed && group.nodes.contains(&node))
         };
+        let has_ended = |group: &&GroupRecord| {
+            let is_resized = group.destination.len() != group.voters as usize;
+            (is_resized && !is_directory(group.group_id))
+                || group.destination.iter().any(|it| is_lost(group, *it))
+        };
         let groups = self
             .requested
             .iter()
             .filter_map(|id| self.catalog.group(*id));
-        for old in groups.filter(|group| group.destination.iter().any(|it| is_lost(group, *it))) {
+        for old in groups.filter(has_ended) {
             let record = changed.entry(old.group_id).or_insert_with(|| old.clone());
             record.destination.clear();
         }

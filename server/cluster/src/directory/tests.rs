@@ -240,6 +240,16 @@ fn voters(directory: &Directory, group: &str) -> Vec<u32> {
 }
 
 #[test]
+fn a_destination_with_too_few_nodes_keeps_no_group_from_its_voters() {
+    let mut directory = cluster(6, 1);
+    edit(&mut directory, FIRST_GROUP_ID, |group| {
+        (group.voters, group.destination) = (5, group.nodes.clone());
+    });
+    pass(&mut directory, 60, &[]);
+    assert_eq!(voters(&directory, "t0").len(), 5);
+}
+
+#[test]
 fn a_moved_group_stays_until_the_operator_hands_it_back() {
     let mut directory = cluster(6, 4);
     // Two of these nodes share a zone.
