@@ -330,6 +330,7 @@ impl Node {
     pub async fn shut_down(mut self) -> Result<(), NodeError> {
         self.watching.shutdown().await;
         condition::tell(&self.health, ServingStatus::NotServing).await;
+        self.shipping.begin_stop();
         self.parts.host.drain(HAND_OVER).await;
         if self.stop.send(()).is_err() {
             tracing::warn!("the API had ended before");

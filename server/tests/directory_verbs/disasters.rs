@@ -44,6 +44,31 @@ async fn nodes_that_stop_one_by_one_upload_their_last_writes() {
 }
 
 #[tokio::test]
+async fn nodes_that_stop_together_upload_their_last_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut shell = with_bucket(dir.path());
+    let flags = ["--backup-interval=1h".to_owned()];
+    let mut nodes = shell.found("node", 3, &flags).await;
+    let names = ["a", "b", "c"];
+    shell.done(&format!("group create {}", names.join(" ")));
+    shell.done("backup now");
+    for name in names {
+        shell.done(&format!("kv put --group {name} key value"));
+    }
+    for node in &nodes {
+        node.signal("-TERM");
+    }
+    for node in &mut nodes {
+        assert_eq!(node.exit_code(), Some(0));
+    }
+    for name in names {
+        let exported = shell.json(&format!("backup export {name} {name}.db"));
+        assert_eq!(exported["revision"], 2, "{name}");
+    }
+    shell.done("backup verify --all");
+}
+
+#[tokio::test]
 #[ignore = "takes long"]
 async fn an_earlier_time_keeps_names_apart_and_an_erased_tenant_stays_erased() {
     let dir = tempfile::tempdir().unwrap();

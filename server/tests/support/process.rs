@@ -185,6 +185,11 @@ impl Process {
     /// SIGTERM, and what its exit code was.
     pub fn stop(&mut self) -> Option<i32> {
         self.signal("-TERM");
+        self.exit_code()
+    }
+
+    /// Waits for the end of a node that was told to stop.
+    pub fn exit_code(&mut self) -> Option<i32> {
         let child = self.child.take().unwrap();
         child.ended().expect("the node stops").code()
     }

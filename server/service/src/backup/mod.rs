@@ -2,6 +2,7 @@
 //!
 //! No write waits for this module, and nothing is queued for it. An upload reads the group's own history.
 
+mod duties;
 mod feed;
 mod heartbeat;
 mod ids;
@@ -9,12 +10,13 @@ mod points;
 mod records;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use multiraft_engine::types::{GroupId, Term};
+use multiraft_engine::types::GroupId;
+use multiraft_kv::backup::slice::Version;
 use multiraft_proto::admin::{BackUpRequest, BackUpResponse, BackedUp};
 use multiraft_proto::console::BackupStatus;
 use multiraft_server_backup::Error;
@@ -34,6 +36,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
+use self::duties::{Duties, Led};
 use self::feed::Feed;
 use self::records::RecordsFeed;
 use crate::config::{BackupSettings, NodeSettings};
@@ -76,6 +79,8 @@ pub(crate) struct Shipper {
     settings: BackupSettings,
     bucket: Arc<Bucket>,
     feeds: Mutex<BTreeMap<GroupId, (Arc<Feed>, AbortHandle)>>,
+    /// Set when the node begins to stop.
+    duties: OnceLock<Duties<Version>>,
     records: RecordsFeed,
     ids: ids::Ids,
     hold: Mutex<Hold>,
@@ -104,7 +109,11 @@ pub(crate) fn open(settings: &NodeSettings) -> Result<Option<(Arc<Bucket>, Close
 }
 
 /// The shipper's task. A drop ends all uploads at once.
-pub(crate) struct Shipping(JoinSet<()>, oneshot::Sender<()>);
+pub(crate) struct Shipping {
+    task: JoinSet<()>,
+    stop: oneshot::Sender<()>,
+    shipper: Option<Weak<Shipper>>,
+}
 
 impl Shipping {
     /// The task waits until `clocks_compared` closes, because a machine's clock is most often wrong just after its boot.
@@ -113,18 +122,35 @@ impl Shipping {
         clocks_compared: oneshot::Receiver<()>,
     ) -> Self {
         let (stop, stopped) = oneshot::channel();
+        let weak = shipper.as_ref().map(|(shipper, _)| Arc::downgrade(shipper));
         let run = shipper.map(|(shipper, closer)| async {
             drop(clocks_compared.await);
             shipper.run(closer, stopped).await;
         });
-        Self(run.into_iter().collect(), stop)
+        Self {
+            task: run.into_iter().collect(),
+            stop,
+            shipper: weak,
+        }
+    }
+
+    /// Fixes the node's [`duties`]. Call it before the node hands its groups over.
+    pub fn begin_stop(&self) {
+        let Some(shipper) = self.shipper.as_ref().and_then(Weak::upgrade) else {
+            return;
+        };
+        let machine = shipper.node.host.machine();
+        let version = |(group, _, _)| Some((group, machine.version_now(group)?));
+        shipper.duties.get_or_init(|| Duties {
+            led: shipper.led(),
+            versions: machine.survey().into_iter().filter_map(version).collect(),
+        });
     }
 
     /// Uploads what is left, within a bounded time. The node must acknowledge no more writes.
-    pub async fn finish(self) {
-        let Self(mut task, stop) = self;
-        drop(stop);
-        task.join_next().await;
+    pub async fn finish(mut self) {
+        drop(self.stop);
+        self.task.join_next().await;
     }
 }
 
@@ -146,6 +172,7 @@ impl Shipper {
             settings,
             bucket,
             feeds: Mutex::default(),
+            duties: OnceLock::new(),
             records: RecordsFeed::new(),
             known: Mutex::default(),
             sent: Arc::default(),
@@ -248,21 +275,28 @@ impl Shipper {
         };
     }
 
-    /// Keeps one feed for each group and term that this node leads.
+    fn led(&self) -> Led {
+        let events = &self.node.events;
+        let with_term = |group| Some((group, events.term(group)?));
+        events.led().into_iter().filter_map(with_term).collect()
+    }
+
+    /// Keeps one feed for each group and term that this node leads, or for its [`duties`] while it stops.
     ///
     /// A feed that ends uploads a last slice. The group may never get another leader, as when its nodes stop one by one.
     fn follow_leadership(self: &Arc<Self>, tasks: &mut JoinSet<()>, farewells: &mut JoinSet<()>) {
-        let (events, me) = (&self.node.events, self.node.about.node.get());
+        let me = self.node.about.node.get();
         let is_shipped = |group: &GroupId| {
             let catalog = self.node.gate.backend().catalog();
             catalog.group(group.0).is_some_and(|record| {
                 is_backed_up(record) && members(record).any(|node| node == me)
             })
         };
-        let led = events.led().into_iter().filter(is_shipped);
-        let led: BTreeMap<GroupId, Term> = led
-            .filter_map(|group| Some((group, events.term(group)?)))
-            .collect();
+        let mut led = self.led();
+        if let Some(duties) = self.duties.get() {
+            led = duties.shipped(led, |group| self.node.host.machine().version_now(group));
+        }
+        led.retain(|group, _| is_shipped(group));
         let mut feeds = self.feeds.lock();
         feeds.retain(|group, (feed, task)| {
             let goes_on = led.get(group) == Some(&feed.term);

@@ -1,0 +1,54 @@
+//! The groups that a node ships while it stops.
+//!
+//! A stopping node keeps the groups that it hands over, and takes on a further group only if that group changes.
+//! Otherwise: 1. all nodes stop together; 2. they hand all groups to each other; 3. each new leader lists each group in the
+//! bucket; 4. the time for the last uploads ends before they begin.
+
+use std::collections::BTreeMap;
+
+use multiraft_engine::types::{GroupId, Term};
+
+/// Groups, each with the term in which this node has led it.
+pub(super) type Led = BTreeMap<GroupId, Term>;
+
+/// A node's groups at the beginning of its stop.
+pub(super) struct Duties<V> {
+    pub led: Led,
+    /// A group whose version is unknown counts as changed.
+    pub versions: BTreeMap<GroupId, V>,
+}
+
+impl<V: PartialEq> Duties<V> {
+    /// The groups to ship, given those that the node leads now.
+    pub fn shipped(&self, mut led: Led, version: impl Fn(GroupId) -> Option<V>) -> Led {
+        led.retain(|group, _| {
+            version(*group).is_none_or(|now| self.versions.get(group) != Some(&now))
+        });
+        led.extend(&self.led);
+        led
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stopping_node_keeps_its_groups_and_takes_only_changed_ones() {
+        let [given, regained, idle, written, busy, new] = [1, 2, 3, 4, 5, 6].map(GroupId);
+        let duties = Duties {
+            led: [given, regained].map(|it| (it, Term(1))).into(),
+            versions: [given, regained, idle, written, busy]
+                .map(|it| (it, 0))
+                .into(),
+        };
+        let led = [regained, idle, written, busy, new].map(|it| (it, Term(3)));
+        let version =
+            |group| (group != busy).then_some(u8::from([regained, written].contains(&group)));
+        let want = [(given, 1), (regained, 1), (written, 3), (busy, 3), (new, 3)];
+        assert_eq!(
+            duties.shipped(led.into(), version),
+            want.map(|(group, term)| (group, Term(term))).into()
+        );
+    }
+}
