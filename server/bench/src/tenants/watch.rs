@@ -8,8 +8,10 @@ use std::time::Duration;
 use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
 use multiraft_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use multiraft_proto::mvccpb::Event;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
 
@@ -45,8 +47,14 @@ pub(super) async fn start(tenant: &Arc<Tenant>, tasks: &mut JoinSet<()>) -> Resu
     Ok(())
 }
 
+/// A drop ends both directions. A request stream without an end would keep the watches and their connection open.
+struct WatchStream {
+    responses: Streaming<WatchResponse>,
+    _requests: mpsc::Sender<WatchRequest>,
+}
+
 impl Watches {
-    async fn open(&self) -> Result<Streaming<WatchResponse>, Status> {
+    async fn open(&self) -> Result<WatchStream, Status> {
         let create = |(&(kind, start_revision), watch_id)| {
             let (key, range_end) = self.tenant.range_of_kind(kind);
             let create = WatchCreateRequest {
@@ -62,14 +70,18 @@ impl Watches {
             WatchRequest { request_union }
         };
         let creates: Vec<_> = self.kinds.iter().zip(1..).map(create).collect();
-        let requests = tokio_stream::iter(creates).chain(tokio_stream::pending());
+        let (sender, further) = mpsc::channel(1);
+        let requests = tokio_stream::iter(creates).chain(ReceiverStream::new(further));
         let client = self.tenant.clients[self.connection].lock().clone();
         let mut request = self.tenant.request(&client, requests);
         (request.metadata_mut()).insert("hasleader", MetadataValue::from_static("true"));
-        Ok(client.watch().watch(request).await?.into_inner())
+        Ok(WatchStream {
+            responses: client.watch().watch(request).await?.into_inner(),
+            _requests: sender,
+        })
     }
 
-    async fn run(mut self, stream: Streaming<WatchResponse>) {
+    async fn run(mut self, stream: WatchStream) {
         let mut opened = Ok(stream);
         loop {
             let ended = match opened {
@@ -86,9 +98,9 @@ impl Watches {
     }
 
     /// Gives the reason why the stream has ended.
-    async fn read(&mut self, mut stream: Streaming<WatchResponse>) -> Status {
+    async fn read(&mut self, mut stream: WatchStream) -> Status {
         loop {
-            let response = match stream.message().await {
+            let response = match stream.responses.message().await {
                 Ok(Some(response)) => response,
                 Ok(None) => return Status::unavailable("the watch stream has ended"),
                 Err(status) => return status,

@@ -17,7 +17,9 @@ use multiraft_proto::etcdserverpb::{
     LeaseTimeToLiveResponse, RangeRequest, ResponseHeader, SnapshotRequest, WatchCreateRequest,
     WatchRequest, WatchResponse,
 };
+use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
@@ -272,14 +274,18 @@ impl Link {
         let create = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
-        let requests = tokio_stream::iter([create]).chain(tokio_stream::pending());
+        let (sender, further) = mpsc::channel(1);
+        let requests = tokio_stream::once(create).chain(ReceiverStream::new(further));
         let mut request = self.request(requests);
         // A member that is cut off from the others would tell nothing, and not say so.
         let metadata = request.metadata_mut();
         metadata.insert("hasleader", MetadataValue::from_static("true"));
         let mut client =
             WatchClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
-        self.message(client.watch(request).await).map(Watched)
+        Ok(Watched {
+            responses: self.message(client.watch(request).await)?,
+            _requests: sender,
+        })
     }
 
     /// The revision at which its history begins, if that is after `known`.
@@ -313,12 +319,16 @@ fn granted_seconds(lease: &LeaseTimeToLiveResponse) -> Option<i64> {
 }
 
 /// What a watch says.
-pub(super) struct Watched(Streaming<WatchResponse>);
+pub(super) struct Watched {
+    responses: Streaming<WatchResponse>,
+    /// Its drop ends the request stream, which would otherwise keep the call open.
+    _requests: mpsc::Sender<WatchRequest>,
+}
 
 impl Watched {
     /// The next response; it has all changes of each of its revisions.
     pub(super) async fn next(&mut self) -> Result<WatchResponse, Status> {
-        let next = self.0.message().await?;
+        let next = self.responses.message().await?;
         next.ok_or_else(|| Status::unavailable("it has ended the watch"))
     }
 }
