@@ -34,11 +34,11 @@ fn every_test_file_is_part_of_an_executable() {
 
 /// A seed that fails in a release build must replay in any other. The tests' profile would not run such an assertion either.
 #[test]
-fn simulated_code_has_no_debug_assertions() {
+fn libraries_have_no_debug_assertions() {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let packages =
-        "engine logdb server/cluster server/planner tests/judges tests/judges/scenarios transport"
-            .split(' ');
+    let packages = "engine engine/node logdb server/backup server/bench server/client server/cluster server/kv server/planner \
+        server/service tests/judges tests/judges/scenarios transport"
+        .split(' ');
     let mut paths: Vec<_> = packages.map(|it| workspace.join(it).join("src")).collect();
     while let Some(path) = paths.pop() {
         if path.is_dir() {

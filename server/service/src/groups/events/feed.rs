@@ -162,7 +162,7 @@ impl Stream for Watcher {
             if let Some(place) = &mut this.place {
                 // A sender is never dropped unused: a place is given up by its watcher alone.
                 let woken = ready!(Pin::new(&mut place.woken).poll(cx));
-                debug_assert_eq!(woken, Ok(()));
+                assert_eq!(woken, Ok(()));
                 this.place = None;
             }
             let mut ring = this.feed.ring.lock();
