@@ -183,7 +183,7 @@ class Steps:
             self.step("minimum-rust/program", 20, "minimum-rust --release", rust & self.program),
             self.step("minimum-rust/tests", 20, "minimum-rust --workspace --all-targets", rust),
             replace(self.step("packages", 2, "packages", packaged, needs="build"), with_comments=True),
-            Step("tests/tiers", [".ci/run"], tree.files, 50, with_comments=True),
+            Step("tests/tiers", [".ci/run", "--all"], tree.files, 50, with_comments=True),
         ]
 
 

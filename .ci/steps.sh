@@ -4,6 +4,25 @@
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/multiraft
 # These tests have builds of ten minutes. .ci/run skips them, and .ci/release runs them.
 on_request=(a_release_build_does_the_same a_kubernetes_api_server_finds_an_etcd)
+# The third tier, which only `.ci/run --all` runs. docs/testing.md says which tests belong here.
+third_tier=(
+    # Upgrades from the releases before the last
+    a_rolling_upgrade_and_a_roll_back
+    a_rolling_upgrade_from_a51012b
+    a_rolling_upgrade_from_e2537ba
+    tenants_come_and_go_during_a_rolling_upgrade
+    # Longer runs of judges that the other tiers run too
+    every_rule_holds_under_every_fault
+    random_histories_of_the_log_hold
+    a_lost_cluster_comes_back_on_a_bad_day
+    # Further set-ups of clients that the other tiers run too
+    etcds_clients_find_an_etcd_through_a_node_without_the_group
+    kubernetes_clusters_keep_their_data_in_groups
+    a_browser_finds_zones_moves_and_what_stops_the_planner
+    unread_watches_of_large_values
+    # The runbooks with the Debian package
+    a_cluster_of_packaged_machines_is_mended_by_the_manual
+)
 logs=$(mktemp -d)
 # A failed build ends the run while the lints are still at work.
 trap 'wait; rm -rf "$logs"' EXIT
@@ -72,8 +91,13 @@ prepare_second_tier() {
     done
 }
 
-test_second_tier() {
-    cargo test --workspace --locked --no-fail-fast --tests -- --ignored "${on_request[@]/#/--skip=}"
+test_ignored() {
+    local skipped=("${on_request[@]}")
+    if [ "${1:-}" != --all ]; then
+        skipped+=("${third_tier[@]}")
+        echo "NOT CHECKED: the third tier, which \`.ci/run --all\` and the release check run." >>"$logs/summary"
+    fi
+    cargo test --workspace --locked --no-fail-fast --tests -- --ignored "${skipped[@]/#/--skip=}"
 }
 
 # The end of a long log repeats why tests have failed. The status is that of the whole run.
