@@ -5,12 +5,21 @@ use crate::backup::slice::Streams;
 
 const KEYS: u32 = 10_000;
 
+fn all_keys() -> DeleteRangeRequest {
+    DeleteRangeRequest {
+        prev_kv: false,
+        ..delete("k", "l")
+    }
+}
+
 /// A group with stored keys, on a machine whose share of unstored changes is 1 MiB.
 fn filled() -> Bench {
     let dir = tempfile::tempdir().unwrap();
     let machine = KvMachine::open_within(dir.path(), 1, 8 << 20).unwrap();
     let log = Vec::new();
     let mut bench = Bench { dir, machine, log };
+    bench.set("a", "");
+    let _pin = bench.machine.pin(GROUP);
     for number in 0..KEYS {
         let key = format!("k{number:05}").into();
         bench.put(PutRequest { key, ..put("", "") }).unwrap();
@@ -27,7 +36,7 @@ fn a_deletion_and_its_checkpoint_need_little_memory_beside_the_changes() {
     machine.load(GROUP).unwrap();
     let _storing = slot.storing.lock();
     let deletion = allocation_counter::measure(|| {
-        let response = bench.delete(delete("k", "l")).unwrap();
+        let response = bench.delete(all_keys()).unwrap();
         assert_eq!(response.deleted, i64::from(KEYS));
     });
     let checkpoint = allocation_counter::measure(|| {
@@ -56,7 +65,7 @@ fn a_view_keeps_no_large_deletion_in_memory() {
         let (_pin, slot) = (machine.pin(GROUP), machine.inner.slot(GROUP));
         machine.load(GROUP).unwrap();
         let storing = slot.storing.lock();
-        bench.delete(delete("k", "l")).unwrap();
+        bench.delete(all_keys()).unwrap();
         let first = slot.edit(|group| group.recent.unstored().next().map(Arc::downgrade));
         drop(storing);
 
