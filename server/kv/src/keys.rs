@@ -298,7 +298,7 @@ impl Keys {
     }
 
     /// The keys of a span that are not deleted.
-    pub fn live<'a>(&'a self, span: Span<'a>) -> impl Iterator<Item = (&'a [u8], &'a Key)> {
+    pub(crate) fn live<'a>(&'a self, span: Span<'a>) -> impl Iterator<Item = (&'a [u8], &'a Key)> {
         self.range(span).filter(|(_, key)| key.is_live())
     }
 
