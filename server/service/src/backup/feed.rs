@@ -40,6 +40,8 @@ const TURNS: u32 = 256;
 pub(super) struct Feed {
     group: GroupId,
     pub term: Term,
+    /// The version of the group when this feed began.
+    first_version: Option<Version>,
     /// The timeline of the last listing. It changes only while `progress` is held.
     timeline: Mutex<Timeline>,
     pub marks: Mutex<Marks>,
@@ -94,12 +96,13 @@ async fn take(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
 }
 
 impl Feed {
-    pub(super) fn new(group: GroupId, term: Term) -> Arc<Self> {
+    pub(super) fn new(group: GroupId, term: Term, first_version: Option<Version>) -> Arc<Self> {
         let mut marks = Marks::default();
         marks.note_behind(Time::now());
         Arc::new(Self {
             group,
             term,
+            first_version,
             timeline: Timeline::of_term(group.0, term.0).into(),
             marks: marks.into(),
             progress: Arc::default(),
@@ -121,6 +124,11 @@ impl Feed {
             .behind_since()
             .map_or(Duration::ZERO, Time::elapsed);
         (lag, self.error.lock().clone())
+    }
+
+    /// Whether the next round only checks the uploads of an earlier leader.
+    pub(super) fn only_checks(&self, version: Option<Version>) -> bool {
+        self.needs_listing.load(SeqCst) && version.is_some() && version == self.first_version
     }
 
     fn timeline(&self) -> Timeline {

@@ -140,7 +140,7 @@ impl Shipping {
             return;
         };
         let machine = shipper.node.host.machine();
-        let version = |(group, _, _)| Some((group, machine.version_now(group)?));
+        let version = |(group, _, _)| Some((group, shipper.version(group)?));
         shipper.duties.get_or_init(|| Duties {
             led: shipper.led(),
             versions: machine.survey().into_iter().filter_map(version).collect(),
@@ -221,10 +221,16 @@ impl Shipper {
         if !is_synced && self.records.newest.borrow().is_none() {
             return;
         }
-        for (feed, _) in self.feeds.lock().values() {
-            farewells.spawn_boxed(Arc::clone(feed).end(Arc::clone(self), Occasion::Stop));
+        // Peers that have stopped a moment earlier can leave this node more groups than it can list in time.
+        let feeds = self.feeds.lock().clone().into_iter();
+        let (checks, own): (Vec<_>, Vec<_>) =
+            feeds.partition(|(group, (feed, _))| feed.only_checks(self.version(*group)));
+        for wave in [own, checks] {
+            for (_, (feed, _)) in wave {
+                farewells.spawn_boxed(feed.end(Arc::clone(self), Occasion::Stop));
+            }
+            while farewells.join_next().await.is_some() {}
         }
-        while farewells.join_next().await.is_some() {}
         self.beat(Time::now()).await;
     }
 
@@ -275,6 +281,10 @@ impl Shipper {
         };
     }
 
+    fn version(&self, group: GroupId) -> Option<Version> {
+        self.node.host.machine().version_now(group)
+    }
+
     fn led(&self) -> Led {
         let events = &self.node.events;
         let with_term = |group| Some((group, events.term(group)?));
@@ -294,7 +304,7 @@ impl Shipper {
         };
         let mut led = self.led();
         if let Some(duties) = self.duties.get() {
-            led = duties.shipped(led, |group| self.node.host.machine().version_now(group));
+            led = duties.shipped(led, |group| self.version(group));
         }
         led.retain(|group, _| is_shipped(group));
         let mut feeds = self.feeds.lock();
@@ -311,7 +321,7 @@ impl Shipper {
         (self.upkeep.lock()).retain(|(group, _), _| group.0 == 0 || feeds.contains_key(group));
         for (group, term) in led {
             feeds.entry(group).or_insert_with(|| {
-                let feed = Feed::new(group, term);
+                let feed = Feed::new(group, term, self.version(group));
                 (
                     Arc::clone(&feed),
                     tasks.spawn_boxed(feed.run(Arc::clone(self))),
