@@ -16,7 +16,8 @@ pub fn record_of(catalog: &Catalog, group: GroupId, node: NodeId) -> Option<&Gro
 
 /// Whether a replica on `node` belongs to a deleted group, or was left out by a recovery.
 ///
-/// A recovery of the directory forgets which of its lost nodes were outcasts. It has retired them.
+/// A recovery of the directory forgets which of its lost nodes were outcasts. It has retired them. The target of a move can be such an
+/// outcast, so only the present members are exempt.
 pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
     let me = node.get();
     record_of(catalog, group, node).is_some_and(|record| {
@@ -24,7 +25,8 @@ pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
             || record.outcasts.contains(&me)
             || (record.epoch > 0
                 && catalog.is_retired(me)
-                && members(record).all(|member| member != me))
+                && !record.nodes.contains(&me)
+                && !record.other_members.contains(&me))
     })
 }
 

@@ -291,6 +291,31 @@ fn a_recovered_group_removes_the_learner_of_an_earlier_move() {
 }
 
 #[test]
+fn an_outcast_that_was_about_to_rejoin_stays_stopped_after_a_recovery_of_the_directory() {
+    let mut directory = cluster(3, 1);
+    let step = Move {
+        to: 1,
+        ..Move::default()
+    };
+    edit(&mut directory, GROUP.0, |it| {
+        (it.nodes, it.outcasts) = (vec![2], vec![1]);
+        (it.epoch, it.r#move) = (1, Some(step));
+    });
+    let records = crate::founding::recover(directory.catalog.since(0), 2, &[1]);
+    directory.catalog.apply(records);
+    assert!(
+        directory
+            .catalog
+            .group(GROUP.0)
+            .unwrap()
+            .outcasts
+            .is_empty()
+    );
+    assert!(is_stopped(&directory.catalog, GROUP, id(1)));
+    assert!(!is_stopped(&directory.catalog, GROUP, id(2)));
+}
+
+#[test]
 fn an_outcast_and_a_deleted_replica_do_not_serve_and_keep_their_exports() {
     let cases: [(Edit, bool); 3] = [
         (|_| {}, false),
