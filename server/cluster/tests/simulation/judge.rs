@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use multiraft_engine::raft::membership::MemberRole;
+use multiraft_engine::raft::recovery::TERM_LEAP;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::submit_request::Order;
@@ -11,6 +12,7 @@ use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Records};
 use multiraft_server_cluster::internal::is_backed_up;
 use multiraft_server_cluster::{Catalog, is_directory, is_live, position};
 
+use crate::engine::Engine;
 use crate::tenants::{Call, Choice};
 use crate::world::World;
 
@@ -91,13 +93,23 @@ impl Judge {
     }
 
     /// The groups whose replicas on this node can meet applied entries that contradict their own.
-    pub fn conflicts_at(&self, id: NodeId) -> BTreeSet<GroupId> {
+    pub fn conflicts_at(&self, id: NodeId, engine: &Engine) -> BTreeSet<GroupId> {
         let is_outcast = |group: &&GroupId| {
             let recovery = self.recovered.get(group);
             recovery.is_some_and(|it| it.lost.contains(&id))
         };
         let outcasts = self.resumed.iter().filter(is_outcast);
-        outcasts.chain(&self.refounded).copied().collect()
+        // A learner of the outcasts whose late Join reaches the survivors is a member of both histories.
+        let learners = engine.replicas.iter().filter_map(|(group, replica)| {
+            let is_learner = replica.membership.members.get(&id)?.role == MemberRole::Learner;
+            let follows_outcasts = replica.term.0 / TERM_LEAP < self.newest.group(group.0)?.epoch;
+            (is_learner && follows_outcasts).then_some(group)
+        });
+        outcasts
+            .chain(learners)
+            .chain(&self.refounded)
+            .copied()
+            .collect()
     }
 
     pub fn on_order(&mut self, order: &Order, groups: &[GroupRecord]) {

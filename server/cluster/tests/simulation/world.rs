@@ -321,7 +321,7 @@ impl World {
         else {
             return;
         };
-        node.engine.may_conflict = self.judge.conflicts_at(id);
+        node.engine.may_conflict = self.judge.conflicts_at(id, &node.engine);
         node.engine.run(self.tick);
         let (envelopes, outcomes) = (
             std::mem::take(&mut node.engine.outbox),
