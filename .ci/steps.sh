@@ -52,19 +52,18 @@ limit_test_programs() {
     export "CARGO_TARGET_${host}_RUNNER=timeout --foreground --verbose 30m"
 }
 
-# Third-party tools and libraries stay in the cache. This project's crates are built anew, because Cargo compares file
-# times, which mean nothing between two checkouts.
+# Tools and builds stay in the cache. The run continues in a copy of the checkout there, because the compiler reuses its
+# earlier work only for sources at the same path.
 prepare_machine() {
     mkdir -p "$cache"
     exec 9>"$cache/run.lock"
     flock 9
     PATH=$(.ci/install 9>&-)
     choose_go
-    export CARGO_TARGET_DIR=$cache/target
+    export CARGO_TARGET_DIR=$cache/target CARGO_INCREMENTAL=1 CARGO_PROFILE_DEV_CODEGEN_UNITS=256
     limit_test_programs
-    cargo clean --workspace --locked
-    CARGO_TARGET_DIR=$cache/clippy cargo clean --workspace --locked
-    CARGO_TARGET_DIR=$cache/target/tmp/rust_client cargo clean --workspace --locked --manifest-path tests/rust_client/Cargo.toml
+    .ci/mirror "$cache/source"
+    cd "$cache/source" || exit
 }
 
 # The fuzz targets are a workspace of their own, whose lock file must follow this one's.
