@@ -18,15 +18,17 @@ FUZZ = Path(__file__).resolve().parent
 RELEASE = FUZZ.parent / ".ci/release"
 SAVE_SECONDS = 10
 MESSAGE_CHARACTERS = 200
+SAVED_INPUT = re.compile(r"Test unit written to .*/(crash|timeout|oom|leak)-")
+PANIC = re.compile(r"panicked at (\S+):\n(.*)")
 # The Cargo features of each target.
 FEATURES = {it["name"]: it.get("required-features", []) for it in tomllib.loads((FUZZ / "Cargo.toml").read_text())["bin"]}
 
 
 def finding_in(log: str, exit_code: int) -> str:
     """What ended a run, with the place and message of its panic. The ledger outlasts the machine that has the input."""
-    kinds = re.findall(r"Test unit written to .*/(crash|timeout|oom|leak)-", log)
+    kinds = SAVED_INPUT.findall(log)
     kind = kinds[-1] if kinds else f"exit {exit_code}"
-    panic = re.search(r"panicked at (\S+):\n(.*)", log)
+    panic = PANIC.search(log)
     if not panic:
         return kind
     place = re.sub(r".*/registry/src/[^/]+/", "", panic[1].removeprefix(f"{FUZZ.parent}/"))
@@ -53,8 +55,7 @@ class Run:
         """Brings the row up to date, and ends the run when it has had its time. Returns whether it goes on."""
         if self.process.poll() is not None:
             self.read_log()
-            self.row["finding"] = finding_in(self.log.read_text(errors="replace"), self.process.returncode)
-            print(f"{self.row['target']}: {self.row['finding']}, see {self.log}", flush=True)
+            self.report_finding()
             return False
         user, system = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()[11:13]
         self.row["cpu_seconds"] = (int(user) + int(system)) // os.sysconf("SC_CLK_TCK")
@@ -83,6 +84,14 @@ class Run:
             self.process.kill()
             self.process.wait()
         self.read_log()
+        # The last input may have failed while the process was being stopped.
+        text = self.log.read_text(errors="replace")
+        if SAVED_INPUT.search(text) or PANIC.search(text):
+            self.report_finding()
+
+    def report_finding(self) -> None:
+        self.row["finding"] = finding_in(self.log.read_text(errors="replace"), self.process.returncode)
+        print(f"{self.row['target']}: {self.row['finding']}, see {self.log}", flush=True)
 
 
 def build(targets):

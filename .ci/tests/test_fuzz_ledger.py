@@ -1,11 +1,17 @@
 """What the ledger says of a finding of libFuzzer."""
 
+import contextlib
+import io
 import runpy
+import tempfile
+import tomllib
 import unittest
 from pathlib import Path
+from unittest import mock
 
 ROOT = Path(__file__).resolve().parents[2]
-finding_in = runpy.run_path(str(ROOT / "fuzz/run.py"))["finding_in"]
+TOOL = runpy.run_path(str(ROOT / "fuzz/run.py"))
+finding_in, Run = TOOL["finding_in"], TOOL["Run"]
 
 SAVED = "artifact_prefix='found/'; Test unit written to found/{}-da39a3ee\n"
 
@@ -26,3 +32,24 @@ class Findings(unittest.TestCase):
     def test_an_end_without_a_panic_is_named_by_its_kind(self):
         self.assertEqual(finding_in(SAVED.format("timeout"), 70), "timeout")
         self.assertEqual(finding_in("", -9), "exit -9")
+
+    def test_a_failure_during_the_stop_is_a_finding(self):
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.enterContext(mock.patch.dict(Run.__init__.__globals__, FUZZ=folder))
+        self.enterContext(mock.patch("subprocess.Popen"))
+        self.enterContext(contextlib.redirect_stdout(io.StringIO()))
+        for log, finding in (crash("a.rs:1:2", "lost"), "crash at a.rs:1:2: lost"), (SAVED.format("slow-unit"), "-"):
+            run = Run("program", "target", 1)
+            run.log.write_text(log)
+            run.stop()
+            self.assertEqual(run.row["finding"], finding)
+
+
+class Libraries(unittest.TestCase):
+    def test_the_targets_have_the_versions_of_the_release(self):
+        released, fuzzed = (
+            {(it["name"], it["version"]) for it in tomllib.loads((ROOT / file).read_text())["package"]}
+            for file in ("Cargo.lock", "fuzz/Cargo.lock")
+        )
+        others = [package for package in fuzzed - released if package[0] in dict(released)]
+        self.assertEqual(others, [], "copy Cargo.lock to fuzz, and run `cargo fetch` there")
