@@ -36,8 +36,7 @@ pub use self::records::{log_image, logdb_ops, logdb_recover};
 pub use self::snapshots::{snapshot_chunks, transfer_bytes};
 
 /// All of them, by name.
-#[cfg(feature = "server")]
-pub const TARGETS: [(&str, Target); 13] = [
+pub const TARGETS: &[(&str, Target)] = &[
     ("raft_search", raft_search),
     ("raft_step", raft_step),
     ("raft_input", raft_input),
@@ -47,8 +46,12 @@ pub const TARGETS: [(&str, Target); 13] = [
     ("logdb_recover", logdb_recover),
     ("logdb_ops", logdb_ops),
     ("snapshot_chunks", snapshot_chunks),
+    #[cfg(feature = "server")]
     ("kv_ops", kv_ops),
+    #[cfg(feature = "server")]
     ("config_file", config_file),
+    #[cfg(feature = "server")]
     ("gateway_json", gateway_json),
+    #[cfg(feature = "server")]
     ("backup_bucket", backup_bucket),
 ];

@@ -22,7 +22,7 @@ fn replay(dir: &Path, target: Target) -> usize {
 #[test]
 fn what_was_found_stays_mended() {
     let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz");
-    for (name, target) in TARGETS {
+    for &(name, target) in TARGETS {
         assert!(
             replay(&fuzz.join("seeds").join(name), target) > 0,
             "no seeds for {name}"
@@ -53,7 +53,7 @@ fn every_target_has_its_file_and_every_file_is_a_target() {
     };
     let mut files: Vec<String> = files.map(name).collect();
     files.sort();
-    let mut names = TARGETS.map(|(name, _)| name);
+    let mut names: Vec<&str> = TARGETS.iter().map(|&(name, _)| name).collect();
     names.sort_unstable();
     assert_eq!(files, names);
 }

@@ -20,7 +20,7 @@ const MAX_WORDS: usize = 400;
 #[derive(Parser)]
 struct Arguments {
     /// Which target.
-    #[arg(long, default_value = "logdb_ops", value_parser = PossibleValuesParser::new(TARGETS.map(|t| t.0)))]
+    #[arg(long, default_value = "logdb_ops", value_parser = PossibleValuesParser::new(TARGETS.iter().map(|t| t.0)))]
     target: String,
     /// How many inputs.
     #[arg(long, default_value_t = 1_000)]

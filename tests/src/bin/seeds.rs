@@ -27,7 +27,7 @@ const COUNT: usize = 12;
 
 fn main() -> std::io::Result<()> {
     let out = Arguments::parse().out;
-    for (target, _) in TARGETS {
+    for &(target, _) in TARGETS {
         let dir = out.join(target);
         std::fs::create_dir_all(&dir)?;
         for (at, bytes) in inputs(target).iter().enumerate() {

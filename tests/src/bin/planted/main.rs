@@ -235,7 +235,8 @@ fn build(source: &Path, target: &Path, arguments: &Arguments) -> bool {
         .args(["-p", "multiraft-judges", "--bin", "fuzz"]);
     if !arguments.fuzz {
         command
-            .args(["-p", "multiraft-tests", "--bin", "simulate"])
+            .args(["-p", "multiraft-tests", "--no-default-features"])
+            .args(["--bin", "simulate"])
             .args(["--bin", "raftscript", "--bin", "histories"]);
     }
     let built = command
@@ -271,7 +272,7 @@ fn look_for(bug: &str, target: &Path, arguments: &Arguments) -> Findings {
     }
     Findings {
         scenarios: changed_scenarios(target, bug),
-        histories: histories.min_by_key(|(_, tries)| median(tries)),
+        histories: histories.min_by_key(|(_, tries)| median(tries).1),
         seeds: tries(&target.join("simulate"), bug, &flags, arguments),
     }
 }
@@ -403,12 +404,24 @@ fn first_failure(
 ) -> Option<(u64, String)> {
     let mut flags = flags.to_vec();
     flags.extend([format!("--seed={first}"), format!("--seeds={count}")]);
-    failure_in(&run(program, bug, &flags)?)
+    failure_in(&run(program, bug, &flags)?.stdout)
 }
 
-fn failure_in(output: &Output) -> Option<(u64, String)> {
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let line = text.lines().find(|line| line.contains(" failed: "))?;
-    let (seed, rule) = line.strip_prefix("seed ")?.split_once(" failed: ")?;
-    Some((seed.parse().ok()?, rule.chars().take(200).collect()))
+/// Parses the first line `seed N failed: RULE`.
+fn failure_in(output: &[u8]) -> Option<(u64, String)> {
+    String::from_utf8_lossy(output).lines().find_map(|line| {
+        let (seed, rule) = line.strip_prefix("seed ")?.split_once(" failed: ")?;
+        Some((seed.parse().ok()?, rule.chars().take(200).collect()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_failed_seed_is_found_after_the_message_of_its_panic() {
+        let rule = "assertion `left == right` failed: a write is lost";
+        let output = format!("{rule}\nseed 7 failed: {rule}\nseed 9 failed: another rule\n");
+        let found = super::failure_in(output.as_bytes());
+        assert_eq!(found, Some((7, rule.to_owned())));
+    }
 }
