@@ -41,3 +41,6 @@ class Comparison(unittest.TestCase):
 
     def test_the_end_of_a_share_is_no_finding(self):
         self.assertFalse(TOOL["finds"](self.programs("exec sleep 600"), "fuzz", "deep", 0.01))
+
+    def test_a_rejected_run_is_no_finding(self):
+        self.assertFalse(TOOL["finds"](self.programs("echo rejected: no fault; exit 1"), "simulate", "deep"))
