@@ -16,6 +16,7 @@ use multiraft_engine::host::Timeline;
 use multiraft_engine::types::{GroupId, Index, Term};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvConfig, KvMachine};
+use multiraft_server_cluster::internal::health::Standing;
 
 use super::route::Routes;
 use super::{Backend, HeaderInfo};
@@ -34,6 +35,8 @@ pub struct GroupOfOne {
     pub local: Mutex<Result<(), BackendError>>,
     /// The group is taken off the node right after a read was confirmed.
     pub leaves: Mutex<bool>,
+    /// A stateless replica gets its state during a read barrier, and then replays until it catches up.
+    pub standing: Mutex<Standing>,
     /// Proposals to this group never end.
     pub hanging: Mutex<Option<GroupId>>,
     /// Where it is some, proposals are applied here only when a reader asks for what is newest.
@@ -61,6 +64,7 @@ impl GroupOfOne {
             propose: Mutex::new(Ok(())),
             local: Mutex::new(Ok(())),
             leaves: Mutex::new(false),
+            standing: Mutex::new(Standing::Current),
             hanging: Mutex::default(),
             late: Mutex::default(),
             lacks_room: Mutex::default(),
@@ -79,6 +83,13 @@ impl GroupOfOne {
 }
 
 impl GroupOfOne {
+    fn advance(&self, from: Standing, to: Standing) {
+        let mut standing = self.standing.lock().unwrap();
+        if *standing == from {
+            *standing = to;
+        }
+    }
+
     fn apply(&self, group: GroupId, command: Bytes) -> ApplyOutcome {
         let _log = self.log.lock().unwrap();
         let entry = Entry {
@@ -132,7 +143,17 @@ impl Backend for GroupOfOne {
         if *self.leaves.lock().unwrap() {
             self.machine.remove_group(group).unwrap();
         }
+        self.advance(Standing::Stateless, Standing::Replaying);
         self.check_local(group).map(|_| applied)
+    }
+
+    fn is_current(&self, group: GroupId) -> bool {
+        self.check_local(group).is_ok() && *self.standing.lock().unwrap() == Standing::Current
+    }
+
+    async fn catch_up(&self, _group: GroupId) -> Result<(), BackendError> {
+        self.advance(Standing::Replaying, Standing::Current);
+        Ok(())
     }
 
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError> {

@@ -63,6 +63,8 @@ impl<B: Backend> Gate<B> {
         let pending = PendingRead::begin(self, group);
         let needed = self.backend.read_barrier(group).await?;
         drop(pending);
+        // A replica that has got its first snapshot during this wait has only now begun its replay.
+        self.backend.catch_up(group).await?;
         if self.backend.machine().is_loading(group) {
             Box::pin(self.ask(group, move |machine| machine.load(group))).await?;
         }
