@@ -23,6 +23,8 @@ third_tier=(
     # The runbooks with the Debian package
     a_cluster_of_packaged_machines_is_mended_by_the_manual
 )
+# This test mostly waits. In its turn it would run alone at the end, so it starts beside the first ignored tests.
+short_campaign=a_sick_node_hurts_no_tenant
 logs=$(mktemp -d)
 # A failed build ends the run while the lints are still at work.
 trap 'wait; rm -rf "$logs"' EXIT
@@ -35,9 +37,13 @@ step() {
     printf '%-6s from %4d s to %4d s  %s\n' "$outcome" "$began" "$SECONDS" "$*" >>"$logs/summary"
 }
 
-# A step in the background, on the processor time that the others leave.
+step_in_background() {
+    step "$@" >"$(mktemp "$logs/background.XXX")" 2>&1 &
+}
+
+# A step on the processor time that the others leave.
 step_when_idle() {
-    step chrt --idle 0 "$@" >"$(mktemp "$logs/idle.XXX")" 2>&1 &
+    step_in_background chrt --idle 0 "$@"
 }
 
 choose_go() {
@@ -90,8 +96,12 @@ prepare_second_tier() {
     done
 }
 
+test_short_campaign() {
+    cargo test --workspace --locked --tests -- --ignored "$short_campaign"
+}
+
 test_ignored() {
-    local skipped=("${on_request[@]}")
+    local skipped=("${on_request[@]}" "$short_campaign")
     if [ "${1:-}" != --all ]; then
         skipped+=("${third_tier[@]}")
         echo "NOT CHECKED: the third tier, which \`.ci/run --all\` and the release check run." >>"$logs/summary"
@@ -102,7 +112,7 @@ test_ignored() {
 # The end of a long log repeats why tests have failed. The status is that of the whole run.
 report() {
     wait
-    cat "$logs"/idle.*
+    cat "$logs"/background.*
     sed -n '/^failures:/,/^test result/p' "$logs/output"
     cat "$logs/summary"
     ! grep -q ^FAILED "$logs/summary"
