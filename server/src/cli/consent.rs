@@ -68,21 +68,34 @@ pub(super) async fn lost_zone(
     directory: &Directory,
     node: u32,
 ) -> Result<BTreeSet<String>, Failure> {
-    let staying: Vec<_> = directory
-        .nodes()
-        .filter(|it| it.node_id != node && matches!(it.wish(), Wish::Active | Wish::Maintenance))
-        .map(|it| it.node_id)
-        .collect();
-    let left = count_zones(directory, &staying);
+    let peers = directory.peers();
+    let is_up = |id| peers.iter().any(|it| it.node_id == id && it.connected);
+    let zones_left = |members: &[u32]| {
+        // A node that is down or in maintenance keeps its replicas, and gets no new one.
+        let hosts = directory.nodes().filter(|it| match it.wish() {
+            Wish::Active => members.contains(&it.node_id) || is_up(it.node_id),
+            Wish::Maintenance => members.contains(&it.node_id),
+            _ => false,
+        });
+        let ids: Vec<_> = hosts
+            .map(|it| it.node_id)
+            .filter(|&id| id != node)
+            .collect();
+        count_zones(directory, &ids)
+    };
     let mut weakened = directory.list(ListGroupsRequest::default()).await?.groups;
     weakened.retain(|group| {
-        group.nodes.contains(&node) && is_weaker(count_zones(directory, &group.nodes), left)
+        group.nodes.contains(&node)
+            && is_weaker(
+                count_zones(directory, &group.nodes),
+                zones_left(&group.nodes),
+            )
     });
-    if weakened.is_empty() {
+    let Some(left) = weakened.iter().map(|group| zones_left(&group.nodes)).min() else {
         return Ok(BTreeSet::new());
-    }
+    };
     Ok([format!(
-        "without node {node}, the number of zones falls to {left} for {}: first add a node in its zone",
+        "without node {node}, the number of zones falls to {left} for {}: first add a node in its zone, or bring one back",
         groups(weakened.len())
     )]
     .into())

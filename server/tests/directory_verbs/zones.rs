@@ -4,9 +4,9 @@ use super::{Shell, api};
 use crate::support::Cluster;
 
 #[tokio::test]
-async fn only_the_last_node_of_a_zone_is_decommissioned_with_a_warning() {
-    let mut cluster = Cluster::new(4);
-    for (node, zone) in cluster.nodes.iter_mut().zip(["a", "b", "c", "a"]) {
+async fn only_the_last_running_node_of_a_zone_is_decommissioned_with_a_warning() {
+    let mut cluster = Cluster::new(5);
+    for (node, zone) in cluster.nodes.iter_mut().zip(["a", "b", "c", "a", "c"]) {
         node.arguments.push(format!("--zone={zone}"));
         node.start();
     }
@@ -15,6 +15,8 @@ async fn only_the_last_node_of_a_zone_is_decommissioned_with_a_warning() {
     let all: Vec<_> = cluster.nodes.iter().map(api).collect();
     shell.done(&format!("cluster init --endpoint {}", all.join(",")));
     shell.done("group create orders --nodes 1,2,3");
+    cluster.nodes[4].kill();
+    shell.awaits("node list --json", "SILENT").await;
     for (node, warns) in [(1, false), (3, true)] {
         let (code, _, notes) = shell.run(&format!("node decommission {node} --no-wait"));
         assert_eq!(
