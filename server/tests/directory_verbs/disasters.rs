@@ -69,6 +69,20 @@ async fn nodes_that_stop_together_upload_their_last_writes() {
 }
 
 #[tokio::test]
+async fn a_node_warns_when_its_last_upload_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut shell = with_bucket(dir.path());
+    let flags = ["--backup-interval=1h".to_owned()];
+    let mut node = shell.found("node", 1, &flags).await.remove(0);
+    shell.done("group create orders");
+    shell.done("backup now");
+    fs::rename(dir.path().join("bucket"), dir.path().join("away")).unwrap();
+    shell.done("kv put --group orders key value");
+    assert_eq!(node.stop(), Some(0));
+    node.until_logged("the node stops before the bucket has its last writes");
+}
+
+#[tokio::test]
 #[ignore = "takes long"]
 async fn an_earlier_time_keeps_names_apart_and_an_erased_tenant_stays_erased() {
     let dir = tempfile::tempdir().unwrap();

@@ -212,11 +212,17 @@ impl Feed {
     }
 
     /// Uploads what is left. Only a node that stops adds a missing base. A failure is counted and logged.
-    pub(super) async fn end(self: Arc<Self>, shipper: Arc<Shipper>, occasion: Occasion) {
+    pub(super) async fn end(
+        self: Arc<Self>,
+        shipper: Arc<Shipper>,
+        occasion: Occasion,
+    ) -> Result<(), Error> {
         if occasion == Occasion::Stop {
-            drop(self.ship_now(&shipper, occasion).await);
+            self.ship_now(&shipper, occasion).await.map(drop)
         } else {
-            drop(self.ship(&shipper, Streams::Slice, occasion).await);
+            self.ship(&shipper, Streams::Slice, occasion)
+                .await
+                .map(drop)
         }
     }
 

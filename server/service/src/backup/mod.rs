@@ -154,6 +154,9 @@ impl Shipping {
     }
 }
 
+/// The last uploads of the feeds that have ended.
+type Farewells = JoinSet<Result<(), Error>>;
+
 /// Sleeps until the wall clock is `lead` before a multiple of the period. Restarts and elections thus postpone no daily work.
 async fn sleep_until_turn(period: Duration, lead: Duration) {
     let period = millis(period).max(1);
@@ -210,28 +213,33 @@ impl Shipper {
         }
         self.follow_leadership(&mut tasks, &mut farewells);
         tasks.shutdown().await;
-        if timeout(LAST_UPLOADS, self.finish(farewells)).await.is_err() {
+        if timeout(LAST_UPLOADS, self.finish(farewells)).await != Ok(true) {
             tracing::warn!("the node stops before the bucket has its last writes");
         }
     }
 
-    async fn finish(self: &Arc<Self>, mut farewells: JoinSet<()>) {
+    /// Returns whether each group's last upload has succeeded.
+    async fn finish(self: &Arc<Self>, mut farewells: Farewells) -> bool {
         let is_synced =
             self.own_position().is_some() && self.sync_records(Occasion::Stop).await.is_ok();
         if !is_synced && self.records.newest.borrow().is_none() {
-            return;
+            return self.feeds.lock().is_empty();
         }
         // Peers that have stopped a moment earlier can leave this node more groups than it can list in time.
         let feeds = self.feeds.lock().clone().into_iter();
         let (checks, own): (Vec<_>, Vec<_>) =
             feeds.partition(|(group, (feed, _))| feed.only_checks(self.version(*group)));
+        let mut is_complete = true;
         for wave in [own, checks] {
             for (_, (feed, _)) in wave {
                 farewells.spawn_boxed(feed.end(Arc::clone(self), Occasion::Stop));
             }
-            while farewells.join_next().await.is_some() {}
+            while let Some(outcome) = farewells.join_next().await {
+                is_complete &= matches!(outcome, Ok(Ok(())));
+            }
         }
         self.beat(Time::now()).await;
+        is_complete
     }
 
     /// The pause after so many failures in a row.
@@ -294,7 +302,7 @@ impl Shipper {
     /// Keeps one feed for each group and term that this node leads, or for its [`duties`] while it stops.
     ///
     /// A feed that ends uploads a last slice. The group may never get another leader, as when its nodes stop one by one.
-    fn follow_leadership(self: &Arc<Self>, tasks: &mut JoinSet<()>, farewells: &mut JoinSet<()>) {
+    fn follow_leadership(self: &Arc<Self>, tasks: &mut JoinSet<()>, farewells: &mut Farewells) {
         let me = self.node.about.node.get();
         let is_shipped = |group: &GroupId| {
             let catalog = self.node.gate.backend().catalog();
