@@ -12,6 +12,7 @@ import os
 from pathlib import Path
 
 import chart_rendering
+import chart_upgrades
 from chart_rendering import CHART, steps
 from control_plane import ControlPlane, api, etcd_clients
 from custom_resources import definitions
@@ -56,6 +57,7 @@ def test():
     chart_rendering.test()
     control_plane = ControlPlane()
     check_admission()
+    chart_upgrades.test()
     host_kamaji(control_plane.store)
     control_plane.outlive_rotation_and_restore()
 

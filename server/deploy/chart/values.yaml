@@ -51,7 +51,8 @@ requireZones: false
 
 # The pause between two pods of an upgrade, in which leadership returns. Kubernetes before 1.34 ignores it.
 minReadySeconds: 30
-# Permits `helm upgrade` to stop a pod while another is not ready, although groups may then lose their quorum.
+# Permits `helm upgrade` to stop a pod while another is not ready, and to change the cluster's id.
+# Groups may then lose their quorum.
 upgradeUnready: false
 
 # The Service NAME-client, which has the ready pods.

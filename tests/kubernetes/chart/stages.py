@@ -239,7 +239,7 @@ def out_of_memory(arguments):
     """The first pod fails, which a rolling update would reach last."""
     runbook = for_pod("multiraft-1", steps("A pod is killed for memory")[0])
     with without_outage():
-        shell(runbook[: runbook.index("until")].replace("4Gi", "8Mi"))
+        shell(runbook[: runbook.index("until")].replace("4Gi", "8Mi") + "true")
         eventually("the runbook shows the kill", lambda: "OOMKilled" in shell(for_pod("multiraft-1", steps("A node is lost")[0])))
         shell(runbook)
     assert {pod["spec"]["containers"][0]["resources"]["limits"]["memory"] for pod in pods().values()} == {"4Gi"}

@@ -37,22 +37,3 @@
 {{- fail (printf "extraEnv cannot set %s: the chart takes it from the pod, or from the values settings and backup" .name) }}
 {{- end }}
 {{- end }}
-
-{{- /*
-A rolling update goes from the last pod to the first, and waits only for the pods that it has passed. It therefore stops a ready pod
-while an earlier one is not ready. Unready pods at the end, as after a wrong setting, are replaced before any ready pod stops.
-*/}}
-{{- $unready := "" }}
-{{- range $index, $pod := include "multiraft.livePods" . | fromJsonArray }}
-{{- $isReady := false }}
-{{- range dig "status" "conditions" list $pod }}
-{{- if and (eq .type "Ready") (eq .status "True") (not $pod.metadata.deletionTimestamp) }}
-{{- $isReady = true }}
-{{- end }}
-{{- end }}
-{{- if not $isReady }}
-{{- $unready = printf "%s-%d" $.Release.Name (add1 $index) }}
-{{- else if and $unready (not $.Values.upgradeUnready) }}
-{{- fail (printf "the pod %s is not ready, and stopping %s may cost groups their quorum: wait, or set upgradeUnready=true as in docs/operations/kubernetes.md#a-rollout-is-stuck" $unready $pod.metadata.name) }}
-{{- end }}
-{{- end }}
