@@ -36,7 +36,7 @@ pub struct GroupOfOne {
     /// The group is taken off the node right after a read was confirmed.
     pub leaves: Mutex<bool>,
     /// A stateless replica gets its state during a read barrier, and then replays until it catches up.
-    pub standing: Mutex<Standing>,
+    pub(crate) standing: Mutex<Standing>,
     /// Proposals to this group never end.
     pub hanging: Mutex<Option<GroupId>>,
     /// Where it is some, proposals are applied here only when a reader asks for what is newest.
