@@ -58,6 +58,14 @@ limit_test_programs() {
     export "CARGO_TARGET_${host}_RUNNER=timeout --foreground --verbose 30m"
 }
 
+# Copies the checkout into the cache, without the files that git ignores. Cargo compares file times, which mean nothing
+# between two checkouts. In the copy, a file's time is that of the last change of its content.
+mirror_checkout() {
+    # rsync reads each name as a pattern. A wildcard stands for the special characters.
+    git ls-files -z --others --ignored --exclude-standard --directory | sed -z 's|[][*\\]|?|g; s|^|/|' |
+        rsync --recursive --links --perms --checksum --delete-excluded --from0 --exclude-from=- ./ "$cache/source"
+}
+
 # Tools and builds stay in the cache. The run continues in a copy of the checkout there, because the compiler reuses its
 # earlier work only for sources at the same path.
 prepare_machine() {
@@ -68,7 +76,7 @@ prepare_machine() {
     choose_go
     export CARGO_TARGET_DIR=$cache/target CARGO_INCREMENTAL=1 CARGO_PROFILE_DEV_CODEGEN_UNITS=256
     limit_test_programs
-    .ci/mirror "$cache/source"
+    mirror_checkout
     cd "$cache/source" || exit
 }
 

@@ -6,19 +6,20 @@ import tempfile
 import unittest
 from pathlib import Path
 
-MIRROR = Path(__file__).resolve().parents[1] / "mirror"
+STEPS = Path(__file__).resolve().parents[1] / "steps.sh"
 LONG_AGO = (1000, 1000)
 
 
 class Mirror(unittest.TestCase):
     def setUp(self):
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        self.copy = self.folder / "copy"
+        self.copy = self.folder / "source"
 
     def mirror(self, script):
         checkout = tempfile.mkdtemp(dir=self.folder)
         subprocess.run(["sh", "-ec", f"git init -q; {script}"], cwd=checkout, check=True)
-        subprocess.run([MIRROR, self.copy], cwd=checkout, check=True)
+        command = 'source "$0"; cache=$1; mirror_checkout'
+        subprocess.run(["bash", "-euo", "pipefail", "-c", command, STEPS, self.folder], cwd=checkout, check=True)
 
     def test_only_a_new_content_gives_a_new_time(self):
         self.mirror("echo 1 >same; echo 1 >changed")
