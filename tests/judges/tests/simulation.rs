@@ -116,6 +116,22 @@ fn enrolled_nodes_lose_nothing_when_a_minority_is_wiped_at_any_time() {
     );
 }
 
+/// Each wipe takes a new id, and the judge's sets of nodes have 32 bits.
+#[test]
+#[ignore = "takes long"]
+fn a_long_enrolled_run_is_judged_with_its_large_ids() {
+    let options = Options {
+        ticks: 20_000,
+        nodes: Some(3),
+        groups: Some(1),
+        faults: FaultSet::of(&[Fault::Wipe]),
+        enrolment: Enrolment::On,
+        ..Options::default()
+    };
+    let wipes = run(1, &options).counters.of(Fault::Wipe);
+    assert!(wipes > 32, "only {wipes} wipes");
+}
+
 /// A wiped founder and an absent one elect a leader that lacks committed entries, unless rosters keep them apart.
 #[test]
 #[ignore = "takes long"]

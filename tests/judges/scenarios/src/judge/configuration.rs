@@ -4,7 +4,7 @@ use std::fmt;
 
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::membership::{MemberRole, Membership};
-use multiraft_engine::types::Index;
+use multiraft_engine::types::{Index, NodeId};
 
 use super::{Node, Nodes, node_of};
 
@@ -26,12 +26,17 @@ pub struct Configuration {
 impl Configuration {
     /// What a replica believes.
     pub fn of(membership: &Membership) -> Self {
+        Self::of_numbered(membership, node_of)
+    }
+
+    /// [`Self::of`] for ids that exceed [`Nodes`]. `number` gives each member a small one.
+    pub fn of_numbered(membership: &Membership, number: impl Fn(NodeId) -> Node) -> Self {
         let outgoing = || membership.joint.iter().flat_map(|joint| &joint.outgoing);
         let with = |role| {
             let members = membership.members.iter();
             members
                 .filter(move |(_, it)| it.role == role)
-                .map(|(id, _)| id)
+                .map(|(id, _)| number(*id))
         };
         let leaving = outgoing().filter(|(_, it)| it.role == MemberRole::Witness);
         Self {
@@ -39,10 +44,10 @@ impl Configuration {
             voters: with(MemberRole::Voter)
                 .chain(with(MemberRole::Witness))
                 .collect(),
-            outgoing: outgoing().map(|(id, _)| id).collect(),
+            outgoing: outgoing().map(|(id, _)| number(*id)).collect(),
             learners: with(MemberRole::Learner).collect(),
             witnesses: with(MemberRole::Witness)
-                .chain(leaving.map(|(id, _)| id))
+                .chain(leaving.map(|(id, _)| number(*id)))
                 .collect(),
         }
     }
@@ -70,6 +75,16 @@ impl Configuration {
 
     /// The configuration after a committed change, if that change has an effect.
     pub fn after(&self, change: &ConfChange, index: Index) -> Option<Self> {
+        self.after_numbered(change, index, node_of)
+    }
+
+    /// [`Self::after`] with the numbers of [`Self::of_numbered`].
+    pub fn after_numbered(
+        &self,
+        change: &ConfChange,
+        index: Index,
+        number: impl Fn(NodeId) -> Node,
+    ) -> Option<Self> {
         let is_auto = change.transition == Transition::Auto;
         let leaves_joint = is_auto && change.changes.is_empty();
         let is_overtaken = change.expected.is_some_and(|it| it != self.index);
@@ -83,7 +98,7 @@ impl Configuration {
             ..*self
         };
         for member in &change.changes {
-            next.change(*member)?;
+            next.change(*member, number(member.node()))?;
         }
         if (next.voters - next.witnesses).is_empty() {
             return None;
@@ -96,8 +111,8 @@ impl Configuration {
         Some(next)
     }
 
-    fn change(&mut self, change: Change) -> Option<()> {
-        let node = Nodes::of(node_of(change.node()));
+    fn change(&mut self, change: Change, node: Node) -> Option<()> {
+        let node = Nodes::of(node);
         let is_member = !(node & self.all()).is_empty();
         let is_witness = !(node & self.witnesses).is_empty();
         let (votes, learns, witnesses) = match change {

@@ -3,9 +3,8 @@
 //! A replica whose node has ever lost a log counts as absent, which can only hide a winner. The check ends with a group's
 //! quorum recovery, whose outcasts could elect each other.
 
-use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::types::{GroupId, Index, NodeId};
-use multiraft_judges_scenarios::judge::{Configuration, Demand, Stance, electable, id_of, node_of};
+use multiraft_judges_scenarios::judge::{Configuration, Demand, Node, Stance, electable};
 
 use super::Invariants;
 use super::shadow::Shadow;
@@ -25,50 +24,87 @@ impl Invariants {
             let log = self.disks.get(&node)?.durable.get(&group)?;
             (is_whole && log.is_member()).then_some(log)
         };
-        let logs = || {
-            self.disks
-                .keys()
-                .filter_map(|&node| Some((node, log_of(node)?)))
-        };
-        if logs().all(|(_, log)| log.holds(index, term)) {
-            return;
-        }
-        let stance = |(node, log): (NodeId, &Shadow)| {
-            let membership = &log.description.as_ref()?.membership;
-            let has_vote = Configuration::of(membership)
-                .voting()
-                .contains(node_of(node))
-                || log.changes_after(membership.index).next().is_some();
-            let change = log.get(membership.index).filter(|_| !has_vote);
-            Some(Stance {
-                node: node_of(node),
-                end: log.end(),
-                unfit_in: (!log.holds(index, term)).then(|| campaigns_in(log, membership)),
-                demand: Demand {
-                    end: log.end(),
-                    change: change.map(|entry| (entry.term, membership.index)),
-                    configuration: Index::ZERO,
-                },
-            })
-        };
-        let stances: Vec<Stance> = logs().filter_map(stance).collect();
-        let holds = |it: &Stance, (term, index)| {
-            log_of(id_of(it.node)).is_some_and(|log| log.holds(index, term))
-        };
-        if let Some((node, voters)) = electable(&stances, holds) {
-            panic!(
-                "node {node} could be elected in group {group} by {voters} without committed entry {index} of term {term}"
-            );
+        let logs = (self.disks.keys()).filter_map(|&node| Some((node, log_of(node)?)));
+        for (node, log) in logs.filter(|(_, log)| !log.holds(index, term)) {
+            if let Some(voters) = electors(node, log, log_of) {
+                let voters: Vec<u32> = voters.iter().map(|id| id.get()).collect();
+                panic!(
+                    "node {node} could be elected in group {group} by {voters:?} without committed entry {index} of term {term}"
+                );
+            }
         }
     }
 }
 
-/// A candidate has applied each change that it knows to be committed.
-fn campaigns_in(log: &Shadow, membership: &Membership) -> Configuration {
-    let known = log.changes.iter();
-    let known =
-        known.filter(|(index, _)| membership.index < *index && *index <= log.hard_state.commit);
-    known.fold(Configuration::of(membership), |before, (index, change)| {
-        before.after(change, *index).unwrap_or(before)
+/// The quorum that would elect this candidate, if there is one.
+fn electors<'a>(
+    candidate: NodeId,
+    log: &Shadow,
+    log_of: impl Fn(NodeId) -> Option<&'a Shadow>,
+) -> Option<Vec<NodeId>> {
+    // A candidate has applied each change that it knows to be committed.
+    let electorate = Electorate::at(log, log.hard_state.commit)?;
+    let stance = |(node, &id): (Node, &NodeId)| {
+        let log = log_of(id)?;
+        Some(Stance {
+            node,
+            end: log.end(),
+            unfit_in: (id == candidate).then_some(electorate.configuration),
+            demand: demand(id, log)?,
+        })
+    };
+    let stances: Vec<Stance> = electorate
+        .ids
+        .iter()
+        .enumerate()
+        .filter_map(stance)
+        .collect();
+    let (_, voters) = electable(&stances, |_, (term, index)| log.holds(index, term))?;
+    Some(voters.iter().map(|node| electorate.ids[node]).collect())
+}
+
+fn demand(voter: NodeId, log: &Shadow) -> Option<Demand> {
+    let applied = Electorate::at(log, Index::ZERO)?;
+    let index = applied.configuration.index;
+    let has_vote = applied.has_vote(voter) || log.changes_after(index).next().is_some();
+    let change = log.get(index).filter(|_| !has_vote);
+    Some(Demand {
+        end: log.end(),
+        change: change.map(|entry| (entry.term, index)),
+        configuration: Index::ZERO,
     })
+}
+
+/// A configuration whose nodes are positions in `ids`. The ids themselves grow with each wipe of an enrolled node.
+struct Electorate {
+    ids: Vec<NodeId>,
+    configuration: Configuration,
+}
+
+impl Electorate {
+    /// The stored membership of this log, after its further changes up to `commit`.
+    fn at(log: &Shadow, commit: Index) -> Option<Self> {
+        let membership = &log.description.as_ref()?.membership;
+        let changes =
+            (log.changes.iter()).filter(|(index, _)| membership.index < *index && *index <= commit);
+        let outgoing = membership.joint.iter().flat_map(|it| it.outgoing.keys());
+        let changed = changes.clone().flat_map(|(_, it)| &it.changes);
+        let mut ids: Vec<NodeId> = membership.members.keys().chain(outgoing).copied().collect();
+        ids.extend(changed.map(|change| change.node()));
+        ids.sort_unstable();
+        ids.dedup();
+        let number = |id| ids.binary_search(&id).expect("each id is listed");
+        let stored = Configuration::of_numbered(membership, number);
+        let configuration = changes.fold(stored, |before, (index, change)| {
+            before
+                .after_numbered(change, *index, number)
+                .unwrap_or(before)
+        });
+        Some(Self { ids, configuration })
+    }
+
+    fn has_vote(&self, id: NodeId) -> bool {
+        let mut voting = self.configuration.voting().iter();
+        voting.any(|node| self.ids[node] == id)
+    }
 }
