@@ -171,7 +171,8 @@ impl Group {
             }
             return;
         }
-        let others = self.configuration.all();
+        let mut others = self.configuration.all();
+        others.extend(self.life.named());
         if let Some(to) = self.next_to_ask(self.leader, &others) {
             self.send(to, Message::Join(Box::new(request)));
         }

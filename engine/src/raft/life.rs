@@ -40,12 +40,14 @@
 //! move to another shard (`shard/moving.rs`), or lose its state and get it again ([`super::stateless`]). It has
 //! forgotten no promise then, and stays a member.
 
+use std::collections::BTreeSet;
+
 use super::Group;
 use super::joining::Pursuit;
 use super::lost::Lost;
 use super::removal::Farewell;
 use crate::description::Standing;
-use crate::types::{Index, Term};
+use crate::types::{Index, NodeId, Term};
 
 /// Where a replica is in its life. A member that wants no change holds nothing here.
 #[derive(Debug, Default)]
@@ -58,6 +60,8 @@ struct Transit {
     pursuit: Option<Pursuit>,
     /// What the replica was told of configurations without it.
     farewell: Option<Farewell>,
+    /// The members that a call to join, or a leader, has named. The stored membership of a joining or lost replica can be outdated.
+    named: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Default)]
@@ -92,7 +96,10 @@ impl Life {
 
     /// Step 3.
     pub(super) fn become_member(&mut self) {
-        self.change(|transit| transit.stage = Stage::Member);
+        self.change(|transit| {
+            transit.stage = Stage::Member;
+            transit.named.clear();
+        });
     }
 
     /// A leader has told a joining replica that the group has come this far.
@@ -160,6 +167,10 @@ impl Life {
         self.0.as_ref()?.farewell.as_ref()
     }
 
+    pub(super) fn named(&self) -> impl Iterator<Item = &NodeId> {
+        self.0.iter().flat_map(|transit| &transit.named)
+    }
+
     fn in_stage(stage: Stage) -> Self {
         let mut life = Self::default();
         life.change(|transit| transit.stage = stage);
@@ -185,6 +196,13 @@ impl Life {
 }
 
 impl Group {
+    /// Adds nodes that a joining or lost replica asks. A member keeps to its own membership.
+    pub(crate) fn hear_of(&mut self, members: impl IntoIterator<Item = NodeId>) {
+        if self.is_joining() {
+            self.life.change(|transit| transit.named.extend(members));
+        }
+    }
+
     /// The replica's stage, as the log stores it.
     pub fn standing(&self) -> Standing {
         match self.life.stage() {

@@ -46,8 +46,6 @@ const ASKS_A_PROPOSAL: u32 = 4;
 /// What a lost replica knows of the others.
 #[derive(Debug)]
 pub(super) struct Lost {
-    /// Whom to ask beside the members that are known: who was named when somebody wanted this node to join.
-    pub(super) others: BTreeSet<NodeId>,
     /// Who leads, as far as it was heard, and in which term.
     leader: Option<(Term, NodeId)>,
     /// The number of the question for the barrier: answers to another life's are none.
@@ -70,23 +68,16 @@ impl Group {
         let mut members = told.members.iter().chain(outgoing);
         let place = members.find(|(id, _)| **id == self.node);
         self.life = Life::given_up(Lost {
-            others: told.configuration().all(),
             rolled_back: place.map(|(_, place)| place.clone()),
             ..Lost::new(self.rng.random())
         });
+        self.hear_of(told.configuration().all());
         self.learn_addresses(told);
     }
 
     /// The place to which the replica returns, if it has just noticed its rollback.
     pub(crate) fn take_rollback(&mut self) -> Option<Member> {
         self.life.lost_mut()?.rolled_back.take()
-    }
-
-    /// Somebody says that these are members.
-    pub(crate) fn hear_of(&mut self, members: impl IntoIterator<Item = NodeId>) {
-        if let Some(lost) = self.life.lost_mut() {
-            lost.others.extend(members);
-        }
     }
 
     /// Whether who has applied this much may not know of the last return of a lost replica.
@@ -182,7 +173,6 @@ impl Group {
 impl Lost {
     pub(super) fn new(request: u64) -> Self {
         Self {
-            others: BTreeSet::new(),
             leader: None,
             request,
             barrier: None,

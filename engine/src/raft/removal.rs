@@ -99,7 +99,7 @@ impl Group {
         if let Some(farewell) = self.life.farewell() {
             all.extend(farewell.newest.configuration().all());
         }
-        all.extend(self.life.lost().into_iter().flat_map(|lost| &lost.others));
+        all.extend(self.life.named());
         all.remove(&self.node);
         all
     }

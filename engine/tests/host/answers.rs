@@ -236,6 +236,20 @@ fn a_request_to_be_removed_does_not_outlive_the_next_return() {
     );
 }
 
+/// The members that the first call has named may all have been replaced.
+#[test]
+fn a_repeated_join_asks_the_members_that_it_names() {
+    let mut node = Driven::new(Config::new(id(2)));
+    for member in [1, 3, 4] {
+        let join = ShardInput::Join(GROUP, super::voters([2, member]), Box::new(drop));
+        node.inbox.push(join);
+        ticks(&mut node, 50);
+        let is_request =
+            |sent: &Envelope| sent.to == id(member) && matches!(sent.message, Message::Join(_));
+        assert!(node.outbox.iter().any(is_request), "node {member}");
+    }
+}
+
 /// Else the group counts for ever on a witness that is not there.
 #[test]
 fn a_joining_replica_to_which_a_leader_speaks_leaves_by_a_change_of_the_group() {
