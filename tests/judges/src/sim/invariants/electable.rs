@@ -88,9 +88,9 @@ impl Electorate {
         let changes =
             (log.changes.iter()).filter(|(index, _)| membership.index < *index && *index <= commit);
         let outgoing = membership.joint.iter().flat_map(|it| it.outgoing.keys());
-        let changed = changes.clone().flat_map(|(_, it)| &it.changes);
+        let steps = changes.clone().flat_map(|(_, it)| &it.changes);
         let mut ids: Vec<NodeId> = membership.members.keys().chain(outgoing).copied().collect();
-        ids.extend(changed.map(|change| change.node()));
+        ids.extend(steps.map(|step| step.node()));
         ids.sort_unstable();
         ids.dedup();
         let number = |id| ids.binary_search(&id).expect("each id is listed");
