@@ -9,6 +9,7 @@ mod first_use;
 mod recovery;
 mod rollbacks;
 mod seats;
+mod stalls;
 mod zones;
 
 use std::path::Path;

@@ -12,20 +12,43 @@ use tonic::Code;
 use super::Directory;
 use crate::import::takeover::{import_quorum, usable_nodes};
 use crate::text::{group_label, groups, nodes_phrase};
-use crate::{Error, GroupRef};
+use crate::{Error, GroupRef, Warning};
 
 const LOOK_PERIOD: Duration = Duration::from_millis(200);
 const HEALTH_PERIOD: Duration = Duration::from_secs(2);
 /// How long all remaining work may be blocked. Some obstacles end by themselves, such as a node that has not reported yet.
 const BLOCKED_PATIENCE: Duration = Duration::from_secs(5);
+/// How long an import waits for an unusable node. Its own writes can stall a disk, and its failure discards the whole upload.
+const IMPORT_PATIENCE: Duration = Duration::from_secs(30);
 /// How long the directory may be out of reach, or the planner idle without a reason.
 const IDLE_PATIENCE: Duration = Duration::from_secs(60);
 /// How long the directory may take to learn of a group that was started by hand.
 const REPORT_PATIENCE: Duration = Duration::from_secs(10);
 /// The blocked groups that an error names for each obstacle.
 const NAMED_GROUPS: usize = 20;
-/// The note of a failed wait for a request that its caller does not take back.
-const STAYS: &str = ", and the request stays in force";
+
+/// What becomes of a request whose wait fails.
+#[derive(Clone, Copy)]
+enum Fate {
+    Stays,
+    IsUndone,
+}
+
+impl Fate {
+    fn note(self) -> &'static str {
+        match self {
+            Self::Stays => ", and the request stays in force",
+            Self::IsUndone => "",
+        }
+    }
+
+    fn blocked_patience(self) -> Duration {
+        match self {
+            Self::Stays => BLOCKED_PATIENCE,
+            Self::IsUndone => IMPORT_PATIENCE,
+        }
+    }
+}
 
 /// The work that remains.
 #[derive(Debug)]
@@ -69,7 +92,7 @@ impl Directory {
                 )),
             }
         };
-        self.wait(look, on_progress, STAYS).await
+        self.wait(look, on_progress, Fate::Stays).await
     }
 
     /// Waits until a group has the voters that were requested for it.
@@ -95,7 +118,7 @@ impl Directory {
                 _ => Ok(Continue(directory.progress(left, |id, _| id == group_id))),
             }
         };
-        self.wait(look, on_progress, STAYS).await
+        self.wait(look, on_progress, Fate::Stays).await
     }
 
     pub(crate) fn import_quorum(&self, voters: u32) -> usize {
@@ -129,17 +152,29 @@ impl Directory {
                 }
             }
         };
-        self.wait(look, on_progress, "").await
+        self.wait(look, on_progress, Fate::IsUndone).await
     }
 
-    /// Returns when the directory has given up on a node. A call to a node whose disk hangs would never end.
+    /// Returns when a node has stayed unusable for [`IMPORT_PATIENCE`]. A call to a node whose disk hangs would never end.
     pub(crate) async fn wait_for_failure(&mut self, node: u32) -> Error {
+        let cause = format!("node {node} has failed, has a full disk, or is no longer active");
+        let mut unusable_since = None;
         loop {
             tokio::time::sleep(HEALTH_PERIOD).await;
-            if self.refresh().await.is_ok() && !usable_nodes(self).contains(&node) {
-                return self.incomplete(format!(
-                    "node {node} has failed, has a full disk, or is no longer active"
-                ));
+            if self.refresh().await.is_err() {
+                continue;
+            }
+            if usable_nodes(self).contains(&node) {
+                unusable_since = None;
+                continue;
+            }
+            let since = unusable_since.get_or_insert_with(|| {
+                let text = format!("warning: {cause}: the import waits up to {IMPORT_PATIENCE:?}");
+                self.options.warn(Warning::Import(text));
+                Instant::now()
+            });
+            if since.elapsed() >= IMPORT_PATIENCE {
+                return self.incomplete(cause);
             }
         }
     }
@@ -173,7 +208,7 @@ impl Directory {
         &mut self,
         look: impl AsyncFn(&Self) -> Result<ControlFlow<T, Progress>, Error>,
         mut on_progress: impl FnMut(&Progress),
-        note: &str,
+        fate: Fate,
     ) -> Result<T, Error> {
         let (mut active_at, mut left) = (Instant::now(), None);
         loop {
@@ -194,7 +229,7 @@ impl Directory {
                     {
                         active_at = Instant::now();
                     }
-                    self.check_alive(&progress, active_at.elapsed(), note)?;
+                    self.check_alive(&progress, active_at.elapsed(), fate)?;
                 }
                 Err(failure) if is_transient(&failure) && active_at.elapsed() < IDLE_PATIENCE => {}
                 Err(failure) => return Err(failure),
@@ -221,8 +256,9 @@ impl Directory {
         Ok(())
     }
 
-    fn check_alive(&self, progress: &Progress, idle: Duration, note: &str) -> Result<(), Error> {
-        if !progress.blocked.is_empty() && idle > BLOCKED_PATIENCE {
+    fn check_alive(&self, progress: &Progress, idle: Duration, fate: Fate) -> Result<(), Error> {
+        let note = fate.note();
+        if !progress.blocked.is_empty() && idle > fate.blocked_patience() {
             let (count, obstacles) = (groups(progress.blocked.len()), obstacles(&progress.blocked));
             return Err(self.incomplete(format!("{count} cannot move{note}:{obstacles}")));
         }

@@ -16,6 +16,9 @@ use super::BackupPermit;
 
 /// Data that is taken in a part.
 const MAX_PART_BYTES: usize = 1 << 20;
+/// The spooled file is synced in steps of this size, although it need not survive a crash. Otherwise: 1. gigabytes of dirty
+/// pages pile up; 2. the kernel writes them at once; 3. the log's syncs wait behind them, and all groups of the node stall.
+const SYNC_BYTES: u64 = 16 << 20;
 const HASH_BYTES: usize = 32;
 /// Databases have a multiple of this length: more of them tell that a hash follows.
 const SECTOR_BYTES: u64 = 512;
@@ -74,12 +77,7 @@ impl SnapshotView for Upload {
 impl Upload {
     /// Spools the whole upload.
     fn receive(&mut self) -> io::Result<(Incoming, Framing)> {
-        let mut incoming = Incoming {
-            file: tempfile::tempfile_in(&self.dir)?,
-            bytes: 0,
-            held: Vec::new(),
-            hasher: Sha256::new(),
-        };
+        let mut incoming = Incoming::new(tempfile::tempfile_in(&self.dir)?);
         let mut next = self.next_part()?;
         let framing = if next.as_deref().is_some_and(legacy::is_header) {
             incoming.take(&legacy::MAGIC)?;
@@ -161,6 +159,7 @@ struct Incoming {
     file: File,
     /// Bytes in the file.
     bytes: u64,
+    synced_bytes: u64,
     /// The last bytes that came.
     held: Vec<u8>,
     /// Of what is in the file.
@@ -168,6 +167,16 @@ struct Incoming {
 }
 
 impl Incoming {
+    fn new(file: File) -> Self {
+        Self {
+            file,
+            bytes: 0,
+            synced_bytes: 0,
+            held: Vec::new(),
+            hasher: Sha256::new(),
+        }
+    }
+
     fn take(&mut self, data: &[u8]) -> io::Result<()> {
         self.held.extend_from_slice(data);
         self.write(self.held.len().saturating_sub(HASH_BYTES))
@@ -180,6 +189,10 @@ impl Incoming {
         self.hasher.update(known);
         self.bytes += known.len() as u64;
         self.held.drain(..count);
+        if self.bytes - self.synced_bytes >= SYNC_BYTES {
+            self.file.sync_data()?;
+            self.synced_bytes = self.bytes;
+        }
         Ok(())
     }
 
@@ -226,4 +239,20 @@ impl Incoming {
 fn invalid(what: &str) -> io::Error {
     let text = format!("the snapshot is damaged or cut short: {what}");
     io::Error::new(ErrorKind::InvalidData, text)
+}
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_spooled_file_is_synced_as_it_grows() {
+        // The device takes each write and refuses each sync, so the first error marks the first sync.
+        let mut incoming = Incoming::new(File::create("/dev/null").expect("it exists"));
+        let part = vec![0; MAX_PART_BYTES];
+        let error = (0..32).find_map(|_| incoming.take(&part).err());
+        assert_eq!(error.map(|it| it.kind()), Some(ErrorKind::InvalidInput));
+        assert!(incoming.bytes >= SYNC_BYTES);
+    }
 }
