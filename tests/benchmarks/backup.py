@@ -7,8 +7,8 @@ The figures are printed, and no time is asserted. The nodes and their bucket are
   backup interval, and measures the next. `--seconds 120` reduces the noise. Memory is the highest peak RSS of a node.
   Ten further puts per second sample the backup's delay, from a put's response until the first object with that revision
   has its final name. The last ten samples are exported as a check.
-- `idle` restarts all nodes, waits 30 s, and reads their metrics for one interval. The counts include the directory's
-  three replicas.
+- `idle` waits until the groups are unloaded, restarts all nodes, waits 30 s, and reads their metrics for one interval. The counts
+  include the directory's three replicas.
 - `restore` and `tenfold` time `group restore --replace`, which ends when the new group has three voters. Memory is the
   command's peak RSS. The number of keys and all changed keys are compared afterwards.
 - `cluster` wipes the nodes, and times `cluster restore` in a new cluster that ships to the same bucket. Every fiftieth
@@ -39,6 +39,8 @@ from support import PROGRAM, cleanup, main, metric, run, until
 
 INTERVAL_SECONDS, PROBES_PER_SECOND, VALUE_BYTES, TXN_PUTS, CHANGED_KEYS = 20, 10, 4096, 100, 1000
 KEYS_PER_MIB = (1 << 20) // VALUE_BYTES
+# The idle time after which a node unloads a group.
+UNLOAD_SECONDS = 120
 # The first id that a directory gives to a group.
 FIRST_GROUP = 1_000_000_000
 
@@ -133,10 +135,13 @@ def shipping():
 
 
 def idle():
-    """A restart unloads all groups, and makes each leader look for its position in the bucket."""
+    """A restart makes each leader look for its position in the bucket."""
     with cluster(OPTIONS.groups, CONFIG) as nodes:
         fill(nodes, OPTIONS.groups, 1, VALUE_BYTES)
         timed(nodes, "backup", "now")
+        # Unloading writes a checkpoint. Without one, the start would load a group to apply its entries again.
+        time.sleep(UNLOAD_SECONDS)
+        until("all tenants are unloaded", lambda: total(nodes, "store_loaded_groups") <= len(nodes))
         for node in nodes:
             node.stop()
         for node in nodes:
