@@ -35,6 +35,14 @@ class Comparison(unittest.TestCase):
             self.assertEqual(TOOL["compare"](programs, ["deep"], 1), 1)
         self.assertIn("neither: 1, only the sweep: 0, raft/enrolled: 1, raft/search: 1", out.getvalue())
 
+    def test_a_finding_of_the_sweep_counts_only_after_the_whole_hour(self):
+        # Only the calls after the sweep's get as far as the failing seed.
+        script = """
+        case "$*" in *"--seeds 83 "*) touch "$0.swept" ;; esac
+        if [ -e "$0.swept" ]; then echo "seed 66 failed: no leader"; exit 1; fi
+        """
+        self.assertEqual(TOOL["finder"](self.programs(script), "late", 1 / 60), "raft/unenrolled")
+
     def test_a_program_that_always_fails_proves_nothing(self):
         with self.assertRaisesRegex(SystemExit, "without a bug"):
             TOOL["compare"](self.programs("exit 2"), ["shallow"], 1)
