@@ -305,7 +305,7 @@ impl Disaster {
         let restored = self
             .watched(&site, self.recover(&site, &line, (&verified, asked)))
             .await?;
-        self.check_ways(&site, &ways).await?;
+        self.check_ways(&site, &ways, &restored).await?;
         let folder = objects.first().and_then(|name| name.split('/').nth(1));
         let source = format!("--directory {}", folder.unwrap_or_default());
         self.check_revisions(&site, (&source, &restored), &verified, rng)

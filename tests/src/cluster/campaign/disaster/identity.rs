@@ -4,7 +4,8 @@ use multiraft_proto::etcdserverpb::RangeRequest;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 
 use super::super::clients::{Client, in_time};
-use super::tenant::OWNER;
+use super::recovery::Output;
+use super::tenant::{EMPTY_REVISION, OWNER};
 use super::{Disaster, Site};
 use crate::cluster::Problem;
 use crate::cluster::directory::persist;
@@ -63,7 +64,12 @@ impl Disaster {
         Ok(ways)
     }
 
-    pub(super) async fn check_ways(&self, site: &Site, ways: &[Way]) -> Result<(), Problem> {
+    pub(super) async fn check_ways(
+        &self,
+        site: &Site,
+        ways: &[Way],
+        restored: &Output,
+    ) -> Result<(), Problem> {
         let node = site.cluster.node(site.entry);
         for way in ways {
             let channel = match &way.files {
@@ -90,7 +96,9 @@ impl Disaster {
                     owner
                 }
             };
-            if way.due == Due::Fails || owner.as_ref() != Some(&way.tenant) {
+            // The lost object can hold a tenant's first write. That tenant is then the only one without its name.
+            let has_name = restored.row(&way.tenant)["revision"] != EMPTY_REVISION;
+            if way.due == Due::Fails || owner.as_ref() != has_name.then_some(&way.tenant) {
                 self.problem(format!("identity: {way:?} opens the data of {owner:?}"));
             }
             self.count("open ways");

@@ -145,6 +145,8 @@ impl Disaster {
         loop {
             let began = Instant::now();
             match remaining(&client, OWNERS_LEASE).await {
+                // The lease does not exist. The judge of the point decides whether it is that old.
+                Ok(-1) => return,
                 Ok(left) => {
                     let age = Duration::from_secs(TTL.abs_diff(left));
                     if age > absent.elapsed() + Self::slack(site) {

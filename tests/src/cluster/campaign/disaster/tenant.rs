@@ -25,7 +25,9 @@ use super::super::operations::{enable_authentication, log_in};
 
 /// The TTL of each lease. None expires within a history.
 pub const TTL: i64 = 3600;
-/// The key that has the tenant's name.
+/// The revision of a group before its first write.
+pub const EMPTY_REVISION: i64 = 1;
+/// The key that has the tenant's name. It is written first.
 pub const OWNER: &str = "owner";
 /// The lease of that key.
 pub const OWNERS_LEASE: i64 = 1;
@@ -75,7 +77,7 @@ pub struct Tenant {
 impl Tenant {
     pub fn new(name: &str, kind: Kind) -> Self {
         let first = Version {
-            revision: 1,
+            revision: EMPTY_REVISION,
             acknowledged: Some(Time::default()),
             ..Version::default()
         };
@@ -255,9 +257,14 @@ impl Tenant {
 
     /// A client with the rights of root.
     async fn open(&self, client: Client) -> Result<Client, Status> {
-        match self.kind {
-            Kind::Protected => Ok(client.clone().with_token(in_time(log_in(&client)).await?)),
-            Kind::Busy | Kind::Full => Ok(client),
+        if self.kind != Kind::Protected {
+            return Ok(client);
+        }
+        match in_time(log_in(&client)).await {
+            Ok(token) => Ok(client.with_token(token)),
+            // The judge of the point decides whether it is that old.
+            Err(status) if status.message().contains("authentication is not enabled") => Ok(client),
+            Err(status) => Err(status),
         }
     }
 
