@@ -20,6 +20,10 @@ impl Group {
                 "only committed entries are compacted",
             ),
             (
+                self.judged <= log.commit().max(self.membership.index),
+                "no change counts as followed before it is committed",
+            ),
+            (
                 log.last_term() <= term || self.is_lost(),
                 "no entry has a future term",
             ),

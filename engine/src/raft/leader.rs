@@ -437,7 +437,8 @@ impl Group {
     pub(super) fn set_membership(&mut self, mut membership: super::membership::Membership) {
         membership.keep_founders_of(&self.membership);
         self.configuration = Arc::new(membership.configuration());
-        self.judged = self.judged.max(membership.index);
+        // A returning replica can get a snapshot from before its removal, and must then follow all changes after that.
+        self.judged = membership.index;
         self.membership = Arc::new(membership);
         self.format_wait = 0;
         self.wake_removed();

@@ -37,7 +37,7 @@ use super::life::Life;
 use super::membership::{Member, Membership};
 use super::message::{Envelope, Message, Scope};
 use super::removal::{Coverage, Farewell};
-use crate::types::{Index, NodeId, Term};
+use crate::types::{HardState, Index, NodeId, Term};
 
 /// Removal is proposed again each so many times that it asks: somebody may have added the replica again before
 /// it has heard from enough that it was removed, and then nobody else says so.
@@ -78,6 +78,21 @@ impl Group {
     /// The place to which the replica returns, if it has just noticed its rollback.
     pub(crate) fn take_rollback(&mut self) -> Option<Member> {
         self.life.lost_mut()?.rolled_back.take()
+    }
+
+    /// The term and vote that outlive the replica.
+    ///
+    /// A lost replica may have forgotten its term, so it takes that of the members that have confirmed its removal. Otherwise:
+    /// 1. it returns, and takes a snapshot from before its removal for one of a later term;
+    /// 2. it votes by that membership, without the entries that it has acknowledged.
+    pub(crate) fn lasting_state(&self) -> HardState {
+        let farewell = self.life.farewell().filter(|_| self.is_lost());
+        let term = farewell.map_or(self.term(), |told| told.term.max(self.term()));
+        HardState {
+            term,
+            vote: self.hard_state.vote.filter(|_| term == self.term()),
+            commit: Index::ZERO,
+        }
     }
 
     /// Whether who has applied this much may not know of the last return of a lost replica.

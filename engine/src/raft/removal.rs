@@ -42,7 +42,7 @@ pub(super) struct Farewell {
     newest: Membership,
     pub(super) told: BTreeMap<NodeId, Coverage>,
     /// The highest term of the members in `told`.
-    term: Term,
+    pub(super) term: Term,
     /// The replica takes no message any more.
     pub(super) is_final: bool,
     /// Where changes are in our own log has to be known first.

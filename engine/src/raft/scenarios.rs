@@ -66,6 +66,12 @@ impl Group {
         self.stored_membership()
     }
 
+    /// The term and vote that a shard keeps of a deleted replica.
+    #[doc(hidden)]
+    pub fn state_to_keep(&self) -> HardState {
+        self.lasting_state()
+    }
+
     /// Whether the lineage has changed since the last call, and must be stored with this turn's write.
     #[doc(hidden)]
     pub fn take_changed_lineage(&mut self) -> bool {

@@ -206,10 +206,7 @@ impl<P, R> Shard<P, R> {
         let works = replica.snapshots.works();
         let rejoin = replica.take_rejoin();
         let leavers = std::mem::take(&mut replica.changing().leavers);
-        let hard_state = HardState {
-            commit: Index::ZERO,
-            ..replica.raft.hard_state()
-        };
+        let hard_state = replica.raft.lasting_state();
         replica.refuse_all(&mut self.turn);
         let removing = Removing {
             leavers,

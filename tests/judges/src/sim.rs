@@ -21,6 +21,7 @@
 //! | Always | Election safety, log matching, leader completeness and state machine safety hold. |
 //! | Always | Each applied entry is on the disks of a quorum, in both halves of a joint configuration. |
 //! | Always | No disk that could win an election lacks a committed entry. An acknowledged entry stays until a later term. |
+//! | Always | A change gives the same configuration on all members. A lost replica leaves with the term of its removal, or a later one. |
 //! | Always | A read's index covers all that was committed when the read began. |
 //! | Always | No message leaves before the state that it depends on is durable. |
 //! | Always | Each replica holds `check_invariants` after each step. A restarted member takes its founding call, and no other. |

@@ -2,6 +2,7 @@
 //! from what goes over the wire, into the logs and to the machines.
 
 mod bearable;
+mod descriptions;
 mod electable;
 mod quorum;
 mod shadow;
@@ -10,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use multiraft_engine::block::{Block, Entry};
 use multiraft_engine::raft::effects::Snapshot;
-use multiraft_engine::raft::membership::Membership;
+use multiraft_engine::raft::membership::{Configuration, Membership};
 use multiraft_engine::raft::message::{AppendResponse, Envelope, Message};
 use multiraft_engine::traits::{StoredGroup, WriteBatch};
 use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
@@ -59,6 +60,8 @@ struct History {
     entries: BTreeMap<(Index, Term), u32>,
     /// The term of the entry before it.
     before: BTreeMap<(Index, Term), Term>,
+    /// What some member has stored as the result of each change.
+    configurations: BTreeMap<Index, Configuration>,
     was_recovered: bool,
 }
 
@@ -157,8 +160,9 @@ impl Invariants {
         let disk = self.disks.entry(node).or_default();
         for write in &batch.writes {
             let log = disk.written.entry(write.group).or_default();
-            log.write(write);
             let history = self.groups.entry(write.group).or_default();
+            history.check_description(node, log, write);
+            log.write(write);
             for block in &write.blocks {
                 let before = log.get(block.first().prev()).map(|entry| entry.term);
                 history.check_matching(node, write.group, before, block);

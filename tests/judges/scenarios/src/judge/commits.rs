@@ -315,7 +315,12 @@ impl Judge {
     pub fn on_deleted(&mut self, replica: &Replica, index: Index) -> Verdict {
         let (node, told) = (replica.node, self.configuration_at(index));
         let record = self.records[node];
-        (self.records[node].was_deleted, self.records[node].left_in) = (true, record.memory.term);
+        let left_in = match record.disk.standing {
+            // It may have acknowledged entries of each term up to that of its removal.
+            Standing::Lost => record.memory.term.max(self.committed_at(told.index).0),
+            Standing::Member | Standing::Joining | Standing::Left => record.memory.term,
+        };
+        (self.records[node].was_deleted, self.records[node].left_in) = (true, left_in);
         self.records[node].told_removal = None;
         self.tally.count(Situation::Deleted);
         let has_led = self.leaderships.iter().any(|it| it.node == node);

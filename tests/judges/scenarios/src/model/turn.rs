@@ -160,7 +160,7 @@ impl World {
     /// A replica without its state takes committed changes from its log. Returns whether there were any.
     fn follow_without_state(&mut self, node: Node) -> Verdict<bool> {
         let raft = self.replicas[node].raft.as_ref();
-        let Some(raft) = raft.filter(|raft| raft.log().is_state_missing()) else {
+        let Some(raft) = raft.filter(|raft| raft.log().has_pending_snapshot()) else {
             return Ok(false);
         };
         let changes = raft.waiting_conf_changes();
@@ -183,7 +183,7 @@ impl World {
         self.has_ended |= membership.configuration().all() == [raft.node()].into();
         self.judge.on_deleted(replica, membership.index)?;
         replica.disk = Disk {
-            log: StoredLog::with_vote_of(raft.hard_state()),
+            log: StoredLog::with_vote_of(raft.state_to_keep()),
             ..Disk::empty(Standing::Left, membership)
         };
         replica.stop();

@@ -188,6 +188,7 @@ impl Node {
     /// The group goes on without this node. What it was last can still be shown.
     pub fn go(&mut self, membership: Membership) {
         self.disk.standing = Standing::Left;
+        self.disk.log.hard_state = self.raft.state_to_keep();
         *self.disk.snapshot.membership = membership;
         self.append_work.clear();
         self.apply_work.clear();
