@@ -91,7 +91,7 @@ pub(crate) struct Record {
     /// The last configuration without it that was sent to it since its last deletion.
     pub(super) told_removal: Option<Index>,
     pub(super) was_deleted: bool,
-    /// Its term when it was last deleted.
+    /// Its term when it was last deleted. For a quarantined replica, at least the term of its removal.
     pub(super) left_in: Term,
     /// The first configuration without the life of this node that has lost its log. The largest index: none is committed yet.
     pub(super) counted_from: Index,
