@@ -62,6 +62,14 @@ impl World {
         self.invariants.can_bear(group, loss, &asked, has_state)
     }
 
+    /// Whether a change leaves a joint configuration in a healthy cluster. Each earlier loss and request has allowed for that.
+    ///
+    /// A second estimate could refuse it for good. A node that was once wiped counts as forgetful until its incarnation is
+    /// recorded, and a leader records none in a joint configuration.
+    fn is_due(&self, group: GroupId, change: &ConfChange) -> bool {
+        change.changes.is_empty() && self.faults.is_empty() && !self.recoveries.contains_key(&group)
+    }
+
     /// Notes a request if the group bears whatever comes of it.
     fn may_ask(&mut self, group: GroupId, change: &ConfChange, leaver: Option<NodeId>) -> bool {
         let tick = self.tick;
@@ -71,7 +79,7 @@ impl World {
         if requests.len() >= MAX_REQUESTS && !is_known {
             return false;
         }
-        if !self.can_bear_with(group, Loss::Nothing, Some(change)) {
+        if !self.is_due(group, change) && !self.can_bear_with(group, Loss::Nothing, Some(change)) {
             return false;
         }
         let calm = if self.faults.is_empty() {
