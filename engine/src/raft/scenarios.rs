@@ -60,6 +60,12 @@ impl Group {
         self.election_timeout = ticks;
     }
 
+    /// The ticks since the election timer was last restarted.
+    #[doc(hidden)]
+    pub fn election_timer(&self) -> u32 {
+        self.election_elapsed
+    }
+
     /// The membership with the lineage, as a shard stores it.
     #[doc(hidden)]
     pub fn membership_to_store(&self) -> Membership {

@@ -21,6 +21,7 @@ mod recovery;
 mod requests;
 mod rule;
 mod situation;
+mod timers;
 mod trust;
 
 use multiraft_engine::description::Standing;
@@ -40,6 +41,7 @@ pub(crate) use self::recovery::epoch;
 use self::requests::Request;
 pub use self::rule::{Rule, Verdict, Violation};
 pub use self::situation::{Situation, Tally};
+pub(crate) use self::timers::AskedFollower;
 use self::trust::Trust;
 use crate::model::{Flag, Replica, Setup};
 

@@ -9,7 +9,7 @@ use multiraft_engine::types::{Index, Moment};
 
 use super::replica::{Reader, Write};
 use super::{Disk, Flag, World};
-use crate::judge::{Node, Rule, Verdict};
+use crate::judge::{AskedFollower, Node, Rule, Verdict};
 use crate::stored::StoredLog;
 
 /// Turns that one step may cause at one node.
@@ -23,7 +23,9 @@ impl World {
             return Ok(());
         };
         raft.step(Input::Time(Moment::of_tick(self.now)));
+        let asked = AskedFollower::before(raft, &input);
         raft.step(input);
+        asked.map_or(Ok(()), |asked| asked.check(raft))?;
         if self.setup.has(Flag::CommitByCounting) {
             raft.commit_by_counting();
         }
