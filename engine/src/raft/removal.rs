@@ -114,7 +114,7 @@ impl Group {
         if let Role::Leader(leader) = &mut self.role {
             leader.reads.forget_echo(from); // it may be the last call of a failed node
         }
-        if !self.configuration.contains(from) {
+        if !self.configuration.contains(from) || self.awaits_candidate() {
             self.tell_membership(from);
         }
     }

@@ -6,6 +6,9 @@
 //!
 //! Such a replica therefore sends its account with the refusal. The account names its last committed entry. A voter whose log
 //! has that entry commits it too (Raft §5.3), and applies the change.
+//!
+//! A remaining voter that knows of the commit usually campaigns itself. A witness cannot, and the removed voters may have left on its
+//! word. It therefore sends its account to a member that hears no leader, and asks whether it still is one.
 
 use super::lineage::Account;
 use super::{Group, Role};
@@ -17,6 +20,12 @@ impl Group {
         if known < self.membership.index && !self.configuration.votes(self.node) {
             self.tell_membership(to);
         }
+    }
+
+    /// Whether this voter hears no leader, and cannot become one.
+    pub(super) fn awaits_candidate(&self) -> bool {
+        let is_leaderless = self.silence >= self.limits.election_ticks;
+        is_leaderless && self.configuration.votes(self.node) && !self.may_lead()
     }
 
     pub(super) fn learn_commit(&mut self, from: NodeId, account: &Account) {
