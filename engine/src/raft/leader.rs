@@ -259,6 +259,7 @@ impl Group {
             self.become_follower(self.hard_state.term, None);
             return;
         }
+        let has_waited = self.awaits_lease_end();
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
@@ -277,6 +278,9 @@ impl Group {
             if !is_spared {
                 self.send_heartbeats();
             }
+        }
+        if has_waited {
+            self.maybe_commit(); // no further write or response may follow
         }
         self.admit_members();
         self.maybe_leave_joint();
@@ -374,6 +378,9 @@ impl Group {
     /// Hands leadership to `to`, which must vote and have data: brings it up to date, then tells it
     /// to campaign (thesis §3.10). Given up after an election timeout.
     pub(super) fn on_transfer(&mut self, to: NodeId) {
+        if self.awaits_lease_end() {
+            return;
+        }
         let last = self.log.last();
         let may_lead = self.configuration.may_lead(to);
         match &mut self.role {

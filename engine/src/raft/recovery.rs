@@ -31,6 +31,7 @@ use super::candidate::Candidate;
 use super::conf_change::{Change, ConfChange, Transition};
 use super::membership::{Configuration, MemberRole};
 use super::quorum::{VoteResult, joint_vote};
+use super::read_index::ReadMode;
 use super::terms::LAST_TERM;
 use super::{Group, Role};
 use crate::types::{Index, NodeId, Term};
@@ -182,6 +183,18 @@ impl Group {
         }
         // Only the survivors get its account. The others are still members in it, and would take it for a conflict.
         self.mark_term();
+    }
+
+    /// Whether this leader of survivors waits for the end of a former leader's lease. It neither commits nor hands over meanwhile.
+    ///
+    /// An election waits by the voters' promises, but a recovery asks for no vote. The lost members renew no lease, so the last
+    /// one ends within an election timeout. The first tick does not count, because it may come at once.
+    pub(super) fn awaits_lease_end(&self) -> bool {
+        let Role::Leader(leader) = &self.role else {
+            return false;
+        };
+        let is_early = leader.ticks <= u64::from(self.limits.election_ticks);
+        leader.survivors.is_some() && self.limits.reads != ReadMode::Index && is_early
     }
 
     /// The entry up to which a leader of survivors decides alone: that of the change after which they are a quorum. `None`: that

@@ -96,6 +96,9 @@ impl Group {
     /// Commits what a quorum holds durably, ourselves by our own disk's word, if the entry is of
     /// this term (Raft §5.4.2, Figure 8). Returns whether that was news.
     pub(super) fn maybe_commit(&mut self) -> bool {
+        if self.awaits_lease_end() {
+            return false;
+        }
         let Role::Leader(leader) = &self.role else {
             return false;
         };

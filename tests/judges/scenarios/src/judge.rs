@@ -79,6 +79,8 @@ pub(crate) struct Judge {
     requests: Vec<Request>,
     /// The node that an operator has asked to recover the group, the members that are left, and its term then.
     recovery: Option<(Node, Nodes, Term)>,
+    /// The time until which a lease from before that recovery can hold.
+    former_lease_end: u64,
     /// See [`Self::holders_of_lost_entries`].
     losers: Nodes,
 }
@@ -107,6 +109,7 @@ impl Judge {
             barriers: Vec::new(),
             requests: Vec::new(),
             recovery: None,
+            former_lease_end: 0,
             losers: Nodes::default(),
         }
     }
@@ -139,6 +142,9 @@ impl Judge {
                 self.count_logged_return(node, old, new);
             }
             self.count_news(old, new);
+            if new.commit > self.commit() {
+                self.check_former_lease(node, "commits", now)?;
+            }
             self.check_commit(node, old, new)?;
             self.check_membership(node, raft, old, new)?;
             self.check_history(node, raft, old, new)?;

@@ -51,7 +51,7 @@ impl Judge {
             Message::TimeoutNow => {
                 self.leaderships.sent_by(from, term)?.has_handed_over = true;
                 self.tally.count(Situation::Transfer);
-                Ok(())
+                self.check_former_lease(from, "hands over", now)
             }
             Message::Rest { .. } => {
                 self.tally.count(Situation::Quiesced);

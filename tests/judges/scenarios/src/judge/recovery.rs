@@ -8,6 +8,7 @@ use multiraft_engine::types::{Index, Term};
 
 use super::elections::Promise;
 use super::{Configuration, End, Judge, Node, Nodes, Rule, Verdict, View};
+use crate::model::{ELECTION_TICKS, Flag};
 
 /// The number of recoveries before a term.
 pub fn epoch(term: Term) -> u64 {
@@ -16,7 +17,7 @@ pub fn epoch(term: Term) -> u64 {
 
 impl Judge {
     /// All nodes but these are gone for good, and with them what the heir's log lacks.
-    pub fn on_survivors(&mut self, heir: Node, survivors: Nodes) {
+    pub fn on_survivors(&mut self, heir: Node, survivors: Nodes, now: u64) {
         let View { end, term, .. } = self.records[heir].disk;
         let kept = self.committed_entries_in(end);
         let has_more = |node: &Node| {
@@ -41,6 +42,20 @@ impl Judge {
             record.promise = Promise::NONE;
         }
         self.recovery = Some((heir, survivors, term));
+        if self.setup.has(Flag::Leases) {
+            self.former_lease_end = now + u64::from(ELECTION_TICKS);
+        }
+    }
+
+    /// A replica commits or hands over. An heir cannot know that the former leader has restarted, and must outwait its lease.
+    pub(super) fn check_former_lease(&self, node: Node, action: &str, now: u64) -> Verdict {
+        let term = self.records[node].memory.term;
+        if now < self.former_lease_end && self.survivors_of(node, term).is_some() {
+            return Rule::Lease.broken(format!(
+                "n{node} {action} in a recovery, while a former leader's lease can hold"
+            ));
+        }
+        Ok(())
     }
 
     /// The outcasts of a first recovery that have committed entries which the survivors lack.

@@ -236,7 +236,7 @@ const TEXTS: [(Rule, [&str; 3]); 24] = [
         Rule::Lease,
         [
             "Lease",
-            "A replica that has echoed a heartbeat votes for nobody while that lease can hold.",
+            "A replica that has echoed a heartbeat votes for nobody while that lease can hold. A recovery waits as long.",
             "thesis §6.4.1",
         ],
     ),

@@ -155,7 +155,7 @@ impl World {
             }
             self.replicas[other].is_dead = !survivors.contains(other);
         }
-        self.judge.on_survivors(node, survivors);
+        self.judge.on_survivors(node, survivors, self.now);
         for survivor in survivors.iter() {
             self.start(survivor)?;
         }
