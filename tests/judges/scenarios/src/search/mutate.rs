@@ -41,13 +41,13 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
         9 | 10 => steps.extend(ask_for_vote(node, other)),
         _ => {
             let at = at + below(rng, 2);
-            steps.splice(at..at, disturbance(node, other, rng));
+            steps.splice(at..at, disturbance(node, other, prefix.setup.nodes, rng));
         }
     }
 }
 
-/// One or two steps that happen to a node.
-fn disturbance(node: Node, other: Node, rng: &mut impl Rng) -> Vec<Step> {
+/// A few steps that happen to one of the `nodes`.
+fn disturbance(node: Node, other: Node, nodes: usize, rng: &mut impl Rng) -> Vec<Step> {
     let at = |act| Step::At(node, act);
     let acts = [
         Act::Crash,
@@ -68,6 +68,12 @@ fn disturbance(node: Node, other: Node, rng: &mut impl Rng) -> Vec<Step> {
         6 | 7 => vec![at(Act::Recover)],
         8 => vec![Step::At(other, Act::Crash), at(Act::Recover)],
         9 => vec![Step::Tick(Nodes::of(node), 1)],
+        10 => vec![
+            Step::At(other, Act::Crash),
+            at(Act::Recover),
+            at(Act::Write),
+            at(Act::Transfer(1 + below(rng, nodes))),
+        ],
         _ => vec![at(pick(rng, &acts))],
     }
 }
