@@ -114,7 +114,7 @@ impl Group {
         if let Role::Leader(leader) = &mut self.role {
             leader.reads.forget_echo(from); // it may be the last call of a failed node
         }
-        if !self.configuration.contains(from) || self.awaits_candidate() {
+        if !self.configuration.contains(from) || self.is_leaderless_voter() {
             self.tell_membership(from);
         }
     }

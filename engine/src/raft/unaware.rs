@@ -7,8 +7,8 @@
 //! Such a replica therefore sends its account with the refusal. The account names its last committed entry. A voter whose log
 //! has that entry commits it too (Raft §5.3), and applies the change.
 //!
-//! A remaining voter that knows of the commit usually campaigns itself. A witness cannot, and the removed voters may have left on its
-//! word. It therefore sends its account to a member that hears no leader, and asks whether it still is one.
+//! A remaining voter that knows of the commit may be unable to win, as a witness or with a shorter log. A member that hears no
+//! leader asks whether it still is one. Each voter that hears none either responds with its account.
 
 use super::lineage::Account;
 use super::{Group, Role};
@@ -22,10 +22,10 @@ impl Group {
         }
     }
 
-    /// Whether this voter hears no leader, and cannot become one.
-    pub(super) fn awaits_candidate(&self) -> bool {
+    /// Whether this replica votes, and has heard no leader for an election timeout.
+    pub(super) fn is_leaderless_voter(&self) -> bool {
         let is_leaderless = self.silence >= self.limits.election_ticks;
-        is_leaderless && self.configuration.votes(self.node) && !self.may_lead()
+        is_leaderless && self.configuration.votes(self.node)
     }
 
     pub(super) fn learn_commit(&mut self, from: NodeId, account: &Account) {

@@ -77,7 +77,9 @@ fn a_short_search_reaches_each_situation_and_breaks_no_rule() {
 fn the_search_finds_figure_8_and_explains_it_on_two_screens() {
     let mut search = schedules::Search::new(1).with_commit_by_counting();
     let mut findings = (0..20_000).filter_map(|_| search.run(Guidance::States).err());
-    let finding = findings.next().expect("no finding").shrunk();
+    // Behind a removal, the same bug breaks the rule of commits first.
+    let finding = findings.find(|it| it.violation.rule != Rule::Commit);
+    let finding = finding.expect("no finding").shrunk();
     let (story, file) = (finding.explanation(), finding.scenario());
     println!("{story}");
     assert_eq!(finding.violation.rule, Rule::LeaderCompleteness);
