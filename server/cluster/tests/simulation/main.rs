@@ -65,7 +65,7 @@ use world::{SECOND, World};
 type Counts = BTreeMap<&'static str, u64>;
 
 /// These seeds have each event that the test demands.
-const SEEDS: Range<u64> = 12..52;
+const SEEDS: Range<u64> = 12..81;
 
 fn run(seed: u64) -> Counts {
     let mut world = World::new(seed);
