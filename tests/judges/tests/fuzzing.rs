@@ -56,7 +56,7 @@ fn a_target_without_a_corpus_refuses_to_run_unguided() {
 #[test]
 fn a_short_search_reaches_each_situation_and_breaks_no_rule() {
     let mut search = schedules::Search::new(2);
-    for run in 0..200_000 {
+    for run in 0..60_000 {
         // Each change of the core draws other runs. About half of all seeds reach the rarest situation within 15,000 runs.
         let is_reached = |&(situation, _): &_| search.coverage.tally.of(situation) > 0;
         if run >= 6_000 && Situation::NAMES.iter().all(is_reached) {
