@@ -109,7 +109,7 @@ impl Group {
         self.is_joining() || !self.configuration.contains(self.node)
     }
 
-    /// Tells who asks that it is no member, if that is so; once what says so is durable here.
+    /// Tells the asker of its removal, or the commit index of a voter without a leader. The response waits for the disk.
     pub(super) fn on_am_i_member(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
             leader.reads.forget_echo(from); // it may be the last call of a failed node
