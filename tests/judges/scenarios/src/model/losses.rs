@@ -122,7 +122,7 @@ impl World {
     }
 
     /// An operator ends all nodes but the running members, restarts these, and asks the one with the most complete log.
-    /// If all members run, that one survives alone.
+    /// If all members run, that one survives alone. The survivors must start with the same membership.
     pub(super) fn recover(&mut self, node: Node) -> Verdict<bool> {
         let heir = &self.replicas[node].disk;
         let mut survivors = self.nodes_where(|it| {
@@ -137,7 +137,7 @@ impl World {
             let (own, log) = (&heir.log, &self.replicas[other].disk.log);
             (log.last_term(), log.last()) <= (own.last_term(), own.last())
                 && log.hard_state.term <= own.hard_state.term
-                && self.replicas[other].disk.membership.index == heir.membership.index
+                && self.judge.membership_at_start(other) == self.judge.membership_at_start(node)
         };
         let has_losses = survivors.len() < heir.membership.members.len();
         if !(survivors.contains(node) && has_losses && survivors.iter().all(is_behind)) {
