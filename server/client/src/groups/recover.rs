@@ -7,6 +7,7 @@ use multiraft_proto::admin::group_status::Role;
 use multiraft_proto::admin::{
     GroupStatus, RecoverQuorumRequest, RecoverQuorumResponse, StatusResponse,
 };
+use multiraft_proto::node::member_config::Role as MemberRole;
 
 use crate::{Client, Error, GroupRef, Options, Survey};
 
@@ -95,6 +96,38 @@ fn id_of(group: &GroupRef, statuses: &[StatusResponse]) -> Result<u32, Error> {
     })
 }
 
+fn end(replica: &GroupStatus) -> (u64, u64) {
+    (replica.last_term, replica.last_index)
+}
+
+fn has_data(replica: &GroupStatus) -> bool {
+    !matches!(
+        replica.role(),
+        Role::Witness | Role::Joining | Role::Unknown
+    )
+}
+
+/// A survivor that the others can elect without the one at `best`, under another membership than that one has.
+///
+/// Both would commit entries at the same indexes. The engine refuses such a quorum only under the chosen survivor's membership.
+fn rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32> {
+    let (chosen, replica) = survivors[best];
+    let others = || survivors.iter().filter(|(node, _)| *node != chosen);
+    let can_win = |node: u32, candidate: &GroupStatus| {
+        let members = candidate.members.iter();
+        let voters: BTreeSet<u32> = members
+            .filter(|member| matches!(member.role(), MemberRole::Member | MemberRole::Witness))
+            .map(|member| member.node_id)
+            .collect();
+        let votes =
+            others().filter(|(id, voter)| voters.contains(id) && end(voter) <= end(candidate));
+        has_data(candidate) && voters.contains(&node) && 2 * votes.count() > voters.len()
+    };
+    others()
+        .filter(|(_, other)| other.membership_index != replica.membership_index)
+        .find_map(|&(node, other)| can_win(node, other).then_some(node))
+}
+
 impl Plan {
     /// The plan, or in words why there is none.
     fn new(
@@ -124,13 +157,6 @@ impl Plan {
                 replica.leader_id
             ));
         }
-        let end = |replica: &GroupStatus| (replica.last_term, replica.last_index);
-        let has_data = |replica: &GroupStatus| {
-            !matches!(
-                replica.role(),
-                Role::Witness | Role::Joining | Role::Unknown
-            )
-        };
         let usable = found.iter().enumerate().filter(|(_, (_, r))| has_data(r));
         let best = usable.max_by_key(|(at, (_, r))| (end(r), std::cmp::Reverse(*at)));
         let (best, &(_, replica)) = best.ok_or_else(|| {
@@ -156,6 +182,13 @@ impl Plan {
                 "node {witness} knows that entry {} was committed, and no survivor with data may have it: leave node \
                  {witness} out of --survivors, and add it again when the group has a leader",
                 ahead.commit_index
+            ));
+        }
+        if let Some(node) = rival(&found, best) {
+            return Err(format!(
+                "node {node} can still be elected, because it knows another membership of group {group} than node {}: \
+                 check that the survivors reach each other, and try again. If this lasts, stop node {node} and treat it as lost",
+                found[best].0
             ));
         }
         let members = replica.members.iter().map(|member| member.node_id);
@@ -268,6 +301,50 @@ mod tests {
         let witness = [status(1, Role::Witness, (3, 9), 0)];
         let text = refusal(&survivors(&[1]), &witness);
         assert!(text.contains("backup"), "{text}");
+    }
+
+    /// Survivors 1 and 2 have a former membership, with these roles for nodes 1 to 3. Survivor 3 has the most complete log.
+    fn with_former_membership(roles: [MemberRole; 3], ends: [u64; 2]) -> Result<Plan, String> {
+        let mut statuses = [(1, ends[0]), (2, ends[1]), (3, 10)]
+            .map(|(node, last)| status(node, Role::Follower, (3, last), 0));
+        statuses[2].groups[0].membership_index = 10;
+        for (status, own) in statuses[..2].iter_mut().zip(roles) {
+            if own == MemberRole::Witness {
+                status.groups[0].set_role(Role::Witness);
+            }
+            let members = &mut status.groups[0].members;
+            members.truncate(3);
+            for (member, role) in members.iter_mut().zip(roles) {
+                member.set_role(role);
+            }
+        }
+        Plan::new(7, &survivors(&[1, 2, 3]), &statuses)
+    }
+
+    #[test]
+    fn survivors_that_can_elect_under_another_membership_are_refused() {
+        use MemberRole::{Member, Observer, Witness};
+        for (roles, ends, rival) in [
+            ([Member, Observer, Observer], [9, 9], 1),
+            ([Member, Member, Member], [8, 9], 2),
+            ([Witness, Member, Member], [9, 9], 2),
+        ] {
+            let text = with_former_membership(roles, ends).unwrap_err();
+            let expected = format!("node {rival} can still be elected");
+            assert!(text.contains(&expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn another_membership_without_a_possible_leader_is_accepted() {
+        use MemberRole::{Member, Observer, Witness};
+        for (roles, ends) in [
+            ([Member, Observer, Member], [9, 9]),
+            ([Witness, Member, Member], [9, 8]),
+        ] {
+            let plan = with_former_membership(roles, ends).unwrap();
+            assert_eq!(plan.lost, [4, 5]);
+        }
     }
 
     #[test]
