@@ -2,6 +2,7 @@
 
 use super::{Shell, api};
 use crate::support::Cluster;
+use crate::support::cli::until;
 
 #[tokio::test]
 async fn only_the_last_running_node_of_a_zone_is_decommissioned_with_a_warning() {
@@ -15,6 +16,12 @@ async fn only_the_last_running_node_of_a_zone_is_decommissioned_with_a_warning()
     let all: Vec<_> = cluster.nodes.iter().map(api).collect();
     shell.done(&format!("cluster init --endpoint {}", all.join(",")));
     shell.done("group create orders --nodes 1,2,3");
+    // The directory grows one voter at a time, and would lose its quorum with one of two.
+    until("the directory has three voters", || {
+        let list = shell.json("node list");
+        (list["directory"]["nodes"][2].is_number(), list.to_string())
+    })
+    .await;
     cluster.nodes[4].kill();
     shell.awaits("node list --json", "SILENT").await;
     for (node, warns) in [(1, false), (3, true)] {
