@@ -119,9 +119,9 @@ fn rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32> {
             .filter(|member| matches!(member.role(), MemberRole::Member | MemberRole::Witness))
             .map(|member| member.node_id)
             .collect();
-        let votes =
+        let supporters =
             others().filter(|(id, voter)| voters.contains(id) && end(voter) <= end(candidate));
-        has_data(candidate) && voters.contains(&node) && 2 * votes.count() > voters.len()
+        has_data(candidate) && voters.contains(&node) && 2 * supporters.count() > voters.len()
     };
     others()
         .filter(|(_, other)| other.membership_index != replica.membership_index)
