@@ -141,7 +141,8 @@ impl Group {
             previous: self.log.term(self.log.last().prev()).unwrap_or(self.term()),
             random: (mix(self.history.random, self.term().0) >> 32) as u32,
         };
-        let lineage = self.history.lineage.within(&self.log).continued(mark);
+        let held = self.history.lineage.within(&self.log);
+        let lineage = held.continued(mark, self.log.commit());
         self.history.set_lineage(lineage);
         self.history.pending = None;
         let message = self.account_message(self.account());

@@ -70,14 +70,21 @@ impl Lineage {
         }
     }
 
-    /// This lineage, continued by a new leader.
-    pub(super) fn continued(&self, mark: Mark) -> Self {
-        let dropped = self.marks.len().saturating_sub(MOST_MARKS - 1);
-        let kept = self.marks.iter().skip(dropped).copied();
+    /// This lineage, continued by a new leader with this commit index.
+    ///
+    /// A full lineage whose newer half is uncommitted drops its newest mark, and not its oldest. Otherwise: 1. a replica in conflict
+    /// wins elections, and steps down each time; 2. their marks displace those that show the conflict; 3. a rival follows it.
+    pub(super) fn continued(&self, mark: Mark, commit: Index) -> Self {
+        let mut marks = self.marks.to_vec();
+        if marks.len() >= MOST_MARKS {
+            let is_committed = marks[MOST_MARKS / 2].first <= commit;
+            marks.remove(if is_committed { 0 } else { MOST_MARKS - 1 });
+        }
+        marks.push(mark);
         let founding = (mark.first == Index(1)).then_some(mark.random);
         Self {
             founding: founding.or(self.founding),
-            marks: kept.chain([mark]).collect(),
+            marks: marks.into(),
         }
     }
 

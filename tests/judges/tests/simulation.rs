@@ -340,6 +340,16 @@ fn the_program_counts_prints_hashes_and_refuses_unknown_faults() {
     assert!(error.contains("known are crash"), "{error}");
 }
 
+/// A replica in conflict wins 16 elections, and commits nothing.
+#[test]
+fn repeated_elections_do_not_end_a_conflict() {
+    let options = Options {
+        ticks: 2_000,
+        ..Options::default()
+    };
+    run(4_080_085_455, &options.with_volumes());
+}
+
 #[test]
 fn no_history_is_mixed_or_lost_while_volumes_are_swapped() {
     let options = Options {

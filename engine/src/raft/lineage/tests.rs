@@ -3,12 +3,13 @@ use super::*;
 /// Each mark is a term, its first index and its random number.
 fn account(marks: &[(u64, u64, u32)], commit: (u64, u64)) -> Account {
     let add = |lineage: Lineage, &(term, first, random): &(u64, u64, u32)| {
-        lineage.continued(Mark {
+        let mark = Mark {
             term: Term(term),
             first: Index(first),
             previous: lineage.marks.last().map_or(Term::ZERO, |mark| mark.term),
             random,
-        })
+        };
+        lineage.continued(mark, Index(commit.0))
     };
     Account {
         lineage: marks.iter().fold(Lineage::default(), add),
@@ -49,6 +50,22 @@ fn marks_tell_histories_on_the_same_volumes_apart() {
         );
         assert_eq!(one.relation_to(&other), want, "{marks:?}");
         assert_eq!(other.relation_to(&one), want, "{marks:?}");
+    }
+}
+
+#[test]
+fn leaders_that_commit_nothing_do_not_hide_a_branch() {
+    let marks: Vec<_> = (1..60).map(|term| (term, term, 7)).collect();
+    let own = account(&marks, (20, 20));
+    assert_eq!(own.last_term(), Term(59));
+    assert_eq!(own.lineage.marks.len(), MOST_MARKS);
+    // The branch begins in one of the last eight committed terms, or of the seven after them.
+    for term in 13..=27 {
+        let common = marks.iter().copied().filter(|mark| mark.0 < term);
+        let branch: Vec<_> = common.chain([(term, term, 8)]).collect();
+        let rival = account(&branch, (term, term));
+        let found = evidence(&rival, 10, &[10, 20]).relation_to(&evidence(&own, 20, &[10, 20]));
+        assert_eq!(found, Relation::Branch, "{term}");
     }
 }
 
