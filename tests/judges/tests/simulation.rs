@@ -340,7 +340,7 @@ fn the_program_counts_prints_hashes_and_refuses_unknown_faults() {
     assert!(error.contains("known are crash"), "{error}");
 }
 
-/// A replica in conflict wins 16 elections, and commits nothing.
+/// If a lineage always drops its oldest mark, 16 elections without a commit hide the conflict of this run.
 #[test]
 fn repeated_elections_do_not_end_a_conflict() {
     let options = Options {
