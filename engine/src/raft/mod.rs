@@ -144,6 +144,8 @@ pub struct Group {
     rest: u32,
     /// The last word of this leader began a rest, so the election timer lacks the time since.
     rested_under: Option<NodeId>,
+    /// Ticks after its leadership in which the replica wakes the followers that it has quiesced.
+    waking: u32,
     /// Ticks in which nothing has happened.
     calm: u32,
     /// The leader's node is known to be gone: stickiness does not protect it.
@@ -244,6 +246,7 @@ impl Group {
             election_timeout: 0,
             rest: 0,
             rested_under: None,
+            waking: 0,
             calm: 0,
             leader_lost: false,
             first_candidate,
@@ -460,6 +463,7 @@ impl Group {
                 }
                 self.silence = self.silence.saturating_add(1);
                 self.maybe_ask();
+                self.repeat_wake_up();
             }
         }
     }

@@ -22,8 +22,8 @@
 //! - A voter was away before the rest, for an election timeout at least, and comes back: it hears nothing, and asks for votes.
 //!   A wiped one may know no present member, so the leader also wakes when its node connects.
 //! - A member is removed, and the append that says so is lost: the leader wakes it, and it asks.
-//! - A successor does not reach a follower: the former leader wakes all its peers when it steps down. If that message is lost, the
-//!   follower rests until its next request, or until it connects to the successor.
+//! - A successor does not reach a follower: the former leader wakes all its peers when it steps down. It repeats that call for
+//!   some election timeouts, or until it rests under the successor.
 //! - The `Rest` is lost: the follower hears nothing, and asks the others whether it should campaign. That wakes the leader.
 //! - A process hangs while its connections live: the first request wakes its replica, and so does the end of the rest.
 
@@ -37,6 +37,8 @@ use crate::types::{Index, NodeId};
 
 /// The longest that somebody rests by the word of another one.
 const MOST_TICKS: u32 = 1 << 20;
+/// Election timeouts for which a former leader repeats its wake-up call, twice in each.
+const WAKING_TIMEOUTS: u32 = 4;
 
 impl Group {
     /// For how many ticks nothing happens here if nothing comes but these: they need not be told.
@@ -163,6 +165,25 @@ impl Group {
         }
     }
 
+    /// A former leader's first wake-up call may be lost, or overtake a `Rest`.
+    ///
+    /// The calls end when this replica quiesces, so they keep no group awake. A successor that misses a follower stays awake for
+    /// at least an election timeout. Without a successor, the election wakes the others.
+    pub(super) fn repeat_wake_up(&mut self) {
+        let (Some(successor), Some(left)) = (self.leader, self.waking.checked_sub(1)) else {
+            return;
+        };
+        self.waking = left;
+        if !left.is_multiple_of((self.limits.election_ticks / 2).max(1)) {
+            return;
+        }
+        for peer in self.configuration.all() {
+            if peer != self.node && peer != successor {
+                self.send(peer, Message::AmIMember);
+            }
+        }
+    }
+
     /// A leader whose heartbeats are due falls silent instead, if it can. Returns whether it does.
     pub(super) fn maybe_rest(&mut self) -> bool {
         if !self.may_rest() {
@@ -179,6 +200,7 @@ impl Group {
         let peers: Vec<NodeId> = peers.map(|(&id, _)| id).collect();
         self.election_elapsed = 0;
         self.rest = ticks - ticks / 4; // the others may count faster
+        self.waking = WAKING_TIMEOUTS.saturating_mul(self.limits.election_ticks);
         for to in peers {
             self.send(to, Message::Rest { commit, ticks });
         }
@@ -240,6 +262,7 @@ impl Group {
         } else {
             self.rest = ticks.max(self.limits.rest_ticks).min(MOST_TICKS);
             self.rested_under = Some(from);
+            self.waking = 0;
         }
     }
 }
