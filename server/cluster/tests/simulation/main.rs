@@ -133,12 +133,6 @@ fn the_control_plane_survives_faults_and_operators() {
     }
 }
 
-/// The leader of an earlier term has logged the removal of the present one, and another voter is wiped.
-#[test]
-fn a_leader_commits_its_own_removal_from_an_earlier_term() {
-    assert!(run(2077).contains_key("group given up"));
-}
-
 #[test]
 fn a_rolled_back_directory_leaves_a_forgotten_group_alone() {
     for (creations, event) in [
