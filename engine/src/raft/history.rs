@@ -288,7 +288,7 @@ impl Group {
         membership
     }
 
-    fn evidence<'a>(&self, account: &'a Account) -> Evidence<'a> {
+    fn evidence<'a>(&'a self, account: &'a Account) -> Evidence<'a> {
         // A removed replica follows its group from one told membership to the next.
         let told = self.life.farewell().map(|told| &told.newest().incarnations);
         let own = &self.membership.incarnations;
@@ -297,6 +297,7 @@ impl Group {
         let recorded = recorded.filter(|_| has_records);
         Evidence {
             account,
+            given_up: self.is_lost().then_some(&self.history.lineage),
             recorded: recorded.map(|(&node, &it)| (node, it)).collect(),
             volume: (self.node, self.incarnation),
         }
@@ -308,6 +309,7 @@ impl Group {
         theirs.leads &= sender.term >= self.term();
         let relation = self.evidence(&own).relation_to(&Evidence {
             account: &theirs,
+            given_up: None,
             recorded: told.incarnations.clone().into_iter().collect(),
             volume: (sender.node, sender.incarnation),
         });
@@ -456,3 +458,6 @@ impl Group {
         });
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -210,6 +210,8 @@ pub(super) enum Relation {
 /// One side of a comparison.
 pub(super) struct Evidence<'a> {
     pub account: &'a Account,
+    /// The stored lineage of a replica that has given up its log. Its marks describe no entry, but still show a common founding.
+    pub given_up: Option<&'a Lineage>,
     /// The incarnations that its membership has recorded.
     pub recorded: BTreeSet<(NodeId, u64)>,
     /// The replica's own node and incarnation.
@@ -246,7 +248,8 @@ impl Evidence<'_> {
     fn shares_founding_with(&self, peer: &Self) -> bool {
         let (own, other) = (&self.account.lineage, &peer.account.lineage);
         own.has_founding_of(other).unwrap_or_else(|| {
-            let shares_mark = own.marks.iter().any(|mark| other.marks.contains(mark));
+            let marks = &self.given_up.unwrap_or(own).marks;
+            let shares_mark = marks.iter().any(|mark| other.marks.contains(mark));
             let shares_volume = !self.recorded.is_disjoint(&peer.recorded)
                 || self.recorded.contains(&peer.volume)
                 || peer.recorded.contains(&self.volume);

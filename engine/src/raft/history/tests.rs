@@ -1,0 +1,68 @@
+use bytes::Bytes;
+
+use super::*;
+use crate::description::Description;
+use crate::raft::effects::Input;
+use crate::raft::membership::Member;
+use crate::raft::{Identity, Limits};
+use crate::traits::{PeerAddress, StoredGroup};
+use crate::types::{GroupId, HardState};
+
+fn id(node: u32) -> NodeId {
+    NodeId::new(node).expect("not zero")
+}
+
+/// An imported group of nodes 1 and 2, with the incarnation of one node and the mark of one term.
+fn imported(recorded: u32, random: u32) -> Membership {
+    let voter = Member {
+        role: MemberRole::Voter,
+        address: PeerAddress {
+            host: "localhost".into(),
+            port: 1,
+        },
+    };
+    let mark = Mark {
+        term: Term(2),
+        first: Index(10),
+        previous: Term(1),
+        random,
+    };
+    let mut membership = Membership::new([(id(1), voter.clone()), (id(2), voter)].into());
+    membership.incarnations = [(id(recorded), recorded.into())].into();
+    membership.with_account(Account {
+        lineage: Lineage::default().continued(mark, Index::ZERO),
+        ..Account::default()
+    })
+}
+
+#[test]
+fn a_quarantined_replica_knows_its_group_by_the_marks_of_its_lost_log() {
+    for (random, rivals) in [(7, vec![]), (8, vec![id(2)])] {
+        let stored = StoredGroup {
+            group: GroupId(1),
+            meta: Bytes::new(),
+            hard_state: HardState::default(),
+            compacted: Default::default(),
+            terms: Vec::new(),
+        };
+        let own = Identity {
+            incarnation: 1,
+            ..Identity::new(id(1))
+        };
+        let meta = Description::member(imported(1, 7), id(1)).encode();
+        let (lost, limits) = (Description::lost(Some(&meta)), Limits::default());
+        let mut replica = Group::restore(own, &stored, lost, Index::ZERO, limits, false, 1);
+        replica.step(Input::Message(Envelope {
+            group: stored.group,
+            from: id(2),
+            to: id(1),
+            term: Term(2),
+            incarnation: 2,
+            message: Message::Removed {
+                membership: imported(2, random).into(),
+                applied: Index(10),
+            },
+        }));
+        assert_eq!(replica.rivals(), rivals, "mark {random}");
+    }
+}
