@@ -31,6 +31,18 @@ def refused(cause, node, *verb):
     assert done.returncode != 0 and cause in done.stderr, done
 
 
+def create(node, *words):
+    """Waits until enough nodes count as up. A node does not while its disk is slow."""
+
+    def has_ended():
+        done = attempt(PROGRAM, "group", "create", *words, "--endpoint", node.api, "--timeout", "60s")
+        assert "active nodes that are up" not in done.stderr, done
+        return done
+
+    done = until("enough nodes are up", has_ended)
+    assert done.returncode == 0, done
+
+
 def voters(node, group):
     """The members of a group by its own log, as a set of node ids."""
     return {int(member["ID"]) for member in at(node, group).members()}
@@ -89,9 +101,9 @@ def adopt(nodes):
 def names_and_policies(nodes):
     entry = nodes[-1]
     assert at(entry, "old").get("count")
-    entry.ask("group", "create", *TENANTS)
+    create(entry, *TENANTS)
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(lambda node: node.ask("group", "create", "raced"), nodes))
+        list(pool.map(lambda node: create(node, "raced"), nodes))
     at(entry, "raced").put("who", "first")
     assert [at(node, "raced").get("who") for node in nodes] == ["first"] * len(nodes)
     refused("taken", entry, "group", "rename", "raced", "old")
@@ -108,7 +120,7 @@ def names_and_policies(nodes):
         until("the quota holds", lambda node=node: at(node, "raced").get("filler"))
         at(node, "raced").refuses(429, "space exceeded", "kv/put", {"key": b64("a"), "value": b64("x" * 2000)})
     entry.ask("group", "delete", "raced", "--confirm", "raced")
-    entry.ask("group", "create", "raced")
+    create(entry, "raced")
     assert not any(at(node, "raced").get("who") for node in nodes)
     entry.ask("group", "undelete", "raced", "--name", "back")
     assert at(nodes[0], "back").get("who") == "first"
@@ -163,9 +175,11 @@ def replace_wiped(nodes):
 
 def without_directory(survivor, others):
     """A group goes on without the directory's quorum, also after a restart. The directory is then recovered."""
-    survivor.ask("group", "create", "alone", "--voters", 1)
+    create(survivor, "alone", "--voters", 1)
     survivor.ask("group", "move", "alone", "--to", survivor.id)
     at(survivor, "alone").put("who", "alone")
+    # A node saves its copy of the records some time after a change. The recovery needs the earlier retirement of node 3.
+    until("the survivor has saved its copy", lambda: b"alone" in (survivor.data / "cluster").read_bytes())
     for node in others:
         node.kill()
     survivor.stop()
@@ -174,7 +188,7 @@ def without_directory(survivor, others):
     at(survivor, "nobody").refuses(503, "no leader", "kv/range", {"key": b64("a")})
     recover = ["cluster", "recover", "--lost", ",".join(str(node.id) for node in others)]
     survivor.ask(*recover, "--confirm", json.loads(survivor.ask(*recover, "--json"))["code"])
-    survivor.ask("group", "create", "after", "--voters", 1)
+    create(survivor, "after", "--voters", 1)
     at(survivor, "nobody").refuses(404, "nobody", "kv/range", {"key": b64("a")})
 
 
