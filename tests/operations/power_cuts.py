@@ -84,11 +84,10 @@ def has_all(node, version):
     for_all(lambda group: until(f"group {group} is whole", lambda: stored(node, group) == [b64(value(group, version))]))
 
 
-def exports(node, group, version):
-    """An export needs no quorum, so it shows what the node has by itself."""
-    file = Path(f"{group}.db")
-    node.ask("group", "export", group, file)
-    assert value(group, version).encode() in file.read_bytes(), f"group {group} lacks its last write"
+def lacking(node, version):
+    """The groups without that version. An export is not forwarded and needs no quorum, so it shows what the node has by itself."""
+    for_all(lambda group: node.ask("group", "export", group, f"{group}.db", "--force"))
+    return [group for group in GROUPS if value(group, version).encode() not in Path(f"{group}.db").read_bytes()]
 
 
 @contextlib.contextmanager
@@ -141,11 +140,13 @@ def test():
     assert metric(three.metrics, "snapshots_received_total") == 0, "a peer had to repair the store"
 
     put_all(three, 2)
+    # A node forwards puts while it replays or its disk is slow, so a response does not show that it has applied them.
+    until("the node has applied all puts", lambda: not lacking(three, 2))
     with paused(one), paused(two):
         three.stop()
         three.cut_power()
         three.start()
-        for_all(lambda group: exports(three, group, 2))
+        assert not (groups := lacking(three, 2)), f"the groups {groups} lack their last write"
     has_all(three, 2)
     assert metric(three.metrics, "snapshots_received_total") == 0, "a peer had to repair the log"
 
