@@ -208,7 +208,8 @@ impl<P, R> Shard<P, R> {
         let turn = &mut self.turn;
         let (group, node) = (stored.group, turn.config.node);
         let first = description.membership.first_candidate(group.0) == Some(node);
-        let seed = turn.next_request ^ (u64::from(group.0) << 32) ^ u64::from(node.get());
+        // Two replicas of a group in one process must not draw the same numbers for their questions.
+        let seed = turn.number_request() ^ (u64::from(group.0) << 32) ^ u64::from(node.get());
         let limits = Arc::clone(&turn.limits);
         let own = Identity {
             node,

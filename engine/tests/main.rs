@@ -5,6 +5,7 @@
     reason = "a test may stop where it stands"
 )]
 
+mod barrier;
 mod cluster;
 mod encodings;
 mod restore;

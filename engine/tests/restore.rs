@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use multiraft_engine::block::{Block, EntryKind};
 use multiraft_engine::description::{Description, Standing};
-use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::{Input, Snapshot};
 use multiraft_engine::raft::incarnation::Identity;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
@@ -151,55 +149,6 @@ fn a_replica_with_a_new_state_agrees_with_the_leader_up_to_there_and_no_further(
     let told: Vec<_> = told.iter().map(|envelope| &envelope.message).collect();
     let accepted = AppendResponse::Accepted { last: Index(5) };
     assert_eq!(told, [&Message::AppendEntriesResponse(accepted)]);
-}
-
-/// The group was recovered from a log that lacks the change by which this node has left: its membership is older.
-#[test]
-fn who_left_a_group_joins_it_again_after_its_recovery() {
-    for (term, is_taken) in [(2, false), (3, true)] {
-        let mut group = restored_in(Term(2), Standing::Joining, Index(7));
-        let mut membership = group.membership().clone();
-        membership.index = Index(4);
-        let snapshot = Snapshot {
-            index: Index(12),
-            term: Term(term),
-            membership: Box::new(membership),
-        };
-        hear(&mut group, Term(5), Message::InstallSnapshot { snapshot });
-        assert_ne!(
-            group.is_joining(),
-            is_taken,
-            "its last entry is of term {term}"
-        );
-    }
-}
-
-/// The replica has left by entry 20. Its snapshot is older, and the state machine has not loaded it yet.
-#[test]
-fn a_returning_replica_follows_the_changes_between_its_snapshot_and_its_removal() {
-    let mut group = restored_in(Term(2), Standing::Joining, Index(20));
-    let mut membership = group.membership().clone();
-    membership.index = Index(4);
-    let snapshot = Snapshot {
-        index: Index(12),
-        term: Term(3),
-        membership: Box::new(membership),
-    };
-    hear(&mut group, Term(3), Message::InstallSnapshot { snapshot });
-    let change = ConfChange::new(
-        Transition::Auto,
-        vec![Change::Learner(NodeId::new(3).unwrap())],
-    );
-    let entries = [(EntryKind::ConfChange, change.encode())];
-    let append = Message::AppendEntries {
-        prev_index: Index(12),
-        prev_term: Term(3),
-        commit: Index(13),
-        blocks: vec![Block::encode(Index(13), Term(3), &entries)],
-    };
-    hear(&mut group, Term(3), append);
-    assert_eq!(group.log().commit(), Index(13));
-    assert_eq!(group.waiting_conf_changes(), [(Index(13), change)]);
 }
 
 #[test]

@@ -143,14 +143,14 @@ impl Group {
     /// Would we vote for a candidate of `term` with this log? Grants change nothing here.
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Term, request: VoteRequest) {
         let open = term > self.hard_state.term || self.may_vote_for(from);
-        let granted = open && self.has_vote_for(request) && self.knows_enough(request);
+        let granted = open && self.accepts(from, request);
         let mut envelope = self.envelope(from, Message::PreVoteResponse { granted });
         if granted {
             envelope.term = term; // so that the asker knows which campaign is meant
         }
         self.effects().send.push(envelope);
         if !granted {
-            self.tell_commit(from, request.configuration);
+            self.on_vote_refused(from, request);
         }
         if self.leader_lost && self.configuration.voters.len() <= 3 && !self.knows_enough(request) {
             self.campaign(); // the only other candidate lacks entries
@@ -159,8 +159,7 @@ impl Group {
 
     /// One vote a term, for a log at least as complete as ours (Raft §5.2, §5.4.1).
     pub(super) fn on_request_vote(&mut self, from: NodeId, request: VoteRequest) {
-        let granted =
-            self.may_vote_for(from) && self.has_vote_for(request) && self.knows_enough(request);
+        let granted = self.may_vote_for(from) && self.accepts(from, request);
         let granted = granted && (request.transfer || !self.may_back_lease());
         if granted {
             self.hard_state.vote = Some(from);
@@ -178,38 +177,29 @@ impl Group {
         };
         self.promise(from, response);
         if !granted {
-            self.tell_commit(from, request.configuration);
+            self.on_vote_refused(from, request);
         }
     }
 
-    /// Whether a candidate's log is at least as complete as ours (Raft §5.4.1), as far as our vote
-    /// counts. Who lost its vote by an applied change judges up to that change only: what came after
-    /// it was committed without us, by a quorum of those who stayed, and every quorum that elects
-    /// overlaps that one. Whoever still asks us does not know that the change is committed; if we
-    /// held a longer log against it, and its leader is gone, the group would be stuck. This ends
-    /// when the log holds a later change, which may give the vote back.
-    ///
-    /// The candidate must hold the change, as it does if its last term is one that this log has from that change on.
-    /// Otherwise: 1. a leader logs the change, and a second one gets another entry in its place; 2. a third one commits the
-    /// change under an entry of its own; 3. the second one's last term is later than the change's, and it is elected without
-    /// both entries (Raft Figure 8).
-    fn knows_enough(&self, request: VoteRequest) -> bool {
-        let theirs = (request.last_term, request.last_index);
-        let lost_at = self.membership.index;
-        let has_vote = self.configuration.votes(self.node) || self.log.may_hold_conf_change();
-        let ours = match self.log.term(lost_at) {
-            Some(term) if !has_vote && self.has_term_from(lost_at, request.last_term) => {
-                (term, lost_at)
-            }
-            _ => (self.log.last_term(), self.log.last()),
-        };
-        theirs >= ours
+    fn accepts(&self, candidate: NodeId, request: VoteRequest) -> bool {
+        self.has_vote_for(request)
+            && self.votes_in(candidate, request.configuration)
+            && self.knows_enough(request)
     }
 
-    /// Whether the log has an entry of this term at or behind an index.
-    fn has_term_from(&self, index: Index, term: Term) -> bool {
-        let last = self.log.find_conflict_by_term(self.log.last(), term);
-        last >= index && self.log.term(last) == Some(term)
+    /// Whether a candidate's log is at least as complete as this replica's (Raft §5.4.1). That of a joining replica counts as
+    /// ending with its barrier, whose index a quorum recovery may have used twice.
+    fn knows_enough(&self, request: VoteRequest) -> bool {
+        let own = (self.log.last_term(), self.log.last());
+        (request.last_term, request.last_index) >= self.barrier().unwrap_or(own)
+    }
+
+    /// A refused candidate may be all that a joining replica hears of its group. It may also lack a commit index.
+    fn on_vote_refused(&mut self, candidate: NodeId, request: VoteRequest) {
+        if self.is_joining() {
+            self.ask_for_barrier([candidate]);
+        }
+        self.tell_commit(candidate, request.configuration);
     }
 
     fn may_vote_for(&self, candidate: NodeId) -> bool {

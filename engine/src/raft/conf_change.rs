@@ -13,7 +13,7 @@
 //! raft-dev 2015): a new leader takes no change before an entry of its own term is applied.
 //!
 //! A voter that is removed or demoted needs further rules, which `docs/internals/raft.md#configuration-changes` explains.
-//! Their code is in `Group::knows_enough` (scenario `removed_leader_votes`), `Group::last_agreed` (scenario
+//! Their code is in `unaware.rs` (scenario `removed_leader_votes`), `Group::last_agreed` (scenario
 //! `commit_behind_removal`) and `Leader::is_leaving`.
 #![cfg_attr(
     not(test),

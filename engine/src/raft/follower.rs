@@ -142,28 +142,36 @@ impl Group {
     }
 
     /// With leases an echo is also a promise not to vote. A restarted replica keeps it only if its disk has a term, so the echo
-    /// of a replica without durable entries waits for its writes.
+    /// of a replica without durable entries waits for its writes. So does that of a joining replica, which stores its barrier.
     fn echo(&mut self, leader: NodeId, read_round: u64) {
-        let echo = Message::HeartbeatResponse { read_round };
-        if self.limits.reads != ReadMode::Index {
-            self.age = 0;
-            if self.log.durable() == Index::ZERO {
-                return self.promise(leader, echo);
-            }
+        if self.awaits_barrier() {
+            return;
         }
-        self.send(leader, echo);
+        let echo = Message::HeartbeatResponse { read_round };
+        let has_leases = self.limits.reads != ReadMode::Index;
+        if has_leases {
+            self.age = 0;
+        }
+        if self.is_joining() || (has_leases && self.log.durable() == Index::ZERO) {
+            self.promise(leader, echo);
+        } else {
+            self.send(leader, echo);
+        }
     }
 
     /// Without state nothing can be applied. From zero on would mean that nothing of the log is here either.
     pub(super) fn ask_for_state(&mut self, leader: NodeId) {
-        let floor = self.log.state_floor();
-        let from = if self.is_joining() {
-            floor
-        } else {
-            floor.max(Index(1))
+        let missing = |from| Message::AppendEntriesResponse(AppendResponse::StateMissing { from });
+        let Some(barrier) = self.life.barrier() else {
+            return self.send(leader, missing(self.log.state_floor().max(Index(1))));
         };
-        let response = AppendResponse::StateMissing { from };
-        self.send(leader, Message::AppendEntriesResponse(response));
+        if barrier.entry.is_none() {
+            return self.ask_for_barrier([leader]);
+        }
+        // The leader would send a declined snapshot again.
+        let declined = barrier.declined.filter(|(term, _)| *term == self.term());
+        let from = declined.map_or(Index::ZERO, |(_, index)| index.next());
+        self.promise(leader, missing(from));
     }
 
     /// Word from the leader of our term. False from anybody else.
@@ -193,6 +201,17 @@ impl Group {
     pub(super) fn on_install_snapshot(&mut self, from: NodeId, snapshot: Snapshot) {
         if !self.follow(from) {
             return;
+        }
+        let term = self.term();
+        if let Some(barrier) = self.life.barrier_mut()
+            && barrier
+                .entry
+                .is_none_or(|it| (snapshot.term, snapshot.index) < it)
+        {
+            barrier.declined = barrier
+                .declined
+                .max(barrier.entry.map(|_| (term, snapshot.index)));
+            return self.ask_for_state(from);
         }
         self.install(snapshot);
         let last = self.log.commit();
@@ -233,10 +252,7 @@ impl Group {
             return;
         }
         let configuration = snapshot.membership.configuration();
-        // Entries of a later term are behind the change by which it left, but for a group that was recovered without it.
-        let is_past =
-            self.life.is_former(term) && snapshot.membership.index < self.membership.index;
-        if !configuration.contains(self.node) || is_past {
+        if !configuration.contains(self.node) {
             tracing::warn!(group = %self.id, %index, "a snapshot of a membership without us: ignored");
             return;
         }

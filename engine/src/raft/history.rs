@@ -35,7 +35,7 @@ const MOST_HELD_BYTES: usize = 1 << 10;
 pub(super) struct History {
     pub(super) lineage: Lineage,
     /// The log's description of the replica is out of date.
-    is_unsaved: bool,
+    pub(super) is_unsaved: bool,
     /// Differs in each life of the replica. It numbers the questions, and seeds the marks.
     random: u64,
     /// The term and the incarnation in which the present leader was checked.
@@ -113,16 +113,19 @@ fn is_from_leader(message: &Message) -> bool {
 }
 
 impl Group {
-    /// The membership with the lineage, as the log stores it.
+    /// The membership with the lineage and a joining replica's barrier, as the log stores it.
     pub(crate) fn stored_membership(&self) -> Membership {
         let membership = self.membership().clone();
-        if self.history.lineage == Lineage::default() {
+        let (term, index) = self.barrier().unwrap_or_default();
+        let account = Account {
+            lineage: self.history.lineage.clone(),
+            commit: (index, term),
+            ..Account::default()
+        };
+        if account == Account::default() {
             return membership;
         }
-        membership.with_account(Account {
-            lineage: self.history.lineage.clone(),
-            ..Account::default()
-        })
+        membership.with_account(account)
     }
 
     /// Whether the replica's description has to be stored with this turn's write.

@@ -132,12 +132,10 @@ impl Group {
     }
 
     /// Whether this replica has a vote to give to this candidate: not by a configuration in which
-    /// another life of its data is the member, or which it has left (see [`super::joining`]), unless
-    /// the candidate knows a newer one.
+    /// another life of its data is the member, unless the candidate knows a newer one.
     pub(super) fn has_vote_for(&self, request: VoteRequest) -> bool {
-        let has_vote = !self.is_amnesiac() && !self.is_joining();
         let known = self.disowned_by().unwrap_or(&self.membership);
-        has_vote || request.configuration > known.index
+        !self.is_amnesiac() || request.configuration > known.index
     }
 
     /// Whether the group knows that this life of our data is the member, as far as is applied here.

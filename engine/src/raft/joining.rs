@@ -5,18 +5,8 @@
 //! leader ─ appends ─▶ joiner, which has no state: StateMissing ─▶ a snapshot, and with it the membership
 //! joiner ─ Join ─▶ leader: it keeps up, so its vote is logged (thesis §4.2.1)
 //! ```
-//! Who joins has promised nothing in this life of the replica but its term and vote, which outlive its
-//! leaving. It takes no entries before the snapshot, and it never campaigns. It votes only for a
-//! candidate of a configuration newer than the one by which it left, zero if it never was here:
-//!
-//! 1. Nodes J, K and L are the group, J acknowledges an entry, and leaves by a change that K has not
-//!    heard of.
-//! 2. J comes back with an empty log, and K, which still counts J, asks for its vote.
-//! 3. With J's vote K is elected by the old configuration, and the entry is lost.
-//!
-//! A candidate of a newer configuration has applied the change by which J left, so its log has all that
-//! J ever acknowledged. To that one J's vote is due: it may be the majority of a group that added J as a
-//! voter at once.
+//! A joining replica takes no entries before the snapshot, and never campaigns. It counts for no quorum until the group has
+//! named its barrier (`barrier.rs`). Its node keeps the term and vote of an earlier replica, if it can.
 //!
 //! Requests are repeated until the membership is as wished, and each is safe to take twice.
 //!
@@ -24,6 +14,7 @@
 //! - A request to leave names the configuration that its sender knew, so it cannot remove a node that has since returned.
 //! - The leader ignores a request of another incarnation while it hears the recorded one.
 //! - A witness must ask twice. It votes as soon as it is added, so the leader needs evidence that it still runs.
+//!   For the same reason it asks only when it has stored its barrier.
 //!
 //! A node that has left a group returns only by joining: the shard refuses to bootstrap that group id again. A witness may
 //! return as a member with data before its old replica is deleted. Its log has no payloads, so it gets the state from a peer
@@ -152,10 +143,23 @@ impl Group {
         }
         if self.has_news_of_format() {
             self.tell_format();
-        } else if let Some(pursuit) = self.life.pursuit_mut() {
+        } else {
+            self.pursue_now();
+        }
+    }
+
+    /// Ends the pause before the next request.
+    pub(super) fn pursue_now(&mut self) {
+        if let Some(pursuit) = self.life.pursuit_mut() {
             pursuit.wait = 0;
             self.pursue();
         }
+    }
+
+    /// Whether this is a new witness. The group does not respond to the questions of one whose former incarnation it counts.
+    pub(super) fn joins_as_witness(&self) -> bool {
+        let role = self.wished_place().map(|place| place.role);
+        role == Some(MemberRole::Witness) && self.is_joining() && !self.is_amnesiac()
     }
 
     /// A leader whose address is another now has nobody to ask.
@@ -173,8 +177,20 @@ impl Group {
         }
         let mut others = self.configuration.all();
         others.extend(self.life.named());
-        if let Some(to) = self.next_to_ask(self.leader, &others) {
-            self.send(to, Message::Join(Box::new(request)));
+        others.remove(&self.node);
+        if self.awaits_barrier() && !self.is_amnesiac() {
+            self.ask_for_barrier(others.clone());
+        }
+        let Some(to) = self.next_to_ask(self.leader, &others) else {
+            return;
+        };
+        let request = Message::Join(Box::new(request));
+        if !self.joins_as_witness() {
+            self.send(to, request);
+        } else if self.awaits_barrier() {
+            self.send(to, Message::AmIMember); // the response names the members, of which one leads
+        } else {
+            self.promise(to, request);
         }
     }
 

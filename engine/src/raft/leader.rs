@@ -172,7 +172,10 @@ impl Group {
         let peers: Vec<NodeId> = peers.collect();
         let mut progress = LiteMap::with_capacity(peers.len());
         for id in peers {
-            progress.insert(id, Progress::new(last));
+            progress.insert(
+                id,
+                Progress::new(last).in_configuration(self.membership.index),
+            );
         }
         let mut leader = Leader {
             peers: progress,
@@ -222,11 +225,11 @@ impl Group {
 
     /// A leader must know of the changes in its log, also of those that were there when its process
     /// started: before, it takes no proposal, and with witnesses it commits nothing. So must a replica
-    /// that is told to go; one that stands in without its state, which applies nothing; and one without a
-    /// vote, which may be asked for it all the same by a member that does not know yet.
+    /// that is told to go; one that stands in without its state, which applies nothing; and a voter without
+    /// a leader that may have to name a barrier by itself (`barrier.rs`).
     pub(super) fn learn_kinds(&mut self, source: &mut dyn Source) {
         let is_leader = matches!(self.role, Role::Leader(_));
-        let may_be_asked = !self.configuration.votes(self.node) && !self.is_joining();
+        let may_be_asked = self.is_leaderless_voter() && self.configuration.needs(self.node);
         let is_told_to_go = self.life.farewell().is_some_and(Farewell::needs_kinds);
         let is_needed = is_leader || is_told_to_go || self.may_stand_in() || may_be_asked;
         let is_readable = self.log.unreadable() <= self.log.applied();
@@ -461,7 +464,7 @@ impl Group {
             |id: &NodeId| (leader.survivors.as_ref()).is_some_and(|left| !left.contains(id));
         let peers = all.iter().filter(|&&id| id != self.node);
         for id in peers.copied().filter(|id| !is_lost(id)) {
-            let joined = || Progress::joined(last);
+            let joined = || Progress::joined(last).in_configuration(self.membership.index);
             leader.peers.entry(id).or_insert_with(joined);
         }
         if !self.configuration.votes(self.node) {
@@ -486,6 +489,7 @@ impl Group {
         };
         if self.configuration.auto_leave
             && self.log.applied() >= leader.pending_conf_change
+            && (leader.survivors.is_some() || self.has_voting_quorum())
             && let Err(reason) = self.append_conf_change(&ConfChange::default())
         {
             // Tried again at the next tick, and by whoever leads then.

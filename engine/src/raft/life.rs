@@ -15,7 +15,7 @@
 //! | stage | takes entries | votes | the log stores |
 //! |---|---|---|---|
 //! | Member | yes | yes; a candidate counts only voters and witnesses | [`Standing::Member`] |
-//! | Joining | no | only in a configuration newer than the one it left by | [`Standing::Joining`] |
+//! | Joining | no | only in a configuration from its barrier on (`raft/barrier.rs`) | [`Standing::Joining`] |
 //! | Lost | no | never | [`Standing::Lost`] |
 //! | Ending, Left | no | never | [`Standing::Left`]: term, vote, last membership |
 //!
@@ -43,11 +43,12 @@
 use std::collections::BTreeSet;
 
 use super::Group;
+use super::barrier::Barrier;
 use super::joining::Pursuit;
 use super::lost::Lost;
 use super::removal::Farewell;
 use crate::description::Standing;
-use crate::types::{Index, NodeId, Term};
+use crate::types::{Index, NodeId};
 
 /// Where a replica is in its life. A member that wants no change holds nothing here.
 #[derive(Debug, Default)]
@@ -68,13 +69,17 @@ struct Transit {
 enum Stage {
     #[default]
     Member,
-    Joining {
-        /// The term in which this life of the replica began.
-        begun_in: Term,
-        /// How far the group was when a leader last spoke to the replica; `None`: no leader has.
-        told: Option<Index>,
-    },
-    Lost(Lost),
+    Waiting(Waiting),
+}
+
+/// A replica that is joining or lost. It counts for no quorum until the group has named its barrier.
+#[derive(Debug)]
+struct Waiting {
+    barrier: Barrier,
+    /// How far the group was when a leader last spoke to a joining replica; `None`: no leader has.
+    told: Option<Index>,
+    /// The group may still count on what the replica has forgotten, so it has to leave first.
+    lost: Option<Lost>,
 }
 
 impl Life {
@@ -83,15 +88,16 @@ impl Life {
         self.is_member() && self.pursuit().is_none() && self.farewell().is_none()
     }
 
-    /// Step 2.
-    pub(super) fn joining(begun_in: Term) -> Self {
-        let told = None;
-        Self::in_stage(Stage::Joining { begun_in, told })
-    }
-
-    /// Step 4.
-    pub(super) fn given_up(lost: Lost) -> Self {
-        Self::in_stage(Stage::Lost(lost))
+    /// Step 2, or step 4 for a lost replica.
+    pub(super) fn waiting(barrier: Barrier, lost: Option<Lost>) -> Self {
+        let mut life = Self::default();
+        let waiting = Waiting {
+            barrier,
+            told: None,
+            lost,
+        };
+        life.change(|transit| transit.stage = Stage::Waiting(waiting));
+        life
     }
 
     /// Step 3.
@@ -104,8 +110,8 @@ impl Life {
 
     /// A leader has told a joining replica that the group has come this far.
     pub(super) fn on_told(&mut self, index: Index) {
-        if let Some(Stage::Joining { told, .. }) = self.stage_mut() {
-            *told = Some(index).max(*told);
+        if let Some(waiting) = self.as_waiting_mut() {
+            waiting.told = Some(index).max(waiting.told);
         }
     }
 
@@ -125,34 +131,28 @@ impl Life {
     }
 
     pub(super) fn is_member(&self) -> bool {
-        matches!(self.stage(), Stage::Member)
+        self.as_waiting().is_none()
     }
 
     /// How far a leader has told a joining replica that the group is.
     pub(super) fn told(&self) -> Option<Index> {
-        match self.stage() {
-            Stage::Joining { told, .. } => *told,
-            Stage::Member | Stage::Lost(_) => None,
-        }
+        self.as_waiting()?.told
     }
 
-    /// Whether the replica is joining, and a former life of it may have seen this term.
-    pub(super) fn is_former(&self, term: Term) -> bool {
-        matches!(self.stage(), Stage::Joining { begun_in, .. } if term <= *begun_in)
+    pub(super) fn barrier(&self) -> Option<&Barrier> {
+        Some(&self.as_waiting()?.barrier)
+    }
+
+    pub(super) fn barrier_mut(&mut self) -> Option<&mut Barrier> {
+        Some(&mut self.as_waiting_mut()?.barrier)
     }
 
     pub(super) fn lost(&self) -> Option<&Lost> {
-        match self.stage() {
-            Stage::Lost(lost) => Some(lost),
-            Stage::Member | Stage::Joining { .. } => None,
-        }
+        self.as_waiting()?.lost.as_ref()
     }
 
     pub(super) fn lost_mut(&mut self) -> Option<&mut Lost> {
-        match self.stage_mut()? {
-            Stage::Lost(lost) => Some(lost),
-            Stage::Member | Stage::Joining { .. } => None,
-        }
+        self.as_waiting_mut()?.lost.as_mut()
     }
 
     pub(super) fn pursuit(&self) -> Option<&Pursuit> {
@@ -171,20 +171,18 @@ impl Life {
         self.0.iter().flat_map(|transit| &transit.named)
     }
 
-    fn in_stage(stage: Stage) -> Self {
-        let mut life = Self::default();
-        life.change(|transit| transit.stage = stage);
-        life
+    fn as_waiting(&self) -> Option<&Waiting> {
+        match &self.0.as_ref()?.stage {
+            Stage::Member => None,
+            Stage::Waiting(waiting) => Some(waiting),
+        }
     }
 
-    fn stage(&self) -> &Stage {
-        self.0
-            .as_ref()
-            .map_or(&Stage::Member, |transit| &transit.stage)
-    }
-
-    fn stage_mut(&mut self) -> Option<&mut Stage> {
-        self.0.as_mut().map(|transit| &mut transit.stage)
+    fn as_waiting_mut(&mut self) -> Option<&mut Waiting> {
+        match &mut self.0.as_mut()?.stage {
+            Stage::Member => None,
+            Stage::Waiting(waiting) => Some(waiting),
+        }
     }
 
     fn change(&mut self, change: impl FnOnce(&mut Transit)) {
@@ -205,10 +203,10 @@ impl Group {
 
     /// The replica's stage, as the log stores it.
     pub fn standing(&self) -> Standing {
-        match self.life.stage() {
-            Stage::Member => Standing::Member,
-            Stage::Joining { .. } => Standing::Joining,
-            Stage::Lost(_) => Standing::Lost,
+        match self.life.as_waiting() {
+            None => Standing::Member,
+            Some(Waiting { lost: None, .. }) => Standing::Joining,
+            Some(Waiting { lost: Some(_), .. }) => Standing::Lost,
         }
     }
 

@@ -104,7 +104,8 @@ impl Lineage {
     }
 }
 
-/// What a replica tells a peer of its history. A stored account has only the lineage.
+/// What a replica tells a peer of its history. A stored account has only the lineage, and a joining replica's barrier as its
+/// last committed entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Account {
     pub lineage: Lineage,

@@ -20,38 +20,32 @@
 //! for both. From there on it is one that has left and comes back ([`super::joining`]).
 //!
 //! It may have left and come back before, and forgotten that. So word of a configuration without it counts
-//! only from members that have applied all that was committed when this life began, which a leader's read
-//! index tells (thesis §6.4): they know its last return.
+//! only from members that have applied its barrier (`barrier.rs`): they know its last return.
 //!
 //! Nor may its request outlive it. Else: 1. a copy of it waits in the network; 2. the replica is removed and comes back;
 //! 3. the copy removes it again, and with another loss at that moment the group has no quorum. So the request says up to
 //! where it counts, and a return is always behind that. Seen in simulation.
 
-use std::collections::BTreeSet;
-
 use rand::Rng;
 
 use super::Group;
+use super::barrier::Barrier;
 use super::conf_change::{Change, ConfChange, Transition};
 use super::life::Life;
 use super::membership::{Member, Membership};
 use super::message::{Envelope, Message, Scope};
 use super::removal::{Coverage, Farewell};
-use crate::types::{HardState, Index, NodeId, Term};
+use crate::types::{Index, NodeId, Term};
 
 /// Removal is proposed again each so many times that it asks: somebody may have added the replica again before
 /// it has heard from enough that it was removed, and then nobody else says so.
 const ASKS_A_PROPOSAL: u32 = 4;
 
 /// What a lost replica knows of the others.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Lost {
     /// Who leads, as far as it was heard, and in which term.
     leader: Option<(Term, NodeId)>,
-    /// The number of the question for the barrier: answers to another life's are none.
-    request: u64,
-    /// All that was committed when this life of the replica began is at or before this.
-    barrier: Option<Index>,
     /// So far was the group when it answered last: up to there a request to be removed counts.
     known: Index,
     /// How often it has asked whether it is gone.
@@ -67,10 +61,11 @@ impl Group {
         let outgoing = told.joint.iter().flat_map(|joint| &joint.outgoing);
         let mut members = told.members.iter().chain(outgoing);
         let place = members.find(|(id, _)| **id == self.node);
-        self.life = Life::given_up(Lost {
+        let lost = Lost {
             rolled_back: place.map(|(_, place)| place.clone()),
-            ..Lost::new(self.rng.random())
-        });
+            ..Lost::default()
+        };
+        self.life = Life::waiting(Barrier::new(self.rng.random(), None), Some(lost));
         self.hear_of(told.configuration().all());
         self.learn_addresses(told);
     }
@@ -80,25 +75,9 @@ impl Group {
         self.life.lost_mut()?.rolled_back.take()
     }
 
-    /// The term and vote that outlive the replica.
-    ///
-    /// A lost replica may have forgotten its term, so it takes that of the members that have confirmed its removal. Otherwise:
-    /// 1. it returns, and takes a snapshot from before its removal for one of a later term;
-    /// 2. it votes by that membership, without the entries that it has acknowledged.
-    pub(crate) fn lasting_state(&self) -> HardState {
-        let farewell = self.life.farewell().filter(|_| self.is_lost());
-        let term = farewell.map_or(self.term(), |told| told.term.max(self.term()));
-        HardState {
-            term,
-            vote: self.hard_state.vote.filter(|_| term == self.term()),
-            commit: Index::ZERO,
-        }
-    }
-
     /// Whether who has applied this much may not know of the last return of a lost replica.
     pub(super) fn may_have_forgotten(&self, applied: Index) -> bool {
-        let lost = self.life.lost();
-        lost.is_some_and(|lost| lost.barrier.is_none_or(|barrier| applied < barrier))
+        self.is_lost() && self.barrier().is_none_or(|(_, barrier)| applied < barrier)
     }
 
     /// All that a lost replica takes of what is said to it.
@@ -115,14 +94,6 @@ impl Group {
                 lost.leader = Some((term, from));
                 self.silence = 0;
             }
-            Message::ReadIndexResponse { request, index } => {
-                if request == lost.request
-                    && let Some(index) = index
-                {
-                    lost.barrier.get_or_insert(index);
-                    lost.known = lost.known.max(index);
-                }
-            }
             Message::Removed {
                 membership,
                 applied,
@@ -133,21 +104,16 @@ impl Group {
 
     /// One step towards a group that goes on without this replica.
     pub(super) fn ask_for_removal(&mut self) {
-        let Some(&Lost {
-            leader,
-            request,
-            barrier,
-            known,
-            ..
-        }) = self.life.lost()
+        let (Some(&Lost { leader, known, .. }), Some(&Barrier { question, .. })) =
+            (self.life.lost(), self.life.barrier())
         else {
             return;
         };
         let others = self.known_others();
         let is_heard = self.silence <= 2 * self.limits.election_ticks;
         let leader = leader.filter(|_| is_heard).map(|(_, leader)| leader);
-        if barrier.is_none() {
-            self.ask_how_far(request, &others);
+        if self.awaits_barrier() {
+            self.ask_for_barrier(others);
             return;
         }
         let Some(to) = self.next_to_ask(leader, &others) else {
@@ -163,37 +129,20 @@ impl Group {
                 expected: Some(known),
                 ..ConfChange::new(Transition::Auto, remove)
             };
-            self.forward_conf_change(to, request, change);
+            self.forward_conf_change(to, question, change);
         }
         if (asks + 1).is_multiple_of(ASKS_A_PROPOSAL) {
-            self.ask_how_far(request, &others); // it was refused if the membership has changed since
+            self.ask_for_barrier(others.clone()); // it was refused if the membership has changed since
         }
         for other in others {
             self.send(other, Message::AmIMember);
         }
     }
-
-    /// Only the leader answers, and nobody says who leads to one who is no member any more.
-    fn ask_how_far(&mut self, request: u64, others: &BTreeSet<NodeId>) {
-        for &other in others {
-            let question = Envelope {
-                term: Term::ZERO, // else it would say that this replica knows no newer one
-                ..self.envelope(other, Message::ReadIndex { request })
-            };
-            self.effects().send.push(question);
-        }
-    }
 }
 
 impl Lost {
-    pub(super) fn new(request: u64) -> Self {
-        Self {
-            leader: None,
-            request,
-            barrier: None,
-            known: Index::ZERO,
-            asks: 0,
-            rolled_back: None,
-        }
+    /// The group has named a committed entry.
+    pub(super) fn on_read_index(&mut self, index: Index) {
+        self.known = self.known.max(index);
     }
 }

@@ -11,6 +11,7 @@
 //! Read [`effects`], [`message`], this file, `terms`, then [`mod@follower`], [`mod@candidate`],
 //! [`mod@leader`], [`life`].
 
+mod barrier;
 pub mod candidate;
 pub mod conf_change;
 mod conflict;
@@ -58,6 +59,7 @@ use rand::{Rng, SeedableRng};
 
 pub use self::limits::{CommitNotice, Joins, Limits, OnRemoval};
 
+use self::barrier::Barrier;
 use self::candidate::{Candidate, OwnVote};
 use self::effects::{Effects, Input, Refusal, Source};
 use self::history::History;
@@ -167,6 +169,9 @@ pub struct Group {
     is_new_founder: bool,
     /// It logs no format: see [`Self::hold_format`].
     holds_format: bool,
+    /// See [`Self::expect_blank_voters`].
+    #[cfg(feature = "scenarios")]
+    has_blank_voters: bool,
     now: Moment,
     /// What the newest message of forwarded proposals counts for.
     forwarding: usize,
@@ -199,15 +204,16 @@ impl Group {
             mut membership,
             ..
         } = description;
+        let barrier = membership.stored_barrier();
         let history = History::restore(&mut membership, seed, own.incarnation);
         let mut rng = SmallRng::seed_from_u64(seed);
         let hard_state = Some(stored.hard_state).filter(|state| state.term <= LAST_TERM);
         let is_lost = standing == Standing::Lost || hard_state.is_none();
         let hard_state = hard_state.unwrap_or_default();
         let life = if is_lost {
-            Life::given_up(Lost::new(rng.random()))
+            Life::waiting(Barrier::new(rng.random(), None), Some(Lost::default()))
         } else if standing == Standing::Joining {
-            Life::joining(hard_state.term)
+            Life::waiting(Barrier::new(rng.random(), barrier), None)
         } else {
             Life::default()
         };
@@ -264,6 +270,8 @@ impl Group {
             doubt: 0,
             is_new_founder,
             holds_format: false,
+            #[cfg(feature = "scenarios")]
+            has_blank_voters: false,
             now: Moment::UNKNOWN,
             forwarding: 0,
             room: Room::Free,
@@ -378,6 +386,14 @@ impl Group {
     pub fn hard_state(&self) -> HardState {
         HardState {
             commit: self.log.commit(),
+            ..self.hard_state
+        }
+    }
+
+    /// The term and vote that outlive the replica.
+    pub(crate) fn lasting_state(&self) -> HardState {
+        HardState {
+            commit: Index::ZERO,
             ..self.hard_state
         }
     }

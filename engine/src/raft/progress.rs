@@ -61,6 +61,8 @@ pub struct Progress {
     pub state: ProgressState,
     /// Word came since the last check of the quorum (thesis §6.2).
     pub recent_active: bool,
+    /// The change that has added the peer is at or before this entry.
+    added_by: Index,
     /// The leader's tick in which word came last.
     heard: Option<u64>,
     /// Whether what was sent to it last can arrive.
@@ -140,6 +142,7 @@ impl Progress {
             next: last.next(),
             state: ProgressState::Probe,
             recent_active: false,
+            added_by: Index::ZERO,
             heard: None,
             reach: Reach::Open,
             wanted: Wanted::Nothing,
@@ -164,6 +167,16 @@ impl Progress {
             recent_active: true,
             ..Self::new(last)
         }
+    }
+
+    /// The same for a member of the configuration with this index.
+    pub(super) fn in_configuration(self, added_by: Index) -> Self {
+        Self { added_by, ..self }
+    }
+
+    /// Whether the peer holds the change that has added it. An earlier replica on its node may still be deleted before that.
+    pub(super) fn has_arrived(&self) -> bool {
+        self.matched > Index::ZERO && self.matched >= self.added_by
     }
 
     /// Word came in this tick of the leader.

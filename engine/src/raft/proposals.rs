@@ -319,8 +319,14 @@ impl Group {
         if !change.changes.is_empty() && change.changes.iter().all(is_stranger) {
             return Some("who is to be removed is no member");
         }
-        let is_asked = self.limits.check_quorum && leader.survivors.is_none();
-        (is_asked && !change.changes.is_empty() && !self.can_go_on_with(&next.configuration()))
+        if leader.survivors.is_some() {
+            return None;
+        }
+        let next = next.configuration();
+        if !self.keeps_barriers_in_reach(&next) {
+            return Some("a quorum would need voters that may lack both the log and a barrier");
+        }
+        (self.limits.check_quorum && !change.changes.is_empty() && !self.can_go_on_with(&next))
             .then_some("too few of those who would vote then are reachable and up to date")
     }
 

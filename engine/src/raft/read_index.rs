@@ -199,7 +199,8 @@ impl Group {
             self.read_at_leader(Reader { from, request });
             return;
         }
-        if let Some(leader) = self.leader.filter(|_| !self.leader_lost) {
+        let may_ask = !self.leader_lost && !self.awaits_barrier();
+        if let Some(leader) = self.leader.filter(|_| may_ask) {
             self.send(leader, Message::ReadIndex { request });
         } else {
             let index = Err(Refusal::NoLeader);
@@ -207,8 +208,11 @@ impl Group {
         }
     }
 
-    /// A peer's client reads. `term` is the peer's; zero of one that has no say.
+    /// A peer's client reads. `term` is the peer's; zero in the question for a barrier (`barrier.rs`).
     pub(super) fn on_forwarded_read(&mut self, from: NodeId, request: u64, term: Term) {
+        if term == Term::ZERO && self.names_barrier_alone(from, request) {
+            return;
+        }
         let reader = Reader { from, request };
         if matches!(self.role, Role::Leader(_)) {
             let is_answered = self.hard_state.term == term
@@ -216,13 +220,18 @@ impl Group {
                 && self.has_committed_in_term();
             if is_answered {
                 self.answer_read(reader, Ok(self.log.commit()));
-            } else {
+            } else if term > Term::ZERO || !self.has_waiting(reader) {
                 self.read_at_leader(reader);
             }
         } else {
             let index = None;
             self.send(from, Message::ReadIndexResponse { request, index });
         }
+    }
+
+    /// A replica repeats the question for its barrier at each heartbeat, even while its leader has no quorum.
+    fn has_waiting(&self, reader: Reader) -> bool {
+        matches!(&self.role, Role::Leader(leader) if leader.reads.waiting.contains(&reader))
     }
 
     /// Whether no quorum is without both this replica and another one.

@@ -149,6 +149,10 @@ impl Group {
         if epoch(term) < epoch(self.term()) {
             return; // a recovery has left the sender out, and may have undone its changes
         }
+        if self.joins_as_witness() && self.awaits_barrier() {
+            self.hear_of(membership.configuration().all());
+            self.learn_addresses(membership);
+        }
         let is_old = if self.is_stranger() || self.is_amnesiac() {
             membership.index < self.membership.index
         } else {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use rand::Rng;
 
 use super::effects::{Snapshot, SnapshotOutcome, Source};
-use super::membership::Configuration;
+use super::membership::{Configuration, Membership};
 use super::message::{AppendResponse, Message};
 use super::progress::{Progress, Retry, Wanted};
 use super::quorum::{blocking_index, joint_index};
@@ -160,13 +160,12 @@ impl Group {
     }
 
     /// The upper bound for the commit index while a configuration change is pending.
-    /// What is behind a change that takes somebody's vote has to be
-    /// held by those who keep theirs, so many that no majority is without them. Else: 1. leader L of
-    /// {L, X, Y} logs the removal of X and an entry behind it; 2. L and X have both: they are committed,
-    /// and X applies its removal before L does; 3. L is gone, and Y, which has neither, asks X, whose
-    /// vote judges only up to its removal (`knows_enough`): Y leads without the entry. Seen in
-    /// simulation with the first entry of a leader's term behind the change of an earlier one. Who is new
-    /// need not hold anything: it is sent nothing before the change is applied.
+    ///
+    /// A member of release 0.4.0 or earlier that has lost its vote compares a candidate's log only up to that change. Each majority
+    /// must therefore include a remaining voter that holds the later entries. Otherwise: 1. leader L of {L, X, Y} logs the removal
+    /// of X and an entry behind it; 2. L and X have both, so they are committed; 3. L fails, and X elects Y, which lacks the entry.
+    ///
+    /// A new member need not hold anything, because it is sent nothing before the change is applied.
     fn last_agreed(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
         let end = self.log.last();
         if self.log.has_unknown_kinds() {
@@ -216,11 +215,18 @@ impl Group {
     /// The configuration after the change in the log that is not applied yet, and where that is. There
     /// is one at most (see [`super::conf_change`]).
     pub(super) fn pending_configuration(&self) -> Option<(Index, Configuration)> {
+        self.logged_configurations().next()
+    }
+
+    /// The configuration after each change in the log that is not applied yet, and where that change is.
+    pub(super) fn logged_configurations(&self) -> impl Iterator<Item = (Index, Configuration)> {
+        let mut newest: Option<Membership> = None;
         let changes = self.log.unapplied_conf_changes();
-        let mut changes = changes.filter(|change| change.0 > self.membership.index);
-        changes.find_map(|(index, change)| {
-            let next = self.membership.changed(change, *index).ok()?;
-            Some((*index, next.configuration()))
+        let changes = changes.filter(|change| change.0 > self.membership.index);
+        changes.filter_map(move |(index, change)| {
+            let before = newest.as_ref().unwrap_or(&self.membership);
+            let next = before.changed(change, *index).ok()?;
+            Some((*index, newest.insert(next).configuration()))
         })
     }
 

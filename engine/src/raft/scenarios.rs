@@ -60,6 +60,12 @@ impl Group {
         self.election_timeout = ticks;
     }
 
+    /// New voters start as members with an empty membership, so they need no barrier. Only a scenario has such replicas.
+    #[doc(hidden)]
+    pub fn expect_blank_voters(&mut self) {
+        self.has_blank_voters = true;
+    }
+
     /// The ticks since the election timer was last restarted.
     #[doc(hidden)]
     pub fn election_timer(&self) -> u32 {

@@ -29,6 +29,9 @@ impl Group {
     }
 
     pub(super) fn on_checked_message(&mut self, envelope: Envelope) {
+        if self.takes_barrier(&envelope) {
+            return;
+        }
         if self.is_lost() {
             self.on_message_while_lost(envelope);
             return;
@@ -163,7 +166,7 @@ impl Group {
     /// Terms only rise. Could one message name the largest of them, two would end a group for good. First
     /// a heartbeat of the last term but one is followed, and that term is durable. Then a `TimeoutNow`
     /// has the replica campaign in the last one, and no election can follow.
-    fn follow_term(&mut self, term: Term, leader: Option<NodeId>) -> bool {
+    pub(super) fn follow_term(&mut self, term: Term, leader: Option<NodeId>) -> bool {
         let farthest = Term(self.hard_state.term.0.saturating_add(MAX_TERM_STEP));
         if term > farthest {
             tracing::warn!(group = %self.id, %term, "a term that no election has led to");

@@ -1,8 +1,7 @@
 //! Voters that hold a committed change, and do not know that it is committed.
 //!
 //! The leader that has committed a change may fail before a voter hears of it. Only a replica whose vote the change has taken
-//! may then know. The voters go on counting with that replica, but it refuses a candidate of which it cannot see that it holds
-//! the change (`Group::knows_enough`).
+//! may then know. The voters go on counting with that replica, but it refuses a candidate with a shorter log than its own.
 //!
 //! Such a replica therefore sends its account with the refusal. The account names its last committed entry. A voter whose log
 //! has that entry commits it too (Raft §5.3), and applies the change.

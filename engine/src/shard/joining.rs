@@ -219,7 +219,7 @@ impl<P, R> Shard<P, R> {
     }
 
     /// A replica that waits for the group's state. If it was here before, its term and vote still
-    /// count, and the configuration by which it left.
+    /// count, and no older configuration than the one by which it left removes it.
     pub(super) fn create_joining(
         &mut self,
         group: GroupId,
@@ -229,6 +229,7 @@ impl<P, R> Shard<P, R> {
     ) {
         let (hard_state, gone) = self.left.remove(&group).unwrap_or_default();
         membership.index = gone.index;
+        membership.forget_account();
         let description = Description {
             standing: Standing::Joining,
             is_witness: role == MemberRole::Witness,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::support::{Machine, World, failed, id};
-use super::{GROUP, arrived, leave_behind};
+use super::{GROUP, arrived, from_leader, leave_behind};
 use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::error::{BootstrapError, JoinError, LeaveError, ProposeError, ReadError};
 use multiraft_engine::events::GroupEvent;
@@ -223,15 +223,33 @@ fn from_two(world: &World, message: Message) {
     world.network.observer().on_messages(vec![envelope]);
 }
 
+/// Node 2 responds to the joining replica's question.
+async fn name_barrier(world: &World) {
+    let question = |envelope: &Envelope| match envelope.message {
+        Message::ReadIndex { request } => Some(request),
+        _ => None,
+    };
+    let request = loop {
+        if let Some(request) = world.network.sent.lock().iter().find_map(question) {
+            break request;
+        }
+        tokio::task::yield_now().await;
+    };
+    let index = Some(Index(8));
+    let response = Envelope {
+        term: Term(4),
+        ..from_leader(GROUP, Message::ReadIndexResponse { request, index })
+    };
+    world.network.observer().on_messages(vec![response]);
+}
+
 #[tokio::test]
 async fn a_witness_that_has_joined_says_that_it_is_ready() {
     let mut world = World::new();
     let host = world.start().unwrap();
     let mut membership = with(MemberRole::Witness);
     let taken = async {
-        while host.status(&[GROUP]).await.is_empty() {
-            tokio::task::yield_now().await;
-        }
+        name_barrier(&world).await;
         let members = Membership {
             index: Index(9),
             ..with(MemberRole::Witness)
@@ -259,9 +277,7 @@ async fn a_join_is_refused_when_a_later_one_has_reached_another_role() {
     let world = World::new();
     let host = world.start().unwrap();
     let admitting = async {
-        while host.status(&[GROUP]).await.is_empty() {
-            tokio::task::yield_now().await;
-        }
+        name_barrier(&world).await;
         arrived(&world, GROUP);
     };
     let join = |role| host.join(GROUP, with(role));

@@ -7,7 +7,7 @@
 //! - Only a node with a current copy changes a group's members. An older record would undo a newer one.
 //!
 //! The steward bootstraps the replica of an initial member that has never had one, however late that is. It does not join the
-//! group, because a joining replica cannot vote for a candidate that has applied no membership change (scenario
+//! group, because a joining replica cannot vote before a quorum without it has named its barrier (scenario
 //! `limit_joining_founder`).
 
 use std::sync::Arc;

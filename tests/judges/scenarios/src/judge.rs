@@ -6,6 +6,7 @@
 //! Log matching makes that record small: a log is a prefix of the log of the leader that wrote its last entry. The judge
 //! checks this at each change, and can then name any log by its [`End`].
 
+mod barriers;
 mod commits;
 mod configuration;
 mod electable;
@@ -73,7 +74,7 @@ pub(crate) struct Judge {
     incarnations: Vec<Incarnations>,
     /// The newest configuration with which each candidate has asked for votes in a term.
     campaigns: Vec<(Node, Term, Index)>,
-    /// The reads of quarantined replicas, which draw their own numbers.
+    /// The reads of joining and quarantined replicas, which draw their own numbers.
     barriers: Vec<(u64, Request)>,
     /// From number 1 on.
     requests: Vec<Request>,
@@ -256,6 +257,7 @@ impl Judge {
         record.incarnation = replica.incarnation(&self.setup);
         if !replica.exists() {
             record.promise = Promise::NONE;
+            (record.question, record.barrier) = (None, None);
         }
         Ok(())
     }

@@ -61,13 +61,21 @@ pub struct Difference {
 }
 
 /// The cluster and the arithmetic that a file's commands work on.
-#[derive(Default)]
 struct Stage {
     cluster: Cluster,
     arithmetic: Arithmetic,
 }
 
 impl Stage {
+    fn new(commands: &[Command]) -> Self {
+        let mut stage = Self {
+            cluster: Cluster::default(),
+            arithmetic: Arithmetic::default(),
+        };
+        stage.cluster.has_joiners = commands.iter().any(|command| command.name == "join");
+        stage
+    }
+
     /// Does one command; returns its text, and whether it works without the cluster.
     fn run(&mut self, command: &Command) -> Result<(String, bool), ScenarioError> {
         let failed = |what| ScenarioError::Command {
@@ -88,9 +96,10 @@ impl Stage {
 
 /// Runs a file's text; returns where it differs from what it expects.
 pub fn check(text: &str) -> Result<Vec<Difference>, ScenarioError> {
-    let mut stage = Stage::default();
+    let commands = parse(text)?;
+    let mut stage = Stage::new(&commands);
     let mut differences = Vec::new();
-    for command in parse(text)? {
+    for command in commands {
         let (found, _) = stage.run(&command)?;
         if found.trim_end() != command.expected.trim_end() {
             differences.push(Difference {
@@ -105,9 +114,10 @@ pub fn check(text: &str) -> Result<Vec<Difference>, ScenarioError> {
 
 /// The file's text with all expectations as they come now.
 pub fn update(text: &str) -> Result<String, ScenarioError> {
-    let mut stage = Stage::default();
+    let commands = parse(text)?;
+    let mut stage = Stage::new(&commands);
     let mut updated = String::new();
-    for command in parse(text)? {
+    for command in commands {
         let (found, _) = stage.run(&command)?;
         if command.name == crate::search::COMMAND && found != crate::search::PASSED {
             return Err(ScenarioError::Command {
@@ -128,9 +138,9 @@ pub fn update(text: &str) -> Result<String, ScenarioError> {
 
 /// For every command a header, the error's name if it was refused, and all nodes' state and log.
 pub fn project(text: &str) -> Result<String, (String, ScenarioError)> {
-    let mut stage = Stage::default();
-    let mut printed = String::new();
     let commands = parse(text).map_err(|error| (String::new(), error.into()))?;
+    let mut stage = Stage::new(&commands);
+    let mut printed = String::new();
     for command in commands {
         let (text, is_apart) = match stage.run(&command) {
             Ok(done) => done,

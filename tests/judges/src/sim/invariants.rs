@@ -161,7 +161,7 @@ impl Invariants {
         for write in &batch.writes {
             let log = disk.written.entry(write.group).or_default();
             let history = self.groups.entry(write.group).or_default();
-            history.check_description(node, log, write);
+            history.check_description(node, write);
             log.write(write);
             for block in &write.blocks {
                 let before = log.get(block.first().prev()).map(|entry| entry.term);

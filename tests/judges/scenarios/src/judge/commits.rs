@@ -102,7 +102,7 @@ impl Judge {
         Ok(())
     }
 
-    /// A voter that a change removes ignores the later entries in an election. Each quorum must therefore have a remaining voter
+    /// A voter of an earlier release that a change removes ignores the later entries in an election. Each quorum must therefore have a remaining voter
     /// that holds them, together with an entry of the leader's term (Raft §5.4.2).
     fn check_remaining_voters(&self, leadership: &Leadership, view: View) -> Verdict {
         let (index, present) = (view.commit, self.configuration_at(view.membership));
@@ -228,12 +228,8 @@ impl Judge {
         if new.standing != Standing::Member {
             return Ok(());
         }
-        let is_former = new.membership < old.membership && new.end.0 <= self.records[node].left_in;
-        if old.standing == Standing::Joining && is_former {
-            return Rule::Amnesia.broken(format!(
-                "n{node} is a member by entry {}, from before its removal",
-                new.membership
-            ));
+        if old.standing == Standing::Joining {
+            self.check_admission(node, new)?;
         }
         let due = self.configuration_at(new.membership.max(new.applied));
         let is_new = (new.standing, new.membership) != (old.standing, old.membership);
@@ -315,12 +311,7 @@ impl Judge {
     pub fn on_deleted(&mut self, replica: &Replica, index: Index) -> Verdict {
         let (node, told) = (replica.node, self.configuration_at(index));
         let record = self.records[node];
-        let left_in = match record.disk.standing {
-            // It may have acknowledged entries of each term up to that of its removal.
-            Standing::Lost => record.memory.term.max(self.committed_at(told.index).0),
-            Standing::Member | Standing::Joining | Standing::Left => record.memory.term,
-        };
-        (self.records[node].was_deleted, self.records[node].left_in) = (true, left_in);
+        self.records[node].was_deleted = true;
         self.records[node].told_removal = None;
         self.tally.count(Situation::Deleted);
         let has_led = self.leaderships.iter().any(|it| it.node == node);

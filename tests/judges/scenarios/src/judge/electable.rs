@@ -13,16 +13,27 @@ use super::{Configuration, End, Judge, Node, Nodes, Rule, Verdict, View};
 pub struct Demand {
     /// A log as complete as this one (Raft §5.4.1).
     pub end: End,
-    /// Or a log with this entry. A replica that has applied the loss of its vote names that change.
-    pub change: Option<End>,
-    /// The oldest configuration. A replica without its log may have acknowledged entries under each earlier one.
+    /// The oldest configuration. An earlier replica on the node may be the member in each earlier one.
     pub configuration: Index,
+    /// The voter's own configuration, which a candidate of an earlier one must have a vote in.
+    pub applied: Option<Configuration>,
 }
 
 impl Demand {
-    /// Whether a candidate with this log meets it. `holds` says whether that log has an entry.
-    pub fn is_met(&self, end: End, configuration: Index, holds: impl Fn(End) -> bool) -> bool {
-        self.configuration <= configuration && (self.end <= end || self.change.is_some_and(holds))
+    /// The demand of the Raft paper.
+    pub fn of_log(end: End) -> Self {
+        Self {
+            end,
+            configuration: Index::ZERO,
+            applied: None,
+        }
+    }
+
+    /// Whether a candidate with this log and this configuration meets it.
+    pub fn is_met(&self, candidate: Node, end: End, configuration: Index) -> bool {
+        let removes =
+            |it: Configuration| it.index > configuration && !it.voting().contains(candidate);
+        self.configuration <= configuration && self.end <= end && !self.applied.is_some_and(removes)
     }
 }
 
@@ -39,19 +50,16 @@ pub struct Stance {
     pub demand: Demand,
 }
 
-/// A replica that lacks a committed entry and could be elected, with its voters. `holds` says whether a replica has an entry.
-pub fn electable(
-    stances: &[Stance],
-    holds: impl Fn(&Stance, End) -> bool,
-) -> Option<(Node, Nodes)> {
+/// A replica that lacks a committed entry and could be elected, with its voters.
+pub fn electable(stances: &[Stance]) -> Option<(Node, Nodes)> {
     stances.iter().find_map(|candidate| {
         let configuration = candidate
             .unfit_in
             .filter(|it| it.may_lead(candidate.node))?;
         let grants = |voter: &&Stance| {
-            (voter.demand).is_met(candidate.end, configuration.index, |entry| {
-                holds(candidate, entry)
-            })
+            voter
+                .demand
+                .is_met(candidate.node, candidate.end, configuration.index)
         };
         let voters: Nodes = stances.iter().filter(grants).map(|it| it.node).collect();
         let wins = voters.contains(candidate.node) && configuration.is_quorum(voters);
@@ -62,28 +70,20 @@ pub fn electable(
 impl Judge {
     pub(super) fn demand(&self, node: Node, view: View) -> Demand {
         let mut demand = Demand {
-            end: view.end,
-            change: None,
             configuration: view.uncounted.map_or(Index::ZERO, Index::next),
+            ..Demand::of_log(view.end)
         };
-        match view.standing {
-            Standing::Lost => demand.configuration = Index(u64::MAX),
-            Standing::Joining | Standing::Left => demand.configuration = view.membership.next(),
-            Standing::Member if self.is_disowned(node, view.membership) => {
+        match (view.standing, self.records[node].barrier) {
+            (Standing::Joining, Some(barrier)) => {
+                (demand.end, demand.configuration) = (barrier, barrier.1.max(demand.configuration));
+            }
+            (Standing::Joining | Standing::Left | Standing::Lost, _) => {
+                demand.configuration = Index(u64::MAX);
+            }
+            (Standing::Member, _) if self.is_disowned(node, view.membership) => {
                 demand.configuration = view.membership.next();
             }
-            Standing::Member => {
-                // A later change in its log may give the vote back.
-                let has_vote = self
-                    .configuration_at(view.membership)
-                    .voting()
-                    .contains(node)
-                    || self
-                        .leaderships
-                        .changes_after(view.end, view.membership.max(view.applied))
-                        > 0;
-                demand.change = (!has_vote).then(|| self.committed_at(view.membership));
-            }
+            (Standing::Member, _) => demand.applied = Some(self.configuration_at(view.membership)),
         }
         demand
     }
@@ -148,8 +148,7 @@ impl Judge {
             .clone()
             .filter_map(|(node, view)| Some((node, self.with_changes_applied(view)?)));
         let stances: Vec<Stance> = views.chain(ahead).map(stance).collect();
-        let holds = |it: &Stance, entry| self.leaderships.holds(it.end, entry);
-        let Some((node, voters)) = electable(&stances, holds) else {
+        let Some((node, voters)) = electable(&stances) else {
             return Ok(());
         };
         Rule::LeaderCompleteness.broken(format!(

@@ -152,11 +152,7 @@ impl Judge {
                 .broken(format!("n{voter} sends {vote} before its disk has it"));
         }
         // A replica that has left that term within the same input has shown the judge neither its vote nor its log.
-        let unseen = Demand {
-            end: End::default(),
-            change: None,
-            configuration: Index::ZERO,
-        };
+        let unseen = Demand::of_log(End::default());
         self.on_voted(voter, candidate, term, vec![unseen])?;
         let vote = self.open_vote(voter, term).expect("it is recorded now");
         vote.is_sent = true;
@@ -169,18 +165,14 @@ impl Judge {
         if demands.iter().all(|it| it.configuration > configuration) {
             return Rule::Amnesia.broken(format!("n{voter} votes for n{candidate} in configuration {configuration}, under which it may have lost a log"));
         }
-        if self.meets(&demands, end, configuration) {
+        if demands
+            .iter()
+            .any(|it| it.is_met(candidate, end, configuration))
+        {
             return Ok(());
         }
         let (theirs, own) = (end, demands[0].end);
         Rule::Election.broken(format!("n{voter}, whose log ended with {}@{}, votes for n{candidate}, whose log ends with {}@{}", own.1, own.0, theirs.1, theirs.0))
-    }
-
-    fn meets(&self, demands: &[Demand], end: End, configuration: Index) -> bool {
-        let holds = |entry| self.leaderships.holds(end, entry);
-        demands
-            .iter()
-            .any(|it| it.is_met(end, configuration, holds))
     }
 
     pub(super) fn check_not_lost(&self, node: Node, act: &str) -> Verdict {
@@ -229,7 +221,7 @@ impl Judge {
     fn check_quorum_of_votes(&self, node: Node, end: End, view: View) -> Verdict {
         let is_valid = |vote: &&Vote| {
             (vote.candidate, vote.term, vote.is_sent) == (node, view.term, true)
-                && self.meets(&vote.demands, end, view.membership)
+                && (vote.demands.iter()).any(|it| it.is_met(node, end, view.membership))
                 && (vote.is_forgotten || self.counts(vote.voter))
         };
         let peers = self.votes.iter().filter(is_valid).map(|vote| vote.voter);
@@ -271,6 +263,7 @@ impl Judge {
     /// An echo of a heartbeat leaves a follower.
     pub(super) fn check_echo(&mut self, node: Node, term: Term, round: u64) -> Verdict {
         self.check_not_lost(node, "echoes a heartbeat")?;
+        self.check_joiner(node, "echoes a heartbeat", term)?;
         let until = self
             .leaderships
             .get(term)

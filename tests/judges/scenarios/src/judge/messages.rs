@@ -21,8 +21,8 @@ impl Judge {
                 self.check_barrier(from, *request, change.expected)
             }
             Message::ReadIndex { request } => {
-                self.on_read_forwarded(*request, letter.composed);
-                Ok(())
+                self.on_read_forwarded(from, *request, letter.composed);
+                self.check_joiner(from, "confirms a read", term)
             }
             Message::RequestVoteResponse {
                 granted: true,
@@ -60,6 +60,13 @@ impl Judge {
             Message::ReadIndexResponse {
                 request,
                 index: Some(index),
+            } if self.is_barrier(*request) && self.may_name_alone(from, *index) => {
+                self.on_named_alone(to, *index);
+                Ok(())
+            }
+            Message::ReadIndexResponse {
+                request,
+                index: Some(index),
             } => self.check_read_index(sender, *request, *index, now),
             _ => Ok(()),
         }
@@ -70,15 +77,14 @@ impl Judge {
         self.count_encounter(receiver.node, &letter.envelope, now);
         let (from, term, commit) = (letter.from, letter.envelope.term, self.commit());
         let Record {
-            memory,
-            offered,
-            has_barrier,
-            started_at,
-            ..
+            memory, offered, ..
         } = &mut self.records[receiver.node];
         match &letter.envelope.message {
             Message::RequestVote(_) => self.on_vote_requested(receiver.node, from, term),
-            Message::ReadIndexResponse { index, .. } => *has_barrier |= *index >= Some(*started_at),
+            Message::ReadIndexResponse {
+                request,
+                index: Some(index),
+            } => self.on_read_index(receiver.node, *request, (term, *index)),
             Message::InstallSnapshot { snapshot } => *offered = snapshot.index.max(*offered),
             Message::AppendEntries {
                 prev_index, blocks, ..

@@ -84,6 +84,10 @@ pub(crate) struct Record {
     pub(super) started_at: Index,
     /// A read index that covers that one has reached it.
     pub(super) has_barrier: bool,
+    /// The number of the last question for its barrier. A deletion ends it.
+    pub(super) question: Option<u64>,
+    /// The lowest term and index that the group has named to its present joining replica.
+    pub(super) barrier: Option<End>,
     /// The newest configuration that any of its disks has stored.
     pub(super) described: Index,
     /// The newest configuration that has this node, and that any of its disks has stored.
@@ -91,8 +95,6 @@ pub(crate) struct Record {
     /// The last configuration without it that was sent to it since its last deletion.
     pub(super) told_removal: Option<Index>,
     pub(super) was_deleted: bool,
-    /// Its term when it was last deleted. For a quarantined replica, at least the term of its removal.
-    pub(super) left_in: Term,
     /// The first configuration without the life of this node that has lost its log. The largest index: none is committed yet.
     pub(super) counted_from: Index,
     /// The step in which it last lost its log.
@@ -111,12 +113,13 @@ impl Record {
         offered: Index::ZERO,
         started_at: Index::ZERO,
         has_barrier: false,
+        question: None,
+        barrier: None,
         described: Index::ZERO,
         counted_from: Index::ZERO,
         joined: Index::ZERO,
         told_removal: None,
         was_deleted: false,
-        left_in: Term::ZERO,
         forgot_in: 0,
         incarnation: 0,
         is_wiped: false,

@@ -60,18 +60,23 @@ impl Judge {
         self.last_request()
     }
 
-    /// A replica asks a leader for a read index. A quarantined one does so for itself.
-    pub(super) fn on_read_forwarded(&mut self, number: u64, step: u64) {
+    /// A replica asks a leader for a read index. A joining or quarantined one does so for itself.
+    pub(super) fn on_read_forwarded(&mut self, node: Node, number: u64, step: u64) {
         if self.request(number).is_none() {
             self.barriers.push((number, self.read_from(step)));
+            self.records[node].question = Some(number);
         }
+    }
+
+    /// Whether a replica has drawn this number for its own question.
+    pub(super) fn is_barrier(&self, number: u64) -> bool {
+        self.barriers.iter().any(|it| it.0 == number)
     }
 
     /// A quarantined replica asks for its removal only when it knows all that was committed at its start.
     pub(super) fn check_barrier(&self, node: Node, number: u64, known: Option<Index>) -> Verdict {
-        let is_own = self.barriers.iter().any(|it| it.0 == number);
         let due = self.records[node].started_at;
-        if is_own && known < Some(due) {
+        if self.is_barrier(number) && known < Some(due) {
             return Rule::Removal.broken(format!(
                 "n{node} asks for its removal without a read index that covers entry {due}"
             ));
@@ -167,7 +172,8 @@ impl Judge {
         index: Index,
         now: u64,
     ) -> Verdict {
-        let Some(&mut Request::Read(read)) = self.request(number) else {
+        let is_of_client = !self.is_barrier(number); // a replica may get its barrier twice
+        let Some(&mut Request::Read(read)) = self.request(number).filter(|_| is_of_client) else {
             return Ok(());
         };
         self.last_answered = self.last_answered.max(number);

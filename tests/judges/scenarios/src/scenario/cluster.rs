@@ -70,6 +70,8 @@ pub struct Cluster {
     pub others: BTreeMap<u32, (BTreeMap<NodeId, Node>, VecDeque<Message>)>,
     /// The group in view.
     pub group: u32,
+    /// New members come by `join`. Otherwise `add-nodes` makes them, as members with an empty membership.
+    pub has_joiners: bool,
     /// The text of the command that runs.
     pub text: Vec<String>,
     /// Numbers proposals and reads.
@@ -87,6 +89,7 @@ impl Default for Cluster {
             partition: Partition::default(),
             others: BTreeMap::new(),
             group: 1,
+            has_joiners: false,
             text: Vec::new(),
             next_request: 0,
             reads: BTreeMap::new(),

@@ -154,7 +154,7 @@ impl Cluster {
 
     fn add_nodes(&mut self, command: &Command) -> Done {
         let count: u32 = first_number(command)?;
-        let setup = setup(command)?;
+        let setup = setup(command, self.has_joiners)?;
         for _ in 0..count {
             let last = self.nodes.keys().last().map_or(0, |id| id.get());
             let id = node_id(last + 1)?;
@@ -348,7 +348,7 @@ impl Cluster {
             (id, Member { role, address })
         });
         let told = Membership::new(told.collect());
-        let setup = setup(command)?;
+        let setup = setup(command, self.has_joiners)?;
         let node = self.nodes.entry(id).or_insert_with(|| Node::new(id, setup));
         node.join(told);
         self.drop_own_answers(id);
@@ -543,7 +543,7 @@ fn message_name(word: &str) -> &str {
     }
 }
 
-fn setup(command: &Command) -> Result<Setup, String> {
+fn setup(command: &Command, has_joiners: bool) -> Result<Setup, String> {
     let is_async = flag(command, "async-storage-writes")?;
     let inflight = command.number("inflight")?.unwrap_or(usize::MAX);
     let reads = match command.values("read-only").next() {
@@ -590,6 +590,7 @@ fn setup(command: &Command) -> Result<Setup, String> {
         ..Limits::default()
     };
     Ok(Setup {
+        has_joiners,
         limits,
         is_async,
         snapshot: boot_snapshot(command)?,

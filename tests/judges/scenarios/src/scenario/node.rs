@@ -54,6 +54,8 @@ pub struct AppendWork {
 /// How a node is made.
 #[derive(Debug, Clone)]
 pub struct Setup {
+    /// See [`super::cluster::Cluster::has_joiners`].
+    pub has_joiners: bool,
     /// Its limits.
     pub limits: Limits,
     /// Whether append and apply are steps of their own.
@@ -149,7 +151,7 @@ impl Node {
             incarnation: life,
             format,
         };
-        Group::restore(
+        let mut raft = Group::restore(
             own,
             &disk.log.stored(),
             description,
@@ -157,7 +159,11 @@ impl Node {
             setup.limits,
             first_candidate,
             seed,
-        )
+        );
+        if !setup.has_joiners {
+            raft.expect_blank_voters();
+        }
+        raft
     }
 
     /// Loses everything but the disk.

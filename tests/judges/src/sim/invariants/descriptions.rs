@@ -6,25 +6,15 @@ use multiraft_engine::traits::GroupWrite;
 use multiraft_engine::types::NodeId;
 
 use super::History;
-use super::shadow::Shadow;
 
 impl History {
-    /// `log` does not have the write yet.
-    pub(super) fn check_description(&mut self, node: NodeId, log: &Shadow, write: &GroupWrite) {
+    pub(super) fn check_description(&mut self, node: NodeId, write: &GroupWrite) {
         let Some(meta) = &write.meta else {
             return;
         };
         let new = Description::decode(meta).expect("as it was encoded");
-        match (&log.description, new.standing) {
-            (_, Standing::Member) => self.check_configuration(node, write, &new.membership),
-            // A discarded replica keeps its own membership: nobody has confirmed its removal.
-            (Some(old), Standing::Left)
-                if old.standing == Standing::Lost
-                    && old.membership.index < new.membership.index =>
-            {
-                self.check_kept_term(node, write, &new.membership);
-            }
-            _ => {}
+        if new.standing == Standing::Member {
+            self.check_configuration(node, write, &new.membership);
         }
     }
 
@@ -38,18 +28,6 @@ impl History {
         assert!(
             own == *known,
             "node {node} stores {own:?} for entry {index} of group {}, which gave {known:?} before",
-            write.group
-        );
-    }
-
-    /// A lost replica leaves with a term that covers all entries that it may have acknowledged.
-    fn check_kept_term(&self, node: NodeId, write: &GroupWrite, removal: &Membership) {
-        let at = usize::try_from(removal.index.0 - 1).expect("in memory");
-        let due = self.committed.get(at).map(|entry| entry.term);
-        let kept = write.hard_state.map(|state| state.term);
-        assert!(
-            kept >= due,
-            "the lost replica of node {node} leaves group {} with term {kept:?}, by an entry of term {due:?}",
             write.group
         );
     }

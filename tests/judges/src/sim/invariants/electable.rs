@@ -50,7 +50,7 @@ fn electors<'a>(
             node,
             end: log.end(),
             unfit_in: (id == candidate).then_some(electorate.configuration),
-            demand: demand(id, log)?,
+            demand: Demand::of_log(log.end()),
         })
     };
     let stances: Vec<Stance> = electorate
@@ -59,20 +59,8 @@ fn electors<'a>(
         .enumerate()
         .filter_map(stance)
         .collect();
-    let (_, voters) = electable(&stances, |_, (term, index)| log.holds(index, term))?;
+    let (_, voters) = electable(&stances)?;
     Some(voters.iter().map(|node| electorate.ids[node]).collect())
-}
-
-fn demand(voter: NodeId, log: &Shadow) -> Option<Demand> {
-    let applied = Electorate::at(log, Index::ZERO)?;
-    let index = applied.configuration.index;
-    let has_vote = applied.has_vote(voter) || log.changes_after(index).next().is_some();
-    let change = log.get(index).filter(|_| !has_vote);
-    Some(Demand {
-        end: log.end(),
-        change: change.map(|entry| (entry.term, index)),
-        configuration: Index::ZERO,
-    })
 }
 
 /// A configuration whose nodes are positions in `ids`. The ids themselves grow with each wipe of an enrolled node.
@@ -101,10 +89,5 @@ impl Electorate {
                 .unwrap_or(before)
         });
         Some(Self { ids, configuration })
-    }
-
-    fn has_vote(&self, id: NodeId) -> bool {
-        let mut voting = self.configuration.voting().iter();
-        voting.any(|node| self.ids[node] == id)
     }
 }

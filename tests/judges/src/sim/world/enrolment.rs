@@ -263,21 +263,12 @@ impl World {
 
     /// Whether an enrolled founder has to bootstrap its group, and may not join it.
     ///
-    /// A joiner votes only for a candidate that has applied a change of the membership. A group whose members have not
-    /// would stay without a leader once it needs this vote (scenario `limit_joining_founder`). Even ids always bootstrap, so
-    /// that late bootstraps are tried too.
+    /// A joiner votes only when a quorum without it has named its barrier. A group that needs the founder's vote would stay
+    /// without a leader (scenario `limit_joining_founder`), so the steward of an enrolled node bootstraps it too.
     pub(super) fn is_founding(&self, group: GroupId, id: NodeId) -> bool {
-        let invariants = &self.invariants;
         let is_founder = |founders: &Membership| founders.members.contains_key(&id);
-        let takes_joiners = || {
-            let members = invariants.latest(group).members.keys();
-            let mut begun =
-                members.filter(|&&id| !invariants.is_blank(id, group) && !self.is_lost(id));
-            invariants.has_committed(group) && begun.all(|&id| invariants.knows_changes(id, group))
-        };
         self.is_enrolled()
             && self.founders.get(&group).is_some_and(is_founder)
-            && invariants.is_blank(id, group)
-            && (id.get().is_multiple_of(2) || !takes_joiners())
+            && self.invariants.is_blank(id, group)
     }
 }

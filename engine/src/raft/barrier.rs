@@ -1,0 +1,214 @@
+//! The barrier of a replica that has no log: a committed entry that the group has named after the replica began.
+//!
+//! ```text
+//! replica ─ ReadIndex in term 0 ─▶ leader ─ a quorum without the replica confirms ─▶ the barrier
+//! ```
+//! A node id outlives its replicas, and a stale member cannot tell them apart:
+//!
+//! 1. J acknowledges an entry of the group {J, K, L}, and leaves by a change that K has not heard of.
+//! 2. The group returns to the node of J, and K asks the new replica for its vote.
+//! 3. With that vote K is elected by the old configuration, and the entry is lost.
+//!
+//! The node may have lost each record of the earlier replica, so only the group can rule that out. Until it has its barrier, a
+//! joining replica counts for no quorum: it gives no vote, echoes no heartbeat and takes no snapshot. From then on it votes only
+//! in a configuration that is no older than the barrier, follows no leader of an earlier term, and becomes a member only by a
+//! snapshot that covers the barrier.
+//!
+//! A joining replica stores its barrier before it responds to a leader. That leader may then add a voter that makes each quorum
+//! depend on this replica, so that a restarted replica could not get another barrier.
+//!
+//! A quarantined replica gets its barrier in the same way, and uses it only to judge its removal ([`super::lost`]).
+//!
+//! # A voter that each quorum needs
+//!
+//! A group that grows directly from one voter to two can confirm nothing without the new voter. Its first voter is part of
+//! each quorum, however, so no change can have been committed without it. That voter names its configuration as the barrier,
+//! whether or not it leads. A leader refuses any other change after which the quorums would need replicas without a barrier.
+
+use super::membership::{Configuration, Membership};
+use super::message::{Envelope, Message};
+use super::progress::Progress;
+use super::quorum::{VoteResult, joint_vote, majority_vote};
+use super::{Group, Role};
+use crate::types::{Index, NodeId, Term};
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub(super) struct Barrier {
+    /// The number of this process's question. A response to another number may be older than the replica.
+    pub question: u64,
+    /// The index that the group has named, after a term in which that entry was committed.
+    pub entry: Option<(Term, Index)>,
+    /// The term in which a leader has sent a snapshot from before the barrier, and that snapshot's index.
+    pub declined: Option<(Term, Index)>,
+}
+
+impl Barrier {
+    pub(super) fn new(question: u64, entry: Option<(Term, Index)>) -> Self {
+        Self {
+            question,
+            entry,
+            declined: None,
+        }
+    }
+}
+
+impl Membership {
+    /// The barrier in a joining replica's stored membership.
+    pub(super) fn stored_barrier(&self) -> Option<(Term, Index)> {
+        let (index, term) = self.account()?.commit;
+        (index > Index::ZERO).then_some((term, index))
+    }
+
+    /// Drops what another replica has attached, which a new one must not take for its own barrier.
+    pub(crate) fn forget_account(&mut self) {
+        self.take_account();
+    }
+}
+
+impl Configuration {
+    fn has_quorum_of(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        joint_vote(self.halves(), |id| Some(counts(id))) == VoteResult::Won
+    }
+
+    /// Whether each quorum includes this node. The incoming half of a joint configuration does not count, because a
+    /// candidate may still be in the configuration before it.
+    pub(super) fn needs(&self, node: NodeId) -> bool {
+        let half = if self.is_joint() {
+            &self.outgoing
+        } else {
+            &self.voters
+        };
+        majority_vote(half, |id| Some(id != node)) != VoteResult::Won
+    }
+}
+
+impl Group {
+    /// The barrier of a joining or lost replica, if the group has named it.
+    pub(super) fn barrier(&self) -> Option<(Term, Index)> {
+        self.life.barrier()?.entry
+    }
+
+    pub(super) fn awaits_barrier(&self) -> bool {
+        self.is_joining() && self.barrier().is_none()
+    }
+
+    /// The replica asks each node that may lead, because a follower does not pass the question on. The question has no term,
+    /// which a leader would take for a confirmation of its own (`read_index.rs`).
+    pub(super) fn ask_for_barrier(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+        let Some(request) = self.life.barrier().map(|barrier| barrier.question) else {
+            return;
+        };
+        for node in nodes {
+            let question = Envelope {
+                term: Term::ZERO,
+                ..self.envelope(node, Message::ReadIndex { request })
+            };
+            self.effects().send.push(question);
+        }
+    }
+
+    /// Returns whether the message responds to this replica's question. Its sender may be a member that the replica does not know.
+    pub(super) fn takes_barrier(&mut self, envelope: &Envelope) -> bool {
+        let Message::ReadIndexResponse { request, index } = envelope.message else {
+            return false;
+        };
+        let Some(barrier) = self.life.barrier_mut().filter(|it| it.question == request) else {
+            return false;
+        };
+        let Some(index) = index else {
+            return true;
+        };
+        // Each response is a valid barrier. Only the lowest one lets the replica vote in the configuration that has added it.
+        let is_lowest = barrier.entry.is_none_or(|(_, known)| index < known);
+        if is_lowest {
+            barrier.entry = Some((envelope.term, index));
+        }
+        if let Some(lost) = self.life.lost_mut() {
+            lost.on_read_index(index);
+        } else if is_lowest {
+            self.on_barrier(envelope.term);
+        }
+        true
+    }
+
+    fn on_barrier(&mut self, term: Term) {
+        self.history.is_unsaved = true;
+        if term > self.term() {
+            self.follow_term(term, None);
+        }
+        match self.leader {
+            Some(leader) => self.ask_for_state(leader),
+            None if self.joins_as_witness() => self.pursue_now(),
+            None => {}
+        }
+    }
+
+    /// Whether this replica may vote for a candidate that has applied the changes up to `known`.
+    ///
+    /// A member refuses a candidate that a later change has removed. Otherwise: 1. a group of three removes K, which holds that
+    /// change unapplied; 2. the other two commit entries; 3. one of them returns as a new replica, by a barrier that the other
+    /// has named alone; 4. it elects K before it has these entries again.
+    pub(super) fn votes_in(&self, candidate: NodeId, known: Index) -> bool {
+        if self.is_joining() {
+            self.barrier().is_some_and(|(_, barrier)| barrier <= known)
+        } else {
+            self.membership.index <= known || self.configuration.votes(candidate)
+        }
+    }
+
+    /// Responds to a voter's question without a quorum, if this replica is part of each one. Returns whether it has.
+    ///
+    /// The changes in its log count too. Otherwise: 1. it logs the addition of a third voter, and fails; 2. the other two
+    /// commit that change, and go on; 3. it returns, and names a barrier from before their entries.
+    pub(super) fn names_barrier_alone(&mut self, to: NodeId, request: u64) -> bool {
+        // A wiped founder that was bootstrapped again has the first configuration.
+        let is_member = self.membership.index > Index::ZERO && !self.is_joining();
+        let is_needed = is_member
+            && !self.is_amnesiac()
+            && self.configuration.votes(to)
+            && self.configuration.needs(self.node)
+            && !self.log.has_unknown_kinds()
+            && self.logged_configurations().all(|it| it.1.needs(self.node));
+        let Some(term) = self.log.term(self.log.commit()).filter(|_| is_needed) else {
+            return false;
+        };
+        let index = Some(self.membership.index);
+        let response = Envelope {
+            term,
+            ..self.envelope(to, Message::ReadIndexResponse { request, index })
+        };
+        self.effects().send.push(response);
+        true
+    }
+
+    /// Whether a leader knows that this voter needs no further barrier. A witness asks to join only with its barrier.
+    fn can_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
+        let Role::Leader(leader) = &self.role else {
+            return false;
+        };
+        #[cfg(feature = "scenarios")]
+        if self.has_blank_voters {
+            return true;
+        }
+        voter == self.node
+            || (leader.peers.get(&voter)).is_some_and(Progress::has_arrived)
+            || (configuration.witnesses.contains(&voter) && leader.rounds.contains_key(&voter))
+    }
+
+    /// Whether a leader's present quorum needs no replica that may lack its barrier. A change of the voters waits for that,
+    /// because a pending one can keep the first voter from naming barriers.
+    pub(super) fn has_voting_quorum(&self) -> bool {
+        let present = &self.configuration;
+        present.has_quorum_of(|id| self.can_vote(id, present))
+    }
+
+    /// Whether each new voter can get its barrier, both while a change to these voters is pending and afterwards.
+    pub(super) fn keeps_barriers_in_reach(&self, next: &Configuration) -> bool {
+        let mut holders = self.progress().filter(|(_, it)| it.has_arrived());
+        let is_in_reach = next.has_quorum_of(|id| self.can_vote(id, next))
+            || next.needs(self.node)
+            || holders.any(|(id, _)| next.needs(id));
+        next.halves() == self.configuration.halves() || (self.has_voting_quorum() && is_in_reach)
+    }
+}
