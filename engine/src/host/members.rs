@@ -156,7 +156,7 @@ impl<M: StateMachine> Host<M> {
     /// all others from it. What only the lost members had is lost, even if it was acknowledged; and lost
     /// members must not come back with their old data. See [`crate::raft::recovery`]. `seen` is what the
     /// operator has decided by, from [`Host::status`]. Returns when it has begun: the rest shows in the
-    /// group's status.
+    /// group's status. It needs the vote of each survivor, and ends with an error in the node's log if one refuses or is silent.
     ///
     /// # Errors
     /// See [`RecoverError`]; nothing has changed then.

@@ -10,11 +10,11 @@ use crate::types::{Index, NodeId, Term};
 /// The votes heard in a campaign, or in the question before it.
 #[derive(Debug, Default)]
 pub struct Candidate {
-    votes: BTreeMap<NodeId, bool>,
+    pub(super) votes: BTreeMap<NodeId, bool>,
     /// Our own vote is tied to a write. Like any other it counts when it is durable; in a pre-vote
     /// when everything before it is.
     pub(super) is_own_vote_queued: bool,
-    /// An operator says that these are all who are left: no other vote is asked for or counted.
+    /// An operator says that these are all who are left: each of their votes is needed, and no other one counts.
     pub(super) survivors: Option<BTreeSet<NodeId>>,
 }
 
@@ -63,7 +63,7 @@ impl Group {
             && self.hard_state.term < Term(u64::MAX)
     }
 
-    /// Whether this replica will lead its survivors as soon as its new term is durable.
+    /// Whether this replica waits for the votes of the survivors.
     pub(super) fn begins_recovery(&self) -> bool {
         matches!(&self.role, Role::Candidate(candidate) if candidate.survivors.is_some())
     }
@@ -117,13 +117,17 @@ impl Group {
         self.ask_for_votes(transfer);
     }
 
-    fn ask_for_votes(&mut self, transfer: bool) {
-        let request = VoteRequest {
+    pub(super) fn vote_request(&self, transfer: bool) -> VoteRequest {
+        VoteRequest {
             last_index: self.log.last(),
             last_term: self.log.last_term(),
             transfer,
             configuration: self.membership.index,
-        };
+        }
+    }
+
+    fn ask_for_votes(&mut self, transfer: bool) {
+        let request = self.vote_request(transfer);
         let ask_only = matches!(self.role, Role::PreCandidate(_));
         for peer in self.configuration.all() {
             if peer == self.node || !self.configuration.votes(peer) {
@@ -265,11 +269,8 @@ impl Group {
     }
 
     fn count_vote(&mut self, from: NodeId, granted: bool) {
-        if let Role::Candidate(candidate) = &mut self.role
-            && let Some(survivors) = candidate.survivors.take_if(|_| from == self.node)
-        {
-            self.lead_survivors(survivors);
-            return;
+        if self.begins_recovery() {
+            return self.count_survivor(from, granted);
         }
         if let Role::PreCandidate(candidate) | Role::Candidate(candidate) = &mut self.role {
             candidate.votes.entry(from).or_insert(granted);

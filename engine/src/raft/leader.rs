@@ -250,7 +250,13 @@ impl Group {
         self.election_elapsed += 1;
         if self.election_elapsed >= self.limits.election_ticks {
             self.election_elapsed = 0;
-            if self.checks_quorum() && !self.has_live_quorum() && !self.is_recovering() {
+            let lacks_quorum = self.checks_quorum() && !self.has_live_quorum();
+            let steps_down = if self.is_recovering() {
+                self.has_lost_survivor()
+            } else {
+                lacks_quorum
+            };
+            if steps_down {
                 self.become_follower(self.hard_state.term, None); // thesis §6.2
                 return;
             }

@@ -4,11 +4,10 @@
 //! a lost member that comes back with its old data may form a second group with others like it. So it
 //! happens only when an operator asks for it, on the survivor with the most complete log:
 //!
-//! 1. It takes a term that no lost member can have reached ([`TERM_LEAP`]), and makes it and its own vote
-//!    durable before it speaks: two leaders of one term are impossible even if it crashes and is asked
-//!    again.
-//! 2. It leads without votes. What its own disk has counts as committed, and it speaks to survivors only;
-//!    it takes no proposals, and reads find no quorum.
+//! 1. It takes a term that no lost member can have reached ([`TERM_LEAP`]), and needs the votes of all survivors in it.
+//!    None of them then has a more complete log, or helps to commit in an earlier term.
+//! 2. It leads without a quorum. An entry is committed when all survivors hold it, so a leader that some of them elect under
+//!    another membership has it too. It speaks to survivors only, takes no proposals, and its reads find no quorum.
 //! 3. It removes the others by ordinary changes, one after the other, each an entry of the log: so every
 //!    survivor comes to the same membership by the same way, and whoever lacks entries gets them as usual.
 //! 4. As soon as the survivors are a quorum the rules hold again: the last members that are lost are removed by all of them
@@ -21,15 +20,16 @@
 //! The operator confirms a plan, whose code is a checksum of the lost members and of each survivor's log end and membership
 //! index. The chosen replica refuses the recovery if its own have changed since ([`Seen`]).
 //!
-//! The replica also refuses if every voter is a survivor, or if the other survivors can elect a leader without it. They may
-//! already have one, whose commits a leader without a quorum could overwrite. The same holds when a recovery is repeated
-//! after a crash.
+//! The replica also refuses if every voter is a survivor, or if the other survivors can elect a leader without it, because
+//! no recovery is needed then. It gives up when a survivor refuses its vote, or stays silent.
 
 use std::collections::BTreeSet;
 
 use super::candidate::Candidate;
 use super::conf_change::{Change, ConfChange, Transition};
 use super::membership::{Configuration, MemberRole};
+use super::message::Message;
+use super::progress::Progress;
 use super::quorum::{VoteResult, joint_vote};
 use super::read_index::ReadMode;
 use super::terms::LAST_TERM;
@@ -39,6 +39,9 @@ use crate::types::{Index, NodeId, Term};
 /// How many terms ahead the new leader goes. Lost members that still live could have gone on through some
 /// terms, one in each election timeout; they do not come that far in a day.
 pub const TERM_LEAP: u64 = 1 << 20;
+
+/// Election timeouts for which a recovery waits for a silent survivor.
+const SILENT_TIMEOUTS: u32 = 10;
 
 /// The number of recoveries before a term.
 pub(super) fn epoch(term: Term) -> u64 {
@@ -161,21 +164,90 @@ impl Group {
         self.role = Role::Candidate(Candidate::without_quorum(survivors));
         self.set_leader(None);
         self.reset_election_timer();
+        self.ask_survivors();
+    }
+
+    /// The survivors respond whichever leader they have last heard, as in a transfer. A granted request also keeps a survivor
+    /// from campaigning, so it is repeated to all of them.
+    fn ask_survivors(&mut self) {
+        let request = Message::RequestVote(self.vote_request(true));
+        for survivor in self.survivors().cloned().unwrap_or_default() {
+            if survivor != self.node {
+                self.send(survivor, request.clone());
+            }
+        }
+    }
+
+    /// One tick of a replica that waits for the survivors' votes.
+    pub(super) fn tick_recovery(&mut self) {
+        self.election_elapsed += 1;
+        if self.election_elapsed < SILENT_TIMEOUTS * self.limits.election_ticks {
+            return self.ask_survivors();
+        }
+        let nodes = self.missing_votes();
+        tracing::error!(group = %self.id, ?nodes, "the recovery ends, because these survivors do not respond");
+        self.become_follower(self.term(), None);
+    }
+
+    fn missing_votes(&self) -> Vec<u32> {
+        let Role::Candidate(candidate) = &self.role else {
+            return Vec::new();
+        };
+        let survivors = candidate.survivors.iter().flatten();
+        let missing = survivors.filter(|id| !candidate.votes.contains_key(id));
+        missing.map(|id| id.get()).collect()
+    }
+
+    /// A witness may have a longer log, whose entries no survivor could supply. Its refusal counts as a vote, because it
+    /// shows that the witness has entered the new term.
+    pub(super) fn count_survivor(&mut self, from: NodeId, granted: bool) {
+        if !granted && !self.configuration.witnesses.contains(&from) {
+            tracing::error!(group = %self.id, node = %from, "the recovery ends, because a survivor refuses its vote: it has a more complete log, or waits for the group's state");
+            return self.become_follower(self.term(), None);
+        }
+        if let Role::Candidate(candidate) = &mut self.role {
+            candidate.votes.insert(from, true);
+        }
+        if let Some(survivors) = self.survivors().cloned()
+            && self.missing_votes().is_empty()
+        {
+            self.lead_survivors(survivors);
+        }
+    }
+
+    /// Whether a leader of survivors gives up. It would otherwise lead for ever, and prevent a recovery with fewer of them.
+    pub(super) fn has_lost_survivor(&self) -> bool {
+        let Role::Leader(leader) = &self.role else {
+            return false;
+        };
+        let patience = u64::from(SILENT_TIMEOUTS * self.limits.election_ticks);
+        let since = leader.ticks.checked_sub(patience);
+        let is_silent = |peer: &Progress| since.is_some_and(|since| !peer.is_heard_since(since));
+        let Some((node, _)) = self.progress().find(|(_, peer)| is_silent(peer)) else {
+            return false;
+        };
+        tracing::error!(group = %self.id, %node, "the recovery ends, because a survivor has fallen silent");
+        true
+    }
+
+    /// The members that an operator has named, while this replica recovers the group.
+    fn survivors(&self) -> Option<&BTreeSet<NodeId>> {
+        match &self.role {
+            Role::Candidate(candidate) => candidate.survivors.as_ref(),
+            Role::Leader(leader) => leader.survivors.as_ref(),
+            Role::Follower | Role::PreCandidate(_) => None,
+        }
     }
 
     /// Whether this replica recovers the group without that node, and takes no message from it. Otherwise: 1. a refusal tells
     /// the new term to members that were taken for lost; 2. they elect a leader in a higher one; 3. it deposes the survivors'.
     pub(super) fn leaves_out(&self, node: NodeId) -> bool {
-        let survivors = match &self.role {
-            Role::Candidate(candidate) => candidate.survivors.as_ref(),
-            Role::Leader(leader) => leader.survivors.as_ref(),
-            Role::Follower | Role::PreCandidate(_) => None,
-        };
+        let survivors = self.survivors();
         survivors.is_some_and(|survivors| !survivors.contains(&node))
     }
 
-    /// The term and our vote in it are durable: leads without the votes of others.
-    pub(super) fn lead_survivors(&mut self, survivors: BTreeSet<NodeId>) {
+    /// All survivors have voted, and this replica's own vote is durable.
+    fn lead_survivors(&mut self, survivors: BTreeSet<NodeId>) {
         self.take_office();
         if let Role::Leader(leader) = &mut self.role {
             leader.peers.retain(|id, _| survivors.contains(id));
@@ -187,7 +259,7 @@ impl Group {
 
     /// Whether this leader of survivors waits for the end of a former leader's lease. It neither commits nor hands over meanwhile.
     ///
-    /// An election waits by the voters' promises, but a recovery asks for no vote. The lost members renew no lease, so the last
+    /// An election waits by the voters' promises, but a recovery overrides them. The lost members renew no lease, so the last
     /// one ends within an election timeout. The first tick does not count, because it may come at once.
     pub(super) fn awaits_lease_end(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
@@ -197,7 +269,7 @@ impl Group {
         leader.survivors.is_some() && self.limits.reads != ReadMode::Index && is_early
     }
 
-    /// The entry up to which a leader of survivors decides alone: that of the change after which they are a quorum. `None`: that
+    /// The entry up to which the survivors decide without a quorum: that of the change after which they are a quorum. `None`: that
     /// change is applied, and a quorum decides. Else: 1. it removes the last one that is lost, and applies that alone; 2. it
     /// crashes; 3. the other survivors elect one of them, which logs another entry in that place.
     pub(super) fn last_decided_alone(&self, survivors: &BTreeSet<NodeId>) -> Option<Index> {

@@ -113,7 +113,8 @@ impl Group {
         let survivors = leader.survivors.as_ref();
         let alone = survivors.and_then(|survivors| self.last_decided_alone(survivors));
         let (held, agreed) = if let Some(last) = alone {
-            (last.min(durable), last) // nobody else is asked: see `recovery`
+            let peers = leader.peers.values().map(|peer| peer.matched);
+            (peers.fold(last.min(durable), Index::min), last) // all survivors: see `recovery`
         } else if let Some(index) = joint_index(self.configuration.halves(), matched) {
             (index, self.last_agreed(&matched))
         } else {
@@ -121,7 +122,7 @@ impl Group {
         };
         // An own entry on a quorum decides all earlier ones, even while a pending change keeps that entry from committing.
         let is_own = self.log.term(held) == Some(self.hard_state.term);
-        let is_decided = alone == Some(held); // of whatever term: nobody else can decide otherwise
+        let is_decided = alone == Some(held); // of whatever term: no survivor lacks it
         if !(is_own || is_decided) || !self.log.commit_to(held.min(agreed)) {
             return false;
         }
@@ -282,6 +283,9 @@ impl Group {
         };
         if self.configuration.witnesses.is_empty() {
             return Index::ZERO; // nobody asks
+        }
+        if self.is_recovering() {
+            return self.log.durable(); // each commit waits for all survivors
         }
         if self.log.has_unknown_kinds() {
             return self.log.commit(); // a change may be pending

@@ -109,7 +109,7 @@ fn has_data(replica: &GroupStatus) -> bool {
 
 /// A survivor that the others can elect without the one at `best`, under another membership than that one has.
 ///
-/// Both would commit entries at the same indexes. The engine refuses such a quorum only under the chosen survivor's membership.
+/// If the chosen survivor runs release 0.4.0 or earlier, it asks for no votes, and both would commit entries at the same indexes.
 fn rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32> {
     let (chosen, replica) = survivors[best];
     let others = || survivors.iter().filter(|(node, _)| *node != chosen);

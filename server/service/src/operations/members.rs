@@ -227,7 +227,12 @@ impl Operations {
                 && status.membership.joint.is_none()
                 && status.membership.members.keys().eq(&survivors)
         };
-        let status = self.insist(group, || {}, is_so).await?;
+        let explain = |error: Status| {
+            let needs = "A recovery needs the vote of each survivor, and then its copy of the log. The log of this node names a \
+                         survivor that has refused or is silent: start it, recover on it if its log is more complete, or leave it out";
+            Status::new(error.code(), format!("{}. {needs}", error.message()))
+        };
+        let status = self.insist(group, || {}, is_so).await.map_err(explain)?;
         self.agent.await_members(group, &survivors).await;
         Ok(RecoverQuorumResponse {
             term: status.term.0,

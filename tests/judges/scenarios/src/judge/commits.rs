@@ -87,7 +87,8 @@ impl Judge {
         };
         let holders = self.holders(leadership, index);
         let is_alone = self.decides_alone(view.term, index.prev());
-        if !(configuration.is_quorum(holders) || (is_alone && holders.contains(node))) {
+        let survivors = leadership.survivors.unwrap_or_default() & configuration.all();
+        if !(configuration.is_quorum(holders) || (is_alone && (survivors - holders).is_empty())) {
             return Rule::Commit.broken(format!(
                 "n{node} commits entry {index} of {configuration}, which only {holders} have stored"
             ));

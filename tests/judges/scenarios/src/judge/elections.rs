@@ -200,9 +200,7 @@ impl Judge {
             ));
         }
         let survivors = self.survivors_of(node, term);
-        if survivors.is_none() {
-            self.check_quorum_of_votes(node, old.end, new)?;
-        }
+        self.check_votes(node, old.end, new, survivors)?;
         let mut earlier = (1..=self.commit().0).rev().map(Index);
         let due = earlier.find(|&index| self.committed_in(index) < term);
         if let Some(due) = due.map(|index| self.committed_at(index))
@@ -218,7 +216,8 @@ impl Judge {
         Ok(())
     }
 
-    fn check_quorum_of_votes(&self, node: Node, end: End, view: View) -> Verdict {
+    /// A recovery needs the votes of all survivors with data, and each other election a quorum.
+    fn check_votes(&self, node: Node, end: End, view: View, survivors: Option<Nodes>) -> Verdict {
         let is_valid = |vote: &&Vote| {
             (vote.candidate, vote.term, vote.is_sent) == (node, view.term, true)
                 && (vote.demands.iter()).any(|it| it.is_met(node, end, view.membership))
@@ -227,7 +226,8 @@ impl Judge {
         let peers = self.votes.iter().filter(is_valid).map(|vote| vote.voter);
         let voters: Nodes = peers.chain(self.counts(node).then_some(node)).collect();
         let configuration = self.configuration_at(view.membership);
-        if configuration.is_quorum(voters) {
+        let has_all = |survivors: Nodes| (survivors - configuration.witnesses - voters).is_empty();
+        if survivors.map_or(configuration.is_quorum(voters), has_all) {
             return Ok(());
         }
         let term = view.term;
