@@ -38,7 +38,7 @@ pub struct Limits {
     pub apply_bytes: usize,
     /// When a follower learns of a new commit index.
     pub commit_notice: CommitNotice,
-    /// When committed entries may be applied.
+    /// When committed entries may be applied. A host and a shard always use [`ApplyRule::Durable`].
     pub apply_rule: ApplyRule,
     /// How a leader makes sure that it still is one before it serves a read.
     pub reads: ReadMode,

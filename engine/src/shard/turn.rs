@@ -23,6 +23,7 @@ use crate::config::Config;
 use crate::events::{GroupEvent, SnapshotEvent};
 use crate::raft::Limits;
 use crate::raft::effects::Effects;
+use crate::raft::log::ApplyRule;
 use crate::raft::membership::{Membership, SharedMemberships};
 use crate::snapshot::Travelling;
 use crate::traits::{Log, LogError, PeerAddress, Room};
@@ -105,7 +106,11 @@ impl<P, R> Turn<P, R> {
         seed: u64,
     ) -> Self {
         Self {
-            limits: Arc::new(config.limits),
+            // A shard never waits for a write, so it cannot keep the contract of any other rule.
+            limits: Arc::new(Limits {
+                apply_rule: ApplyRule::Durable,
+                ..config.limits
+            }),
             keeps_state,
             snapshot_bytes: Box::new(|_| 0),
             is_upkeep: Box::new(|_| false),
