@@ -14,8 +14,8 @@
 //! in a configuration that is no older than the barrier, follows no leader of an earlier term, and becomes a member only by a
 //! snapshot that covers the barrier.
 //!
-//! A joining replica stores its barrier before it responds to a leader. That leader may then add a voter that makes each quorum
-//! depend on this replica, so that a restarted replica could not get another barrier.
+//! A joining replica stores its barrier. A witness votes as soon as it is added, so it asks to join only when that write is durable.
+//! Each quorum may depend on it from then on, and it could not get another barrier after a restart.
 //!
 //! A quarantined replica gets its barrier in the same way, and uses it only to judge its removal ([`super::lost`]).
 //!

@@ -142,21 +142,19 @@ impl Group {
     }
 
     /// With leases an echo is also a promise not to vote. A restarted replica keeps it only if its disk has a term, so the echo
-    /// of a replica without durable entries waits for its writes. So does that of a joining replica, which stores its barrier.
+    /// of a replica without durable entries waits for its writes.
     fn echo(&mut self, leader: NodeId, read_round: u64) {
         if self.awaits_barrier() {
             return;
         }
         let echo = Message::HeartbeatResponse { read_round };
-        let has_leases = self.limits.reads != ReadMode::Index;
-        if has_leases {
+        if self.limits.reads != ReadMode::Index {
             self.age = 0;
+            if self.log.durable() == Index::ZERO {
+                return self.promise(leader, echo);
+            }
         }
-        if self.is_joining() || (has_leases && self.log.durable() == Index::ZERO) {
-            self.promise(leader, echo);
-        } else {
-            self.send(leader, echo);
-        }
+        self.send(leader, echo);
     }
 
     /// Without state nothing can be applied. From zero on would mean that nothing of the log is here either.
@@ -171,7 +169,7 @@ impl Group {
         // The leader would send a declined snapshot again.
         let declined = barrier.declined.filter(|(term, _)| *term == self.term());
         let from = declined.map_or(Index::ZERO, |(_, index)| index.next());
-        self.promise(leader, missing(from));
+        self.send(leader, missing(from));
     }
 
     /// Word from the leader of our term. False from anybody else.

@@ -3,7 +3,8 @@
 //! Raft keeps its promises as long as a quorum keeps theirs. So a replica may forget its log and its vote, or its
 //! state, only if in each configuration that may come to decide:
 //!
-//! 1. a majority of each half remembers all that it has promised: it meets every quorum that committed an entry;
+//! 1. a majority of each half remembers all that it has promised: it meets every quorum that committed an entry.
+//!    Beside a loss, a new voter without the log is not part of that majority, because no quorum could name its barrier;
 //! 2. somebody with data is left who can lead. That is so when a majority has data; else, beside witnesses and
 //!    replicas without their state, one must have the longest log of all.
 //!
@@ -65,10 +66,9 @@ impl Invariants {
             let remember = halves.all(|half| {
                 let data = half.iter().filter(is_data).count();
                 has_majority_of_data &= is_majority(data, half);
-                is_majority(
-                    half.iter().filter(|&&id| remembers(id, membership)).count(),
-                    half,
-                )
+                let intact = half.iter().filter(|&&id| remembers(id, membership));
+                let voting = intact.clone().filter(|&&id| !self.needs_barrier(id, group));
+                intact.count() == half.len() || is_majority(voting.count(), half)
             });
             let mut heirs = configuration.voters.iter().filter(is_data);
             // The last member that leaves ends its group; one that has forgotten everything asks for its removal itself.
@@ -221,6 +221,12 @@ impl Invariants {
         self.disks
             .get(&id)
             .and_then(|disk| disk.durable.get(&group))
+    }
+
+    /// Whether a node has no log of the group, and gets one by joining. An absent founder bootstraps the group instead.
+    fn needs_barrier(&self, id: NodeId, group: GroupId) -> bool {
+        let is_founding = self.in_force[&group].founders.contains(&id) && self.is_blank(id, group);
+        !is_founding && !self.log(id, group).is_some_and(Shadow::is_member)
     }
 
     /// Whether this replica is a member that has forgotten nothing.

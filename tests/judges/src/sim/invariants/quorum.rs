@@ -10,6 +10,8 @@ use multiraft_engine::types::NodeId;
 
 /// The configurations of a group that may decide now.
 pub(super) struct InForce {
+    /// The members of the first configuration.
+    pub founders: BTreeSet<NodeId>,
     /// With every change that was committed.
     latest: Membership,
     /// Without the last one: a leader counts with it until it has applied the change.
@@ -24,6 +26,7 @@ impl InForce {
     /// The group begins.
     pub fn new(membership: Membership) -> Self {
         Self {
+            founders: membership.members.keys().copied().collect(),
             latest: membership,
             previous: None,
             recovering: None,
