@@ -14,8 +14,8 @@
 //! in a configuration that is no older than the barrier, follows no leader of an earlier term, and becomes a member only by a
 //! snapshot that covers the barrier.
 //!
-//! A joining replica stores its barrier. A witness votes as soon as it is added, so it asks to join only when that write is durable.
-//! Each quorum may depend on it from then on, and it could not get another barrier after a restart.
+//! A witness votes as soon as it is added, so it stores its barrier before it asks to join. Each quorum may depend on it from
+//! then on, and it could not get another barrier after a restart. Any other replica asks again.
 //!
 //! A quarantined replica gets its barrier in the same way, and uses it only to judge its removal ([`super::lost`]).
 //!
@@ -54,7 +54,7 @@ impl Barrier {
 }
 
 impl Membership {
-    /// The barrier in a joining replica's stored membership.
+    /// The barrier in a joining witness's stored membership.
     pub(super) fn stored_barrier(&self) -> Option<(Term, Index)> {
         let (index, term) = self.account()?.commit;
         (index > Index::ZERO).then_some((term, index))
@@ -87,6 +87,11 @@ impl Group {
     /// The barrier of a joining or lost replica, if the group has named it.
     pub(super) fn barrier(&self) -> Option<(Term, Index)> {
         self.life.barrier()?.entry
+    }
+
+    pub(super) fn barrier_to_store(&self) -> Option<(Term, Index)> {
+        let is_witness = self.configuration.witnesses.contains(&self.node);
+        self.barrier().filter(|_| is_witness)
     }
 
     pub(super) fn awaits_barrier(&self) -> bool {
@@ -133,7 +138,7 @@ impl Group {
     }
 
     fn on_barrier(&mut self, term: Term) {
-        self.history.is_unsaved = true;
+        self.history.is_unsaved |= self.barrier_to_store().is_some();
         if term > self.term() {
             self.follow_term(term, None);
         }

@@ -113,10 +113,10 @@ fn is_from_leader(message: &Message) -> bool {
 }
 
 impl Group {
-    /// The membership with the lineage and a joining replica's barrier, as the log stores it.
+    /// The membership with the lineage and a joining witness's barrier, as the log stores it.
     pub(crate) fn stored_membership(&self) -> Membership {
         let membership = self.membership().clone();
-        let (term, index) = self.barrier().unwrap_or_default();
+        let (term, index) = self.barrier_to_store().unwrap_or_default();
         let account = Account {
             lineage: self.history.lineage.clone(),
             commit: (index, term),

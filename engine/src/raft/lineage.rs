@@ -104,7 +104,7 @@ impl Lineage {
     }
 }
 
-/// What a replica tells a peer of its history. A stored account has only the lineage, and a joining replica's barrier as its
+/// What a replica tells a peer of its history. A stored account has only the lineage, and a joining witness's barrier as its
 /// last committed entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Account {
