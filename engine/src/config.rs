@@ -38,7 +38,8 @@ pub struct Config {
     pub limits: Limits,
     /// Requests that may wait in a shard's inbox; more are refused as busy.
     pub inbox_requests: usize,
-    /// Messages of peers that may wait in a shard's inbox; more are dropped, and Raft resends.
+    /// Messages of peers that may wait in a shard's inbox; more are dropped, and Raft resends. Wake-up calls for quiesced
+    /// replicas wait for the next tick instead.
     pub inbox_messages: usize,
     /// Bytes that this node holds at most of each of these, in all its groups together: proposals of its
     /// clients that have no result yet, and proposals in the logs of groups led here that are not applied

@@ -21,6 +21,7 @@ mod status;
 mod threads;
 mod timeline;
 mod turns;
+mod wake_ups;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -488,6 +489,10 @@ impl<M: StateMachine> Inner<M> {
         {
             tracing::error!(%error, "the log refused a batch: this node stops serving");
             self.fence(&error);
+            effects.send.retain(|it| it.message.is_wake_up_call()); // they promise nothing
+            if !effects.send.is_empty() {
+                self.parts.transport.send(effects.send);
+            }
             return Vec::new();
         }
         for (to, input) in effects.for_shards {

@@ -263,6 +263,9 @@ pub trait Transport: Send + Sync + 'static {
     /// not wait behind data. None arrives twice. A full queue, an unknown peer or a broken connection
     /// drops them, which Raft mends. Returns those that were dropped at once and whose
     /// leaders need not find that out from the peer: see [`Unsent`].
+    ///
+    /// [`Message::AmIMember`] also wakes a quiesced replica, and is then sent once. A transport should lose it only with
+    /// its connection. The replica otherwise wakes at its next request, or at the end of its quiescence period.
     fn send(&self, envelopes: Vec<Envelope>) -> Vec<Unsent>;
 
     /// The same for a light load. The messages that `may_defer` accepts may wait some milliseconds, and other groups may

@@ -46,7 +46,7 @@ pub struct Config {
     /// Bytes of appends and forwarded proposals that wait for one peer; default 64 MiB, more are dropped.
     pub queue_bytes: usize,
     /// Bytes of all other messages that wait for one peer ([`crate::queue`]); default 8 MiB, more are
-    /// dropped.
+    /// dropped, except for one wake-up call of each group.
     pub control_queue_bytes: usize,
     /// A frame is closed at this many bytes; one larger message still goes in a frame of its own, up to
     /// the limits in [`crate::frame`].

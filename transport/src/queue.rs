@@ -9,6 +9,9 @@
 //! 64 MiB of appends wait; 2. a link of 100 Mbit/s needs 5 s for them; 3. the heartbeats behind them come
 //! too late, and every group that this node leads elects another leader.
 //!
+//! A full control lane still takes one wake-up call of each group, because no sender repeats it. Otherwise: 1. a leader quiesces
+//! its followers; 2. it steps down while a lane is full; 3. that follower stays quiesced under a leader that no longer leads.
+//!
 //! The core takes any order, as it takes any loss. The appends of a group keep theirs all the same: one
 //! that overtakes another is rejected, and the leader sends both again.
 //!
@@ -17,7 +20,7 @@
 
 mod lane;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use multiraft_engine::prefetch;
 use multiraft_engine::types::GroupId;
@@ -37,6 +40,8 @@ pub struct Queue {
     control: Waiting,
     data: Waiting,
     backlogs: Backlogs,
+    /// The groups with a wake-up call beyond the control lane's limit. Only such calls have entered the lane since.
+    called: BTreeSet<GroupId>,
 }
 
 /// A lane has no room for a message.
@@ -114,6 +119,10 @@ impl Queue {
         let bytes = weight(&item.message);
         match Lane::of(&item.message) {
             Lane::Control if self.control.bytes + bytes <= config.control_queue_bytes => {
+                self.called.clear();
+                self.control.push(item, bytes);
+            }
+            Lane::Control if item.message.is_wake_up_call() && self.called.insert(item.group) => {
                 self.control.push(item, bytes);
             }
             Lane::Data if self.data.bytes + self.backlogs.bytes + bytes <= config.queue_bytes => {
@@ -319,5 +328,18 @@ mod tests {
         assert!(queue.push(heartbeat(4), &config).is_err());
         assert_eq!(groups(&queue.take(FRAME)), [3, 1]);
         queue.push(heartbeat(5), &config).expect("room again");
+    }
+
+    #[test]
+    fn a_full_lane_takes_one_wake_up_call_of_each_group_behind_its_other_messages() {
+        let (config, mut queue) = (config(64, 1), Queue::default());
+        for _ in 0..2 {
+            queue.push(heartbeat(1), &config).expect("room");
+            for (group, is_taken) in [(1, true), (2, true), (1, false), (2, false)] {
+                let pushed = queue.push(item(group, Message::AmIMember), &config);
+                assert_eq!(pushed.is_ok(), is_taken, "group {group}");
+            }
+            assert_eq!(groups(&queue.take(FRAME)), [1, 1, 2]);
+        }
     }
 }

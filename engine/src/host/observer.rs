@@ -101,8 +101,11 @@ impl<M: StateMachine> Inner<M> {
         let count = envelopes.len();
         let bytes = envelopes.iter().map(|e| e.message.payload_bytes()).sum();
         let (input, weight) = (ShardInput::Messages(envelopes), Weight { count, bytes });
-        if (self.shards[at].push_bounded(input, Lane::Messages, weight, limit)).is_err() {
-            self.metrics.dropped_messages.inc_by(count as u64);
+        if let Err((ShardInput::Messages(refused), _)) =
+            self.shards[at].push_bounded(input, Lane::Messages, weight, limit)
+        {
+            let kept = self.turns[at].wake_ups.keep(refused);
+            self.metrics.dropped_messages.inc_by((count - kept) as u64);
         }
     }
 }

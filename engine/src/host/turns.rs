@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use super::stalls::Stall;
 use super::threads::Thread;
 use super::timeline::Timelines;
+use super::wake_ups::WakeUps;
 use super::{Chore, Inner, Proposal, Read, moment};
 use crate::mailbox::IDLE_ITEMS;
 use crate::raft::message::Envelope;
@@ -39,6 +40,7 @@ pub(super) struct Turns<M: StateMachine> {
     running: Mutex<Option<Running<M>>>,
     calls: AtomicUsize,
     is_busy: AtomicBool,
+    pub wake_ups: WakeUps,
 }
 
 struct Running<M: StateMachine> {
@@ -56,6 +58,7 @@ impl<M: StateMachine> Turns<M> {
             running: Mutex::new(None),
             calls: AtomicUsize::new(0),
             is_busy: AtomicBool::new(false),
+            wake_ups: WakeUps::default(),
         }
     }
 
@@ -149,6 +152,11 @@ impl<M: StateMachine> Inner<M> {
                 Chore::PeerUp(node) => running.shard.on_peer_up(node),
                 Chore::Decline(groups) => running.shard.decline_entries(groups),
             }
+        }
+        // The calls go through the mailbox, where an earlier `Rest` may wait.
+        let calls = self.turns[at].wake_ups.take();
+        if !calls.is_empty() && self.shards[at].push(ShardInput::Messages(calls)).is_err() {
+            tracing::debug!("wake-up calls while stopping");
         }
         running.shard.on_pulses(&self.parts.transport.pulses());
         self.check_stall(at, running.shard.log_wait_ticks(), stall);

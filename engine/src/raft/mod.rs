@@ -146,8 +146,6 @@ pub struct Group {
     rest: u32,
     /// The last word of this leader began a rest, so the election timer lacks the time since.
     rested_under: Option<NodeId>,
-    /// Ticks after its leadership in which the replica wakes the followers that it has quiesced.
-    waking: u32,
     /// Ticks in which nothing has happened.
     calm: u32,
     /// The leader's node is known to be gone: stickiness does not protect it.
@@ -252,7 +250,6 @@ impl Group {
             election_timeout: 0,
             rest: 0,
             rested_under: None,
-            waking: 0,
             calm: 0,
             leader_lost: false,
             first_candidate,
@@ -480,7 +477,6 @@ impl Group {
                 }
                 self.silence = self.silence.saturating_add(1);
                 self.maybe_ask();
-                self.repeat_wake_up();
             }
         }
     }

@@ -15,17 +15,18 @@
 //! A rest lasts for hours, so the liveness of nodes stands in for the heartbeats:
 //! - The leader's node dies, restarts or is cut off: the connection ends, and the transport tells at both ends
 //!   ([`Input::PeerDown`]). A `Rest` that arrives after this evidence is refused.
-//! - A node's log fails, but not its connections: each replica calls the others before it is silent for good.
+//! - A leadership ends, but not the node's connections: the leader sends each peer one wake-up call. It does so when it steps down,
+//!   when its replica is deleted, and when it removes that peer. Each replica of a node whose log fails does so too.
 //! - A node loses its power: the transport tells within seconds (its `silence_timeout`). Until then the node counts as there, also
 //!   where a change of the membership depends on it; in a group that does not rest it counts for an election timeout only.
 //!   A group with a request does not wait for the transport (`silence.rs`).
 //! - A voter was away before the rest, for an election timeout at least, and comes back: it hears nothing, and asks for votes.
 //!   A wiped one may know no present member, so the leader also wakes when its node connects.
-//! - A member is removed, and the append that says so is lost: the leader wakes it, and it asks.
-//! - A successor does not reach a follower: the former leader wakes all its peers when it steps down. It repeats that call for
-//!   some election timeouts, or until it rests under the successor.
 //! - The `Rest` is lost: the follower hears nothing, and asks the others whether it should campaign. That wakes the leader.
 //! - A process hangs while its connections live: the first request wakes its replica, and so does the end of the rest.
+//!
+//! A wake-up call is not repeated. It arrives behind the last `Rest`, or else the connection ends: a full queue of the transport
+//! and a full inbox of a shard both keep it.
 
 use super::effects::Input;
 use super::message::{Envelope, Message};
@@ -37,8 +38,14 @@ use crate::types::{Index, NodeId};
 
 /// The longest that somebody rests by the word of another one.
 const MOST_TICKS: u32 = 1 << 20;
-/// Election timeouts for which a former leader repeats its wake-up call, twice in each.
-const WAKING_TIMEOUTS: u32 = 4;
+
+impl Message {
+    /// Whether the message may be all that wakes a quiesced replica. Only the end of its connection may lose it.
+    #[doc(hidden)]
+    pub fn is_wake_up_call(&self) -> bool {
+        matches!(self, Self::AmIMember)
+    }
+}
 
 impl Group {
     /// For how many ticks nothing happens here if nothing comes but these: they need not be told.
@@ -145,11 +152,23 @@ impl Group {
     /// and its leader must not count on it for the rest of a rest.
     pub fn last_call(&self) -> Vec<Envelope> {
         let mut others = self.configuration.all();
+        others.extend(self.unsent_calls().map(|call| call.to)); // it may just have removed them
         others.remove(&self.node);
         others
             .into_iter()
             .map(|peer| self.envelope(peer, Message::AmIMember))
             .collect()
+    }
+
+    /// The wake-up calls of a replica that is being deleted.
+    pub(crate) fn calls_at_deletion(&mut self) -> Vec<Envelope> {
+        self.wake_peers(|_, _| true);
+        self.unsent_calls().cloned().collect()
+    }
+
+    fn unsent_calls(&self) -> impl Iterator<Item = &Envelope> {
+        let unsent = self.effects.iter().flat_map(|effects| &effects.send);
+        unsent.filter(|envelope| envelope.message.is_wake_up_call())
     }
 
     /// A leader wakes the peers that it is about to forget: it sends them nothing more.
@@ -162,25 +181,6 @@ impl Group {
         let may_sleep = |id: &NodeId| self.limits.rest_ticks > 0 && is_meant(self, *id);
         for peer in peers.filter(may_sleep).collect::<Vec<_>>() {
             self.send(peer, Message::AmIMember);
-        }
-    }
-
-    /// A former leader's first wake-up call may be lost, or overtake a `Rest`.
-    ///
-    /// The calls end when this replica quiesces, so they keep no group awake. A successor that misses a follower stays awake for
-    /// at least an election timeout. Without a successor, the election wakes the others.
-    pub(super) fn repeat_wake_up(&mut self) {
-        let (Some(successor), Some(left)) = (self.leader, self.waking.checked_sub(1)) else {
-            return;
-        };
-        self.waking = left;
-        if !left.is_multiple_of((self.limits.election_ticks / 2).max(1)) {
-            return;
-        }
-        for peer in self.configuration.all() {
-            if peer != self.node && peer != successor {
-                self.send(peer, Message::AmIMember);
-            }
         }
     }
 
@@ -200,7 +200,6 @@ impl Group {
         let peers: Vec<NodeId> = peers.map(|(&id, _)| id).collect();
         self.election_elapsed = 0;
         self.rest = ticks - ticks / 4; // the others may count faster
-        self.waking = WAKING_TIMEOUTS.saturating_mul(self.limits.election_ticks);
         for to in peers {
             self.send(to, Message::Rest { commit, ticks });
         }
@@ -262,7 +261,6 @@ impl Group {
         } else {
             self.rest = ticks.max(self.limits.rest_ticks).min(MOST_TICKS);
             self.rested_under = Some(from);
-            self.waking = 0;
         }
     }
 }

@@ -27,7 +27,6 @@ impl Group {
             && self.leader.is_some()
             && self.rest == 0
             && self.rested_under.is_none()
-            && self.waking == 0
             && self.silence < ticks
             && self.election_elapsed.saturating_add(ticks) < self.election_timeout
             && self.life.is_settled()

@@ -207,6 +207,7 @@ impl<P, R> Shard<P, R> {
         let rejoin = replica.take_rejoin();
         let leavers = std::mem::take(&mut replica.changing().leavers);
         let hard_state = replica.raft.lasting_state();
+        self.turn.out.send.extend(replica.raft.calls_at_deletion());
         replica.refuse_all(&mut self.turn);
         let removing = Removing {
             leavers,

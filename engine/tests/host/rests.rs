@@ -1,13 +1,17 @@
 //! What resting groups cost, and what wakes them.
 
+use std::time::Duration;
+
+use multiraft_engine::host::Host;
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
-use multiraft_engine::raft::message::Message;
+use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::types::GroupId;
 
-use super::COMMAND;
 use super::driven::{Driven, pass, resting_pair, talk};
-use super::support::{failed, id};
+use super::support::{Disk, EVENT_PATIENCE, Machine, World, failed, id};
+use super::turns::leader_and_learner;
+use super::{COMMAND, from_leader, is_led};
 
 /// Led by the first node.
 const GROUP: GroupId = GroupId(2);
@@ -123,4 +127,62 @@ fn a_rest_that_entries_have_overtaken_is_refused() {
     nodes[1].inbox.push(ShardInput::Messages(late));
     nodes[1].settle();
     assert!(!rests(&mut nodes[1]));
+}
+
+#[test]
+fn a_discarded_leader_wakes_its_follower() {
+    let mut nodes = resting_pair(2);
+    nodes[0].shard.discard(GROUP);
+    talk(&mut nodes);
+    assert!(!rests(&mut nodes[1]));
+}
+
+/// A host that leads a learner.
+async fn leader(world: &mut World) -> Host<Machine> {
+    let host = world.start().unwrap();
+    host.bootstrap(GROUP, leader_and_learner()).await.unwrap();
+    world.event(is_led).await;
+    host.propose(GROUP, COMMAND).await.unwrap();
+    host
+}
+
+async fn await_sent(world: &World, is_it: fn(&Envelope) -> bool) {
+    let sent = async {
+        while !world.network.sent.lock().iter().any(is_it) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    let sent = tokio::time::timeout(EVENT_PATIENCE, sent).await;
+    sent.expect("the message is sent");
+}
+
+#[tokio::test]
+async fn a_wake_up_call_passes_a_full_inbox() {
+    let mut world = World::new();
+    world.config.inbox_messages = 3;
+    let host = leader(&mut world).await;
+    let of_stranger = |message| Envelope {
+        from: id(9),
+        ..from_leader(GROUP, message)
+    };
+    let mut frame = vec![of_stranger(Message::HeartbeatResponse { read_round: 0 }); 3];
+    frame.push(of_stranger(Message::AmIMember));
+    world.network.observer().on_messages(frame);
+    await_sent(&world, |sent| sent.to == id(9)).await; // only the call has a response
+    assert_eq!(host.metrics().dropped_messages.get(), 3);
+}
+
+#[tokio::test]
+async fn a_leader_whose_log_fails_at_a_removal_wakes_the_removed_member() {
+    let mut world = World::new();
+    let host = leader(&mut world).await;
+    let gate = world.log.gate();
+    let remove = ConfChange::new(Transition::Auto, vec![Change::Remove(id(2))]);
+    let fail = async {
+        gate.reached(); // the log takes the entry, and refuses the new membership
+        *world.log.disk.lock() = Disk::Refuses;
+        drop(gate);
+    };
+    drop(tokio::join!(biased; host.change_membership(GROUP, remove), fail));
+    await_sent(&world, |sent| sent.message == Message::AmIMember).await;
 }

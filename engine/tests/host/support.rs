@@ -30,7 +30,7 @@ pub fn id(id: u32) -> NodeId {
 }
 
 /// How long a test waits for an event: long beyond anything that works.
-const EVENT_PATIENCE: Duration = Duration::from_secs(60);
+pub const EVENT_PATIENCE: Duration = Duration::from_secs(60);
 
 /// A thread's side of a [`Gate`].
 pub struct Stop {

@@ -208,19 +208,6 @@ fn a_replica_restarts_during_a_refill_from_its_log() {
     run(1074, &options);
 }
 
-/// The former leader's wake-up call is lost, while the link to its successor is cut.
-#[test]
-#[ignore = "takes long"]
-fn a_new_connection_wakes_a_follower_of_a_former_leader() {
-    let options = Options {
-        ticks: 11_200,
-        enrolment: Enrolment::Off,
-        swaps_volumes: false,
-        ..Options::default()
-    };
-    run(1964, &options);
-}
-
 /// The preferred leader reaches the leader, but no quorum.
 #[test]
 fn a_group_is_led_though_its_preferred_leader_cannot_win() {

@@ -21,8 +21,13 @@ const ARENA_BYTES: usize = 64 << 10;
 /// One message's bytes: head and blocks.
 type Encoded = (Bytes, Bytes);
 
-/// A message on its way, and whether it may arrive twice.
-type Sent = (Encoded, bool);
+/// A message on its way.
+struct Sent {
+    bytes: Encoded,
+    may_repeat: bool,
+    is_rest: bool,
+    is_call: bool,
+}
 
 /// A frame of one peer to another.
 struct Frame {
@@ -45,9 +50,20 @@ pub struct Network {
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// All that was sent, frame by frame, if somebody listens.
     pub heard: Option<Vec<Vec<Item>>>,
+    /// The tick in which each link's last `Rest` arrives, if the links keep the wake-up calls.
+    last_rests: Option<BTreeMap<(NodeId, NodeId), u64>>,
 }
 
 impl Network {
+    /// A network that loses a wake-up call only with its connection, as the transport and the host do. A dropped frame stands
+    /// for a full queue or inbox.
+    pub fn keeping_calls() -> Self {
+        Self {
+            last_rests: Some(BTreeMap::new()),
+            ..Self::default()
+        }
+    }
+
     /// Sends messages, one frame a peer and lane; some are lost, doubled or late.
     pub fn send(
         &mut self,
@@ -67,46 +83,65 @@ impl Network {
             let frame = frames
                 .entry((envelope.from, envelope.to, lane))
                 .or_default();
-            let may_repeat = !is_forwarded(&envelope.message);
-            frame.push((to_bytes(envelope, &mut self.arena), may_repeat));
+            frame.push(Sent {
+                may_repeat: !is_forwarded(&envelope.message),
+                is_rest: matches!(envelope.message, Message::Rest { .. }),
+                is_call: envelope.message.is_wake_up_call(),
+                bytes: to_bytes(envelope, &mut self.arena),
+            });
         }
         for ((from, to, _), messages) in frames {
             if self.cut.contains(&(from, to)) {
                 continue;
             }
-            if faults.has(Fault::Drop) && rng.random_bool(0.05) {
-                counters.count(Fault::Drop);
-                continue;
-            }
-            let mut delay = u64::from(rng.random_bool(0.3));
-            if faults.has(Fault::Delay) && rng.random_bool(0.1) {
-                counters.count(Fault::Delay);
-                delay += rng.random_range(1..25);
-            }
-            if faults.has(Fault::Duplicate) && rng.random_bool(0.03) {
-                counters.count(Fault::Duplicate);
-                let again = tick + delay + rng.random_range(0..15);
-                let repeated = messages.iter().filter(|(_, may_repeat)| *may_repeat);
-                let frame = Frame {
+            let frame = |has: fn(&Sent) -> bool| {
+                let own = messages.iter().filter(|it| has(it));
+                Frame {
                     from,
                     to,
                     incarnation,
-                    messages: repeated.map(|(bytes, _)| bytes.clone()).collect(),
-                };
-                self.put(again, frame);
-            }
-            let messages = messages.into_iter().map(|(bytes, _)| bytes).collect();
-            let frame = Frame {
-                from,
-                to,
-                incarnation,
-                messages,
+                    messages: own.map(|it| it.bytes.clone()).collect(),
+                }
             };
-            self.put(tick + delay, frame);
+            if faults.has(Fault::Drop) && rng.random_bool(0.05) {
+                counters.count(Fault::Drop);
+                if let Some(last_rest) = self.last_rest(from, to).copied() {
+                    self.put(last_rest.max(tick + 1), frame(|it| it.is_call));
+                }
+                continue;
+            }
+            let mut arrival = tick + u64::from(rng.random_bool(0.3));
+            if faults.has(Fault::Delay) && rng.random_bool(0.1) {
+                counters.count(Fault::Delay);
+                arrival += rng.random_range(1..25);
+            }
+            let mut last = arrival;
+            if faults.has(Fault::Duplicate) && rng.random_bool(0.03) {
+                counters.count(Fault::Duplicate);
+                last += rng.random_range(0..15);
+                self.put(last, frame(|it| it.may_repeat));
+            }
+            self.put(arrival, frame(|_| true));
+            if let Some(last_rest) = self.last_rest(from, to) {
+                let overtaken = *last_rest;
+                if messages.iter().any(|it| it.is_rest) {
+                    *last_rest = overtaken.max(last);
+                }
+                if last < overtaken {
+                    self.put(overtaken, frame(|it| it.is_call));
+                }
+            }
         }
     }
 
+    fn last_rest(&mut self, from: NodeId, to: NodeId) -> Option<&mut u64> {
+        Some(self.last_rests.as_mut()?.entry((from, to)).or_default())
+    }
+
     fn put(&mut self, tick: u64, frame: Frame) {
+        if frame.messages.is_empty() {
+            return;
+        }
         self.sent += 1;
         self.frames.insert((tick, self.sent), frame);
     }
@@ -137,9 +172,14 @@ impl Network {
 
     /// All between two nodes is lost.
     pub fn reset(&mut self, one: NodeId, other: NodeId) {
-        let ends = [(one, other), (other, one)];
+        self.lose(one, other);
+        self.lose(other, one);
+    }
+
+    /// All from one node to another is lost.
+    pub fn lose(&mut self, from: NodeId, to: NodeId) {
         self.frames
-            .retain(|_, frame| !ends.contains(&(frame.from, frame.to)));
+            .retain(|_, frame| (frame.from, frame.to) != (from, to));
     }
 
     /// All to and from a node is lost.

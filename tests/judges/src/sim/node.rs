@@ -423,12 +423,12 @@ impl Node {
     }
 
     /// A frame has arrived; dropped if too much waits.
-    pub fn receive(&mut self, envelopes: Vec<multiraft_engine::raft::message::Envelope>) {
+    pub fn receive(&mut self, mut envelopes: Vec<multiraft_engine::raft::message::Envelope>) {
         let Some(process) = &mut self.process else {
             return;
         };
         if process.waiting_messages + envelopes.len() > INBOX_MESSAGES {
-            return;
+            envelopes.retain(|it| it.message.is_wake_up_call()); // as in the host
         }
         process.waiting_messages += envelopes.len();
         let mut by_shard = vec![Vec::new(); process.shards.len()];

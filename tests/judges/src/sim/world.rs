@@ -140,7 +140,9 @@ impl World {
             founders: groups.clone(),
             groups,
             directory: Directory::default(),
-            network: Network::default(),
+            network: rests
+                .as_ref()
+                .map_or_else(Network::default, |_| Network::keeping_calls()),
             transfers: Transfers::default(),
             missing: BTreeSet::new(),
             begins_again: BTreeSet::new(),
@@ -397,7 +399,9 @@ impl World {
             if let Err(error) = process.log.append(batch) {
                 process.is_fenced = true;
                 self.nodes[at].push_all(|| ShardInput::Fence(error.clone()));
-                return;
+                let calls = effects.send.into_iter();
+                let calls = calls.filter(|it| it.message.is_wake_up_call());
+                return self.send(at, shard, calls.collect());
             }
             self.mix(bytes as u64);
         }

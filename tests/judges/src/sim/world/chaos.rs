@@ -63,7 +63,6 @@ impl World {
             }
         }
         if !self.network.cut.is_empty() && self.rng.random_range(0..150) == 0 {
-            self.tell_new_connections();
             self.network.cut.clear();
             self.note(None, Kind::Fault, || "links are back".to_owned());
         }

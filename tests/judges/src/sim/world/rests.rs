@@ -1,6 +1,7 @@
 //! Runs in which a rest outlasts the run, as it does with a node's defaults: only evidence wakes a group.
 //!
-//! The network then keeps the transport's promise, and tells both ends of each connection that has ended. The rules:
+//! The network then keeps the transport's promises. It tells both ends of each connection that has ended, and otherwise delivers
+//! each wake-up call behind the last `Rest`. The rules:
 //!
 //! - No lost wake-up: no replica rests for long under a leader that has ceased to lead.
 //! - No group stays without a leader while a quorum is connected, though no client asks for anything.
@@ -85,7 +86,7 @@ impl World {
         };
         rests.ended.retain(|&(id, peer), &mut noticed| {
             if noticed <= self.tick {
-                self.network.reset(id, peer);
+                self.network.lose(peer, id);
                 self.nodes[id.get() as usize - 1].push_all(|| ShardInput::PeerDown(peer));
             }
             noticed > self.tick
@@ -116,36 +117,6 @@ impl World {
                 .flat_map(|it| &mut it.shards)
             {
                 shard.on_pulses(&pulses);
-            }
-        }
-    }
-
-    /// The cut links return, and a host tells its shards so. The simulator does that only where nothing else can help: 1. a leader
-    /// hands over; 2. its wake-up call to a follower is lost or overtaken; 3. the successor does not reach that follower, and rests.
-    /// Further notices would hide other lost wake-ups.
-    pub(super) fn tell_new_connections(&mut self) {
-        let is_lossy = self.faults.has(Fault::Drop) || self.faults.has(Fault::Delay);
-        if self.rests.is_none() || !is_lossy {
-            return;
-        }
-        for replicas in self.statuses() {
-            for (at, leader) in leaders(&replicas) {
-                let sleepers = replicas
-                    .iter()
-                    .filter(|(_, it)| it.is_resting && it.term < leader.term);
-                for (other, sleeper) in sleepers {
-                    let (id, peer) = (self.nodes[*at].id, self.nodes[*other].id);
-                    let is_open = |from| self.network.is_open(from, peer);
-                    if !is_open(id)
-                        && sleeper.leader.is_some_and(is_open)
-                        && let Some(process) = &mut self.nodes[*at].process
-                    {
-                        process
-                            .shards
-                            .iter_mut()
-                            .for_each(|shard| shard.on_peer_up(peer));
-                    }
-                }
             }
         }
     }

@@ -50,7 +50,6 @@ impl World {
     /// memory of the others has to come loose by itself.
     pub(super) fn heal(&mut self) {
         self.note(None, Kind::Fault, || "everything heals".to_owned());
-        self.tell_new_connections();
         self.faults = FaultSet::of(&[]);
         self.network.heal();
         self.end_requests();

@@ -1,0 +1,64 @@
+//! The wake-up calls that a shard's full inbox has refused. They enter it at the shard's next tick.
+//!
+//! Raft repeats every other message. Without the call: 1. a leader quiesces its followers; 2. it steps down while one follower's
+//! inbox is full; 3. that follower stays quiesced under a leader that no longer leads.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+
+use crate::raft::message::Envelope;
+use crate::types::{GroupId, NodeId};
+
+/// The most calls that wait for one shard. A peer can name any group, also one that this node lacks.
+const MOST_CALLS: usize = 256 << 10;
+
+/// One call for each group and sender.
+#[derive(Debug, Default)]
+pub(super) struct WakeUps(Mutex<BTreeMap<(GroupId, NodeId), Envelope>>);
+
+impl WakeUps {
+    /// Keeps the calls among these messages, and returns their number.
+    pub fn keep(&self, mut refused: Vec<Envelope>) -> usize {
+        refused.retain(|envelope| envelope.message.is_wake_up_call());
+        let mut calls = self.0.lock();
+        let mut kept = 0;
+        for call in refused {
+            if calls.len() < MOST_CALLS {
+                kept += usize::from(calls.insert((call.group, call.from), call).is_none());
+            }
+        }
+        kept
+    }
+
+    pub fn take(&self) -> Vec<Envelope> {
+        let calls = std::mem::take(&mut *self.0.lock());
+        calls.into_values().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::message::Message;
+    use crate::types::Term;
+
+    #[test]
+    fn one_call_of_each_group_waits_up_to_the_limit() {
+        let node = NodeId::new(1).expect("not zero");
+        let call = |group| Envelope {
+            group: GroupId(group),
+            from: node,
+            to: node,
+            term: Term(1),
+            incarnation: 0,
+            message: Message::AmIMember,
+        };
+        let waiting = WakeUps::default();
+        assert_eq!(waiting.keep(vec![call(0), call(0)]), 1);
+        let flood = (1..).take(MOST_CALLS).map(call).collect();
+        assert_eq!(waiting.keep(flood), MOST_CALLS - 1);
+        assert_eq!(waiting.take().len(), MOST_CALLS);
+        assert_eq!(waiting.take(), []);
+    }
+}
