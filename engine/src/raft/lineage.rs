@@ -74,11 +74,15 @@ impl Lineage {
     ///
     /// A full lineage whose newer half is uncommitted drops its newest mark, and not its oldest. Otherwise: 1. a replica in conflict
     /// wins elections, and steps down each time; 2. their marks displace those that show the conflict; 3. a rival follows it.
+    ///
+    /// A lineage without a founding keeps its oldest mark in that place. Otherwise: 1. a replica is absent while its group replaces
+    /// all members; 2. further leaders displace the marks that it knows; 3. it takes its own group for a second founding.
     pub(super) fn continued(&self, mark: Mark, commit: Index) -> Self {
         let mut marks = self.marks.to_vec();
         if marks.len() >= MOST_MARKS {
             let is_committed = marks[MOST_MARKS / 2].first <= commit;
-            marks.remove(if is_committed { 0 } else { MOST_MARKS - 1 });
+            let oldest = usize::from(self.founding.is_none());
+            marks.remove(if is_committed { oldest } else { MOST_MARKS - 1 });
         }
         marks.push(mark);
         let founding = (mark.first == Index(1)).then_some(mark.random);

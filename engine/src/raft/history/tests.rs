@@ -12,8 +12,8 @@ fn id(node: u32) -> NodeId {
     NodeId::new(node).expect("not zero")
 }
 
-/// An imported group of nodes 1 and 2, with the incarnation of one node and the mark of one term.
-fn imported(recorded: u32, random: u32) -> Membership {
+/// An imported group of nodes 1 and 2, with the incarnation of one node and the marks of so many leaders.
+fn imported(recorded: u32, random: u32, leaders: u64) -> Membership {
     let voter = Member {
         role: MemberRole::Voter,
         address: PeerAddress {
@@ -21,23 +21,32 @@ fn imported(recorded: u32, random: u32) -> Membership {
             port: 1,
         },
     };
-    let mark = Mark {
-        term: Term(2),
-        first: Index(10),
-        previous: Term(1),
-        random,
+    let add = |lineage: Lineage, term| {
+        let mark = Mark {
+            term: Term(term),
+            first: Index(10 * term),
+            previous: Term(term - 1),
+            random,
+        };
+        lineage.continued(mark, mark.first.prev())
     };
     let mut membership = Membership::new([(id(1), voter.clone()), (id(2), voter)].into());
     membership.incarnations = [(id(recorded), recorded.into())].into();
     membership.with_account(Account {
-        lineage: Lineage::default().continued(mark, Index::ZERO),
+        lineage: (2..2 + leaders).fold(Lineage::default(), add),
         ..Account::default()
     })
 }
 
 #[test]
 fn a_quarantined_replica_knows_its_group_by_the_marks_of_its_lost_log() {
-    for (random, rivals) in [(7, vec![]), (8, vec![id(2)])] {
+    for (random, (own_leaders, leaders), rivals) in [
+        (7, (1, 1), vec![]),
+        (7, (1, 17), vec![]),
+        (7, (30, 100), vec![]),
+        (8, (1, 1), vec![id(2)]),
+        (8, (30, 100), vec![id(2)]),
+    ] {
         let stored = StoredGroup {
             group: GroupId(1),
             meta: Bytes::new(),
@@ -49,7 +58,7 @@ fn a_quarantined_replica_knows_its_group_by_the_marks_of_its_lost_log() {
             incarnation: 1,
             ..Identity::new(id(1))
         };
-        let meta = Description::member(imported(1, 7), id(1)).encode();
+        let meta = Description::member(imported(1, 7, own_leaders), id(1)).encode();
         let (lost, limits) = (Description::lost(Some(&meta)), Limits::default());
         let mut replica = Group::restore(own, &stored, lost, Index::ZERO, limits, false, 1);
         replica.step(Input::Message(Envelope {
@@ -59,10 +68,10 @@ fn a_quarantined_replica_knows_its_group_by_the_marks_of_its_lost_log() {
             term: Term(2),
             incarnation: 2,
             message: Message::Removed {
-                membership: imported(2, random).into(),
+                membership: imported(2, random, leaders).into(),
                 applied: Index(10),
             },
         }));
-        assert_eq!(replica.rivals(), rivals, "mark {random}");
+        assert_eq!(replica.rivals(), rivals, "mark {random}, {leaders} leaders");
     }
 }
