@@ -4,6 +4,9 @@
 //! timeout. Nothing of this is stored, and the replica still votes within its own history. That history therefore serves again
 //! as soon as a quorum of its volumes is back.
 //!
+//! Some evidence needs a leader, whose uncommitted entries count too. That evidence outlasts the leadership until one side has
+//! a leader again.
+//!
 //! | The replica | When |
 //! |---|---|
 //! | Serves on | Its own history has a leader. |
@@ -17,6 +20,7 @@ use bytes::Bytes;
 
 use super::effects::Source;
 use super::history::Sender;
+use super::lineage::Account;
 use super::membership::{MAX_MEMBERS, Membership};
 use super::quorum::{VoteResult, joint_vote};
 use super::{Group, Role};
@@ -36,8 +40,6 @@ pub(super) struct Conflict {
     rivals: BTreeMap<NodeId, Rival>,
     /// Ticks until the next questions.
     wait: u32,
-    /// A leader, and its term, whose append has contradicted a committed entry.
-    contradictor: Option<(NodeId, Term)>,
     /// The log has no client's command up to this entry.
     searched: (Index, Term),
     has_data: bool,
@@ -49,6 +51,8 @@ struct Rival {
     membership: Membership,
     /// Ticks since its last account.
     age: u32,
+    /// The term in which its append has contradicted a committed entry.
+    contradicted_in: Option<Term>,
 }
 
 impl Conflict {
@@ -132,14 +136,26 @@ impl Group {
     }
 
     pub(super) fn is_rival(&self, sender: Sender) -> bool {
-        let conflict = self.history.conflict.as_ref();
-        let rival = conflict.and_then(|conflict| conflict.rivals.get(&sender.node));
-        rival.is_some_and(|rival| rival.incarnation == sender.incarnation)
+        self.rival(sender).is_some()
     }
 
-    pub(super) fn has_contradicted(&self, sender: Sender) -> bool {
-        let conflict = self.history.conflict.as_ref();
-        conflict.is_some_and(|it| it.contradictor == Some((sender.node, sender.term)))
+    fn rival(&self, sender: Sender) -> Option<&Rival> {
+        let rival = self.history.conflict.as_ref()?.rivals.get(&sender.node);
+        rival.filter(|rival| rival.incarnation == sender.incarnation)
+    }
+
+    /// Whether the sender is a rival, this replica has no leader, and the sender is none. The log that would win an election
+    /// then counts as a leader's. Otherwise: 1. a leader meets a replica whose committed entries it lacks, and steps down;
+    /// 2. its log now looks like that of any deposed leader, so both forget the conflict; 3. it is elected again.
+    pub(super) fn awaits_election_beside(&self, sender: Sender, theirs: &Account) -> bool {
+        self.is_rival(sender) && self.leader.is_none() && !theirs.leads
+    }
+
+    /// Whether the sender is still in the term of its contradicting append, or would be elected by that term's entries.
+    pub(super) fn has_contradicted(&self, sender: Sender, theirs: &Account) -> bool {
+        let term = self.rival(sender).and_then(|rival| rival.contradicted_in);
+        term == Some(sender.term)
+            || (term == Some(theirs.last_term()) && self.awaits_election_beside(sender, theirs))
     }
 
     pub(super) fn on_rival(&mut self, sender: Sender, membership: Membership) {
@@ -160,6 +176,7 @@ impl Group {
             incarnation: sender.incarnation,
             membership,
             age: 0,
+            contradicted_in: self.rival(sender).and_then(|it| it.contradicted_in),
         };
         let conflict = self.history.conflict.get_or_insert_default();
         conflict.rivals.insert(sender.node, rival);
@@ -183,8 +200,10 @@ impl Group {
             term,
         };
         self.on_rival(sender, Membership::default());
-        if let Some(conflict) = &mut self.history.conflict {
-            conflict.contradictor = Some((node, term));
+        if let Some(conflict) = &mut self.history.conflict
+            && let Some(rival) = conflict.rivals.get_mut(&node)
+        {
+            rival.contradicted_in = Some(term);
         }
     }
 
@@ -257,3 +276,6 @@ fn has_command(block: &Block, is_upkeep: &dyn Fn(&Bytes) -> bool) -> bool {
         block.is_headers_only() || !(entry.payload.is_empty() || is_upkeep(&entry.payload))
     })
 }
+
+#[cfg(test)]
+mod tests;

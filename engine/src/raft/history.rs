@@ -5,7 +5,8 @@
 //! an unchecked leader ─ any message ─▶ follower: holds it back, and asks
 //!                     ─ its account, and what this follower has acknowledged ─▶ the message is handled, or never
 //! ```
-//! A check holds for one term and one connection. A candidate is checked if the membership has not recorded its incarnation.
+//! A check holds for one term and one connection. A candidate is checked if the membership has not recorded its incarnation,
+//! or if its log ends in a term that the voter has been in without getting an entry.
 //! Responses need no check, because their senders have checked this replica.
 //!
 //! Both messages have forms that every release knows. The account is a note in a `Removed`, which has no effect on a counted
@@ -112,6 +113,10 @@ fn is_from_leader(message: &Message) -> bool {
     message.scope() == Scope::Leader || matches!(message, Message::TimeoutNow)
 }
 
+fn is_from_candidate(message: &Message) -> bool {
+    matches!(message, Message::PreVote(_) | Message::RequestVote(_))
+}
+
 impl Group {
     /// The membership with the lineage and a joining witness's barrier, as the log stores it.
     pub(crate) fn stored_membership(&self) -> Membership {
@@ -183,9 +188,16 @@ impl Group {
         if is_from_leader(message) {
             return !self.has_passed(sender);
         }
-        matches!(message, Message::PreVote(_) | Message::RequestVote(_))
-            && self.membership.incarnations.get(&sender.node) != Some(&sender.incarnation)
-            && self.evidence(&self.account()).is_bound()
+        let (Message::PreVote(request) | Message::RequestVote(request)) = message else {
+            return false;
+        };
+        let is_recorded =
+            self.membership.incarnations.get(&sender.node) == Some(&sender.incarnation);
+        // This replica may have refused to follow that term's leader. Otherwise: 1. it elects a candidate that lacks its
+        // committed entries; 2. it does not follow, so that leader steps down; 3. the leader's empty entry wins the next election.
+        let has_skipped_term =
+            self.log.last_term() < request.last_term && request.last_term <= self.term();
+        (!is_recorded || has_skipped_term) && self.evidence(&self.account()).is_bound()
     }
 
     fn has_passed(&self, leader: Sender) -> bool {
@@ -306,22 +318,37 @@ impl Group {
         }
     }
 
+    fn relation(
+        &self,
+        own: &Account,
+        peer: Sender,
+        told: &Membership,
+        theirs: &Account,
+    ) -> Relation {
+        self.evidence(own).relation_to(&Evidence {
+            account: theirs,
+            given_up: None,
+            recorded: told.incarnations.clone().into_iter().collect(),
+            volume: (peer.node, peer.incarnation),
+        })
+    }
+
     fn on_account(&mut self, sender: Sender, mut told: Membership, applied: Index) {
         let (mut own, mut theirs) = (self.account(), told.take_account().unwrap_or_default());
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
-        let relation = self.evidence(&own).relation_to(&Evidence {
-            account: &theirs,
-            given_up: None,
-            recorded: told.incarnations.clone().into_iter().collect(),
-            volume: (sender.node, sender.incarnation),
-        });
-        let held = self.take_held(sender);
+        let relation = if self.awaits_election_beside(sender, &theirs) {
+            let (own, theirs) = (own.as_candidate_of(&theirs), theirs.as_candidate_of(&own));
+            self.relation(&own, sender, &told, &theirs)
+        } else {
+            self.relation(&own, sender, &told, &theirs)
+        };
+        let mut held = self.take_held(sender);
         // The survivors of a recovery count an outcast until they have removed it, but their leader sends it nothing.
         let is_led = self.is_rival(sender) || held.iter().any(|it| is_from_leader(&it.message));
         let is_member = is_led && told.counts(self.node, self.incarnation);
         match relation {
-            Relation::Same if self.has_contradicted(sender) => self.on_rival(sender, told),
+            Relation::Same if self.has_contradicted(sender, &theirs) => self.on_rival(sender, told),
             Relation::Same => {
                 self.forget_rival(sender.node);
                 if self.lacks_acknowledged(sender.term, &theirs) {
@@ -335,6 +362,11 @@ impl Group {
                 };
                 self.learn_commit(sender.node, &theirs);
                 self.on_removed(sender.node, sender.term, &told, applied, coverage);
+                // A candidate that lacks a committed entry cannot win within one history (Raft §5.4.1).
+                held.retain(|it| {
+                    !is_from_candidate(&it.message)
+                        || !theirs.as_candidate_of(&own).contradicts(&own)
+                });
                 if theirs.leads {
                     self.history.pending().passed = Some((sender, Some(theirs.lineage)));
                 }

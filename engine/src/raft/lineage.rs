@@ -137,9 +137,17 @@ impl Account {
         self.commit.0 >= index && mark.is_some() && self.lineage.mark_of(term) == mark
     }
 
+    /// This account with its whole log binding, if that log would win the other replica's vote (Raft §5.4.1).
+    pub(super) fn as_candidate_of(&self, other: &Self) -> Self {
+        Self {
+            leads: self.leads || self.last_term() > other.last_term(),
+            ..self.clone()
+        }
+    }
+
     /// Whether this log has another entry where the other replica has a committed one. A present leader has all committed
     /// entries (Raft §5.4), so its whole log counts.
-    fn contradicts(&self, other: &Self) -> bool {
+    pub(super) fn contradicts(&self, other: &Self) -> bool {
         let marks = other.lineage.marks.iter();
         let firsts = marks.map(|mark| (mark.first, mark.term));
         let committed = firsts.filter(|(first, _)| *first <= other.commit.0);
@@ -238,7 +246,7 @@ impl Evidence<'_> {
         if !clashes && !self.is_bound() {
             Relation::Same
         } else if !self.shares_founding_with(peer) {
-            if clashes || peer.is_bound() {
+            if clashes || peer.is_bound() || other.contradicts(own) {
                 Relation::Foreign
             } else {
                 Relation::Unproven

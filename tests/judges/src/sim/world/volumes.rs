@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Any number of nodes start without their volumes, and get them back in any order. | A second founding has no leader while it reaches an original volume. Afterwards, the original history serves on all nodes. |
 //! | One node starts on an earlier copy of its volume. | The original history serves on all nodes, without an operator. |
-//! | Last: any nodes get empty volumes, earlier copies or former volumes, at any time. | No replica with another history follows a leader. |
+//! | Last: any nodes get empty volumes, earlier copies or former volumes, at any time. | No replica with another history follows a leader. Elections end. |
 //!
 //! Raft's own invariants end with the first such fault. The checks of [`Ledger`] hold throughout.
 
@@ -25,6 +25,9 @@ use crate::sim::ledger::{Ledger, VolumeId};
 use crate::sim::machine::{Command, Value};
 use crate::sim::trace::Kind;
 use crate::sim::volume::Volume;
+
+/// The most terms that a log gains in a calm cluster within [`SETTLE_TICKS`].
+const MOST_CALM_TERMS: usize = 3;
 
 /// A volume that no node has, with its number.
 type Detached = (VolumeId, Volume);
@@ -70,6 +73,7 @@ impl World {
         }
         self.swap_at_random();
         self.check_followers();
+        self.check_elections();
     }
 
     fn start_without_volumes(&mut self, written: &BTreeMap<GroupId, Value>) {
@@ -320,6 +324,22 @@ impl World {
                 node.push(
                     group,
                     ShardInput::Join(group, wanted.clone(), Box::new(drop)),
+                );
+            }
+        }
+    }
+
+    /// No replica wins elections without end, whatever histories are left.
+    fn check_elections(&mut self) {
+        let mut last_terms = BTreeMap::<_, BTreeSet<_>>::new();
+        for _ in 0..SETTLE_TICKS / 10 {
+            self.pass_calmly(10);
+            for (at, status) in self.statuses().into_iter().flatten() {
+                let terms = last_terms.entry((at, status.group)).or_default();
+                terms.insert(status.seen.last.1);
+                assert!(
+                    terms.len() <= 1 + MOST_CALM_TERMS,
+                    "a calm group holds elections without end: {status:?}"
                 );
             }
         }

@@ -1,0 +1,299 @@
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::description::Description;
+use crate::raft::effects::Input;
+use crate::raft::lineage::{Account, Lineage, Mark};
+use crate::raft::membership::{Member, MemberRole};
+use crate::raft::message::{Envelope, Message};
+use crate::raft::{Identity, Limits, RoleName};
+use crate::traits::{GroupWrite, PeerAddress, StoredGroup};
+use crate::types::{GroupId, HardState};
+
+/// Far more ticks than an election or the expiry of a rival takes.
+const LONG_TICKS: u32 = 300;
+
+fn id(node: u32) -> NodeId {
+    NodeId::new(node).expect("not zero")
+}
+
+/// The volume of one of three voters. Each node's incarnation is its id.
+#[derive(Clone)]
+struct Volume {
+    stored: StoredGroup,
+    membership: Membership,
+}
+
+impl Volume {
+    /// A volume from before the group's first election.
+    fn blank() -> Self {
+        let voter = |node| {
+            let (host, role) = (format!("n{node}"), MemberRole::Voter);
+            let address = PeerAddress { host, port: 1 };
+            (id(node), Member { role, address })
+        };
+        let stored = StoredGroup {
+            group: GroupId(1),
+            meta: Bytes::new(),
+            hard_state: HardState::default(),
+            compacted: Default::default(),
+            terms: Vec::new(),
+        };
+        let membership = Membership::new((1..=3).map(voter).collect());
+        Self { stored, membership }.in_term(1)
+    }
+
+    /// A volume with the entries of term 1 up to `last`, all committed.
+    fn committed(last: u64) -> Self {
+        let mut volume = Self::blank().with_entries(1, last, 1);
+        volume.stored.hard_state.commit = Index(last);
+        volume.membership.index = Index(2);
+        volume.membership.incarnations = (1..=3).map(|node| (id(node), node.into())).collect();
+        let founding = Mark {
+            term: Term(1),
+            first: Index(1),
+            previous: Term::ZERO,
+            random: 7,
+        };
+        volume.membership = volume.membership.with_account(Account {
+            lineage: Lineage::default().continued(founding, Index::ZERO),
+            ..Account::default()
+        });
+        volume
+    }
+
+    /// Adds entries whose leader has left no mark.
+    fn with_entries(mut self, first: u64, last: u64, term: u64) -> Self {
+        let run = (Index(first), Index(last), Term(term));
+        self.stored.terms.push(run);
+        self.in_term(term)
+    }
+
+    fn in_term(mut self, term: u64) -> Self {
+        self.stored.hard_state.term = Term(term);
+        self
+    }
+
+    fn write(&mut self, write: &GroupWrite) {
+        let stored = &mut self.stored;
+        stored.hard_state = write.hard_state.unwrap_or(stored.hard_state);
+        if let Some(cut) = write.truncate_from {
+            stored.terms.retain_mut(|(first, last, _)| {
+                *last = cut.prev().min(*last);
+                *first < cut
+            });
+        }
+        for block in &write.blocks {
+            match stored.terms.last_mut().filter(|run| run.2 == block.term()) {
+                Some(run) => run.1 = block.last(),
+                None => stored
+                    .terms
+                    .push((block.first(), block.last(), block.term())),
+            }
+        }
+    }
+
+    fn read(&self, first: Index) -> Vec<Block> {
+        let run = self.stored.terms.iter().find(|run| first <= run.1);
+        let term = run.expect("the entry is stored").2;
+        vec![Block::encode(
+            first,
+            term,
+            &[(EntryKind::Noop, Bytes::new())],
+        )]
+    }
+}
+
+/// The nodes that run. Their disks and their network take no time.
+struct Cluster {
+    nodes: BTreeMap<NodeId, (Group, Volume)>,
+    limits: Limits,
+    /// The questions for accounts so far.
+    questions: usize,
+}
+
+impl Cluster {
+    fn new(pre_vote: bool) -> Self {
+        Self {
+            nodes: BTreeMap::new(),
+            limits: Limits {
+                pre_vote,
+                ..Limits::default()
+            },
+            questions: 0,
+        }
+    }
+
+    /// Node 3 elects node 1, and fails before it gets an entry. Node 2 then starts on the original volume.
+    fn after_rollback(pre_vote: bool, copy: &Volume, original: Volume) -> Self {
+        let mut cluster = Self::new(pre_vote);
+        cluster.start(1, copy.clone());
+        cluster.start(3, copy.clone());
+        cluster.elect(1, |it| !matches!(it.message, Message::AppendEntries { .. }));
+        cluster.stop(3);
+        cluster.start(2, original);
+        cluster.pass(LONG_TICKS);
+        cluster
+    }
+
+    fn start(&mut self, node: u32, volume: Volume) {
+        let own = Identity {
+            incarnation: node.into(),
+            ..Identity::new(id(node))
+        };
+        let description = Description::member(volume.membership.clone(), id(node));
+        let (stored, limits) = (&volume.stored, self.limits.clone());
+        let (applied, seed) = (stored.hard_state.commit, node.into());
+        let replica = Group::restore(own, stored, description, applied, limits, false, seed);
+        self.nodes.insert(id(node), (replica, volume));
+    }
+
+    fn stop(&mut self, node: u32) -> Volume {
+        let (replica, mut volume) = self.nodes.remove(&id(node)).expect("it runs");
+        volume.membership = replica.stored_membership();
+        for (peer, _) in self.nodes.values_mut() {
+            peer.step(Input::PeerDown(id(node)));
+        }
+        volume
+    }
+
+    fn replica(&mut self, node: u32) -> &mut Group {
+        &mut self.nodes.get_mut(&id(node)).expect("it runs").0
+    }
+
+    /// Only this node's clock runs, until it leads.
+    fn elect(&mut self, node: u32, arrives: fn(&Envelope) -> bool) {
+        for _ in 0..LONG_TICKS {
+            self.replica(node).step(Input::Tick);
+            self.settle(arrives);
+            if self.replica(node).role() == RoleName::Leader {
+                return;
+            }
+        }
+        panic!("node {node} is not elected");
+    }
+
+    fn pass(&mut self, ticks: u32) {
+        for _ in 0..ticks {
+            for (replica, _) in self.nodes.values_mut() {
+                replica.step(Input::Tick);
+            }
+            self.settle(|_| true);
+        }
+    }
+
+    fn settle(&mut self, arrives: fn(&Envelope) -> bool) {
+        let mut is_busy = true;
+        while std::mem::take(&mut is_busy) {
+            let mut sent = Vec::new();
+            for (replica, volume) in self.nodes.values_mut() {
+                let effects = replica.take_effects(&mut |first, _, _| Ok(volume.read(first)));
+                is_busy |= !effects.is_empty();
+                if let Some((number, write)) = effects.write {
+                    volume.write(&write);
+                    replica.step(Input::Durable(number));
+                }
+                sent.extend(effects.send.into_iter().chain(effects.send_when_durable));
+            }
+            for mut envelope in sent.into_iter().filter(arrives) {
+                envelope.incarnation = envelope.from.get().into();
+                let is_vote = matches!(envelope.message, Message::RequestVote(_));
+                self.questions += usize::from(is_vote && envelope.term == Term::ZERO);
+                if let Some((replica, _)) = self.nodes.get_mut(&envelope.to) {
+                    replica.step(Input::Message(envelope));
+                }
+            }
+        }
+    }
+
+    fn assert_no_election(&mut self, case: &str) {
+        let last = self.replica(1).log.last();
+        self.pass(LONG_TICKS);
+        assert_eq!(self.replica(1).log.last(), last, "{case}");
+    }
+}
+
+#[test]
+fn a_replica_that_lacks_committed_entries_is_not_elected_again() {
+    let unmarked = Volume::committed(10).with_entries(11, 30, 2);
+    for (case, copy) in [
+        ("a branch", Volume::committed(10)),
+        ("a second founding", Volume::blank()),
+        ("a branch that only an append shows", unmarked),
+    ] {
+        for pre_vote in [true, false] {
+            let case = format!("{case}, pre_vote={pre_vote}");
+            let mut cluster = Cluster::after_rollback(pre_vote, &copy, Volume::committed(20));
+            cluster.assert_no_election(&case);
+            for _ in 0..LONG_TICKS {
+                assert!(cluster.replica(2).is_in_conflict(), "{case}");
+                cluster.pass(1);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_voter_that_has_forgotten_its_rival_does_not_elect_it_again() {
+    let (copy, original) = (Volume::committed(10), Volume::committed(20));
+    let mut cluster = Cluster::after_rollback(true, &copy, original);
+    let restart = |cluster: &mut Cluster| {
+        for node in [1, 2] {
+            let volume = cluster.stop(node);
+            cluster.start(node, volume);
+        }
+    };
+    restart(&mut cluster);
+    cluster.elect(1, |_| true); // node 2 has not been in node 1's term yet
+    restart(&mut cluster);
+    cluster.assert_no_election("after a restart");
+}
+
+#[test]
+fn both_sides_of_an_uncommitted_branch_stay_rivals_until_the_original_history_leads() {
+    let (copy, original) = (Volume::committed(10), Volume::committed(20));
+    let mut cluster = Cluster::after_rollback(true, &copy, original.clone().in_term(2));
+    for _ in 0..LONG_TICKS {
+        assert_eq!(cluster.replica(1).rivals(), [id(2)]);
+        assert_eq!(cluster.replica(2).rivals(), [id(1)]);
+        cluster.pass(1);
+    }
+    cluster.start(3, original.in_term(2));
+    cluster.elect(2, |it| it.from != id(1));
+    cluster.pass(LONG_TICKS);
+    let commit = cluster.replica(2).log.commit();
+    for node in 1..=3 {
+        let replica = cluster.replica(node);
+        assert_eq!(replica.rivals(), [], "node {node}");
+        assert_eq!(replica.log.commit(), commit, "node {node}");
+        assert_eq!(replica.log.term(Index(20)), Some(Term(1)), "node {node}");
+    }
+}
+
+#[test]
+fn an_ordinary_election_asks_for_no_account() {
+    let ahead = Volume::committed(10).with_entries(11, 12, 2);
+    for (case, voter) in [
+        ("an equal log", ahead.clone()),
+        (
+            "a shorter log",
+            Volume::committed(10).with_entries(11, 11, 2),
+        ),
+        ("an absence during the last term", Volume::committed(10)),
+    ] {
+        let mut cluster = Cluster::new(true);
+        cluster.start(1, ahead.clone());
+        cluster.start(2, voter);
+        cluster.elect(1, |_| true);
+        assert_eq!(cluster.questions, 0, "{case}");
+    }
+}
+
+#[test]
+fn a_voter_that_has_missed_the_entries_of_its_term_elects_their_holder() {
+    let mut cluster = Cluster::new(true);
+    cluster.start(1, Volume::committed(10).with_entries(11, 12, 2));
+    cluster.start(2, Volume::committed(10).in_term(2));
+    cluster.elect(1, |_| true);
+    assert_eq!(cluster.replica(2).log.commit(), Index(13));
+}
