@@ -21,7 +21,7 @@ use super::World;
 use super::settle::SETTLE_TICKS;
 use crate::sim::client::Ask;
 use crate::sim::dice::Dice;
-use crate::sim::faults::Fault;
+use crate::sim::faults::{Fault, FaultSet};
 use crate::sim::machine::Command;
 use crate::sim::node::Node;
 
@@ -128,18 +128,7 @@ impl World {
         }
         let mut orphans = BTreeSet::new();
         for replicas in self.statuses() {
-            let is_led = |at: usize, term| {
-                leaders(&replicas).any(|(_, leader)| {
-                    leader.term == term
-                        && leader
-                            .membership
-                            .configuration()
-                            .contains(self.nodes[at].id)
-                })
-            };
-            let lone = replicas
-                .iter()
-                .filter(|(at, s)| s.is_resting && !is_led(*at, s.term));
+            let lone = self.orphans(&replicas);
             orphans.extend(lone.map(|(at, status)| (status.group, *at, status.term)));
         }
         let rests = self.rests.as_mut().expect("looked at above");
@@ -152,15 +141,69 @@ impl World {
         rests.orphans = orphans;
     }
 
+    /// The replicas that rest under a leader that does not lead them.
+    fn orphans<'a>(
+        &'a self,
+        replicas: &'a Replicas,
+    ) -> impl Iterator<Item = &'a (usize, GroupStatus)> {
+        let is_led = move |at: usize, term| {
+            leaders(replicas).any(|(_, leader)| {
+                let members = leader.membership.configuration();
+                leader.term == term && members.contains(self.nodes[at].id)
+            })
+        };
+        let replicas = replicas.iter();
+        replicas.filter(move |(at, status)| status.is_resting && !is_led(*at, status.term))
+    }
+
+    /// All leaders hand over to one node, which does not reach another one. Only their wake-up calls reach that node's followers.
+    fn hand_over_at_rest(&mut self) {
+        self.expect_rest();
+        let (successor, other) = (self.any_node(), self.any_node());
+        let (successor, other) = (self.nodes[successor].id, self.nodes[other].id);
+        if successor != other {
+            self.network
+                .cut
+                .extend([(successor, other), (other, successor)]);
+            self.end_connection(successor, other);
+        }
+        self.fault(Fault::Transfer, Some(successor), || {
+            format!("of all groups at rest, without a link to n{other}")
+        });
+        let is_lossy = |fault: &Fault| self.plan.faults.has(*fault);
+        let losses = [Fault::Drop, Fault::Delay, Fault::Duplicate].into_iter();
+        self.faults = FaultSet::of(&losses.filter(is_lossy).collect::<Vec<_>>());
+        for replicas in self.statuses() {
+            for (at, status) in leaders(&replicas) {
+                let transfer = ShardInput::TransferLeadership(status.group, successor);
+                self.nodes[*at].push(status.group, transfer);
+            }
+        }
+        for _ in 0..SILENCE_TICKS {
+            self.advance();
+        }
+        self.faults = FaultSet::of(&[]);
+        self.expect_soon("a lost wake-up", |world, replicas| {
+            world.orphans(replicas).next().is_none()
+        });
+        self.network.heal();
+        self.agree_anew();
+    }
+
+    fn expect_rest(&mut self) {
+        self.expect_soon("a settled group does not rest", |_, replicas| {
+            replicas.iter().all(|(_, status)| status.is_resting)
+        });
+    }
+
     /// The settled cluster rests, and meets outages while no client asks for anything.
     pub(super) fn disturb_rests(&mut self) {
         if self.rests.is_none() {
             return;
         }
+        self.hand_over_at_rest();
         for _ in 0..OUTAGES {
-            self.expect_soon("a settled group does not rest", |_, replicas| {
-                replicas.iter().all(|(_, status)| status.is_resting)
-            });
+            self.expect_rest();
             let at = self.any_node();
             let id = self.nodes[at].id;
             let fault =

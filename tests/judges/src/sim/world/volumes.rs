@@ -4,12 +4,14 @@
 //! |---|---|
 //! | Any number of nodes start without their volumes, and get them back in any order. | A second founding has no leader while it reaches an original volume. Afterwards, the original history serves on all nodes. |
 //! | One node starts on an earlier copy of its volume. | The original history serves on all nodes, without an operator. |
+//! | A majority starts on earlier copies, and elects a leader. Its other nodes fail at once, and the minority returns. | Elections end. |
 //! | Last: any nodes get empty volumes, earlier copies or former volumes, at any time. | No replica with another history follows a leader. Elections end. |
 //!
 //! Raft's own invariants end with the first such fault. The checks of [`Ledger`] hold throughout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use multiraft_engine::raft::RoleName;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::shard::{GroupStatus, ShardInput};
 use multiraft_engine::types::{GroupId, NodeId};
@@ -71,6 +73,9 @@ impl World {
             }
             written = self.converge(&written);
         }
+        if self.rng.random() {
+            self.interrupt_branch();
+        }
         self.swap_at_random();
         self.check_followers();
         self.check_elections();
@@ -129,6 +134,39 @@ impl World {
         self.converge(&BTreeMap::new());
         let (newer, _) = self.attach(at, copy);
         self.volumes().ledger.destroy(newer);
+    }
+
+    fn interrupt_branch(&mut self) {
+        let mut places: Vec<usize> = (0..self.nodes.len()).collect();
+        places.shuffle(&mut self.rng);
+        let (majority, minority) = places.split_at(places.len() / 2 + 1);
+        let copies: Vec<Detached> = majority.iter().map(|&at| self.copy_volume(at)).collect();
+        self.converge(&BTreeMap::new());
+        for &at in minority {
+            self.keep_down(at);
+        }
+        for (&at, copy) in majority.iter().zip(copies) {
+            let (newer, _) = self.attach(at, copy);
+            self.volumes().ledger.destroy(newer);
+        }
+        let leader = (0..SETTLE_TICKS).find_map(|_| {
+            self.advance_with_ledger();
+            let mut replicas = self.statuses().into_iter().flatten();
+            replicas.find_map(|(at, status)| (status.role == RoleName::Leader).then_some(at))
+        });
+        for &at in majority.iter().filter(|&&at| Some(at) != leader) {
+            self.keep_down(at);
+        }
+        for &at in minority {
+            self.nodes[at].restart_at = 0;
+        }
+        self.check_elections();
+        self.heal();
+    }
+
+    fn keep_down(&mut self, at: usize) {
+        self.crash(at);
+        self.nodes[at].restart_at = u64::MAX;
     }
 
     fn swap_at_random(&mut self) {
@@ -333,7 +371,9 @@ impl World {
     fn check_elections(&mut self) {
         let mut last_terms = BTreeMap::<_, BTreeSet<_>>::new();
         for _ in 0..SETTLE_TICKS / 10 {
-            self.pass_calmly(10);
+            for _ in 0..10 {
+                self.advance_with_ledger();
+            }
             for (at, status) in self.statuses().into_iter().flatten() {
                 let terms = last_terms.entry((at, status.group)).or_default();
                 terms.insert(status.seen.last.1);
