@@ -151,11 +151,18 @@ impl Group {
         self.is_rival(sender) && self.leader.is_none() && !theirs.leads
     }
 
-    /// Whether the sender is still in the term of its contradicting append, or would be elected by that term's entries.
+    /// Whether the sender is still in the term of its contradicting append, or would win this replica's vote with that log.
+    ///
+    /// Later entries do not end the conflict, unless the sender has committed as much as this replica. Otherwise: 1. two rivals
+    /// lead by turns; 2. each gives the other a later entry; 3. this replica elects them without end.
     pub(super) fn has_contradicted(&self, sender: Sender, theirs: &Account) -> bool {
-        let term = self.rival(sender).and_then(|rival| rival.contradicted_in);
-        term == Some(sender.term)
-            || (term == Some(theirs.last_term()) && self.awaits_election_beside(sender, theirs))
+        let Some(term) = self.rival(sender).and_then(|rival| rival.contradicted_in) else {
+            return false;
+        };
+        let is_behind = theirs.commit.0 < self.log.commit();
+        let has_same_log = theirs.last_term() == term || (theirs.last_term() > term && is_behind);
+        let would_win = !theirs.leads && self.log.last_term() < term;
+        term == sender.term || (has_same_log && would_win)
     }
 
     pub(super) fn on_rival(&mut self, sender: Sender, membership: Membership) {

@@ -142,7 +142,7 @@ impl Cluster {
             ..Identity::new(id(node))
         };
         let description = Description::member(volume.membership.clone(), id(node));
-        let (stored, limits) = (&volume.stored, self.limits.clone());
+        let (stored, limits) = (&volume.stored, self.limits);
         let (applied, seed) = (stored.hard_state.commit, node.into());
         let replica = Group::restore(own, stored, description, applied, limits, false, seed);
         self.nodes.insert(id(node), (replica, volume));
@@ -247,6 +247,20 @@ fn a_voter_that_has_forgotten_its_rival_does_not_elect_it_again() {
     cluster.elect(1, |_| true); // node 2 has not been in node 1's term yet
     restart(&mut cluster);
     cluster.assert_no_election("after a restart");
+}
+
+#[test]
+fn a_later_entry_does_not_end_a_conflict_that_only_an_append_shows() {
+    let copy = Volume::committed(10).with_entries(11, 30, 2);
+    let mut cluster = Cluster::after_rollback(true, &copy, Volume::committed(20));
+    cluster.start(3, copy);
+    cluster.elect(1, |it| {
+        it.to != id(2) && !matches!(it.message, Message::AppendEntries { .. })
+    });
+    cluster.stop(3);
+    let volume = cluster.stop(1);
+    cluster.start(1, volume);
+    cluster.assert_no_election("after another term");
 }
 
 #[test]
