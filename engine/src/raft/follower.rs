@@ -56,6 +56,9 @@ impl Group {
         if is_news && has_room && blocks.is_empty() && agreed == self.agreed {
             return; // only the commit index is new, and the leader knows the rest; or it asks again
         }
+        if self.would_lose_source(last) {
+            return; // it asks for the state at the next heartbeat
+        }
         if has_room {
             self.accept_up_to(from, last);
         } else {

@@ -20,6 +20,7 @@
 
 use super::conf_change::ConfChange;
 use super::effects::Snapshot;
+use super::membership::Configuration;
 use super::{Group, Role};
 use crate::shortage::is_shortage;
 use crate::traits::LogError;
@@ -83,6 +84,23 @@ impl Group {
     /// Whether this replica cannot apply what is committed.
     pub(super) fn is_stateless(&self) -> bool {
         self.log.is_halted() || self.log.has_pending_snapshot()
+    }
+
+    /// Whether an uncommitted change up to `last` makes this replica the only voter with data, although it has none.
+    ///
+    /// It acknowledges no such change. Otherwise: 1. it has lost its state, or was a witness until a moment ago; 2. the last voter
+    /// with the state is removed; 3. no leader can send it a snapshot.
+    pub(super) fn would_lose_source(&self, last: Index) -> bool {
+        let lacks_data =
+            self.log.is_state_missing() || self.configuration.witnesses.contains(&self.node);
+        let is_alone = |next: &Configuration| {
+            let mut with_data = next.voters.difference(&next.witnesses);
+            with_data.all(|&id| id == self.node)
+        };
+        lacks_data
+            && !is_alone(&self.configuration)
+            && (self.logged_configurations())
+                .any(|(index, next)| self.log.commit() < index && index <= last && is_alone(&next))
     }
 
     /// Whether this replica is to be elected without its state, for the others have had the time to.
