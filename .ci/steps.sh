@@ -10,6 +10,10 @@ third_tier=(
     a_rolling_upgrade_and_a_roll_back
     a_rolling_upgrade_from_a51012b
     a_rolling_upgrade_from_e2537ba
+    a_rolling_upgrade_from_9491041
+    etcd_members_of_a51012b
+    etcd_members_of_e2537ba
+    etcd_members_of_9491041
     tenants_come_and_go_during_a_rolling_upgrade
     # Longer runs of judges that the other tiers run too
     every_rule_holds_under_every_fault

@@ -214,6 +214,24 @@ fn etcd_members_of_9491041_are_upgraded_and_rolled_back() {
 }
 
 #[test]
+#[ignore = "needs Python 3.11 and the git history"]
+fn a_rolling_upgrade_from_ad395cf_keeps_writes_and_protects_its_volumes() {
+    passes_with("upgrade", &["ad395cf"]);
+}
+
+#[test]
+#[ignore = "needs Python 3.11 and the git history"]
+fn a_rolling_upgrade_from_ad395cf_with_a_directory_serves_tenants() {
+    passes_with("upgrade_directory", &["ad395cf"]);
+}
+
+#[test]
+#[ignore = "needs Python 3.11 and the git history"]
+fn etcd_members_of_ad395cf_are_upgraded_and_rolled_back() {
+    passes_with("etcd_upgrade", &["ad395cf"]);
+}
+
+#[test]
 #[ignore = "needs Python 3.11"]
 fn the_links_of_the_manual_resolve_and_its_settings_page_is_current() {
     passes("documents");

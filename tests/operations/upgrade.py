@@ -16,11 +16,11 @@ from json_calls import Endpoint
 from support import HERE, PROGRAM, REPOSITORY, SKIPPED, Node, attempt, cleanup, main, metric, run, skip, until
 
 GROUPS = ["orders", "bills"]
-RELEASE = sys.argv[4] if len(sys.argv) > 4 else "e2537ba"
+RELEASE = sys.argv[4] if len(sys.argv) > 4 else "ad395cf"
 # The puts take most of the processor time. The release whose store is migrated gets the higher rate.
 WRITE_PAUSE_SECONDS = 0.02 if RELEASE == "09a7341" else 0.1
 # The groups of a controller. These ids all prefer node 1, which this version finds too many.
-FOUNDED = {"e2537ba": range(102, 138, 3), "9491041": range(102, 114, 3)}.get(RELEASE, ())
+FOUNDED = {"09a7341": (), "a51012b": (), "e2537ba": range(102, 138, 3)}.get(RELEASE, range(102, 114, 3))
 # A preferred leader requests its leadership after ten seconds.
 STABLE_SECONDS = 15
 
@@ -197,7 +197,7 @@ def test(older):
     roll(PROGRAM, three)
     if FOUNDED:
         check_repeated_bootstrap(nodes)
-    if RELEASE == "9491041":
+    if RELEASE in ("9491041", "ad395cf"):
         with pause:
             check_start_without_volumes(nodes)
             check_data(nodes, writers)
