@@ -1,9 +1,24 @@
 #!/usr/bin/env python3
-"""Members of `multiraft etcd` are upgraded one by one, and one is rolled back. The arguments are those of upgrade.py."""
+"""Members of `multiraft etcd` are upgraded one by one under load. One is rolled back, and one of each version is replaced.
+
+The arguments are those of upgrade.py.
+"""
 
 from etcd_members import Member
-from support import PROGRAM, REPOSITORY, main, run, shell_blocks
-from upgrade import RELEASE, previous
+from support import PROGRAM, REPOSITORY, Node, main, run, shell_blocks
+from upgrade import previous
+from upgrade_load import RELEASE, Writer
+from upgrade_members import check, replace_etcd_member
+
+
+class EtcdNode(Member):
+    """A member that also takes the commands of a node."""
+
+    ask, status = Node.ask, Node.status
+
+    def __init__(self, number):
+        super().__init__("multiraft", number)
+        self.id, self.api = number, f"127.0.0.1:{self.port}"
 
 
 def certificates(member):
@@ -11,7 +26,7 @@ def certificates(member):
 
 
 def test(older):
-    cluster, written = [Member("multiraft", number) for number in (1, 2, 3)], []
+    cluster, written = [EtcdNode(number) for number in (1, 2, 3)], []
 
     def switch(member, program):
         member.program = program
@@ -26,7 +41,8 @@ def test(older):
         member.start(cluster)
     for member in cluster:
         member.client.put("first", "v")
-    first = cluster[0]
+    first, second, third = cluster
+    writers = [Writer(member, "1") for member in cluster]
     (certificate,) = certificates(first)
     first.kill()
     switch(first, PROGRAM)
@@ -44,6 +60,10 @@ def test(older):
         member.kill()
         switch(member, PROGRAM)
         assert sorted(path.name for path in member.data.iterdir()) == ["fixtures", "member"]
+        if member is second:
+            replace_etcd_member(cluster, third, second)
+            replace_etcd_member(cluster, first, third)
+    check(cluster, writers)
     first.process.terminate()
     assert first.ends("stopping") == 0
     assert certificates(first) == {certificate}

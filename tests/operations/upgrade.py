@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A rolling upgrade and roll-back under load.
+"""A rolling upgrade and roll-back under load. Members change while the versions are mixed.
 
 Usage: upgrade.py PROGRAM BASE-PORT [CACHE [RELEASE]]. `build-previous` provides the release's program.
 """
@@ -7,25 +7,22 @@ Usage: upgrade.py PROGRAM BASE-PORT [CACHE [RELEASE]]. `build-previous` provides
 import itertools
 import shutil
 import sys
-import threading
 import time
 from pathlib import Path
 
 from etcd import call
 from json_calls import Endpoint
-from support import HERE, PROGRAM, REPOSITORY, SKIPPED, Node, attempt, cleanup, main, metric, run, skip, until
+from support import HERE, PROGRAM, REPOSITORY, SKIPPED, Node, attempt, main, metric, run, skip, until
+from upgrade_load import GROUPS, RELEASE, Writer, check_data, pause, progress
+from upgrade_members import change_by_hand, wipe
 
-GROUPS = ["orders", "bills"]
-RELEASE = sys.argv[4] if len(sys.argv) > 4 else "ad395cf"
-# The puts take most of the processor time. The release whose store is migrated gets the higher rate.
-WRITE_PAUSE_SECONDS = 0.02 if RELEASE == "09a7341" else 0.1
 # The groups of a controller. These ids all prefer node 1, which this version finds too many.
 FOUNDED = {"09a7341": (), "a51012b": (), "e2537ba": range(102, 138, 3)}.get(RELEASE, range(102, 114, 3))
 # A preferred leader requests its leadership after ten seconds.
 STABLE_SECONDS = 15
-
-# The writers wait while this is held.
-pause = threading.Lock()
+SECRET = "--cluster-secret-file", "secret"
+# Whether the release rejoins after a wipe, and tells a wiped peer to do so.
+HEALS = RELEASE not in ("09a7341", "a51012b", "e2537ba")
 
 
 def previous():
@@ -35,41 +32,6 @@ def previous():
         skip(f"this checkout lacks release {RELEASE}: fetch the history, or set MULTIRAFT_PREVIOUS_{RELEASE} to its program")
     assert built.returncode == 0, built.stderr
     return built.stdout.strip()
-
-
-class Writer(threading.Thread):
-    """Puts new keys into one group through one node."""
-
-    def __init__(self, node, group):
-        super().__init__(daemon=True)
-        self.node, self.group, self.acknowledged, self.ended = node, group, [], threading.Event()
-        cleanup.callback(self.ended.set)
-        self.start()
-
-    def run(self):
-        for number in itertools.count():
-            if self.ended.wait(WRITE_PAUSE_SECONDS):
-                return
-            with pause:
-                key, value = f"{self.node.id}/{number}", f"{self.group} {number}"
-            try:
-                call(self.node, self.group, "KV/Put", (1, key), (2, value))
-            except OSError:
-                continue
-            self.acknowledged.append(f"{key}\t{value}")
-
-
-def progress(writers):
-    for writer, before in [(writer, len(writer.acknowledged)) for writer in writers]:
-        until(f"node {writer.node.id} takes writes", lambda: len(writer.acknowledged) >= before + 5)
-
-
-def check_data(nodes, writers):
-    for node, group in itertools.product(nodes, GROUPS):
-        promised = {line for writer in writers if writer.group == group for line in list(writer.acknowledged)}
-        found = until("the node answers", lambda: node.ask("kv", "get", "--group", group))
-        lost = promised - set(found.splitlines())
-        assert not lost, f"node {node.id} has lost {sorted(lost)}"
 
 
 def lead_and_send_snapshot(leader, follower, writers):
@@ -94,9 +56,9 @@ def version(node):
     return status["version"], status.get("peerProtocol"), status.get("commandFormat", 1)
 
 
-def bootstrap(nodes, called=None):
+def bootstrap(nodes, called=None, groups=FOUNDED):
     members = [(2, [(1, node.id), (2, "127.0.0.1"), (3, node.port + 1), (4, 1)]) for node in nodes]
-    for group, node in itertools.product(FOUNDED, called or nodes):
+    for group, node in itertools.product(groups, called or nodes):
         call(node, str(group), "atomix.multiraft.v1.Node/Bootstrap", (1, [(1, group), *members]))
 
 
@@ -158,7 +120,7 @@ def check_start_without_volumes(nodes):
 
 def test(older):
     Path("secret").write_text("the secret of this cluster")
-    nodes = [Node(n, "--cluster-secret-file", "secret").start(older) for n in (1, 2, 3)]
+    nodes = [Node(n, *SECRET).start(older) for n in (1, 2, 3)]
     one, two, three = nodes
     for group in GROUPS:
         run(older, "group", "create", group, "--endpoint", ",".join(node.api for node in nodes))
@@ -181,10 +143,18 @@ def test(older):
             until(verdict, lambda: verdict in node.ask("cluster", "version"))
             print(f"node {node.id} runs {version(node)}: {verdict}")
 
+    def heal(node, leader):
+        wipe(node, leader, lambda groups: bootstrap(nodes, [node], groups))
+        check_data(nodes, writers)
+
     roll(PROGRAM, one)
     for leader, follower in [(one, two), (two, one)]:
         until(f"node {leader.id} sends a snapshot", lambda: lead_and_send_snapshot(leader, follower, writers))
         check_data(nodes, writers)
+    if HEALS:
+        heal(one, leader=two)
+        heal(three, leader=one)
+    change_by_hand(nodes, [Node(4, *SECRET).start(PROGRAM), Node(5, *SECRET).start(older)], writers)
     # A group takes up a new command format with its last member, and then has no way back.
     rest = [two, three] if version(one)[2] == version(two)[2] else [two]
     roll(PROGRAM, *rest)
@@ -194,6 +164,9 @@ def test(older):
         if RELEASE == "e2537ba":
             with pause:
                 await_stable_leaders(node)
+    if not HEALS:
+        # The upgraded peer tells the wiped node to rejoin.
+        heal(two, leader=three)
     roll(PROGRAM, three)
     if FOUNDED:
         check_repeated_bootstrap(nodes)

@@ -5,7 +5,9 @@ import json
 
 from json_calls import Endpoint, b64
 from support import PROGRAM, Node, main, run, until
-from upgrade import GROUPS, Writer, check_data, previous, progress
+from upgrade import previous
+from upgrade_load import GROUPS, Writer, check_data, progress
+from upgrade_members import change_by_planner, readmit
 
 
 def order(node, *verb):
@@ -54,14 +56,18 @@ def test(older):
         three.start(program)
         progress(writers)
 
-    # The directory has an old leader at the first stage, and only new voters at the second.
-    for upgraded, entries in ([three], [three, one]), ([two, one], [one, four]), ([four], [four]):
-        for node in upgraded:
-            node.stop()
-            node.start(PROGRAM)
-            progress(writers)
+    # The directory has an old leader at the first stage, and only new voters at the third.
+    for node, entries in (three, [three, one]), (one, []), (two, [one, four]), (four, [four]):
+        node.stop()
+        node.start(PROGRAM)
+        progress(writers)
         for entry in entries:
             life_of_a_tenant(nodes, entry)
+        if node is one:
+            change_by_planner(nodes, writers)
+        elif node is two:
+            # A node refuses to join for some seconds after it has learnt of a recovery. This stage has used that time.
+            readmit(one, [three, four])
         check_data(nodes, writers)
     print(sum(len(writer.acknowledged) for writer in writers), "writes were acknowledged")
 
