@@ -92,6 +92,9 @@ impl<P, R> Replica<P, R> {
             return;
         };
         self.handed_out = end;
+        if !self.is_witness && blocks.iter().any(Block::is_headers_only) {
+            return self.give_up_state(turn);
+        }
         if blocks.iter().any(Block::has_conf_change) {
             self.changing().due.extend(changes(&blocks));
             turn.changing.insert(self.group); // also with none that decodes: what is held has to go on

@@ -166,6 +166,16 @@ impl<P, R> Replica<P, R> {
         self.stop_serving(turn, error);
     }
 
+    /// A member with data was removed and is a witness now, before its replica was gone. Its leader sends it no payloads.
+    /// Otherwise: 1. it applies the entries before that change without their commands; 2. it serves a wrong state.
+    pub(super) fn give_up_state(&mut self, turn: &mut Turn<P, R>) {
+        self.changing().held = None;
+        self.step(turn, Input::StateLost(None));
+        let error = GroupError::Damaged("it is a witness now, which has no data".to_owned());
+        self.stop_serving(turn, error);
+        turn.out.wants_turn = true;
+    }
+
     /// The log cannot give an entry back.
     pub(super) fn on_unreadable(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let group = self.group;

@@ -32,6 +32,8 @@ pub(super) struct Removing {
     rejoin: Option<Rejoin>,
     /// What is kept of it.
     kept: (HardState, Membership),
+    /// It was quarantined, so it may have promised more than is kept, and may have a state without a term.
+    was_lost: bool,
     /// The log has forgotten it.
     is_durable: bool,
     /// Work on its snapshots that has not ended yet.
@@ -52,7 +54,7 @@ impl Removing {
     /// Whether there is anything that must not be forgotten.
     fn has_promised(&self) -> bool {
         let (hard_state, membership) = &self.kept;
-        hard_state.term > Term::ZERO || membership.index > Index::ZERO
+        hard_state.term > Term::ZERO || membership.index > Index::ZERO || self.was_lost
     }
 }
 
@@ -152,6 +154,9 @@ impl<P, R> Shard<P, R> {
 
     /// A snapshot came of a group that is not here: away with it.
     pub(super) fn forget_snapshot(&mut self, group: GroupId) {
+        if self.removing.get(&group).is_some_and(|it| !it.is_durable) {
+            return; // a crash would bring back a replica that needs its files, and the removal deletes them all
+        }
         self.forgetting.entry(group).or_default().count += 1;
         let forget = SnapshotTask::Forget(group);
         self.turn.out.snapshot_tasks.push(forget);
@@ -203,6 +208,7 @@ impl<P, R> Shard<P, R> {
         if replica.rejoins_as().is_none() {
             replica.tell_removal(&mut self.turn, &membership);
         }
+        let was_lost = replica.raft.is_lost();
         let works = replica.snapshots.works();
         let rejoin = replica.take_rejoin();
         let leavers = std::mem::take(&mut replica.changing().leavers);
@@ -213,6 +219,7 @@ impl<P, R> Shard<P, R> {
             leavers,
             rejoin,
             kept: (hard_state, membership),
+            was_lost,
             is_durable: false,
             works,
             is_stuck: false,
@@ -309,7 +316,10 @@ impl<P, R> Shard<P, R> {
             return;
         };
         let is_asked = matches!(envelope.message, Message::AmIMember);
-        if is_asked && !membership.configuration().contains(envelope.from) {
+        // A replica that has given up its join leaves its caller's list of members, which no entry has made.
+        let members = &membership.members;
+        let is_hearsay = members.len() > 1 && members.contains_key(&self.turn.config.node);
+        if is_asked && !is_hearsay && !membership.configuration().contains(envelope.from) {
             let removed = Message::Removed {
                 membership: Arc::clone(membership),
                 applied: membership.index,

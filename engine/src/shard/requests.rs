@@ -211,6 +211,14 @@ impl<P, R> Replica<P, R> {
         turn.out.reads.push((waiter, Err(error)));
     }
 
+    /// A replica that has become a witness has no state for the reads that wait in it.
+    pub(super) fn refuse_reads_as_witness(&mut self, turn: &mut Turn<P, R>) {
+        if let Some(members) = self.data_elsewhere() {
+            let refusal = |reader| (reader, Err(ReadError::Witness(members.clone())));
+            turn.out.reads.extend(self.take_readers().map(refusal));
+        }
+    }
+
     /// All reads that have arrived are one question to the leader. On a fast link they wait for the open question first.
     pub(super) fn start_reads(&mut self, turn: &mut Turn<P, R>) {
         if self.arrived.is_empty() || !self.overlap.admits(self.questions.len()) {

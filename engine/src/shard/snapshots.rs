@@ -340,6 +340,11 @@ impl<P, R> Replica<P, R> {
         let Some(term) = self.raft.log().term(index).filter(|_| is_new) else {
             return;
         };
+        // A state that applies its log again is behind the membership. Otherwise: 1. its snapshot names a later membership;
+        // 2. a peer installs it, and votes and campaigns by a change that its log lacks.
+        if index < self.raft.membership().index {
+            return;
+        }
         self.snapshots.is_making = true;
         self.snapshots.bytes = 0;
         let membership = self.raft.membership().clone();
@@ -499,8 +504,8 @@ impl<P, R> Replica<P, R> {
     /// A message of a peer. One with a snapshot but without its file is for a witness only: it would
     /// empty everybody else.
     pub(super) fn on_message(&mut self, turn: &mut Turn<P, R>, envelope: Envelope) {
-        if matches!(envelope.message, Message::InstallSnapshot { .. }) {
-            if self.is_witness {
+        if let Message::InstallSnapshot { snapshot } = &envelope.message {
+            if self.is_witness || self.becomes_witness_by(snapshot) {
                 self.on_snapshot_received(turn, envelope);
             } else {
                 let group = self.group;
@@ -515,6 +520,14 @@ impl<P, R> Replica<P, R> {
             let bytes = envelope.message.payload_bytes();
             self.pace(turn, Input::Message(envelope), bytes);
         }
+    }
+
+    /// Whether the group has removed this member with data, and has added it again as a witness. Its leader sends no file
+    /// any more, so the replica would otherwise never catch up.
+    fn becomes_witness_by(&self, snapshot: &Snapshot) -> bool {
+        let witnesses = snapshot.membership.configuration().witnesses;
+        snapshot.membership.index > self.raft.membership().index
+            && witnesses.contains(&self.raft.node())
     }
 
     /// A leader's snapshot may bring another membership: watchers are told.
@@ -543,6 +556,7 @@ impl<P, R> Replica<P, R> {
         write: &mut GroupWrite,
     ) {
         self.follow_role();
+        self.refuse_reads_as_witness(turn);
         self.changing().held = None;
         self.changing().due.clear();
         let later = self
