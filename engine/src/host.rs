@@ -46,7 +46,6 @@ pub use self::timeline::{Stage, Timeline};
 use self::turns::Turns;
 use crate::budget::Budget;
 use crate::config::Config;
-use crate::description::{Description, Standing};
 use crate::error::{ChangeMembershipError, ReadError, StartError};
 use crate::events::{EventSink, GroupEvent};
 use crate::leading::Leading;
@@ -55,12 +54,12 @@ use crate::metrics::Metrics;
 use crate::raft::conf_change::ConfChange;
 use crate::raft::membership::Membership;
 use crate::shard::{Fetch, PeerBudget, Shard, ShardInput, Supervision, TurnEffects, Uncounted};
-use crate::snapshot::{SnapshotStore, forget};
-use crate::start::{forget_left, load};
+use crate::snapshot::SnapshotStore;
+use crate::start::Start;
 use crate::state_machine::{GroupError, StateMachine};
 use crate::task_queue::TaskQueue;
 use crate::traits::{
-    ConnectionKind, ConnectionState, Log, LogError, PeerAddress, StoredGroup, Transport, Unsent,
+    ConnectionKind, ConnectionState, Log, LogError, PeerAddress, Transport, Unsent,
 };
 use crate::types::{GroupId, Index, Moment, NodeId};
 
@@ -208,32 +207,14 @@ impl<M: StateMachine> Host<M> {
             config,
             parts,
         });
-        let new_shard = |id: u32| {
-            let log = Arc::clone(&inner.parts.log);
-            let seed = seed.wrapping_add(u64::from(id) << 40);
-            let keeps_state = inner.parts.machine.keeps_state();
-            let machine = Arc::clone(&inner.parts.machine);
-            let decoder = Arc::clone(&machine);
-            Shard::new(id, inner.config.clone(), log, keeps_state, seed)
-                .with_upkeep(move |command| decoder.is_upkeep(command))
-                .with_uncounted(uncounted)
-                .with_snapshot_bytes(move |group| machine.snapshot_bytes(group))
-                .with_peer_budget(Arc::clone(&inner.peer_budget))
+        let start = Start {
+            config: &inner.config,
+            log: &inner.parts.log,
+            machine: &inner.parts.machine,
+            snapshots: &*inner.parts.snapshots,
         };
-        let mut shards: Vec<_> = (0..inner.config.shards).map(new_shard).collect();
-        for shard in &mut shards {
-            shard.supervise(Arc::clone(&inner.supervision));
-        }
-        Shard::form_node(&mut shards);
-        let stored_groups = inner.parts.log.take_stored_groups();
-        let known: BTreeSet<GroupId> = stored_groups.iter().map(|stored| stored.group).collect();
-        let snapshots = inner.parts.snapshots.newest().into_iter();
-        for (group, _) in snapshots.filter(|(group, _)| !known.contains(group)) {
-            forget(&*inner.parts.snapshots, group);
-        }
-        for stored in stored_groups {
-            inner.restore(&stored, &mut shards[inner.shard_of(stored.group)])?;
-        }
+        let mut shards = start.new_shards(seed, uncounted, &inner.peer_budget, &inner.supervision);
+        start.restore_groups(&mut shards, |group| inner.shard_of(group))?;
         let observer = Arc::new(Observer(Arc::downgrade(&inner)));
         inner.parts.log.set_observer(observer.clone());
         let host = Self {
@@ -453,27 +434,6 @@ impl<M: StateMachine> Inner<M> {
                 tracing::debug!("an input for all shards while stopping");
             }
         }
-    }
-
-    /// Gives a shard a group of its log; the state machine is restored from the snapshot with which
-    /// the log begins if it has not come that far.
-    fn restore(
-        &self,
-        stored: &StoredGroup,
-        shard: &mut Shard<Proposal<M>, Read>,
-    ) -> Result<(), StartError> {
-        let group = stored.group;
-        let description = Description::decode(&stored.meta)
-            .map_err(|source| StartError::Membership { group, source })?;
-        let (machine, snapshots) = (&*self.parts.machine, &*self.parts.snapshots);
-        if description.standing == Standing::Left {
-            forget_left(group, machine, snapshots)?;
-            shard.restore_left(stored, description.membership);
-            return Ok(());
-        }
-        let loaded = load(stored, description, machine, snapshots)?;
-        shard.restore(stored, loaded);
-        Ok(())
     }
 
     /// In this order: the log first, so that what is sent is at least on its way to the disk; then watchers, and clients

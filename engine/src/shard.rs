@@ -31,6 +31,9 @@ mod replicas;
 mod requests;
 mod retention;
 mod run_queue;
+#[cfg(feature = "scenarios")]
+#[doc(hidden)]
+pub mod scenarios;
 mod silence;
 mod snapshots;
 mod spread;
@@ -218,6 +221,8 @@ impl<P, R> Shard<P, R> {
         };
         let is_witness = description.is_witness;
         let raft = Group::restore(own, stored, description, applied, limits, first, seed);
+        #[cfg(feature = "scenarios")]
+        turn.observe(|observer| observer.on_created(&raft));
         let is_missing = raft.log().is_state_missing();
         let mut replica = Replica::new(group, raft, newest);
         replica.is_witness = is_witness;

@@ -1,13 +1,91 @@
 //! What a group starts from, besides its log: its state machine and its snapshots.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::config::Config;
 use crate::description::{Description, Standing};
 use crate::error::StartError;
 use crate::raft::effects::Snapshot;
-use crate::shard::Loaded;
+use crate::shard::{Loaded, PeerBudget, Shard, Supervision, Uncounted};
 use crate::snapshot::{SnapshotStore, forget, restore};
 use crate::state_machine::{StateError, StateMachine};
-use crate::traits::StoredGroup;
+use crate::traits::{Log, StoredGroup};
 use crate::types::{GroupId, Index, Term};
+
+/// What the shards of a node start from.
+pub(crate) struct Start<'a, M> {
+    pub config: &'a Config,
+    pub log: &'a Arc<dyn Log>,
+    pub machine: &'a Arc<M>,
+    pub snapshots: &'a dyn SnapshotStore,
+}
+
+impl<M: StateMachine> Start<'_, M> {
+    /// The node's shards, without groups.
+    pub fn new_shards<P, R>(
+        &self,
+        seed: u64,
+        uncounted: Uncounted,
+        peer_budget: &Arc<PeerBudget>,
+        supervision: &Arc<Supervision>,
+    ) -> Vec<Shard<P, R>> {
+        let new_shard = |id: u32| {
+            let log = Arc::clone(self.log);
+            let seed = seed.wrapping_add(u64::from(id) << 40);
+            let keeps_state = self.machine.keeps_state();
+            let machine = Arc::clone(self.machine);
+            let decoder = Arc::clone(&machine);
+            Shard::new(id, self.config.clone(), log, keeps_state, seed)
+                .with_upkeep(move |command| decoder.is_upkeep(command))
+                .with_uncounted(uncounted)
+                .with_snapshot_bytes(move |group| machine.snapshot_bytes(group))
+                .with_peer_budget(Arc::clone(peer_budget))
+        };
+        let mut shards: Vec<_> = (0..self.config.shards).map(new_shard).collect();
+        for shard in &mut shards {
+            shard.supervise(Arc::clone(supervision));
+        }
+        Shard::form_node(&mut shards);
+        shards
+    }
+
+    /// Gives each group of the log to its shard, and deletes the snapshots of all other groups.
+    pub fn restore_groups<P, R>(
+        &self,
+        shards: &mut [Shard<P, R>],
+        shard_of: impl Fn(GroupId) -> usize,
+    ) -> Result<(), StartError> {
+        let stored_groups = self.log.take_stored_groups();
+        let known: BTreeSet<GroupId> = stored_groups.iter().map(|stored| stored.group).collect();
+        let snapshots = self.snapshots.newest().into_iter();
+        for (group, _) in snapshots.filter(|(group, _)| !known.contains(group)) {
+            forget(self.snapshots, group);
+        }
+        for stored in stored_groups {
+            self.restore_group(&stored, &mut shards[shard_of(stored.group)])?;
+        }
+        Ok(())
+    }
+
+    fn restore_group<P, R>(
+        &self,
+        stored: &StoredGroup,
+        shard: &mut Shard<P, R>,
+    ) -> Result<(), StartError> {
+        let group = stored.group;
+        let description = Description::decode(&stored.meta)
+            .map_err(|source| StartError::Membership { group, source })?;
+        if description.standing == Standing::Left {
+            forget_left(group, &**self.machine, self.snapshots)?;
+            shard.restore_left(stored, description.membership);
+            return Ok(());
+        }
+        let loaded = load(stored, description, &**self.machine, self.snapshots)?;
+        shard.restore(stored, loaded);
+        Ok(())
+    }
+}
 
 /// Gathers what is known of a group besides its log. A state machine that ends before the log begins,
 /// because a crash came between the log's restart and the taking over of a snapshot, or before its

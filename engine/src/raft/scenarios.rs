@@ -1,7 +1,6 @@
 //! Controls that only scenarios have over a replica. A node is built without them.
 
 use super::effects::ProposalOutcome;
-use super::membership::Membership;
 use super::quorum::joint_index;
 use super::read_index::ReadMode;
 use super::{Group, Role};
@@ -72,28 +71,10 @@ impl Group {
         self.election_elapsed
     }
 
-    /// The membership with the lineage, as a shard stores it.
-    #[doc(hidden)]
-    pub fn membership_to_store(&self) -> Membership {
-        self.stored_membership()
-    }
-
     /// The term and vote that a shard keeps of a deleted replica.
     #[doc(hidden)]
     pub fn state_to_keep(&self) -> HardState {
         self.lasting_state()
-    }
-
-    /// Whether the lineage has changed since the last call, and must be stored with this turn's write.
-    #[doc(hidden)]
-    pub fn take_changed_lineage(&mut self) -> bool {
-        self.take_unsaved()
-    }
-
-    /// The membership by which a shard deletes this uncounted replica now.
-    #[doc(hidden)]
-    pub fn uncounted_by(&self) -> Option<&Membership> {
-        self.place_to_rejoin().and(self.disowned_by())
     }
 
     /// The configuration by which a peer has told this replica that another incarnation is the member.
@@ -121,16 +102,10 @@ impl Group {
         Some((farewell.newest().index, farewell.told.len()))
     }
 
-    /// Stops the replica as a shard stops an outcast before its export.
+    /// Whether the shard has stopped the replica for its export. Its whole log then counts as committed.
     #[doc(hidden)]
-    pub fn stop_as_outcast(&mut self) {
-        self.stop_for_good();
-    }
-
-    /// Whether a shard exports this dismissed replica before it deletes it.
-    #[doc(hidden)]
-    pub fn needs_export(&self) -> bool {
-        self.may_hold_last_copy()
+    pub fn is_set_aside(&self) -> bool {
+        self.life.farewell().is_some_and(|told| told.is_final)
     }
 
     /// The mistake of the paper's Figure 8: a leader commits what a quorum holds, whatever the entry's term.

@@ -177,6 +177,8 @@ impl<P, R> Replica<P, R> {
             self.raft.step(Input::Tick);
         }
         self.raft.heed_silence(&turn.silence.silent, &Input::Tick);
+        #[cfg(feature = "scenarios")]
+        turn.observe(|observer| observer.after_input(&mut self.raft));
         self.check_invariants(turn);
         self.maybe_refill_again(turn);
         if let Some(held) = &mut self.held {

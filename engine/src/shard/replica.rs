@@ -128,7 +128,11 @@ impl<P, R> Replica<P, R> {
         self.raft.set_time(turn.now);
         self.raft.set_room(turn.room_of(self.group));
         self.raft.heed_silence(&turn.silence.silent, &input);
+        #[cfg(feature = "scenarios")]
+        turn.observe(|observer| observer.before_input(&self.raft, &input));
         self.raft.step(input);
+        #[cfg(feature = "scenarios")]
+        turn.observe(|observer| observer.after_input(&mut self.raft));
         self.check_invariants(turn);
     }
 
@@ -177,6 +181,8 @@ impl<P, R> Replica<P, R> {
         self.start_reads(turn);
         self.note_rollback(turn);
         let mut effects = self.take_effects(turn);
+        #[cfg(feature = "scenarios")]
+        turn.observe(|observer| observer.on_effects(&self.raft, &effects));
         let is_unsaved = self.raft.take_unsaved();
         let meta = is_unsaved.then(|| self.description().encode_rejoining(self.rejoins_as()));
         if let Some((number, mut write)) = effects.write.take() {

@@ -74,6 +74,8 @@ pub(super) struct Turn<P, R> {
     pub successors: BTreeMap<NodeId, u64>,
     /// A simulator runs the shard.
     pub checks_invariants: bool,
+    #[cfg(feature = "scenarios")]
+    pub observer: Option<Arc<dyn super::scenarios::Observer>>,
     /// Of proposals in the groups led here.
     pub uncommitted_bytes: usize,
     /// Entries that are being read from the log.
@@ -134,6 +136,8 @@ impl<P, R> Turn<P, R> {
             uncounted: Uncounted::Rejoins,
             successors: BTreeMap::new(),
             checks_invariants: false,
+            #[cfg(feature = "scenarios")]
+            observer: None,
             uncommitted_bytes: 0,
             fetches: Fetches::new(shard, config.share_of(config.fetch_bytes)),
             applying: Applying::new(config.share_of(config.apply_bytes)),

@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use multiraft_judges::caught::caught;
-use multiraft_judges::fuzz::search::{Inputs, Search, Share};
+use multiraft_judges::fuzz::search::{Finding, Inputs, Search, Share};
 use multiraft_judges::scenario;
 use multiraft_judges_scenarios::judge::{Rule, Situation};
 use multiraft_judges_scenarios::search::{self as schedules, Guidance};
@@ -74,17 +74,64 @@ fn a_short_search_reaches_each_situation_and_breaks_no_rule() {
 
 /// The search gets no hint: its leaders only lack the rule of Raft §5.4.2.
 #[test]
-fn the_search_finds_figure_8_and_explains_it_on_two_screens() {
+fn the_search_finds_figure_8() {
     let mut search = schedules::Search::new(1).with_commit_by_counting();
     let mut findings = (0..20_000).filter_map(|_| search.run(Guidance::States).err());
-    // Behind a removal, the same bug breaks the rule of commits first.
-    let finding = findings.find(|it| it.violation.rule != Rule::Commit);
-    let finding = finding.expect("no finding").shrunk();
+    // Behind a removal or in a recovery, the same bug can break another rule first.
+    assert!(findings.any(|it| it.violation.rule == Rule::LeaderCompleteness));
+}
+
+/// The paper's Figure 8, with a node and some steps that play no part.
+const FIGURE_8: &str = "\
+judge nodes=4 voters=(1,2,3) learners=(4) single-entries commit-by-counting
+timeout 1
+deliver 1 2 RequestVote
+deliver 1 3 RequestVote
+deliver 3 1 RequestVoteResponse
+deliver 1 4 AppendEntries
+timeout 2
+deliver 2 3 RequestVote
+deliver 3 2 RequestVoteResponse
+read 2
+deliver 1 3 AppendEntries
+deliver 3 1 AppendEntriesResponse
+timeout 1
+deliver 1 3 RequestVote
+deliver 3 1 RequestVoteResponse
+deliver 1 3 AppendEntries
+deliver 3 1 AppendEntriesResponse
+deliver 1 3 AppendEntries
+deliver 3 1 AppendEntriesResponse
+----
+";
+
+fn figure_8() -> schedules::Finding {
+    schedules::replay(FIGURE_8).unwrap().unwrap_err()
+}
+
+#[test]
+fn the_headline_of_a_finding_describes_the_shrunk_run() {
+    let mut finding = Finding {
+        target: "raft_search",
+        seed: 0,
+        after: Duration::ZERO,
+        rule: "the rule of the original run".to_owned(),
+        schedule: Some(figure_8()),
+    };
+    finding.shrink();
+    let shrunk = finding.schedule.unwrap();
+    assert!(shrunk.steps() < figure_8().steps());
+    assert_eq!(finding.rule, shrunk.violation.to_string());
+}
+
+#[test]
+fn figure_8_is_explained_on_two_screens() {
+    let finding = figure_8().shrunk();
     let (story, file) = (finding.explanation(), finding.scenario());
     println!("{story}");
     assert_eq!(finding.violation.rule, Rule::LeaderCompleteness);
     assert!(story.contains("(Raft §5.4, Figure 8)") && story.contains("  1. timeout"));
-    assert!(story.lines().count() <= 48);
+    assert!(story.contains("nodes=3") && story.lines().count() <= 48);
 
     // The file is a regression test: it fails with the bug, cannot be updated to pass, and passes without the bug.
     let differences = scenario::check(&file).unwrap();

@@ -6,7 +6,9 @@
 //! Log matching makes that record small: a log is a prefix of the log of the leader that wrote its last entry. The judge
 //! checks this at each change, and can then name any log by its [`End`].
 
+mod absence;
 mod barriers;
+mod clients;
 mod commits;
 mod configuration;
 mod electable;
@@ -22,14 +24,16 @@ mod recovery;
 mod requests;
 mod rule;
 mod situation;
+mod storage;
 mod timers;
 mod trust;
 
 use multiraft_engine::description::Standing;
-use multiraft_engine::raft::RoleName;
 use multiraft_engine::raft::effects::Effects;
+use multiraft_engine::raft::{Group, RoleName};
 use multiraft_engine::types::{Index, Term};
 
+pub(crate) use self::clients::ChangeResult;
 use self::commits::Committed;
 pub use self::configuration::Configuration;
 pub use self::electable::{Demand, Stance, electable};
@@ -38,10 +42,12 @@ use self::incarnations::Incarnations;
 use self::leadership::Leaderships;
 pub use self::nodes::{MAX_NODE, Node, Nodes, id_of, node_of};
 use self::record::{Record, View};
+use self::recovery::Recovery;
 pub(crate) use self::recovery::epoch;
 use self::requests::Request;
 pub use self::rule::{Rule, Verdict, Violation};
 pub use self::situation::{Situation, Tally};
+pub(crate) use self::storage::State;
 pub(crate) use self::timers::AskedFollower;
 use self::trust::Trust;
 use crate::model::{Flag, Replica, Setup};
@@ -58,8 +64,10 @@ pub(crate) struct Judge {
     pub tally: Tally,
     /// The newest proposal that is committed.
     pub last_committed: u64,
-    /// The newest read that is answered.
+    /// The newest read that a client has got.
     pub last_answered: u64,
+    /// The last member has left.
+    pub has_ended: bool,
     /// Something has changed that decides an election.
     has_changed: bool,
     setup: Setup,
@@ -78,9 +86,12 @@ pub(crate) struct Judge {
     barriers: Vec<(u64, Request)>,
     /// From number 1 on.
     requests: Vec<Request>,
-    /// The node that an operator has asked to recover the group, the members that are left, and its term then.
-    recovery: Option<(Node, Nodes, Term)>,
-    /// The time until which a lease from before that recovery can hold.
+    /// The number that a shard has given to each request, and the judge's.
+    numbers: Vec<(u64, u64)>,
+    /// The requests whose clients were told that they never take effect.
+    failed: Vec<u64>,
+    recoveries: Vec<Recovery>,
+    /// The time until which a lease from before the last recovery can hold.
     former_lease_end: u64,
     /// See [`Self::holders_of_lost_entries`].
     losers: Nodes,
@@ -93,40 +104,32 @@ impl Judge {
             tally: Tally::default(),
             last_committed: 0,
             last_answered: 0,
+            has_ended: false,
             has_changed: false,
             setup,
             leaderships: Leaderships::default(),
             votes: Vec::new(),
             trust: Default::default(),
             committed: Vec::new(),
-            configurations: vec![Configuration {
-                voters: setup.voters,
-                learners: setup.learners,
-                witnesses: setup.witnesses & setup.voters,
-                ..Configuration::default()
-            }],
+            configurations: vec![Configuration::first(&setup)],
             incarnations: vec![Incarnations::default()],
             campaigns: Vec::new(),
             barriers: Vec::new(),
             requests: Vec::new(),
-            recovery: None,
+            numbers: Vec::new(),
+            failed: Vec::new(),
+            recoveries: Vec::new(),
             former_lease_end: 0,
             losers: Nodes::default(),
         }
     }
 
-    pub fn on_founded(&mut self, replica: &Replica) {
-        let (record, view) = (&mut self.records[replica.node], View::of_disk(replica));
-        (record.memory, record.disk) = (view, view);
-        record.incarnation = replica.incarnation(&self.setup);
-    }
-
     /// A running replica has had an input, or has ended a turn.
-    pub fn observe(&mut self, replica: &Replica, now: u64) -> Verdict {
-        let Some(raft) = &replica.raft else {
+    pub fn observe(&mut self, raft: &Group, now: u64) -> Verdict {
+        let (node, new) = (node_of(raft.node()), View::of_core(raft));
+        if self.is_set_aside(raft) {
             return Ok(());
-        };
-        let (node, new) = (replica.node, View::of_core(raft));
+        }
         let old = std::mem::replace(&mut self.records[node].memory, new);
         if new != old {
             self.has_changed = true;
@@ -155,28 +158,58 @@ impl Judge {
         self.check_progress(node, raft)
     }
 
+    /// A replica that waits for its export applies its whole log. Only its messages are judged until its deletion.
+    fn is_set_aside(&mut self, raft: &Group) -> bool {
+        let record = &mut self.records[node_of(raft.node())];
+        record.is_set_aside |= raft.is_set_aside();
+        record.is_set_aside
+    }
+
     /// A turn has ended with these effects. Its messages are judged when they leave.
-    pub fn on_effects(&mut self, replica: &Replica, effects: &Effects, now: u64) -> Verdict {
-        let node = replica.node;
+    pub fn on_effects(
+        &mut self,
+        raft: &Group,
+        effects: &Effects,
+        is_batched: bool,
+        now: u64,
+    ) -> Verdict {
+        let node = node_of(raft.node());
+        if self.is_set_aside(raft) {
+            return Ok(());
+        }
         if let Some((_, write)) = &effects.write {
             self.check_written(node, &write.blocks)?;
         }
         if let Some(snapshot) = &effects.install {
-            self.check_snapshot(node, snapshot)?;
-            self.records[node].handed = snapshot.index;
+            // A replica whose state has failed begins again at index zero, if its log has all entries.
+            if snapshot.index > Index::ZERO {
+                self.check_snapshot(node, snapshot)?;
+            }
+            let record = &mut self.records[node];
+            let is_restoring = record.installed > record.memory.applied;
+            (record.handed, record.installed) = (snapshot.index, snapshot.index);
+            self.tally
+                .count_if(is_restoring, Situation::SnapshotDuringRestore);
             self.tally.count(Situation::Snapshot);
         }
-        if self.recovery.is_some() && !replica.has_batched {
+        if self.has_recovery() && !is_batched {
             let mut envelopes = effects.send.iter().chain(&effects.send_when_durable);
             envelopes.try_for_each(|envelope| self.check_outcast(node, envelope))?;
         }
         self.check_applied(node, &effects.apply)?;
+        let is_replaying = raft.log().applying() < raft.membership().index;
+        self.tally.count_if(
+            is_replaying && !effects.apply.is_empty(),
+            Situation::Replaying,
+        );
         for outcome in &effects.proposals {
             self.check_outcome(node, *outcome)?;
         }
         for read in &effects.reads {
             if let Ok(index) = read.index {
-                self.check_read_served(replica, read.request, index, now)?;
+                self.tally
+                    .count_if(raft.log().has_pending_snapshot(), Situation::StateMissing);
+                self.check_read_served(node, read.request, index, is_batched, now)?;
             }
         }
         Ok(())
@@ -184,7 +217,16 @@ impl Judge {
 
     /// A replica has nothing more to do in this step.
     pub fn on_turns_ended(&self, replica: &Replica) -> Verdict {
-        let (node, Some(raft)) = (replica.node, &replica.raft) else {
+        let (node, Some(process)) = (replica.node, &replica.process) else {
+            return Ok(());
+        };
+        if process.is_fenced || self.records[node].is_set_aside {
+            return Ok(());
+        }
+        if process.is_idle() {
+            self.check_idle(replica)?;
+        }
+        let Some(raft) = process.core() else {
             return Ok(());
         };
         if self.has_changed
@@ -193,11 +235,11 @@ impl Judge {
             return Rule::Assertion.broken(format!("n{node} breaks its invariant \"{invariant}\""));
         }
         let Record { memory, disk, .. } = self.records[node];
-        let has_rivals = raft.has_rivals() && self.recovery.is_none();
+        let has_rivals = raft.has_rivals() && !self.has_recovery();
         if has_rivals || (raft.is_lost() && disk.standing != Standing::Lost) {
             return Rule::OneHistory.broken(format!("n{node} reports a conflict or a rollback"));
         }
-        if replica.writes.is_empty() {
+        if process.writes == 0 {
             Self::check_stored(node, memory, disk)?;
         }
         Ok(())
@@ -212,12 +254,20 @@ impl Judge {
         Ok(has_changed)
     }
 
-    /// A write has become durable.
-    pub fn on_disk(&mut self, replica: &Replica) -> Verdict {
+    /// The disk has changed.
+    fn on_disk(&mut self, replica: &Replica) -> Verdict {
         let (node, view) = (replica.node, View::of_disk(replica));
         let is_member = self.configuration_at(view.membership).all().contains(node);
         let record = &mut self.records[node];
         let old = std::mem::replace(&mut record.disk, view);
+        record.was_witness |= replica.disk.description.is_witness;
+        if view.standing == Standing::Left {
+            (record.is_set_aside, record.promise) = (false, Promise::NONE);
+            (record.question, record.barrier) = (None, None);
+        } else if record.is_set_aside {
+            record.disk = old;
+            return Ok(());
+        }
         if view.standing == Standing::Member
             && (old.standing, old.membership) != (view.standing, view.membership)
         {
@@ -248,44 +298,48 @@ impl Judge {
         self.has_changed = true;
     }
 
-    /// The disk of a stopped replica has changed.
+    /// A node is about to start, and its disk may have changed.
     pub fn on_stopped(&mut self, replica: &Replica) -> Verdict {
         self.on_disk(replica)?;
         self.on_crashed(replica.node);
         let record = &mut self.records[replica.node];
         record.is_wiped = replica.wipes > 0;
         record.incarnation = replica.incarnation(&self.setup);
-        if !replica.exists() {
-            record.promise = Promise::NONE;
-            (record.question, record.barrier) = (None, None);
-        }
         Ok(())
     }
 
-    pub fn on_started(&mut self, replica: &Replica, now: u64) -> Verdict {
-        self.on_stopped(replica)?;
-        let commit = self.commit();
-        let record = &mut self.records[replica.node];
-        (record.started_at, record.has_barrier) = (commit, false);
+    /// A shard has restored a core from its disk, or has created one.
+    pub fn on_started(&mut self, raft: &Group, now: u64) -> Verdict {
+        let (node, commit) = (node_of(raft.node()), self.commit());
+        self.on_crashed(node);
+        let record = &mut self.records[node];
         let disk = record.disk;
-        record.handed = replica.disk.state.max(replica.disk.log.compacted.0);
+        if record.is_set_aside {
+            return Ok(());
+        }
+        (record.started_at, record.has_barrier) = (commit, false);
+        (record.handed, record.installed) = (raft.log().applying(), Index::ZERO);
         // All that the core believes is checked as if it were new.
         (record.memory.commit, record.memory.standing) = (Index::ZERO, Standing::Left);
-        if let Some(raft) = &replica.raft {
-            Self::check_stored(replica.node, View::of_core(raft), disk)?;
-        }
+        Self::check_stored(node, View::of_core(raft), disk)?;
         let is_in_change = self.leaderships.changes_after(disk.end, disk.membership) > 0;
         self.tally
             .count_if(is_in_change, Situation::RestartInChange);
         let is_behind = self.configuration_at(disk.commit).index > disk.membership;
         self.tally
             .count_if(is_behind && is_in_change, Situation::RestartBehindChange);
-        self.observe(replica, now)
+        self.observe(raft, now)
     }
 
     /// Whether the node's word counts. That of a node that has lost its log does not, until its removal is committed.
     pub fn counts(&self, node: Node) -> bool {
         self.records[node].counted_from < Index(u64::MAX)
+    }
+
+    /// A former member is about to lose its record of the group, or to get an older one.
+    pub fn on_record_lost(&mut self, node: Node, step: u64) {
+        self.on_amnesia(node, step);
+        self.tally.count(Situation::RecordLost);
     }
 
     /// The node is about to lose its log, its term and its vote.

@@ -1,4 +1,4 @@
-//! The real Raft core over a model disk and network, in memory.
+//! The real Raft core and its driver over a model disk and network, in memory.
 //!
 //! A [`scenario`] is a schedule in a text file. The [`search`] draws schedules for the `model` of a group, whose every step
 //! the [`judge`] checks, and writes a failing one as a scenario.

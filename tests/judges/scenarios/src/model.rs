@@ -1,38 +1,51 @@
-//! One group of real cores, with everything around them as explicit steps.
+//! One group on real shards, with everything around them as explicit steps.
 //!
 //! ```text
-//! an input ─▶ the core ─ end of the turn ─┬▶ messages ─ deliver, drop, repeat ─▶ a peer's input
-//!                                         ├▶ a write ─ write ─▶ the disk ─▶ its promises leave
-//!                                         └▶ committed entries ─ apply ─▶ the membership and the state
+//! an input ─▶ Shard::turn ─┬▶ messages ─ deliver, drop, repeat ─▶ a peer's input
+//!                          ├▶ a batch ─ write ─▶ the disk ─▶ a durable mark
+//!                          ├▶ committed entries ─ apply ─▶ the apply stage ─▶ the state machine, and the clients
+//!                          └▶ a fetch or a snapshot task ─ begin ─▶ the log, the files or the state ─ end ─▶ its result
 //! ```
-//! The model treats a core as a shard does, and tells the [`Judge`] of each input, effect and write. It draws nothing, so a
+//! The shard, the apply stage, the snapshot tasks and the start are the engine's. The model supplies their storage, their
+//! network and the order of their threads, and tells the [`Judge`] of each input, effect and write. It draws nothing, so a
 //! [`Setup`] and a list of [`Step`]s repeat a run. A step that is not possible has no effect, which lets any part of a
 //! schedule be removed.
 //!
 //! All nodes read one exact clock. A node's ticks may be late or missing, but are at least one period apart.
 
+mod clients;
 mod healing;
+mod log;
 mod losses;
 mod network;
 mod operator;
+mod options;
 mod outcasts;
+mod process;
 mod replica;
 mod setup;
+mod starts;
 mod step;
-mod turn;
+mod storage;
+mod watch;
+mod work;
+
+use std::sync::Arc;
 
 use multiraft_engine::raft::RoleName;
-use multiraft_engine::raft::effects::Input;
+use multiraft_engine::shard::ShardInput;
 use multiraft_engine::traits::Room;
 
+use self::clients::Calls;
+pub use self::log::Disk;
 pub use self::network::Letter;
-pub use self::replica::{Disk, Replica};
-pub use self::setup::{Flag, Setup};
-pub use self::step::{Act, Address, Changes, Fate, Remains, Step};
+pub use self::options::Flag;
+pub use self::replica::Replica;
+pub use self::setup::Setup;
+pub use self::step::{Act, Address, Changes, Fate, Job, Remains, Step};
+pub use self::storage::{Contents, File};
+use self::watch::Watcher;
 use crate::judge::{Judge, Node, Nodes, Verdict, id_of};
-
-/// Ticks without a leader before an election.
-pub const ELECTION_TICKS: u32 = 4;
 
 /// See the module's documentation.
 pub struct World {
@@ -41,7 +54,7 @@ pub struct World {
     pub replicas: Vec<Replica>,
     /// The messages in flight, in the order of sending.
     pub network: Vec<Letter>,
-    pub judge: Judge,
+    pub judge: Box<Judge>,
     /// The steps that were tried, if they are wanted.
     pub trail: Option<Vec<Step>>,
     /// The steps that had an effect.
@@ -50,37 +63,36 @@ pub struct World {
     pub has_changed: bool,
     /// In ticks.
     now: u64,
-    /// Replicas that have lost their state, log or disk.
-    losses: u32,
-    has_changed_members: bool,
-    /// The last member has left.
-    has_ended: bool,
+    /// The nodes that have lost a state, a log, a record or a disk, or that a recovery has left out.
+    damaged: Nodes,
+    watcher: Arc<Watcher>,
+    calls: Calls,
 }
 
 impl World {
-    /// The founders run, and nothing has happened.
-    pub fn new(setup: Setup) -> Self {
+    /// All nodes run, the founders have stored the group, and nothing else has happened.
+    pub fn new(setup: Setup) -> Verdict<Self> {
+        let replicas = (0..=setup.nodes).map(|node| Replica::new(&setup, node));
         let mut world = Self {
             setup,
-            replicas: (0..=setup.nodes).map(Replica::new).collect(),
+            replicas: replicas.collect(),
             network: Vec::new(),
-            judge: Judge::new(setup),
+            judge: Box::new(Judge::new(setup)),
             trail: None,
             steps: 0,
             has_changed: false,
             now: 1,
-            losses: 0,
-            has_changed_members: false,
-            has_ended: false,
+            damaged: Nodes::default(),
+            watcher: Watcher::new(setup),
+            calls: Calls::default(),
         };
+        for node in setup.all().iter() {
+            world.start(node)?;
+        }
         for node in setup.founders().iter() {
-            world.replicas[node].disk = Disk::of_founder(&setup);
-            world.replicas[node].boot(&setup);
+            world.bootstrap(node)?;
         }
-        for replica in &world.replicas[1..] {
-            world.judge.on_founded(replica);
-        }
-        world
+        Ok(world)
     }
 
     /// Takes a step, and returns whether it was possible.
@@ -115,56 +127,95 @@ impl World {
     }
 
     fn act(&mut self, node: Node, act: Act) -> Verdict<bool> {
-        let replica = &mut self.replicas[node];
-        let (is_running, is_stalled) = (replica.raft.is_some(), replica.is_stalled);
         match act {
-            Act::Start => return self.start(node),
-            Act::Join(role) => return self.join(node, role),
-            Act::LoseState => return self.lose_state(node),
-            Act::LoseLog(remains) => return self.lose_log(node, remains),
-            Act::Wipe => return self.wipe(node),
-            _ if !is_running => return Ok(false),
-            Act::Write if replica.writes.is_empty() => return Ok(false),
-            Act::Apply if !replica.may_apply() => return Ok(false),
-            Act::Fetch if !replica.awaits_entries => return Ok(false),
-            Act::Stall if is_stalled => return Ok(false),
-            Act::Resume if !is_stalled => return Ok(false),
-            Act::Change(changes) => return self.change(node, changes),
-            Act::Compact(kept) => return self.compact(node, kept),
-            Act::Recover => return self.recover(node),
-            Act::Timeout => self.time_out(node)?,
-            Act::Write => self.finish_write(node)?,
-            Act::Apply => self.apply(node)?,
-            Act::Fetch => replica.has_entries = true,
-            Act::Stall => (replica.is_stalled, replica.has_batched) = (true, true),
-            Act::Resume => replica.is_stalled = false,
+            Act::Start => self.start(node),
+            Act::LoseState => self.lose_state(node),
+            Act::DamageState => Ok(self.damage_state(node)),
+            Act::DamageSnapshot => Ok(self.damage_snapshot(node)),
+            Act::DamageEntry => Ok(self.damage_entry(node)),
+            Act::LoseLog(remains) => self.lose_log(node, remains),
+            Act::Wipe => self.wipe(node),
+            Act::ReplaceDisk => self.replace_disk(node),
+            Act::Forget => self.forget(node),
+            Act::RollBackRecord => self.roll_back_record(node),
+            Act::SwitchRole => Ok(self.switch_role(node)),
+            _ if self.replicas[node].process.is_none() => Ok(false),
+            _ => {
+                let is_taken = self.act_on_process(node, act)?;
+                if is_taken && self.replicas[node].process.is_some() {
+                    self.settle(node)?;
+                }
+                Ok(is_taken)
+            }
+        }
+    }
+
+    fn act_on_process(&mut self, node: Node, act: Act) -> Verdict<bool> {
+        let group = self.setup.group();
+        let process = self.process(node);
+        match act {
+            Act::Write => return self.finish_write(node),
+            Act::Apply => return self.apply(node),
+            Act::Begin(job, at) => return self.begin_job(node, job, at),
+            Act::End(job, at) => return self.end_job(node, job, at),
+            Act::Stall if process.is_stalled => return Ok(false),
+            Act::Stall => {
+                process.is_stalled = true;
+                self.pending(node, |it| it.is_batched = true);
+            }
+            Act::Resume => return Ok(std::mem::take(&mut process.is_stalled)),
             Act::Crash => self.crash(node),
             Act::Destroy => {
-                replica.is_dead = true;
                 self.crash(node);
+                self.replicas[node].is_dead = true;
             }
             Act::Restart => {
                 self.crash(node);
-                return self.start(node);
+                self.start(node)?;
             }
-            Act::Propose => self.propose(node)?,
-            Act::Read => self.read(node)?,
-            Act::Transfer(to) => self.input(node, Input::TransferLeadership(id_of(to)))?,
-            Act::PeerDown(peer) => {
-                self.judge.on_peer_down(node, peer);
-                self.input(node, Input::PeerDown(id_of(peer)))?;
+            Act::Stop => self.stop(node)?,
+            Act::Interrupt => return self.interrupt(node),
+            Act::FailDisk if process.is_fenced => return Ok(false),
+            Act::FailDisk => process.fence(),
+            Act::FillDisk => process.log.set_room(Room::Full),
+            Act::FreeDisk => process.log.set_room(Room::Free),
+            Act::PeerDown(peer) => self.report_peer_down(node, peer)?,
+            Act::Bootstrap => return Ok(self.repeat_bootstrap(node)),
+            Act::Join(role) => self.join(node, role),
+            _ if process.core().is_none() => return Ok(false),
+            Act::Timeout => self.time_out(node)?,
+            Act::Propose => self.propose(node),
+            Act::Read => self.read(node),
+            Act::Change(changes) => return Ok(self.change(node, changes)),
+            Act::Leave => self.leave(node),
+            Act::GiveUp => return Ok(self.give_up(node)),
+            Act::Discard => return Ok(self.discard(node)),
+            Act::Export => return Ok(self.export(node)),
+            Act::Recover => return self.recover(node),
+            Act::Compact(kept) => return self.compact(node, kept),
+            Act::Shorten(kept) => {
+                self.watched(|it| it.process(node).shard().shorten_log(group, kept))?;
             }
-            Act::WantLeadership => self.input(node, Input::WantLeadership)?,
-            Act::Leave => self.leave(node)?,
-            Act::FillDisk => replica.set_room(Room::Full),
-            Act::FreeDisk => replica.set_room(Room::Free),
+            Act::Move => return Ok(process.move_group()),
+            Act::Transfer(to) => process.push(ShardInput::TransferLeadership(group, id_of(to))),
+            Act::WantLeadership => process.broadcast(|| ShardInput::LeadAgain),
+            Act::Start
+            | Act::LoseState
+            | Act::DamageState
+            | Act::DamageSnapshot
+            | Act::DamageEntry
+            | Act::LoseLog(_)
+            | Act::Wipe
+            | Act::ReplaceDisk
+            | Act::Forget
+            | Act::RollBackRecord
+            | Act::SwitchRole => unreachable!("these need no process"),
         }
-        self.settle(node)?;
         Ok(true)
     }
 
     fn tick_all(&mut self, nodes: Nodes, count: u32) -> Verdict<bool> {
-        let nodes = nodes & self.nodes_where(|it| it.raft.is_some());
+        let nodes = nodes & self.nodes_where(|it| it.process.is_some());
         for _ in 0..count {
             for node in nodes.iter() {
                 self.tick(node)?;
@@ -177,19 +228,25 @@ impl World {
         let replica = &mut self.replicas[node];
         self.now = self.now.max(replica.last_tick + 1);
         replica.last_tick = self.now;
-        self.input(node, Input::Tick)?;
+        if self.setup.has(Flag::Pulses) {
+            // A node sends a frame in each of its ticks.
+            let peers = self.replicas[1..].iter().filter(|it| it.node != node);
+            let pulses = peers.map(|it| (id_of(it.node), it.last_tick)).collect();
+            self.process(node).on_pulses(&pulses);
+        }
+        self.process(node).broadcast(|| ShardInput::Tick);
         self.settle(node)
     }
 
     /// Ticks until the replica changes its role or term, for two election timeouts at most.
     fn time_out(&mut self, node: Node) -> Verdict {
         let state = |world: &Self| {
-            let raft = world.replicas[node].raft.as_ref();
+            let raft = world.replicas[node].core();
             raft.map(|raft| (raft.role(), raft.term()))
         };
         let (before, sent) = (state(self), self.network.len());
         let repeats = before.is_some_and(|(role, _)| role == RoleName::PreCandidate);
-        for _ in 0..2 * ELECTION_TICKS {
+        for _ in 0..2 * self.setup.election_ticks() {
             self.tick(node)?;
             if state(self) != before || (repeats && self.network.len() > sent) {
                 break;

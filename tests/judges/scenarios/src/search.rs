@@ -12,6 +12,7 @@ mod choose;
 mod corpus;
 mod dice;
 mod mutate;
+mod plans;
 mod report;
 mod schedule;
 mod shrink;
@@ -149,9 +150,9 @@ impl Schedule {
         mut on_step: impl FnMut(&mut World, usize),
         goes_on: impl Fn(&R, usize) -> bool,
     ) -> Result<World, Finding> {
-        let mut world = World::new(self.setup);
-        let steps = &mut self.steps;
+        let (setup, steps) = (self.setup, &mut self.steps);
         let outcome = schedule::judged(|| {
+            let mut world = World::new(setup)?;
             let mut take = |world: &mut World, steps: &mut Vec<Step>, step| -> Verdict {
                 steps.push(step);
                 if world.take(step)? {
@@ -165,15 +166,15 @@ impl Schedule {
                 take(&mut world, steps, step)?;
             }
             let mut chooser = Chooser::new(rng, &world, steps);
-            while goes_on(rng, chooser.drawn) {
+            while goes_on(rng, chooser.drawn) || chooser.has_plan() {
                 let step = chooser.next(rng, &world);
                 take(&mut world, steps, step)?;
             }
-            world.heal()
+            if let Some(step) = chooser.last_fault(rng, &world) {
+                take(&mut world, steps, step)?;
+            }
+            world.heal().map(|()| world)
         });
-        match outcome {
-            Ok(()) => Ok(world),
-            Err(violation) => Err(Finding::new(self.clone(), violation)),
-        }
+        outcome.map_err(|violation| Finding::new(self.clone(), violation))
     }
 }

@@ -12,6 +12,10 @@ pub struct StoredLog {
     pub compacted: (Index, Term),
     /// From there on.
     pub entries: Vec<Entry>,
+    /// The entries that were written without their payloads, for a witness.
+    pub headers: Vec<Index>,
+    /// An entry that cannot be read.
+    pub damaged: Option<Index>,
     /// Term, vote, commit index.
     pub hard_state: HardState,
 }
@@ -54,7 +58,13 @@ impl StoredLog {
         if let Some(from) = write.truncate_from {
             self.entries.retain(|entry| entry.index < from);
         }
+        let last = self.entries.last().map_or(Index::ZERO, |entry| entry.index);
+        self.headers.retain(|&index| index <= last);
+        self.damaged.take_if(|index| *index > last);
         for block in &write.blocks {
+            if block.is_headers_only() {
+                self.headers.extend(block.entries().map(|it| it.index));
+            }
             assert_eq!(block.first(), self.last().next(), "writes are gapless");
             self.entries.extend(block.entries());
         }
@@ -74,7 +84,14 @@ impl StoredLog {
     pub fn blocks(&self, first: Index, last: Index) -> Vec<Block> {
         let entries = self.entries.iter();
         let wanted = entries.filter(|e| (first..=last).contains(&e.index));
-        let one = |e: &Entry| Block::encode(e.index, e.term, &[(e.kind, e.payload.clone())]);
+        let one = |e: &Entry| {
+            let block = Block::encode(e.index, e.term, &[(e.kind, e.payload.clone())]);
+            if self.headers.contains(&e.index) {
+                block.headers_only()
+            } else {
+                block
+            }
+        };
         wanted.map(one).collect()
     }
 

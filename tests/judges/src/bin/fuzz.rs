@@ -46,7 +46,7 @@ struct Arguments {
     /// The duration of the search.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// One target instead of all: schedules of bare cores, one replica with arbitrary peers, a simulated cluster, or one whose
+    /// One target instead of all: schedules of one group, one replica with arbitrary peers, a simulated cluster, or one whose
     /// nodes swap their volumes.
     #[arg(long, value_parser = PossibleValuesParser::new(TARGETS.map(|target| target.name)))]
     target: Option<String>,
@@ -176,11 +176,15 @@ fn search(targets: &[Share], arguments: &Arguments) -> Result<String, String> {
 fn report(mut finding: Finding, out: &Path) -> String {
     let Finding { target, seed, .. } = finding;
     let after = finding.after.as_secs_f64();
+    if let Some(schedule) = &finding.schedule {
+        let ([rule, ..], steps) = (schedule.violation.rule.text(), schedule.steps());
+        eprintln!("{target} breaks a rule after {after:.2} s: {rule}: shrinking {steps} steps");
+    }
+    finding.shrink();
     eprintln!(
         "{target} failed at seed {seed} after {after:.2} s: {}",
         finding.rule
     );
-    finding.schedule = finding.schedule.map(schedules::Finding::shrunk);
     let mut advice = "";
     if let Some(schedule) = &finding.schedule {
         eprintln!("\n{}", schedule.explanation());

@@ -157,6 +157,14 @@ impl Search<'_> {
 }
 
 impl Finding {
+    /// Shrinks a schedule. The rule then names the nodes and entries of the shorter run.
+    pub fn shrink(&mut self) {
+        self.schedule = self.schedule.take().map(schedules::Finding::shrunk);
+        if let Some(schedule) = &self.schedule {
+            self.rule = schedule.violation.to_string();
+        }
+    }
+
     /// Writes the input into `dir`, and returns the shell command that replays it.
     pub fn save(&self, dir: &Path) -> std::io::Result<String> {
         let Self { target, seed, .. } = self;

@@ -7,15 +7,17 @@ use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::raft::{Group, RoleName};
 use multiraft_engine::types::{Index, Term};
 
+use super::elections::Promise;
 use super::leadership::{Leadership, place};
-use super::{Configuration, End, Judge, Node, Nodes, Rule, Situation, Verdict, View};
-use crate::model::Replica;
+use super::{Configuration, End, Judge, Node, Nodes, Rule, Situation, State, Verdict, View};
 
 /// An entry that some leader has committed.
 pub(super) struct Committed {
     term: Term,
     /// The term of that leader.
     by: Term,
+    /// The state after it.
+    state: State,
 }
 
 impl Judge {
@@ -49,6 +51,16 @@ impl Judge {
             self.record_of(index).map_or(Term::ZERO, |it| it.term),
             index,
         )
+    }
+
+    pub(super) fn is_committed(&self, entry: End) -> bool {
+        entry.1 <= self.commit() && self.committed_at(entry.1) == entry
+    }
+
+    /// The state after a committed entry.
+    pub(super) fn committed_state(&self, index: Index) -> Option<State> {
+        let empty = (index == Index::ZERO).then(State::default);
+        empty.or_else(|| Some(self.record_of(index)?.state))
     }
 
     pub(super) fn committed_in(&self, index: Index) -> Term {
@@ -128,16 +140,27 @@ impl Judge {
             .leaderships
             .term_at(view.end, index)
             .unwrap_or_default();
+        let content = self.leaderships.content((term, index)).cloned();
+        let before = self.committed_state(index.prev()).unwrap_or_default();
+        let state = content.as_ref().map_or(before, |(kind, payload)| {
+            before.after_parts((term, index), *kind, payload)
+        });
         self.committed.push(Committed {
             term,
             by: view.term,
+            state,
         });
-        match self.leaderships.content((term, index)).cloned() {
-            Some((EntryKind::Normal, payload)) => self.on_command_committed(&payload),
+        match content {
+            Some((EntryKind::Normal, payload)) if payload.is_empty() => {}
+            Some((EntryKind::Normal, payload)) => {
+                self.check_not_failed((term, index))?;
+                self.on_command_committed(&payload);
+            }
             Some((EntryKind::ConfChange, payload)) => {
                 let change = ConfChange::decode(&payload).expect("a core has encoded it");
                 let before = self.configuration();
                 if let Some(next) = before.after(&change, index) {
+                    self.check_not_failed((term, index))?;
                     self.incarnations
                         .push(self.incarnations_after(&change, next));
                     self.tally
@@ -160,8 +183,8 @@ impl Judge {
         before: Configuration,
         next: Configuration,
     ) -> Verdict {
-        let members = next.voters | next.learners;
-        if (members & next.witnesses) != (members & self.setup.witnesses)
+        let members = (next.voters | next.learners) & before.all();
+        if (members & next.witnesses) != (members & before.witnesses)
             || !(next.learners & next.witnesses).is_empty()
         {
             return Rule::Configuration.broken(format!(
@@ -175,6 +198,11 @@ impl Judge {
         self.tally.count_if(
             added.clone().any(is_present),
             Situation::AddedBeforeDeletion,
+        );
+        let switches = |node: Node| self.records[node].was_witness != next.witnesses.contains(node);
+        self.tally.count_if(
+            added.clone().any(|node| is_present(node) && switches(node)),
+            Situation::RoleSwitched,
         );
         self.tally.count_if(
             added.any(|node| self.records[node].was_deleted),
@@ -274,13 +302,22 @@ impl Judge {
 
     pub(super) fn check_snapshot(&self, node: Node, snapshot: &Snapshot) -> Verdict {
         let Snapshot { index, term, .. } = *snapshot;
-        let is_committed = index <= self.commit() && self.committed_at(index) == (term, index);
-        if is_committed && Configuration::of(&snapshot.membership) == self.configuration_at(index) {
-            return Ok(());
+        if !self.is_committed((term, index)) {
+            return Rule::StateMachineSafety.broken(format!(
+                "n{node} has a snapshot {index}@{term} that is not of the committed entries"
+            ));
         }
-        Rule::StateMachineSafety.broken(format!(
-            "n{node} has a snapshot {index}@{term} that is not of the committed entries"
-        ))
+        let (own, due) = (
+            Configuration::of(&snapshot.membership),
+            self.configuration_at(index),
+        );
+        if own != due {
+            return Rule::Configuration.broken(format!(
+                "the snapshot {index}@{term} of n{node} has {own} of entry {}, and not {due}",
+                own.index
+            ));
+        }
+        Ok(())
     }
 
     /// A core hands entries to its apply stage.
@@ -308,15 +345,23 @@ impl Judge {
         self.check_contents(node, blocks)
     }
 
-    /// A replica is deleted, by the configuration with this index.
-    pub fn on_deleted(&mut self, replica: &Replica, index: Index) -> Verdict {
-        let (node, told) = (replica.node, self.configuration_at(index));
-        let record = self.records[node];
+    /// A shard deletes its replica, by the configuration with this index or on an operator's word. A crash can still undo that.
+    pub fn on_deleted(&mut self, node: Node, index: Index, is_discarded: bool) -> Verdict {
+        let (told, record) = (self.configuration_at(index), self.records[node]);
+        self.on_crashed(node);
+        self.records[node].promise = Promise::NONE;
         self.records[node].was_deleted = true;
         self.records[node].told_removal = None;
         self.tally.count(Situation::Deleted);
+        // A joining replica has acknowledged nothing, and may go by its own decision.
+        let gives_up =
+            (record.memory.standing, record.memory.membership) == (Standing::Joining, index);
+        if is_discarded || gives_up || record.is_set_aside {
+            return Ok(());
+        }
         let has_led = self.leaderships.iter().any(|it| it.node == node);
         if has_led && told.all() == Nodes::of(node) {
+            self.has_ended = true;
             return Ok(()); // the last member ends its group, and may lose its office in the same turn
         }
         let is_uncounted = self.is_disowned(node, index);

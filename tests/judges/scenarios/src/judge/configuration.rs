@@ -7,6 +7,7 @@ use multiraft_engine::raft::membership::{MemberRole, Membership};
 use multiraft_engine::types::{Index, NodeId};
 
 use super::{Node, Nodes, node_of};
+use crate::model::Setup;
 
 /// The members of a group after one change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -24,6 +25,16 @@ pub struct Configuration {
 }
 
 impl Configuration {
+    /// The founders.
+    pub(crate) fn first(setup: &Setup) -> Self {
+        Self {
+            voters: setup.voters,
+            learners: setup.learners,
+            witnesses: setup.witnesses & setup.voters,
+            ..Self::default()
+        }
+    }
+
     /// What a replica believes.
     pub fn of(membership: &Membership) -> Self {
         Self::of_numbered(membership, node_of)
@@ -60,6 +71,17 @@ impl Configuration {
     /// All members.
     pub fn all(&self) -> Nodes {
         self.voting() | self.learners
+    }
+
+    /// The role of a member.
+    pub(crate) fn role_of(&self, node: Node) -> MemberRole {
+        if self.learners.contains(node) {
+            MemberRole::Learner
+        } else if self.witnesses.contains(node) {
+            MemberRole::Witness
+        } else {
+            MemberRole::Voter
+        }
     }
 
     /// Whether the node has a vote and data.

@@ -106,13 +106,8 @@ impl Judge {
     }
 
     /// The last configuration that a replica knows to be committed. It applies that one before it campaigns.
-    fn known_configuration(&self, view: View) -> Configuration {
+    pub(super) fn known_configuration(&self, view: View) -> Configuration {
         self.configuration_at(view.membership.max(view.commit))
-    }
-
-    /// The index of the membership that a replica reaches from its disk alone.
-    pub(crate) fn membership_at_start(&self, node: Node) -> Index {
-        self.known_configuration(self.records[node].disk).index
     }
 
     pub(super) fn check_electable(&self) -> Verdict {

@@ -42,7 +42,10 @@ impl Judge {
             // An input can release several messages that waited for a history check, so the vote fell on either log.
             let demands = vec![self.demand(node, old), self.demand(node, new)];
             self.on_voted(node, node_of(vote), new.term, demands)?;
-            self.check_promise(node, new.term, now)?;
+            // The heir of a recovery outwaits the lease instead.
+            if self.survivors_of(node_of(vote), new.term).is_none() {
+                self.check_promise(node, new.term, now)?;
+            }
         }
         if (new.role, new.term) == (old.role, old.term) {
             return Ok(());
@@ -81,7 +84,7 @@ impl Judge {
             return Rule::Campaign
                 .broken(format!("n{node} campaigns as {:?} of {own}", view.standing));
         }
-        survivors.map_or(Ok(()), |survivors| self.check_heir(node, survivors, own))
+        survivors.map_or(Ok(()), |survivors| Self::check_heir(node, survivors, own))
     }
 
     fn open_vote(&mut self, voter: Node, term: Term) -> Option<&mut Vote> {
@@ -201,6 +204,9 @@ impl Judge {
         }
         let survivors = self.survivors_of(node, term);
         self.check_votes(node, old.end, new, survivors)?;
+        if let Some(survivors) = survivors {
+            self.on_recovered(old.end, survivors - Nodes::of(node))?;
+        }
         let mut earlier = (1..=self.commit().0).rev().map(Index);
         let due = earlier.find(|&index| self.committed_in(index) < term);
         if let Some(due) = due.map(|index| self.committed_at(index))

@@ -6,20 +6,25 @@ use multiraft_engine::raft::conf_change::ConfChange;
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::types::{Index, Term};
 
-use super::{Judge, Node, Nodes, Situation, View, epoch};
+use super::{Configuration, End, Judge, Node, Nodes, Situation, View, epoch};
 use crate::model::Flag;
 
 impl Judge {
-    /// Whether the log has an uncommitted change that takes a voter's vote.
-    pub(super) fn takes_vote(&self, view: View) -> bool {
-        let present = self.configuration_at(view.commit);
-        let mut indexes = (view.commit.0 + 1..=view.end.1.0).map(Index);
-        let next = indexes.find_map(|index| {
-            let term = self.leaderships.term_at(view.end, index)?;
+    /// The configuration that the next change behind this index makes, in the log with this end.
+    pub(super) fn next_configuration(&self, end: End, after: Index) -> Option<Configuration> {
+        let present = self.configuration_at(after);
+        (after.0 + 1..=end.1.0).map(Index).find_map(|index| {
+            let term = self.leaderships.term_at(end, index)?;
             let content = self.leaderships.content((term, index));
             let (_, payload) = content.filter(|it| it.0 == EntryKind::ConfChange)?;
             present.after(&ConfChange::decode(payload).ok()?, index)
-        });
+        })
+    }
+
+    /// Whether the log has an uncommitted change that takes a voter's vote.
+    pub(super) fn takes_vote(&self, view: View) -> bool {
+        let present = self.configuration_at(view.commit);
+        let next = self.next_configuration(view.end, view.commit);
         next.is_some_and(|next| !(present.voting() - next.voting()).is_empty())
     }
 
@@ -113,6 +118,12 @@ impl Judge {
             Message::InstallSnapshot { snapshot } if is_current => {
                 let has_tail = own.end.1 > snapshot.index && snapshot.index > own.commit;
                 self.tally.count_if(has_tail, Situation::SnapshotOverTail);
+                let is_held = self
+                    .leaderships
+                    .holds(own.end, (snapshot.term, snapshot.index));
+                let is_news = snapshot.membership.index > own.membership;
+                self.tally
+                    .count_if(is_held && is_news, Situation::SnapshotIgnored);
                 self.tally
                     .count_if(own.end != record.disk.end, Situation::SnapshotDuringWrite);
             }

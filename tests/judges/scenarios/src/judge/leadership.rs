@@ -5,7 +5,6 @@ use multiraft_engine::block::EntryKind;
 use multiraft_engine::types::{Index, Term};
 
 use super::{ByNode, End, Node, Nodes, Rule, Verdict};
-use crate::model::ELECTION_TICKS;
 
 /// An entry's kind and payload.
 pub(super) type Content = (EntryKind, Bytes);
@@ -27,7 +26,7 @@ pub(super) struct Leadership {
     pub forgotten: ByNode<Index>,
     /// The step in which each peer composed the newest message of this term that has arrived.
     pub heard: ByNode<Option<u64>>,
-    /// The time of each round of heartbeats, in a run with leases.
+    /// Each round of heartbeats in a run with leases, and the time until which an echo of it binds its sender.
     pub rounds: Vec<(u64, u64)>,
     /// The end of each peer's promise that has arrived.
     pub leases: ByNode<u64>,
@@ -52,10 +51,10 @@ impl Leadership {
         }
     }
 
-    /// The time until which an echo of this round binds its sender. The first tick of a timeout can come at once.
+    /// The time until which an echo of this round binds its sender.
     pub fn lease_of(&self, round: u64) -> u64 {
         let sent = self.rounds.iter().rfind(|it| it.0 == round);
-        sent.map_or(0, |(_, time)| time + u64::from(ELECTION_TICKS) - 1)
+        sent.map_or(0, |(_, until)| *until)
     }
 }
 
@@ -78,10 +77,6 @@ impl Leaderships {
 
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Leadership> {
         self.0.iter_mut()
-    }
-
-    pub fn forget_after(&mut self, term: Term) {
-        self.0.retain(|it| it.term <= term);
     }
 
     /// The newest term with a leader.

@@ -112,7 +112,7 @@ impl Judge {
     /// Entries for this node are those that their leader wrote. Only a witness does without the clients' payloads.
     pub(super) fn check_contents(&self, node: Node, blocks: &[Block]) -> Verdict {
         for entry in blocks.iter().flat_map(Block::entries) {
-            let is_header = entry.kind == EntryKind::Normal && self.setup.witnesses.contains(node);
+            let is_header = entry.kind == EntryKind::Normal && self.has_been_witness(node);
             let written = self.leaderships.content((entry.term, entry.index));
             if !written.is_some_and(|it| it.0 == entry.kind && (is_header || it.1 == entry.payload))
             {
@@ -123,6 +123,11 @@ impl Judge {
             }
         }
         Ok(())
+    }
+
+    pub(super) fn has_been_witness(&self, node: Node) -> bool {
+        let mut all = self.configurations.iter();
+        self.records[node].was_witness || all.any(|it| it.witnesses.contains(node))
     }
 
     pub(super) fn check_append(

@@ -5,11 +5,11 @@ use multiraft_engine::raft::message::{AppendResponse, Message};
 use multiraft_engine::types::Term;
 
 use super::{Judge, Record, Situation, Verdict};
-use crate::model::{Flag, Letter, Replica};
+use crate::model::{Flag, Letter};
 
 impl Judge {
     /// A message leaves a node.
-    pub fn on_sent(&mut self, sender: &Replica, letter: &Letter, now: u64) -> Verdict {
+    pub fn on_sent(&mut self, letter: &Letter, now: u64) -> Verdict {
         let Letter { from, to, .. } = *letter;
         let term = letter.envelope.term;
         match &letter.envelope.message {
@@ -21,7 +21,7 @@ impl Judge {
                 self.check_barrier(from, *request, change.expected)
             }
             Message::ReadIndex { request } => {
-                self.on_read_forwarded(from, *request, letter.composed);
+                self.on_read_forwarded(from, *request, letter.origin.step);
                 self.check_joiner(from, "confirms a read", term)
             }
             Message::RequestVoteResponse {
@@ -36,17 +36,19 @@ impl Judge {
             Message::InstallSnapshot { snapshot } => self.check_snapshot(from, snapshot),
             Message::Heartbeat { read_round, .. } => {
                 if self.setup.has(Flag::Leases) {
+                    // The first tick of a timeout can come at once.
+                    let until = now + u64::from(self.setup.election_ticks()) - 1;
                     self.leaderships
                         .sent_by(from, term)?
                         .rounds
-                        .push((*read_round, now));
+                        .push((*read_round, until));
                 }
                 Ok(())
             }
             Message::HeartbeatResponse { read_round } => self.check_echo(from, term, *read_round),
             Message::Removed { membership, .. } => {
                 self.count_telling(to, membership.index);
-                Ok(())
+                self.check_told(from, membership)
             }
             Message::TimeoutNow => {
                 self.leaderships.sent_by(from, term)?.has_handed_over = true;
@@ -67,41 +69,41 @@ impl Judge {
             Message::ReadIndexResponse {
                 request,
                 index: Some(index),
-            } => self.check_read_index(sender, *request, *index, now),
+            } => self.check_read_index(from, *request, *index, letter.origin.is_batched, now),
             _ => Ok(()),
         }
     }
 
     /// A message is about to be an input.
-    pub fn on_received(&mut self, receiver: &Replica, letter: &Letter, now: u64) {
-        self.count_encounter(receiver.node, &letter.envelope, now);
+    pub fn on_received(&mut self, letter: &Letter, now: u64) {
+        self.count_encounter(letter.to, &letter.envelope, now);
         let (from, term, commit) = (letter.from, letter.envelope.term, self.commit());
         let Record {
             memory, offered, ..
-        } = &mut self.records[receiver.node];
+        } = &mut self.records[letter.to];
         match &letter.envelope.message {
-            Message::RequestVote(_) => self.on_vote_requested(receiver.node, from, term),
+            Message::RequestVote(_) => self.on_vote_requested(letter.to, from, term),
             Message::ReadIndexResponse {
                 request,
                 index: Some(index),
-            } => self.on_read_index(receiver.node, *request, (term, *index)),
+            } => self.on_read_index(letter.to, *request, (term, *index)),
             Message::InstallSnapshot { snapshot } => *offered = snapshot.index.max(*offered),
             Message::AppendEntries {
                 prev_index, blocks, ..
             } => *offered = blocks.last().map_or(*prev_index, Block::last).max(*offered),
             Message::Removed { applied, .. } => {
                 // A replica takes a commit index from the account of any peer but its leader.
-                if !letter.is_from_leader || term < memory.term {
+                if !letter.origin.is_leader || term < memory.term {
                     *offered = commit.max(*offered);
                 }
-                self.on_account(receiver.node, from, term, *applied);
+                self.on_account(letter.to, from, term, *applied);
             }
             _ => {}
         }
-        let is_counted = self.counts(from) || letter.composed < self.records[from].forgot_in;
+        let is_counted = self.counts(from) || letter.origin.step < self.records[from].forgot_in;
         let leadership = self.leaderships.get_mut(term);
-        if let Some(leadership) = leadership.filter(|it| it.node == receiver.node && is_counted) {
-            leadership.heard[from] = leadership.heard[from].max(Some(letter.composed));
+        if let Some(leadership) = leadership.filter(|it| it.node == letter.to && is_counted) {
+            leadership.heard[from] = leadership.heard[from].max(Some(letter.origin.step));
             if let Message::HeartbeatResponse { read_round } = letter.envelope.message {
                 leadership.leases[from] =
                     leadership.leases[from].max(leadership.lease_of(read_round));

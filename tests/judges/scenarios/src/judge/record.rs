@@ -38,17 +38,17 @@ impl View {
     };
 
     pub(super) fn of_disk(replica: &Replica) -> Self {
-        let (disk, log) = (&replica.disk, &replica.disk.log);
-        let known = log.hard_state.commit.max(disk.membership.index);
+        let (description, log) = (&replica.disk.description, &replica.disk.log);
+        let known = log.hard_state.commit.max(description.membership.index);
         Self {
             role: RoleName::Follower,
-            standing: disk.standing,
+            standing: description.standing,
             term: log.hard_state.term,
             vote: log.hard_state.vote,
             end: (log.last_term(), log.last()),
             commit: known.min(log.last()).max(log.compacted.0),
-            applied: disk.state,
-            membership: disk.membership.index,
+            applied: replica.storage.contents().durable.applied,
+            membership: description.membership.index,
             uncounted: None,
         }
     }
@@ -78,6 +78,8 @@ pub(crate) struct Record {
     pub disk: View,
     /// The last entry that its apply stage was given.
     pub(super) handed: Index,
+    /// The last snapshot that this process has installed.
+    pub(super) installed: Index,
     /// The last entry that an append, a snapshot or an account may have named to this process.
     pub(super) offered: Index,
     /// The group's commit index at its start.
@@ -102,6 +104,12 @@ pub(crate) struct Record {
     pub(super) incarnation: u64,
     pub(super) is_wiped: bool,
     pub(super) is_dead: bool,
+    /// Its replica has stopped for an export, and is not deleted yet.
+    pub(super) is_set_aside: bool,
+    /// A fault has taken its state or a snapshot.
+    pub(super) has_lost_data: bool,
+    /// Its log has been that of a witness.
+    pub(super) was_witness: bool,
     pub(super) promise: Promise,
 }
 
@@ -110,6 +118,7 @@ impl Record {
         memory: View::ABSENT,
         disk: View::ABSENT,
         handed: Index::ZERO,
+        installed: Index::ZERO,
         offered: Index::ZERO,
         started_at: Index::ZERO,
         has_barrier: false,
@@ -124,6 +133,9 @@ impl Record {
         incarnation: 0,
         is_wiped: false,
         is_dead: false,
+        is_set_aside: false,
+        has_lost_data: false,
+        was_witness: false,
         promise: Promise::NONE,
     };
 }

@@ -7,18 +7,56 @@ use multiraft_engine::raft::recovery::TERM_LEAP;
 use multiraft_engine::types::{Index, Term};
 
 use super::elections::Promise;
-use super::{Configuration, End, Judge, Node, Nodes, Rule, Verdict, View};
-use crate::model::{ELECTION_TICKS, Flag};
+use super::{Configuration, End, Judge, Node, Nodes, Rule, Situation, Verdict};
+use crate::model::{Flag, Replica};
 
 /// The number of recoveries before a term.
 pub fn epoch(term: Term) -> u64 {
     term.0 / TERM_LEAP
 }
 
+/// An operator's request for a recovery.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Recovery {
+    heir: Node,
+    survivors: Nodes,
+    /// The term in which the heir asks for the survivors' votes.
+    term: Term,
+}
+
 impl Judge {
-    /// All nodes but these are gone for good, and with them what the heir's log lacks.
-    pub fn on_survivors(&mut self, heir: Node, survivors: Nodes, now: u64) {
-        let View { end, term, .. } = self.records[heir].disk;
+    /// The outcasts are gone for good. Raft's rules hold until the heir has the votes of the survivors.
+    pub fn on_cast_out(&mut self, outcasts: Nodes, now: u64) {
+        for node in outcasts.iter() {
+            self.records[node].is_dead = true;
+        }
+        if self.setup.has(Flag::Leases) {
+            self.former_lease_end = now + u64::from(self.setup.election_ticks());
+        }
+    }
+
+    /// A core in this term is about to be asked for a recovery.
+    pub fn on_recovery_asked(&mut self, heir: Node, term: Term, survivors: Nodes) {
+        let term = Term(term.0 + TERM_LEAP);
+        self.recoveries.push(Recovery {
+            heir,
+            survivors,
+            term,
+        });
+        let membership = |node: Node| self.known_configuration(self.records[node].memory).index;
+        let differs = survivors
+            .iter()
+            .any(|it| membership(it) != membership(heir));
+        self.tally.count_if(differs, Situation::UnequalSurvivors);
+    }
+
+    /// Whether an operator has asked for a recovery.
+    pub(super) fn has_recovery(&self) -> bool {
+        !self.recoveries.is_empty()
+    }
+
+    /// An heir with this log has the votes of the other survivors. The committed entries that it lacks are lost.
+    pub(super) fn on_recovered(&mut self, end: End, others: Nodes) -> Verdict {
         let kept = self.committed_entries_in(end);
         let has_more = |node: &Node| {
             let disk = self.records[*node].disk;
@@ -26,25 +64,28 @@ impl Judge {
                 && epoch(disk.term) == 0
                 && self.committed_entries_in(disk.end) > kept
         };
-        self.losers = (self.setup.all() - survivors)
+        let outcasts = self
+            .setup
+            .all()
             .iter()
-            .filter(has_more)
-            .collect();
+            .filter(|&it| self.records[it].is_dead);
+        self.losers = outcasts.filter(has_more).collect();
+        let knows_more = |node: &Node| self.records[*node].memory.commit.0 > kept as u64;
+        if let Some(node) = others.iter().find(knows_more) {
+            return Rule::Recovery.broken(format!(
+                "the recovery loses the entries after {kept}, although the survivor n{node} has committed more"
+            ));
+        }
         self.committed.truncate(kept);
+        self.failed.clear();
         self.configurations.retain(|it| it.index.0 <= kept as u64);
         self.incarnations.truncate(self.configurations.len());
-        self.leaderships.forget_after(term);
-        self.votes.clear();
         self.forgive_reads();
-        for (node, record) in self.records.iter_mut().enumerate() {
+        for record in &mut self.records {
             record.started_at = Index::ZERO;
-            record.is_dead = !survivors.contains(node);
             record.promise = Promise::NONE;
         }
-        self.recovery = Some((heir, survivors, term));
-        if self.setup.has(Flag::Leases) {
-            self.former_lease_end = now + u64::from(ELECTION_TICKS);
-        }
+        Ok(())
     }
 
     /// A replica commits or hands over. An heir cannot know that the former leader has restarted, and must outwait its lease.
@@ -69,7 +110,11 @@ impl Judge {
     }
 
     /// An outcast applies its log up to this entry, and is exported. It may have the last copy of any committed entry.
-    pub fn check_export(&self, node: Node, last: Index) -> Verdict {
+    pub fn check_export(&self, replica: &Replica, last: Index) -> Verdict {
+        let node = replica.node;
+        if self.records[node].has_lost_data || self.has_been_witness(node) {
+            return Ok(());
+        }
         let due = self.committed_entries_in(self.records[node].disk.end);
         if last.0 < due as u64 {
             return Rule::Export.broken(format!(
@@ -81,14 +126,15 @@ impl Judge {
 
     /// The survivors, if this node has taken this term to recover the group.
     pub(super) fn survivors_of(&self, node: Node, term: Term) -> Option<Nodes> {
-        let (heir, survivors, before) = self.recovery?;
-        (heir == node && term.0 == before.0 + TERM_LEAP).then_some(survivors)
+        let mut asked = self.recoveries.iter();
+        let recovery = asked.rfind(|it| (it.heir, it.term) == (node, term))?;
+        Some(recovery.survivors)
     }
 
     /// A survivor is about to lead without an election.
-    pub(super) fn check_heir(&self, node: Node, survivors: Nodes, own: Configuration) -> Verdict {
+    pub(super) fn check_heir(node: Node, survivors: Nodes, own: Configuration) -> Verdict {
         let others = survivors - Nodes::of(node);
-        if self.setup.witnesses.contains(node) {
+        if own.witnesses.contains(node) {
             return Rule::Recovery.broken(format!(
                 "n{node} recovers the group although it is a witness"
             ));
@@ -129,7 +175,10 @@ impl Judge {
             RoleName::Leader => self.decides_alone(own.term, self.commit()),
             RoleName::Follower | RoleName::PreCandidate => false,
         };
+        // The survivor of an earlier recovery may speak in its terms, whatever its disk has now.
+        let has_leaped = self.recoveries.iter().any(|it| it.survivors.contains(to));
         let tells_term = outcast.is_dead
+            && !has_leaped
             && own.standing == Standing::Member
             && envelope.message.is_response()
             && envelope.message.scope() != Scope::AnyTerm

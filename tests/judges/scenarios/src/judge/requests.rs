@@ -8,7 +8,6 @@ use multiraft_engine::types::{Index, Term};
 
 use super::leadership::place;
 use super::{End, Judge, Node, Nodes, Rule, Situation, Verdict};
-use crate::model::Replica;
 
 /// A client's request. A proposal's payload is its number.
 #[derive(Debug, Clone, Copy)]
@@ -16,7 +15,12 @@ pub(super) enum Request {
     Proposed,
     Logged(End),
     Refused,
+    /// A shard's question for a read index, which serves all reads that wait in it.
     Read(Read),
+    /// The commit index when a client's read began.
+    ClientRead(Index),
+    /// A change of the membership, with its place if its core has told that.
+    Change(Option<End>),
 }
 
 /// The state of the group when a read began.
@@ -41,10 +45,21 @@ impl Judge {
         self.requests.len() as u64
     }
 
+    /// The request that a core knows by this number.
     fn request(&mut self, number: u64) -> Option<&mut Request> {
-        let barrier = self.barriers.iter_mut().find(|it| it.0 == number);
-        let of_client = self.requests.get_mut(place(number.checked_sub(1)?));
-        of_client.or(barrier.map(|it| &mut it.1))
+        match self.numbers.iter().rfind(|it| it.0 == number) {
+            Some(&(_, own)) => self.own_request(own),
+            None => Some(&mut self.barriers.iter_mut().find(|it| it.0 == number)?.1),
+        }
+    }
+
+    /// The request with this number of the judge.
+    fn own_request(&mut self, number: u64) -> Option<&mut Request> {
+        self.requests.get_mut(place(number.checked_sub(1)?))
+    }
+
+    pub(super) fn client_request(&self, client: u64) -> Request {
+        self.requests[place(client - 1)]
     }
 
     /// Returns the number and the payload of a new proposal.
@@ -54,10 +69,21 @@ impl Judge {
         (number, Bytes::copy_from_slice(&number.to_le_bytes()))
     }
 
-    /// Returns the number of a read that begins in this step.
-    pub fn on_read(&mut self, step: u64) -> u64 {
+    /// A shard gives its core a client's proposal.
+    pub fn on_proposal_numbered(&mut self, number: u64, payload: &[u8]) {
+        self.numbers
+            .extend(number_in(payload).map(|own| (number, own)));
+    }
+
+    /// A shard gives its core a client's change.
+    pub fn on_change_numbered(&mut self, number: u64, client: u64) {
+        self.numbers.push((number, client));
+    }
+
+    /// A shard asks its core for a read index in this step.
+    pub fn on_read_numbered(&mut self, number: u64, step: u64) {
         self.requests.push(self.read_from(step));
-        self.last_request()
+        self.numbers.push((number, self.last_request()));
     }
 
     /// A replica asks a leader for a read index. A joining or quarantined one does so for itself.
@@ -101,6 +127,8 @@ impl Judge {
             if let Request::Read(read) = request {
                 (read.commit, read.newest_leader) = Default::default();
                 read.spans_recovery = read.is_confirmed;
+            } else if let Request::ClientRead(commit) = request {
+                *commit = Index::ZERO;
             }
         }
     }
@@ -112,7 +140,7 @@ impl Judge {
                 "n{node} takes a proposal before the survivors are a quorum"
             ));
         }
-        match number_in(&entry.payload).and_then(|number| self.request(number)) {
+        match number_in(&entry.payload).and_then(|number| self.own_request(number)) {
             Some(request @ Request::Proposed) => {
                 *request = Request::Logged((entry.term, entry.index));
             }
@@ -138,13 +166,18 @@ impl Judge {
                 index,
                 term,
             } => {
+                let is_late = index <= self.records[node].memory.commit;
+                self.tally.count_if(is_late, Situation::LateOutcome);
                 // A leader that is deposed in the same turn may never write the entry.
                 let is_unwritten = self.leaderships.content((term, index)).is_none();
                 match self.request(request) {
                     Some(Request::Logged(place)) => *place == (term, index),
                     Some(Request::Proposed) => is_unwritten,
                     Some(Request::Refused) => false,
-                    Some(Request::Read(_)) | None => true,
+                    Some(Request::Change(place)) => {
+                        *place.get_or_insert((term, index)) == (term, index)
+                    }
+                    Some(Request::Read(_) | Request::ClientRead(_)) | None => true,
                 }
             }
             ProposalOutcome::Refused { request, .. } => match self.request(request) {
@@ -153,7 +186,7 @@ impl Judge {
                     true
                 }
                 Some(Request::Logged(_)) => false,
-                Some(Request::Read(_)) | None => true,
+                Some(Request::Read(_) | Request::ClientRead(_) | Request::Change(_)) | None => true,
             },
         };
         if holds {
@@ -167,29 +200,30 @@ impl Judge {
     /// A replica gives its own client a read index.
     pub(super) fn check_read_served(
         &mut self,
-        replica: &Replica,
+        node: Node,
         number: u64,
         index: Index,
+        is_batched: bool,
         now: u64,
     ) -> Verdict {
         let is_of_client = !self.is_barrier(number); // a replica may get its barrier twice
         let Some(&mut Request::Read(read)) = self.request(number).filter(|_| is_of_client) else {
             return Ok(());
         };
-        self.last_answered = self.last_answered.max(number);
         if read.is_confirmed {
             self.tally.count(Situation::FollowerRead);
-            return self.check_coverage(replica.node, read, index);
+            return self.check_coverage(node, read, index);
         }
-        self.check_read_index(replica, number, index, now)
+        self.check_read_index(node, number, index, is_batched, now)
     }
 
     /// A replica chooses a read index, for its own client or for a peer's.
     pub(super) fn check_read_index(
         &mut self,
-        replica: &Replica,
+        node: Node,
         number: u64,
         index: Index,
+        is_batched: bool,
         now: u64,
     ) -> Verdict {
         let Some(Request::Read(read)) = self.request(number) else {
@@ -198,11 +232,11 @@ impl Judge {
         read.is_confirmed = true;
         let read = *read;
         self.tally.count(Situation::Read);
-        self.check_coverage(replica.node, read, index)?;
-        if replica.has_batched {
+        self.check_coverage(node, read, index)?;
+        if is_batched {
             return Ok(()); // its term, configuration and lease may have changed since it chose
         }
-        self.check_confirmation(replica.node, read, now)
+        self.check_confirmation(node, read, now)
     }
 
     fn check_coverage(&self, node: Node, read: Read, index: Index) -> Verdict {

@@ -26,6 +26,8 @@ pub enum Rule {
     HistoryCheck,
     OneHistory,
     Proposal,
+    Response,
+    Storage,
     Read,
     Lease,
     Progress,
@@ -63,7 +65,7 @@ impl fmt::Display for Violation {
     }
 }
 
-const TEXTS: [(Rule, [&str; 3]); 24] = [
+const TEXTS: [(Rule, [&str; 3]); 26] = [
     (
         Rule::ElectionSafety,
         [
@@ -225,6 +227,22 @@ const TEXTS: [(Rule, [&str; 3]); 24] = [
         ],
     ),
     (
+        Rule::Response,
+        [
+            "Response",
+            "A client gets the result of its own request, a failure is final, and a read sees all that was committed before it.",
+            "Raft §8",
+        ],
+    ),
+    (
+        Rule::Storage,
+        [
+            "Storage",
+            "A node can start from its log, its state and its snapshots at any time, and keeps no data of a deleted replica.",
+            "Raft §7, thesis §5.1",
+        ],
+    ),
+    (
         Rule::Read,
         [
             "Read",
@@ -252,8 +270,8 @@ const TEXTS: [(Rule, [&str; 3]); 24] = [
         Rule::Assertion,
         [
             "Assertion",
-            "The core's own assertions hold.",
-            "engine/src/raft",
+            "The engine's own assertions hold.",
+            "engine/src",
         ],
     ),
 ];

@@ -54,14 +54,28 @@ pub enum Situation {
     UnreadChange,
     RestartBehindChange,
     AddedBeforeDeletion,
+    Discarded,
+    RecordLost,
+    RoleSwitched,
+    Replaying,
+    SnapshotDuringRestore,
+    StateMissing,
+    SnapshotIgnored,
+    TruncatedDuringFetch,
+    DeletedDuringTask,
+    LateOutcome,
+    TasksOverlap,
+    TaskInterrupted,
+    UnequalSurvivors,
     Recovery,
+    MinorityDown,
     Healed,
     QuorumLost,
 }
 
 impl Situation {
     /// All of them, with their descriptions.
-    pub const NAMES: [(Self, &str); 51] = [
+    pub const NAMES: [(Self, &str); 65] = [
         (Self::Election, "a leader is elected"),
         (
             Self::TwoLeaders,
@@ -191,7 +205,57 @@ impl Situation {
             Self::WipedRemoved,
             "a wiped node's former incarnation is removed",
         ),
+        (
+            Self::Discarded,
+            "a replica is deleted without a confirmation",
+        ),
+        (Self::RecordLost, "a former member loses its record"),
+        (
+            Self::TasksOverlap,
+            "a snapshot task runs beside another one",
+        ),
+        (
+            Self::RoleSwitched,
+            "a replica that still exists is added in the other kind of role",
+        ),
+        (
+            Self::Replaying,
+            "a state applies part of its log again, behind its membership",
+        ),
+        (
+            Self::SnapshotDuringRestore,
+            "a snapshot is installed before the last one is restored",
+        ),
+        (
+            Self::StateMissing,
+            "a member that waits for its state gets a read index",
+        ),
+        (
+            Self::SnapshotIgnored,
+            "a snapshot reaches a replica that holds its last entry",
+        ),
+        (
+            Self::TruncatedDuringFetch,
+            "a log is cut while its entries are being read",
+        ),
+        (
+            Self::DeletedDuringTask,
+            "a replica is deleted while a snapshot task runs",
+        ),
+        (
+            Self::LateOutcome,
+            "a follower learns the place of a proposal after its commit",
+        ),
+        (Self::TaskInterrupted, "a crash interrupts a snapshot task"),
+        (
+            Self::UnequalSurvivors,
+            "a recovery begins with survivors of different memberships",
+        ),
         (Self::Recovery, "a survivor leads without a quorum"),
+        (
+            Self::MinorityDown,
+            "a group serves while a minority is down",
+        ),
         (Self::Healed, "a group serves after its faults"),
         (
             Self::QuorumLost,
@@ -205,7 +269,7 @@ impl Situation {
 pub struct Tally {
     counts: [u64; Situation::NAMES.len()],
     /// One bit for each situation since the last [`Self::take_recent`].
-    recent: u64,
+    recent: u128,
 }
 
 impl Default for Tally {
@@ -224,13 +288,13 @@ impl Tally {
 
     pub(crate) fn count_if(&mut self, holds: bool, situation: Situation) {
         self.counts[situation as usize] += u64::from(holds);
-        self.recent |= u64::from(holds) << situation as u32;
+        self.recent |= u128::from(holds) << situation as u32;
     }
 
     /// The situations since the last call, as places in a table of all.
     pub(crate) fn take_recent(&mut self) -> impl Iterator<Item = usize> + use<> {
         let recent = std::mem::take(&mut self.recent);
-        (0..u64::BITS - recent.leading_zeros())
+        (0..u128::BITS - recent.leading_zeros())
             .filter(move |at| recent >> at & 1 == 1)
             .map(|at| at as usize)
     }

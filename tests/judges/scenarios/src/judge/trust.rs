@@ -3,10 +3,11 @@
 //! A wrong belief does damage only after rare faults, such as a disk that goes back. It is therefore checked when it arises.
 
 use multiraft_engine::description::Standing;
+use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::{Group, RoleName};
 use multiraft_engine::types::{Index, Term};
 
-use super::{Judge, Node, Nodes, Rule, Verdict, View, epoch, node_of};
+use super::{Configuration, Judge, Node, Nodes, Rule, Verdict, View, epoch, node_of};
 use crate::model::Flag;
 
 /// What one process has been told.
@@ -25,6 +26,25 @@ impl Judge {
         let trust = &mut self.trust[node];
         trust.accounted = trust.accounted | Nodes::of(from);
         trust.last_account = (term, applied);
+    }
+
+    /// A node tells a peer of a membership. It must be a committed one, because a replica is deleted by it.
+    pub(super) fn check_told(&self, node: Node, membership: &Membership) -> Verdict {
+        let (told, due) = (
+            Configuration::of(membership),
+            self.configuration_at(membership.index),
+        );
+        if told.voters.is_empty() {
+            return Ok(()); // it only asks for an account
+        }
+        // A recovery takes back committed changes, and a replica that is set aside applies uncommitted ones.
+        if told == due || self.has_recovery() || self.records[node].is_set_aside {
+            return Ok(());
+        }
+        Rule::Configuration.broken(format!(
+            "n{node} tells of {told} of entry {}, but that entry gives {due}",
+            told.index
+        ))
     }
 
     /// A connection has ended. The peer's next one may come from another volume.

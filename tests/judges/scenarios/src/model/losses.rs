@@ -1,112 +1,142 @@
-//! Crashes, and the losses of a state, a log, a disk or a quorum.
+//! The losses of a state, a log, a record, a disk or a quorum.
 
-use multiraft_engine::description::Standing;
-use multiraft_engine::raft::effects::Input;
-use multiraft_engine::raft::joining::Wish;
+use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::message::Message;
-use multiraft_engine::types::Index;
+use multiraft_engine::shard::ShardInput;
 
-use super::{Disk, Flag, Letter, Remains, Replica, World};
+use super::{Contents, Disk, Flag, Letter, Remains, Replica, World};
 use crate::judge::{Node, Nodes, Situation, Verdict, id_of};
 use crate::stored::StoredLog;
 
 impl World {
-    pub(super) fn crash(&mut self, node: Node) {
-        let replica = &mut self.replicas[node];
-        if !replica.writes.is_empty() {
-            self.judge.tally.count(Situation::LostWrite);
-        }
-        replica.stop();
-        self.judge.on_crashed(node);
+    /// The group must make progress only if it can do without this node.
+    pub(super) fn count_loss(&mut self, node: Node) {
+        self.damaged = self.damaged | Nodes::of(node);
     }
 
-    pub(super) fn start(&mut self, node: Node) -> Verdict<bool> {
-        let replica = &mut self.replicas[node];
-        if !replica.is_down() {
-            return Ok(false);
-        }
-        replica.boot(&self.setup);
-        self.judge.on_started(replica, self.now)?;
-        let disk = &replica.disk;
-        let place = disk.membership.members.get(&id_of(node));
-        if let Some(place) = place.filter(|_| disk.standing == Standing::Lost).cloned() {
-            self.input(node, Input::Wish(Some(Wish::Join(place))))?;
-        }
-        self.settle(node).map(|()| true)
-    }
-
-    /// Restarts a member on a disk that has lost something.
+    /// Restarts a node that has lost something.
     fn damage(&mut self, node: Node, lose: impl FnOnce(&mut Replica)) -> Verdict<bool> {
-        self.losses += 1;
         self.crash(node);
         lose(&mut self.replicas[node]);
-        self.judge.on_stopped(&self.replicas[node])?;
         self.start(node)
     }
 
     fn is_member(&self, node: Node) -> bool {
         let replica = &self.replicas[node];
-        replica.disk.standing == Standing::Member && !replica.is_dead && self.judge.counts(node)
+        replica.standing() == Standing::Member && !replica.is_dead && self.judge.counts(node)
+    }
+
+    /// Counts the loss of a member's state, snapshot or entry. Returns whether the node is a member with data.
+    fn loses_data(&mut self, node: Node) -> bool {
+        let has_data = self.is_member(node) && !self.replicas[node].disk.description.is_witness;
+        if has_data {
+            self.count_loss(node);
+            self.judge.on_data_lost(node);
+        }
+        has_data
     }
 
     pub(super) fn lose_state(&mut self, node: Node) -> Verdict<bool> {
-        if !self.is_member(node) || self.setup.witnesses.contains(node) {
+        if !self.loses_data(node) {
             return Ok(false);
         }
-        self.judge.tally.count(Situation::StateLost);
-        self.damage(node, |it| {
-            (it.disk.state, it.disk.snapshot) = (Index::ZERO, None);
-        })
+        self.damage(node, |it| *it.storage.contents() = Contents::default())
     }
 
+    pub(super) fn damage_state(&mut self, node: Node) -> bool {
+        let is_damaged = self.loses_data(node);
+        self.replicas[node].storage.contents().is_damaged |= is_damaged;
+        is_damaged
+    }
+
+    pub(super) fn damage_snapshot(&mut self, node: Node) -> bool {
+        let has_file = !self.replicas[node].storage.contents().files.is_empty();
+        let is_damaged = has_file && self.loses_data(node);
+        if let Some(newest) = self.replicas[node].storage.contents().files.last_mut() {
+            newest.is_damaged |= is_damaged;
+        }
+        is_damaged
+    }
+
+    pub(super) fn damage_entry(&mut self, node: Node) -> bool {
+        let entry = self.replicas[node].disk.log.entries.iter().nth_back(1);
+        let Some(index) = entry.map(|it| it.index).filter(|_| self.loses_data(node)) else {
+            return false;
+        };
+        let replica = &mut self.replicas[node];
+        replica.disk.log.damaged = Some(index);
+        if let Some(process) = &replica.process {
+            process.log.damage(index);
+        }
+        true
+    }
+
+    /// A repair quarantines the replica. Its state and its snapshots stay.
     pub(super) fn lose_log(&mut self, node: Node, remains: Remains) -> Verdict<bool> {
         if !self.is_member(node) {
             return Ok(false);
         }
+        self.count_loss(node);
         self.judge.on_amnesia(node, self.steps);
         self.judge.tally.count(Situation::Quarantined);
-        let (first, is_founder) = (
-            Disk::of_founder(&self.setup),
-            self.setup.founders().contains(node),
-        );
-        self.damage(node, |Replica { disk, .. }| {
-            let last = Disk {
-                log: StoredLog::with_vote_of(disk.log.hard_state),
-                ..Disk::empty(Standing::Lost, std::mem::take(&mut disk.membership))
+        self.damage(node, |Replica { disk, founding, .. }| {
+            let (readable, log) = match remains {
+                Remains::First => (founding.as_ref().unwrap_or(disk), StoredLog::default()),
+                Remains::Last => (&*disk, StoredLog::with_vote_of(disk.log.hard_state)),
             };
-            *disk = match remains {
-                Remains::First if is_founder => Disk::empty(Standing::Lost, first.membership),
-                Remains::First => Disk::empty(Standing::Lost, last.membership),
-                Remains::Last => last,
+            let description = Description::lost(readable.meta.as_deref());
+            *disk = Disk {
+                log,
+                meta: Some(description.encode()),
+                description,
             };
         })
     }
 
-    /// The core notices a wiped node only where its former incarnation is recorded, so no other wipe is possible here. A
-    /// second wipe, or that of a node that has ever been the sole voter, could found the group a second time.
+    /// A repair or an older volume takes all that a former member has of the group. The node keeps its incarnation.
+    pub(super) fn forget(&mut self, node: Node) -> Verdict<bool> {
+        self.replace_record(node, Disk::default())
+    }
+
+    /// A former member that has left twice gets the record of the earlier removal.
+    pub(super) fn roll_back_record(&mut self, node: Node) -> Verdict<bool> {
+        match self.replicas[node].records.iter().nth_back(1) {
+            Some(record) => self.replace_record(node, record.clone()),
+            None => Ok(false),
+        }
+    }
+
+    fn replace_record(&mut self, node: Node, record: Disk) -> Verdict<bool> {
+        let replica = &self.replicas[node];
+        if !self.judge.is_former_member(node) || replica.is_dead || replica.disk.meta.is_none() {
+            return Ok(false);
+        }
+        // The other voters may still need the vote of a replica that they have not dismissed.
+        if replica.standing() != Standing::Left {
+            self.count_loss(node);
+        }
+        self.judge.on_record_lost(node, self.steps);
+        self.damage(node, |it| {
+            (it.disk, it.founding) = (record, None);
+            *it.storage.contents() = Contents::default();
+        })
+    }
+
+    /// A founder gets its founding call again on an empty disk. A second such node, or one that has ever been the sole voter,
+    /// could found the group a second time.
     pub(super) fn wipe(&mut self, node: Node) -> Verdict<bool> {
-        let (setup, own) = (self.setup, self.replicas[node].incarnation(&self.setup));
-        let latest = self.judge.configuration().index;
-        let knows =
-            |membership: &Membership| membership.incarnations.get(&id_of(node)) == Some(&own);
-        let is_informed = |replica: &Replica| {
-            let disk = &replica.disk;
-            let is_current = disk.membership.index == latest && knows(&disk.membership);
-            replica.wipes == 0
-                && (!replica.exists() || (disk.standing == Standing::Member && is_current))
-                && disk.snapshot.iter().all(|it| knows(&it.membership))
-        };
-        let is_recorded = self.replicas.iter().all(is_informed)
-            && self
-                .network
-                .iter()
-                .all(|letter| match &letter.envelope.message {
-                    Message::InstallSnapshot { snapshot } => knows(&snapshot.membership),
-                    _ => true,
-                });
-        let may_return = setup.founders().contains(node) && !self.judge.was_sole_voter(node);
-        if !(setup.has(Flag::Incarnations) && is_recorded && may_return && self.is_member(node)) {
+        let is_first = self.replicas.iter().all(|it| it.wipes == 0);
+        let may_found = self.setup.founders().contains(node) && !self.judge.was_sole_voter(node);
+        if !(is_first && may_found && self.replace_disk(node)?) {
+            return Ok(false);
+        }
+        self.bootstrap(node).map(|()| true)
+    }
+
+    /// The core notices a member's new disk only where its former incarnation is recorded, so no other loss is possible here.
+    pub(super) fn replace_disk(&mut self, node: Node) -> Verdict<bool> {
+        if !(self.setup.has(Flag::Incarnations) && self.is_member(node) && self.is_recorded(node)) {
             return Ok(false);
         }
         self.judge.on_amnesia(node, self.steps);
@@ -116,50 +146,67 @@ impl World {
         self.network
             .retain(|letter| letter.to != node || !is_vote(letter));
         self.judge.tally.count(Situation::Wiped);
+        self.count_loss(node);
         self.damage(node, |it| {
-            (it.disk, it.wipes) = (Disk::of_founder(&setup), it.wipes + 1);
+            (it.disk, it.records, it.wipes) = (Disk::default(), Vec::new(), it.wipes + 1);
+            it.founding = None;
+            *it.storage.contents() = Contents::default();
         })
     }
 
-    /// An operator ends all nodes but the running members, restarts these, and asks the one with the most complete log.
-    /// If all members run, that one survives alone. The survivors must start with the same membership.
-    pub(super) fn recover(&mut self, node: Node) -> Verdict<bool> {
-        let heir = &self.replicas[node].disk;
-        let mut survivors = self.nodes_where(|it| {
-            it.raft.is_some()
-                && self.is_member(it.node)
-                && heir.membership.members.contains_key(&id_of(it.node))
-        });
-        if survivors.len() == heir.membership.members.len() {
-            survivors = survivors & Nodes::of(node);
-        }
-        let is_behind = |other: Node| {
-            let (own, log) = (&heir.log, &self.replicas[other].disk.log);
-            (log.last_term(), log.last()) <= (own.last_term(), own.last())
-                && log.hard_state.term <= own.hard_state.term
-                && self.judge.membership_at_start(other) == self.judge.membership_at_start(node)
+    /// Whether each replica and each snapshot knows the node's incarnation.
+    fn is_recorded(&self, node: Node) -> bool {
+        let own = self.replicas[node].incarnation(&self.setup);
+        let latest = self.judge.configuration().index;
+        let knows =
+            |membership: &Membership| membership.incarnations.get(&id_of(node)) == Some(&own);
+        let is_informed = |replica: &Replica| {
+            let membership = &replica.disk.description.membership;
+            let is_current = membership.index == latest && knows(membership);
+            let contents = replica.storage.contents();
+            (!replica.exists() || (replica.standing() == Standing::Member && is_current))
+                && contents
+                    .files
+                    .iter()
+                    .all(|it| knows(&it.snapshot.membership))
         };
-        let has_losses = survivors.len() < heir.membership.members.len();
-        if !(survivors.contains(node) && has_losses && survivors.iter().all(is_behind)) {
+        let carries_record = |letter: &Letter| match &letter.envelope.message {
+            Message::InstallSnapshot { snapshot } => knows(&snapshot.membership),
+            _ => true,
+        };
+        self.replicas.iter().all(is_informed) && self.network.iter().all(carries_record)
+    }
+
+    /// An operator asks this node to go on with the running members of its membership. If all members run, it survives alone.
+    /// All other replicas end for good, unless the node refuses. Their messages stay in flight.
+    pub(super) fn recover(&mut self, node: Node) -> Verdict<bool> {
+        let heir = &self.replicas[node];
+        let core = heir.core().expect("the caller has looked");
+        let members: Nodes = core.membership().members.keys().collect();
+        let mut survivors =
+            members & self.nodes_where(|it| it.core().is_some() && self.is_member(it.node));
+        if survivors == members {
+            survivors = Nodes::of(node);
+        }
+        let (named, seen) = (survivors.iter().map(id_of).collect(), core.seen());
+        if heir.is_fenced() || core.check_recovery(&named, seen).is_err() {
             return Ok(false);
         }
-        self.losses = u32::MAX / 2;
-        self.network.retain_mut(|letter| {
-            letter.is_late = true;
-            !survivors.contains(letter.from)
-        });
-        for other in self.setup.all().iter() {
-            self.crash(other);
-            if !survivors.contains(other) && self.is_member(other) {
-                self.check_export(other)?;
+        let outcasts = self.nodes_where(|it| it.exists() || members.contains(it.node)) - survivors;
+        self.judge.on_cast_out(outcasts, self.now);
+        for outcast in outcasts.iter() {
+            self.crash(outcast);
+            if self.is_member(outcast) {
+                self.check_export(outcast)?;
             }
-            self.replicas[other].is_dead = !survivors.contains(other);
+            self.replicas[outcast].is_dead = true;
+            self.count_loss(outcast);
         }
-        self.judge.on_survivors(node, survivors, self.now);
-        for survivor in survivors.iter() {
-            self.start(survivor)?;
+        for letter in &mut self.network {
+            letter.is_late |= outcasts.contains(letter.from);
         }
-        self.input(node, Input::Recover(survivors.iter().map(id_of).collect()))?;
-        self.settle(node).map(|()| true)
+        let request = ShardInput::Recover(self.setup.group(), named, seen, Box::new(drop));
+        self.process(node).push(request);
+        Ok(true)
     }
 }

@@ -1,10 +1,12 @@
 //! The messages in flight. They arrive in any order, or twice, or never.
 
-use multiraft_engine::raft::effects::{Input, SnapshotOutcome};
 use multiraft_engine::raft::message::{Envelope, Message};
+use multiraft_engine::shard::ShardInput;
+use multiraft_engine::snapshot::{SnapshotSending, Travelling};
 
+use super::storage::File;
 use super::{Address, Fate, World};
-use crate::judge::{Node, Verdict, epoch, node_of};
+use crate::judge::{Node, Nodes, Verdict, id_of, node_of};
 use crate::scenario::show;
 
 /// A message in flight.
@@ -14,14 +16,23 @@ pub struct Letter {
     pub to: Node,
     pub name: &'static str,
     pub envelope: Envelope,
-    /// The step in which its sender composed it.
-    pub composed: u64,
-    /// Its sender was certainly the leader then.
-    pub is_from_leader: bool,
+    pub origin: Origin,
     /// It is a copy, or from a node that is gone, and may arrive much later.
     pub is_late: bool,
-    /// The process that waits for the end of this snapshot's transfer, by its number of starts.
+    /// The snapshot that travels with it.
+    file: Option<Box<File>>,
+    /// The process that waits for the end of that transfer, by its number of starts.
     awaited_by: Option<u64>,
+}
+
+/// The turn in which a core has composed a message.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Origin {
+    pub step: u64,
+    /// The inputs of that turn came from several steps.
+    pub is_batched: bool,
+    /// The core was certainly the leader.
+    pub is_leader: bool,
 }
 
 impl Letter {
@@ -70,42 +81,38 @@ impl World {
         alike.nth(address.skip).map(|(at, _)| at)
     }
 
-    pub(super) fn letter(&self, mut envelope: Envelope) -> Letter {
+    pub(super) fn send(&mut self, mut envelope: Envelope, file: Option<Box<File>>) -> Verdict {
         let (from, to) = (node_of(envelope.from), node_of(envelope.to));
+        let origin = self.pending(from, |it| it.take_origin(&envelope));
         let sender = &self.replicas[from];
         envelope.incarnation = sender.incarnation(&self.setup);
-        let has_file = matches!(envelope.message, Message::InstallSnapshot { .. })
-            && !self.setup.witnesses.contains(to);
-        Letter {
+        let letter = Letter {
             from,
             to,
             name: show::name(&envelope.message),
             envelope,
-            composed: self.steps,
-            is_from_leader: sender.leads() && !sender.has_batched,
+            origin,
             is_late: false,
-            awaited_by: has_file.then_some(sender.starts),
-        }
-    }
-
-    pub(super) fn send(&mut self, letter: Letter) -> Verdict {
-        self.judge
-            .on_sent(&self.replicas[letter.from], &letter, self.now)?;
+            awaited_by: file.is_some().then_some(sender.starts),
+            file,
+        };
+        self.judge.on_sent(&letter, self.now)?;
         self.network.push(letter);
         Ok(())
     }
 
-    /// A node that a recovery has left out is cut off from each survivor until that one has the new term.
-    fn reaches(&self, letter: &Letter) -> bool {
-        let receiver = &self.replicas[letter.to];
-        let has_leaped = epoch(receiver.disk.log.hard_state.term)
-            > epoch(
-                letter
-                    .envelope
-                    .term
-                    .max(self.replicas[letter.from].disk.log.hard_state.term),
-            );
-        receiver.raft.is_some() && (has_leaped || !self.replicas[letter.from].is_dead)
+    /// A snapshot leaves with its file, if that is whole.
+    pub(super) fn send_snapshot(&mut self, envelope: Envelope) -> Verdict {
+        let (from, transfer) = (node_of(envelope.from), transfer_of(&envelope));
+        let file = self.replicas[from].storage.file(transfer.index);
+        let Some(file) = file.filter(|file| !file.is_damaged) else {
+            let suspect = ShardInput::SnapshotSending(transfer, SnapshotSending::Suspect);
+            self.process(from).push(suspect);
+            return Ok(());
+        };
+        let started = ShardInput::SnapshotSending(transfer, SnapshotSending::Started);
+        self.process(from).push(started);
+        self.send(envelope, Some(Box::new(file)))
     }
 
     pub(super) fn transmit(&mut self, at: usize, fate: Fate) -> Verdict {
@@ -116,26 +123,64 @@ impl World {
         } else {
             self.network.remove(at)
         };
-        let Letter {
-            from,
-            to,
-            awaited_by,
-            ..
-        } = letter;
-        let receiver = letter.envelope.to;
-        let outcome = if fate != Fate::Drop && self.reaches(&letter) {
-            self.judge
-                .on_received(&self.replicas[to], &letter, self.now);
-            self.input(to, Input::Message(letter.envelope))?;
-            self.settle(to)?;
-            SnapshotOutcome::Sent
+        let (from, to) = (letter.from, letter.to);
+        let is_awaited = letter.awaited_by == Some(self.replicas[from].starts);
+        let transfer = is_awaited.then(|| transfer_of(&letter.envelope));
+        let outcome = if fate != Fate::Drop && self.replicas[to].process.is_some() {
+            self.receive(letter)?;
+            SnapshotSending::Completed
         } else {
-            SnapshotOutcome::Failed
+            self.break_connection(from, to);
+            SnapshotSending::Aborted
         };
-        if awaited_by == Some(self.replicas[from].starts) {
-            self.input(from, Input::SnapshotSent(receiver, outcome))?;
-            self.settle(from)?;
+        match transfer.filter(|_| self.replicas[from].process.is_some()) {
+            Some(transfer) => self.input(from, ShardInput::SnapshotSending(transfer, outcome)),
+            None => Ok(()),
         }
-        Ok(())
+    }
+
+    fn receive(&mut self, mut letter: Letter) -> Verdict {
+        let (to, envelope) = (letter.to, letter.envelope.clone());
+        let input = match letter.file.take() {
+            Some(file) => {
+                self.replicas[to].storage.put(*file);
+                ShardInput::SnapshotReceived(envelope)
+            }
+            None => ShardInput::Messages(vec![envelope]),
+        };
+        self.pending(to, |it| it.arrived.push(letter));
+        self.input(to, input)
+    }
+
+    /// A transport loses messages with their connection, and tells both ends at some time.
+    pub(super) fn break_connection(&mut self, one: Node, other: Node) {
+        for (node, peer) in [(one, other), (other, one)] {
+            let replica = &mut self.replicas[node];
+            replica.unreported = replica.unreported | Nodes::of(peer);
+        }
+    }
+
+    /// A node's transport reports the end of a connection. The next one comes up if the peer runs.
+    pub(super) fn report_peer_down(&mut self, node: Node, peer: Node) -> Verdict {
+        let replica = &mut self.replicas[node];
+        replica.unreported = replica.unreported - Nodes::of(peer);
+        let is_up = (self.replicas.get(peer)).is_some_and(|it| it.process.is_some());
+        let process = self.process(node);
+        process.broadcast(|| ShardInput::PeerDown(id_of(peer)));
+        if is_up {
+            process.on_peer_up(id_of(peer));
+        }
+        self.settle(node)
+    }
+}
+
+fn transfer_of(envelope: &Envelope) -> Travelling {
+    let Message::InstallSnapshot { snapshot } = &envelope.message else {
+        unreachable!("only a snapshot has a file");
+    };
+    Travelling {
+        group: envelope.group,
+        to: envelope.to,
+        index: snapshot.index,
     }
 }

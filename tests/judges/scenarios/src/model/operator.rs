@@ -1,49 +1,41 @@
-//! What clients and operators ask of a node.
+//! What an operator asks of a node.
 
-use multiraft_engine::description::Standing;
 use multiraft_engine::raft::conf_change::{Change, ConfChange};
-use multiraft_engine::raft::effects::Input;
-use multiraft_engine::raft::joining::Wish;
 use multiraft_engine::raft::membership::MemberRole;
+use multiraft_engine::shard::ShardInput;
 use multiraft_engine::types::Index;
 
+use super::setup::{member, membership_of};
 use super::{Changes, World};
-use crate::judge::{Node, Nodes, Verdict, node_of};
+use crate::judge::{Node, Situation, Verdict, id_of, node_of};
 
 impl World {
-    pub(super) fn propose(&mut self, node: Node) -> Verdict {
-        let (request, payload) = self.judge.on_proposal();
-        self.input(node, Input::Propose { request, payload })
-    }
-
-    pub(super) fn read(&mut self, node: Node) -> Verdict {
-        let request = self.judge.on_read(self.steps);
-        self.input(node, Input::Read { request })
-    }
-
+    /// The log goes only as far as a snapshot or a flush has ended.
     pub(super) fn compact(&mut self, node: Node, kept: u64) -> Verdict<bool> {
-        let Some(index) = self.replicas[node].save() else {
+        let group = self.setup.group();
+        let core = self.replicas[node].core();
+        let index = core.map_or(Index::ZERO, |core| core.log().applying());
+        if index == Index::ZERO {
             return Ok(false);
-        };
-        self.input(node, Input::Compact(Index(index.0.saturating_sub(kept))))?;
-        self.settle(node).map(|()| true)
+        }
+        self.input(node, ShardInput::MakeSnapshot(group))?;
+        let end = Index(index.0.saturating_sub(kept));
+        self.process(node).push(ShardInput::Compact(group, end));
+        Ok(true)
     }
 
-    /// A node is a witness in all its lives or in none. A change that says otherwise is proposed only where the core must
-    /// refuse it, which is while the node is a member.
-    pub(super) fn change(&mut self, node: Node, changes: Changes) -> Verdict<bool> {
-        let raft = self.replicas[node]
-            .raft
-            .as_ref()
-            .expect("the caller has looked");
+    /// A change that gives a node the other kind of role is proposed only where the core must refuse it, which is while the
+    /// node is a member. [`Self::switch_role`] allows it for a former member.
+    pub(super) fn change(&mut self, node: Node, changes: Changes) -> bool {
+        let core = self.replicas[node].core().expect("the caller has looked");
         let members = changes.members.iter().flatten().copied();
         let mut change = ConfChange::new(changes.transition, members.clone().collect());
-        for member in members {
-            let (id, other) = (member.node(), node_of(member.node()));
-            let is_witness = match member {
-                _ if other > self.setup.nodes => return Ok(false),
+        for named in members {
+            let (id, other) = (named.node(), node_of(named.node()));
+            let is_witness = match named {
+                _ if other > self.setup.nodes => return false,
                 Change::Remove(_) => continue,
-                _ if self.replicas[other].is_dead => return Ok(false),
+                _ if self.replicas[other].is_dead => return false,
                 Change::Update(_) => {
                     let incarnation = self.replicas[other].incarnation(&self.setup);
                     change
@@ -54,46 +46,85 @@ impl World {
                 Change::Voter(_) | Change::Learner(_) => false,
                 Change::Witness(_) => true,
             };
-            if is_witness != self.setup.witnesses.contains(other) {
-                if raft.is_joining() || !raft.membership().members.contains_key(&id) {
-                    return Ok(false);
+            if is_witness != self.replicas[other].is_witness {
+                if core.is_joining() || !core.membership().members.contains_key(&id) {
+                    return false;
                 }
-                change.expected = Some(raft.membership().index);
+                change.expected = Some(core.membership().index);
             }
-            let place = self.setup.member(other, MemberRole::Voter);
+            let place = member(other, MemberRole::Voter);
             change.addresses.insert(id, place.address);
         }
-        self.has_changed_members = true;
-        let (request, change) = (0, Box::new(change));
-        self.input(node, Input::ProposeConfChange { request, change })?;
-        self.settle(node).map(|()| true)
+        let client = self.judge.on_client_change();
+        self.pending(node, |it| it.changes.push((client, change.clone())));
+        let (group, reply) = (self.setup.group(), self.calls.reply_to(client));
+        let request = ShardInput::ChangeMembership(group, change, reply);
+        self.process(node).push(request);
+        true
     }
 
-    /// The node asks for a role. If it has no replica, it creates one, and is told the group's present members.
-    pub(super) fn join(&mut self, node: Node, role: MemberRole) -> Verdict<bool> {
+    /// The node asks for a role, and is told the group's present members. A witness can have no other role.
+    pub(super) fn join(&mut self, node: Node, mut role: MemberRole) {
+        let (members, replica) = (self.judge.configuration(), &mut self.replicas[node]);
+        if members.all().contains(node) {
+            replica.is_witness = members.witnesses.contains(node);
+        }
+        if replica.is_witness {
+            role = MemberRole::Witness;
+        }
+        let mut told = membership_of(members);
+        told.members.insert(id_of(node), member(node, role));
+        let request = ShardInput::Join(self.setup.group(), told, Box::new(drop));
+        let process = self.process(node);
+        process.calls += 1;
+        process.push(request);
+    }
+
+    pub(super) fn leave(&mut self, node: Node) {
+        let request = ShardInput::Leave(self.setup.group(), Box::new(drop));
+        let process = self.process(node);
+        process.calls += 1;
+        process.push(request);
+    }
+
+    /// A former member returns as a witness, or a former witness with data.
+    pub(super) fn switch_role(&mut self, node: Node) -> bool {
+        let is_former = self.judge.is_former_member(node);
         let replica = &mut self.replicas[node];
-        let place = self.setup.member(node, role);
-        if !replica.exists() && !replica.is_dead {
-            let (members, own) = (self.judge.configuration(), Nodes::of(node));
-            let mut told = self
-                .setup
-                .membership(members.voters - own, members.learners - own);
-            told.members
-                .insert(crate::judge::id_of(node), place.clone());
-            told.index = replica.disk.membership.index;
-            (replica.disk.standing, replica.disk.membership) = (Standing::Joining, told);
-            self.start(node)?;
-        }
-        if self.replicas[node].raft.is_none() {
-            return Ok(false);
-        }
-        self.has_changed_members |= !self.setup.voters.contains(node);
-        self.input(node, Input::Wish(Some(Wish::Join(place))))?;
-        self.settle(node).map(|()| true)
+        replica.is_witness ^= is_former;
+        replica.is_former_witness |= is_former && replica.disk.description.is_witness;
+        is_former
     }
 
-    pub(super) fn leave(&mut self, node: Node) -> Verdict {
-        self.has_changed_members = true;
-        self.input(node, Input::Wish(Some(Wish::Leave)))
+    /// The replica goes as soon as its removal is committed. The other voters may still need its vote to learn that.
+    pub(super) fn discard(&mut self, node: Node) -> bool {
+        if !self.judge.is_former_member(node) || self.replicas[node].is_stalled() {
+            return false;
+        }
+        self.count_loss(node);
+        self.judge.tally.count(Situation::Discarded);
+        let group = self.setup.group();
+        let process = self.process(node);
+        process.is_discarding = true;
+        process.shard().discard(group);
+        true
+    }
+
+    /// A control plane exports a replica that has applied its whole log, and deletes it.
+    pub(super) fn export(&mut self, node: Node) -> bool {
+        let group = self.setup.group();
+        let process = self.process(node);
+        let is_outcast = process.supervision.is_outcast(group);
+        let waits = is_outcast || !process.supervision.unexported().is_empty();
+        if !waits || process.is_stalled || process.is_fenced || !process.is_idle() {
+            return false;
+        }
+        process.is_discarding = true;
+        if is_outcast {
+            process.shard().discard(group);
+        } else {
+            process.shard().discard_exported(group);
+        }
+        true
     }
 }

@@ -48,10 +48,12 @@ pub enum Act {
     Timeout,
     /// Its oldest write becomes durable.
     Write,
-    /// Its oldest batch of committed entries is applied.
+    /// Its apply stage runs the tasks of the oldest turn.
     Apply,
-    /// The entries that it has asked its disk for arrive.
-    Fetch,
+    /// The job behind so many older ones reads or changes what is stored.
+    Begin(Job, usize),
+    /// That job runs unless it has begun, and the shard gets its result.
+    End(Job, usize),
     /// Its inputs belong to one turn, until it resumes.
     Stall,
     Resume,
@@ -59,29 +61,71 @@ pub enum Act {
     Crash,
     /// It crashes for good, and the group must serve without it. No search draws this step.
     Destroy,
+    /// It crashes after the first durable change of a snapshot task.
+    Interrupt,
+    /// It finishes its writes, flushes its state, and ends.
+    Stop,
     Start,
     Restart,
     Propose,
     Read,
     /// It makes a snapshot, and keeps so many applied entries.
     Compact(u64),
+    /// It makes its state durable, and keeps so many entries besides those that a live peer needs.
+    Shorten(u64),
+    /// Its replica goes to another shard.
+    Move,
     Transfer(Node),
     /// Its transport reports the end of a connection.
     PeerDown(Node),
+    /// It asks again for a leadership that it has given away.
     WantLeadership,
     Change(Changes),
+    /// A founder that still has its disk gets its founding call again.
+    Bootstrap,
     Join(MemberRole),
     Leave,
+    /// Its callers of `Join` and `Leave` stop waiting.
+    GiveUp,
+    /// It deletes a removed replica without the group's confirmation.
+    Discard,
+    /// It exports and deletes a replica that has been set aside.
+    Export,
+    /// It is added as a witness from now on, or no longer.
+    SwitchRole,
     FillDisk,
     FreeDisk,
+    /// Its log fails until the next start.
+    FailDisk,
+    /// Its state machine fails until the state is replaced.
+    DamageState,
+    /// Its newest snapshot cannot be read any more.
+    DamageSnapshot,
+    /// The last entry but one of its log cannot be read any more.
+    DamageEntry,
     /// It restarts without its state and snapshots.
     LoseState,
     /// It restarts after a repair has quarantined its log.
     LoseLog(Remains),
     /// It restarts on an empty disk, and is bootstrapped again.
     Wipe,
+    /// It restarts on an empty disk, and returns only by joining.
+    ReplaceDisk,
+    /// It restarts as a former member that has lost all it had of the group.
+    Forget,
+    /// It restarts as a former member with the record of its last removal but one.
+    RollBackRecord,
     /// The nodes that are down are lost for good, and this one recovers the group.
     Recover,
+}
+
+/// Work that runs beside the shard and its apply stage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Job {
+    /// A read of entries from the log.
+    Fetch,
+    /// A save, a flush, a restore or a removal.
+    Task,
 }
 
 /// The term, vote and membership that a repair can still read.
@@ -105,11 +149,10 @@ const FATES: [(Fate, &str); 3] = [
 ];
 
 /// The acts whose only argument is their node.
-const ACTS: [(Act, &str); 23] = [
+const ACTS: [(Act, &str); 37] = [
     (Act::Timeout, "timeout"),
     (Act::Write, "write"),
     (Act::Apply, "apply"),
-    (Act::Fetch, "fetch"),
     (Act::Stall, "stall"),
     (Act::Resume, "resume"),
     (Act::Crash, "crash"),
@@ -127,8 +170,23 @@ const ACTS: [(Act, &str); 23] = [
     (Act::LoseState, "lose-state"),
     (Act::LoseLog(Remains::Last), "lose-log"),
     (Act::LoseLog(Remains::First), "lose-log-and-vote"),
+    (Act::Bootstrap, "bootstrap"),
+    (Act::DamageEntry, "damage-entry"),
     (Act::Wipe, "wipe"),
+    (Act::ReplaceDisk, "replace-disk"),
     (Act::Recover, "recover"),
+    (Act::Interrupt, "interrupt"),
+    (Act::Stop, "stop"),
+    (Act::Move, "move"),
+    (Act::GiveUp, "give-up"),
+    (Act::Discard, "discard"),
+    (Act::Export, "export"),
+    (Act::SwitchRole, "switch-role"),
+    (Act::FailDisk, "fail-disk"),
+    (Act::DamageState, "damage-state"),
+    (Act::DamageSnapshot, "damage-snapshot"),
+    (Act::Forget, "forget"),
+    (Act::RollBackRecord, "roll-back-record"),
 ];
 
 const TRANSITIONS: [(Transition, &str); 2] = [
@@ -158,9 +216,16 @@ impl Step {
     pub fn parse(line: &Command) -> Result<Self, String> {
         let word = |at| line.plain().nth(at).unwrap_or_default();
         let node = || node_of(word(0));
+        let skip = || line.number("skip").map(Option::unwrap_or_default);
+        let keep = || line.number("keep").map(Option::unwrap_or_default);
         let step = match line.name.as_str() {
+            "begin-fetch" => Self::At(node()?, Act::Begin(Job::Fetch, skip()?)),
+            "fetch" => Self::At(node()?, Act::End(Job::Fetch, skip()?)),
+            "begin-task" => Self::At(node()?, Act::Begin(Job::Task, skip()?)),
+            "task" => Self::At(node()?, Act::End(Job::Task, skip()?)),
+            "shorten" => Self::At(node()?, Act::Shorten(keep()?)),
             "tick" => Self::Tick(nodes_of(line.plain())?, line.number("times")?.unwrap_or(1)),
-            "compact" => Self::At(node()?, Act::Compact(line.number("keep")?.unwrap_or(0))),
+            "compact" => Self::At(node()?, Act::Compact(keep()?)),
             "transfer" => Self::At(node()?, Act::Transfer(node_of(word(1))?)),
             "peer-down" => Self::At(node()?, Act::PeerDown(node_of(word(1))?)),
             "change" => Self::At(node()?, Act::Change(Changes::parse(line)?)),
@@ -172,7 +237,7 @@ impl Step {
                         to: node_of(word(1))?,
                         name: name.ok_or_else(|| format!("unknown message \"{}\"", word(2)))?,
                         is_late: line.has("late"),
-                        skip: line.number("skip")?.unwrap_or(0),
+                        skip: skip()?,
                     };
                     Self::Message(fate, address)
                 }
@@ -231,6 +296,18 @@ impl fmt::Display for Step {
                 write!(f, "compact {node}")?;
                 write_unless(f, "keep", &kept, &0)
             }
+            Self::At(node, Act::Shorten(kept)) => {
+                write!(f, "shorten {node}")?;
+                write_unless(f, "keep", &kept, &0)
+            }
+            Self::At(node, Act::Begin(job, skip)) => {
+                write!(f, "begin-{job} {node}")?;
+                write_unless(f, "skip", &skip, &0)
+            }
+            Self::At(node, Act::End(job, skip)) => {
+                write!(f, "{job} {node}")?;
+                write_unless(f, "skip", &skip, &0)
+            }
             Self::At(node, Act::Transfer(to)) => write!(f, "transfer {node} {to}"),
             Self::At(node, Act::PeerDown(peer)) => write!(f, "peer-down {node} {peer}"),
             Self::At(node, Act::Change(changes)) => {
@@ -246,6 +323,15 @@ impl fmt::Display for Step {
                 write!(f, "{name} {node}")
             }
         }
+    }
+}
+
+impl fmt::Display for Job {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Fetch => "fetch",
+            Self::Task => "task",
+        })
     }
 }
 

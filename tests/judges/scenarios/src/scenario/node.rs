@@ -105,11 +105,11 @@ impl Node {
         let disk = Disk {
             log: StoredLog {
                 compacted: (snapshot.index, snapshot.term),
-                entries: Vec::new(),
                 hard_state: HardState {
                     commit: snapshot.index,
                     ..HardState::default()
                 },
+                ..StoredLog::default()
             },
             snapshot,
             standing: Standing::Member,

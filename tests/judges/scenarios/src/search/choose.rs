@@ -4,18 +4,29 @@
 //! finish a write or apply entries. Some links, disks and state machines are held up for a while, and their work comes
 //! late. Faults are more likely just after a replica has changed, where a bug has its window.
 
+use std::collections::VecDeque;
+
+use multiraft_engine::raft::Group;
 use multiraft_engine::raft::conf_change::{Change, Transition};
 use multiraft_engine::raft::membership::MemberRole;
 use rand::RngCore;
 
 use super::dice::{below, one_in, pick};
+use super::plans::{self, Move};
 use super::swarm::{COMMON_NAMES, Kind, Profile};
 use crate::judge::{Configuration, MAX_NODE, Node, Nodes, id_of};
-use crate::model::{Act, Changes, ELECTION_TICKS, Fate, Remains, Replica, Step, World};
+use crate::model::{Act, Changes, Fate, Job, Remains, Replica, Step, World};
 use crate::scenario::show::MESSAGE_NAMES;
 
 /// Messages in flight beyond which one is dropped.
 const MOST_IN_FLIGHT: usize = 48;
+
+const DAMAGES: [Act; 4] = [
+    Act::DamageState,
+    Act::DamageState,
+    Act::DamageSnapshot,
+    Act::DamageEntry,
+];
 
 /// What is held up.
 #[derive(Default)]
@@ -25,10 +36,29 @@ struct Weather {
     disks: Nodes,
     reads: Nodes,
     machines: Nodes,
+    tasks: Nodes,
+    /// The jobs of these nodes run, and their results come late.
+    results: Nodes,
     /// The messages with this name.
     name: Option<&'static str>,
     /// Held messages are lost.
     drops: bool,
+}
+
+impl Weather {
+    fn isolate(&mut self, nodes: Nodes, all: Nodes) {
+        for node in all.iter() {
+            self.links[node] = if nodes.contains(node) { all } else { nodes };
+        }
+        (self.name, self.drops) = (None, true);
+    }
+
+    /// Only this node's work is held up, and not all of it.
+    fn slow(&mut self, rng: &mut impl RngCore, node: Node) {
+        let mut held = |draws| subset(rng, Nodes::of(node), draws);
+        (self.disks, self.reads, self.machines) = (held(8), held(4), held(4));
+        (self.tasks, self.results) = (held(2), held(4));
+    }
 }
 
 /// See the module's documentation.
@@ -40,6 +70,7 @@ pub struct Chooser {
     /// The node of the last step.
     last: Node,
     due: Vec<Due>,
+    plan: VecDeque<Move>,
 }
 
 /// Work that is not held up.
@@ -58,6 +89,7 @@ impl Chooser {
             weather: Weather::default(),
             last: steps.iter().rev().find_map(subject).unwrap_or(1),
             due: Vec::new(),
+            plan: VecDeque::new(),
         };
         if one_in(rng, 2) {
             chooser.change_weather(rng, world);
@@ -67,6 +99,34 @@ impl Chooser {
 
     pub fn next(&mut self, rng: &mut impl RngCore, world: &World) -> Step {
         self.drawn += 1;
+        let step = self.planned(rng, world);
+        let step = step.unwrap_or_else(|| self.unplanned(rng, world));
+        self.last = subject(&step).unwrap_or(self.last);
+        step
+    }
+
+    pub fn has_plan(&self) -> bool {
+        !self.plan.is_empty()
+    }
+
+    fn planned(&mut self, rng: &mut impl RngCore, world: &World) -> Option<Step> {
+        loop {
+            match self.plan.pop_front()? {
+                Move::Take(step) => return Some(step),
+                Move::Drain(0) => {}
+                Move::Drain(steps) => {
+                    if let Some(step) = self.work(rng, world) {
+                        self.plan.push_front(Move::Drain(steps - 1));
+                        return Some(step);
+                    }
+                }
+                Move::Isolate(nodes) => self.weather.isolate(nodes, world.setup.all()),
+                Move::Slow(node) => self.weather.slow(rng, node),
+            }
+        }
+    }
+
+    fn unplanned(&mut self, rng: &mut impl RngCore, world: &World) -> Step {
         let reacts = world.has_changed && one_in(rng, self.profile.reaction);
         let disturbs = reacts && one_in(rng, 2);
         if (reacts && !disturbs) || one_in(rng, self.profile.weather) {
@@ -77,9 +137,12 @@ impl Chooser {
         } else {
             self.work(rng, world)
         };
-        let step = step.unwrap_or_else(|| self.disturb(rng, world));
-        self.last = subject(&step).unwrap_or(self.last);
-        step
+        step.unwrap_or_else(|| self.disturb(rng, world))
+    }
+
+    /// One run in three ends with a crash, so that the others must serve without that node.
+    pub fn last_fault(&self, rng: &mut impl RngCore, world: &World) -> Option<Step> {
+        one_in(rng, 3).then(|| Step::At(self.target(rng, world), Act::Crash))
     }
 
     /// The node of the last step, a leader, or any node.
@@ -119,6 +182,8 @@ impl Chooser {
             &mut weather.disks,
             &mut weather.reads,
             &mut weather.machines,
+            &mut weather.tasks,
+            &mut weather.results,
         ] {
             if one_in(rng, 3) {
                 *held = Nodes::of(self.target(rng, world)) | subset(rng, all, 5);
@@ -138,10 +203,16 @@ impl Chooser {
         for replica in &world.replicas {
             let is_free = |act: &Act| match act {
                 Act::Apply => !self.weather.machines.contains(replica.node),
-                Act::Fetch => !self.weather.reads.contains(replica.node),
+                Act::End(..) if self.weather.results.contains(replica.node) => false,
+                Act::Begin(Job::Fetch, _) | Act::End(Job::Fetch, _) => {
+                    !self.weather.reads.contains(replica.node)
+                }
+                Act::Begin(Job::Task, _) | Act::End(Job::Task, _) => {
+                    !self.weather.tasks.contains(replica.node)
+                }
                 _ => !self.weather.disks.contains(replica.node),
             };
-            let resumes = (replica.is_stalled && one_in(rng, 3)).then_some(Act::Resume);
+            let resumes = (replica.is_stalled() && one_in(rng, 3)).then_some(Act::Resume);
             let work = replica.work().filter(is_free).chain(resumes);
             self.due.extend(work.map(|act| Due::At(replica.node, act)));
         }
@@ -182,7 +253,7 @@ impl Chooser {
         })
     }
 
-    fn disturb(&self, rng: &mut impl RngCore, world: &World) -> Step {
+    fn disturb(&mut self, rng: &mut impl RngCore, world: &World) -> Step {
         if let Some(node) =
             one_of(rng, world.nodes_where(Replica::is_down)).filter(|_| one_in(rng, 6))
         {
@@ -205,27 +276,32 @@ impl Chooser {
             0 => Step::Tick(leaders, 1),
             count => Step::Message(fate, world.address(below(rng, count))),
         };
+        let election_ticks = world.setup.election_ticks();
         match kind {
-            Kind::Timeout if one_in(rng, 4) => Step::Tick(all - leaders, ELECTION_TICKS),
+            Kind::Timeout if one_in(rng, 4) => Step::Tick(all - leaders, election_ticks),
             Kind::Timeout => Step::At(other, Act::Timeout),
             Kind::Heartbeat => Step::Tick(Nodes::of(leader(rng, world)), 1),
             Kind::Ticks => Step::Tick(
                 all - subset(rng, all, 4),
-                pick(rng, &[1, 1, 1, 2, ELECTION_TICKS - 1]),
+                pick(rng, &[1, 1, 1, 2, election_ticks - 1]),
             ),
             Kind::Propose => Step::At(client, Act::Propose),
             Kind::Read => Step::At(client, Act::Read),
             Kind::Drop => message(rng, Fate::Drop),
             Kind::Repeat => message(rng, Fate::Repeat),
             Kind::Late => late(rng, world, node).unwrap_or(Step::Tick(leaders, 1)),
-            Kind::Crash => Step::At(node, Act::Crash),
+            Kind::Crash => Step::At(node, pick(rng, &[Act::Crash, Act::Crash, Act::Stop])),
+            Kind::Restart if has_task(world, node) && one_in(rng, 2) => {
+                Step::At(node, Act::Interrupt)
+            }
             Kind::Restart => Step::At(node, Act::Restart),
             Kind::Stall => Step::At(node, Act::Stall),
             Kind::Change => Step::At(client, Act::Change(changes(rng, world, client))),
             Kind::Join => join(rng, world),
-            Kind::Leave => Step::At(node, Act::Leave),
+            Kind::Leave => Step::At(node, pick(rng, &[Act::Leave, Act::Leave, Act::GiveUp])),
             Kind::Transfer if one_in(rng, 8) => Step::At(other, Act::WantLeadership),
             Kind::Transfer => Step::At(client, Act::Transfer(any(rng, world))),
+            Kind::Compact if one_in(rng, 4) => Step::At(node, Act::Shorten(pick(rng, &[0, 1]))),
             Kind::Compact => Step::At(node, Act::Compact(pick(rng, &[0, 0, 1, 3]))),
             Kind::PeerDown => Step::At(other, Act::PeerDown(node)),
             Kind::FillDisk => Step::At(node, pick(rng, &[Act::FillDisk, Act::FreeDisk])),
@@ -234,12 +310,46 @@ impl Chooser {
                 node,
                 Act::LoseLog(pick(rng, &[Remains::First, Remains::Last])),
             ),
-            Kind::Wipe => Step::At(node, Act::Wipe),
+            Kind::Wipe => Step::At(node, pick(rng, &[Act::Wipe, Act::Wipe, Act::ReplaceDisk])),
             Kind::Recover if world.nodes_where(Replica::is_down).is_empty() && one_in(rng, 2) => {
                 Step::At(node, Act::Crash)
             }
+            Kind::Recover
+                if world.replicas[other]
+                    .core()
+                    .and_then(Group::leader)
+                    .is_some() =>
+            {
+                self.plan = [Move::Take(Step::At(other, Act::Recover))].into();
+                Step::At(other, pick(rng, &[Act::Restart, Act::Timeout])) // it forgets its leader
+            }
             Kind::Recover => Step::At(other, Act::Recover),
+            Kind::Idle | Kind::LeaveBehind | Kind::Refill | Kind::Replace => {
+                self.begin_plan(rng, world, kind)
+            }
+            Kind::Move => Step::At(node, Act::Move),
+            Kind::FailDisk => Step::At(node, Act::FailDisk),
+            Kind::Damage => Step::At(node, pick(rng, &DAMAGES)),
+            Kind::Retire => retire(rng, world).unwrap_or(Step::Tick(leaders, 1)),
         }
+    }
+
+    /// A plan needs a leader, and a run has one plan of each kind at most.
+    fn begin_plan(&mut self, rng: &mut impl RngCore, world: &World, kind: Kind) -> Step {
+        let other = any(rng, world);
+        let Some(leader) = one_of(rng, world.nodes_where(Replica::leads)) else {
+            return Step::At(other, Act::Timeout);
+        };
+        let peers = world.judge.configuration().all() - Nodes::of(leader);
+        let plan = match (kind, one_of(rng, peers)) {
+            (Kind::LeaveBehind, Some(peer)) => plans::leave_behind(rng, leader, peer),
+            (Kind::Refill, Some(peer)) => plans::refill(rng, leader, peer),
+            (Kind::Replace, Some(peer)) => plans::replace(rng, leader, peer, other),
+            _ => plans::settle(rng, world),
+        };
+        self.plan = plan.into();
+        self.profile.kinds.retain(|it| *it != kind);
+        Step::Tick(Nodes::of(leader), 1)
     }
 }
 
@@ -286,6 +396,36 @@ fn late(rng: &mut impl RngCore, world: &World, node: Node) -> Option<Step> {
     ))
 }
 
+fn has_task(world: &World, node: Node) -> bool {
+    let process = world.replicas[node].process.as_ref();
+    process.is_some_and(|it| it.jobs(Job::Task) > 0)
+}
+
+/// A former member loses its replica or its record, or prepares its return in another role.
+fn retire(rng: &mut impl RngCore, world: &World) -> Option<Step> {
+    let is_former = |it: &Replica| it.disk.meta.is_some() && world.judge.is_former_member(it.node);
+    let node = one_of(rng, world.nodes_where(is_former))?;
+    let acts = if world.replicas[node].exists() {
+        [
+            Act::Discard,
+            Act::Export,
+            Act::Forget,
+            Act::SwitchRole,
+            Act::Bootstrap,
+        ]
+    } else {
+        let join = Act::Join(MemberRole::Voter);
+        [
+            Act::Forget,
+            Act::RollBackRecord,
+            Act::SwitchRole,
+            Act::Bootstrap,
+            join,
+        ]
+    };
+    Some(Step::At(node, pick(rng, &acts)))
+}
+
 /// A node without a replica joins, or any other one asks for a role.
 fn join(rng: &mut impl RngCore, world: &World) -> Step {
     let absent = one_of(rng, world.nodes_where(|it| !it.exists()));
@@ -298,7 +438,7 @@ fn join(rng: &mut impl RngCore, world: &World) -> Step {
 
 /// Mostly a change that fits the proposer's configuration.
 fn changes(rng: &mut impl RngCore, world: &World, proposer: Node) -> Changes {
-    let raft = world.replicas[proposer].raft.as_ref();
+    let raft = world.replicas[proposer].core();
     let present = raft
         .map(|raft| Configuration::of(raft.membership()))
         .unwrap_or_default();
@@ -312,7 +452,7 @@ fn changes(rng: &mut impl RngCore, world: &World, proposer: Node) -> Changes {
             break;
         };
         unchanged = unchanged - Nodes::of(node);
-        let (is_witness, id) = (world.setup.witnesses.contains(node), id_of(node));
+        let (is_witness, id) = (world.replicas[node].is_witness, id_of(node));
         let is_wiped = world.replicas[node].wipes > 0;
         *place = Some(
             match (present.voters.contains(node), is_witness, below(rng, 4)) {
@@ -329,7 +469,7 @@ fn changes(rng: &mut impl RngCore, world: &World, proposer: Node) -> Changes {
         && one_in(rng, 8)
     {
         // The member would come back with data it never had, or the reverse.
-        let is_witness = world.setup.witnesses.contains(crate::judge::node_of(*id));
+        let is_witness = world.replicas[crate::judge::node_of(*id)].is_witness;
         let turn = Some(if is_witness {
             Change::Voter(*id)
         } else {

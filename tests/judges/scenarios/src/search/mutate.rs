@@ -5,7 +5,7 @@ use rand::Rng;
 use super::dice::{below, pick};
 use super::schedule::Schedule;
 use crate::judge::{Node, Nodes};
-use crate::model::{Act, Address, Fate, Flag, Remains, Step};
+use crate::model::{Act, Address, Fate, Flag, Job, Remains, Step};
 
 /// Cuts the prefix short, removes, moves, repeats or inserts a step, holds up a node's work, or changes an option.
 pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
@@ -21,14 +21,15 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
         Step::At(node, _) => pick(rng, &[node, node, node, other]),
         Step::Tick(..) => other,
     };
-    match below(rng, 20) {
+    match below(rng, 23) {
         0 => steps.truncate(at),
         1 => drop(steps.remove(at)),
         2 => steps[at..].rotate_left(1),
         3 => steps[at..].rotate_right(1),
         4..=6 => deliver_again(steps, node, rng),
         7 => {
-            let work = Step::At(node, pick(rng, &[Act::Write, Act::Apply, Act::Fetch]));
+            let (fetch, task) = (Act::End(Job::Fetch, 0), Act::End(Job::Task, 0));
+            let work = Step::At(node, pick(rng, &[Act::Write, Act::Apply, fetch, task]));
             let from = below(rng, steps.len());
             steps
                 .extract_if(from.., |step| *step == work)
@@ -36,9 +37,12 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
         }
         8 => match pick(rng, &Flag::NAMES) {
             (Flag::CommitByCounting, _) => {} // it is a bug, and no option
+            (flag, _) if prefix.setup.is_storage_node() && !flag.varies_among_storage_nodes() => {}
             (flag, _) => prefix.setup = prefix.setup.toggled(flag),
         },
         9 | 10 => steps.extend(ask_for_vote(node, other)),
+        11 | 12 => deliver_first_again(steps, node, rng),
+        13 => delay_results(steps, node, rng),
         _ => {
             let at = at + below(rng, 2);
             steps.splice(at..at, disturbance(node, other, prefix.setup.nodes, rng));
@@ -49,6 +53,7 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
 /// A few steps that happen to one of the `nodes`.
 fn disturbance(node: Node, other: Node, nodes: usize, rng: &mut impl Rng) -> Vec<Step> {
     let at = |act| Step::At(node, act);
+    let forget_leader = at(pick(rng, &[Act::Restart, Act::Timeout]));
     let acts = [
         Act::Crash,
         Act::Timeout,
@@ -61,19 +66,34 @@ fn disturbance(node: Node, other: Node, nodes: usize, rng: &mut impl Rng) -> Vec
         Act::LoseState,
         Act::LoseLog(Remains::First),
         Act::Wipe,
+        Act::Interrupt,
+        Act::DamageState,
+        Act::Discard,
+        Act::Forget,
+        Act::Stop,
+        Act::Shorten(0),
     ];
-    match below(rng, 20) {
+    match below(rng, 26) {
         0..=3 => vec![at(Act::Restart)],
         4 | 5 => vec![at(Act::Restart), at(Act::Timeout)],
-        6 | 7 => vec![at(Act::Recover)],
-        8 => vec![Step::At(other, Act::Crash), at(Act::Recover)],
+        6 | 7 => vec![forget_leader, at(Act::Recover)],
+        8 => vec![Step::At(other, Act::Crash), forget_leader, at(Act::Recover)],
         9 => vec![Step::Tick(Nodes::of(node), 1)],
         10 => vec![
             Step::At(other, Act::Crash),
+            forget_leader,
             at(Act::Recover),
             at(Act::Write),
             at(Act::Transfer(1 + below(rng, nodes))),
         ],
+        11 => vec![at(Act::End(
+            pick(rng, &[Job::Task, Job::Task, Job::Fetch]),
+            below(rng, 2),
+        ))],
+        12 => vec![at(Act::Begin(
+            pick(rng, &[Job::Task, Job::Fetch]),
+            below(rng, 2),
+        ))],
         _ => vec![at(pick(rng, &acts))],
     }
 }
@@ -100,43 +120,59 @@ fn ask_for_vote(node: Node, candidate: Node) -> [Step; 6] {
     ]
 }
 
-/// Earlier messages to this node arrive again at the end. They have one name, and a rare name is as likely as a common one.
-fn deliver_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl Rng) {
-    let address = |step: &Step| match *step {
-        Step::Message(Fate::Deliver | Fate::Repeat, address) if !address.is_late => Some(address),
+/// From some step on, the node's jobs run as before, and its shard gets no result.
+fn delay_results(steps: &mut [Step], node: Node, rng: &mut impl Rng) {
+    let from = below(rng, steps.len());
+    for step in &mut steps[from..] {
+        if let Step::At(at, Act::End(job, skip)) = *step
+            && at == node
+        {
+            *step = Step::At(node, Act::Begin(job, skip));
+        }
+    }
+}
+
+/// The steps that deliver a message to this node for the first time.
+fn deliveries(steps: &[Step], node: Node) -> Vec<(usize, Address)> {
+    let delivery = |(at, step): (usize, &Step)| match *step {
+        Step::Message(Fate::Deliver | Fate::Repeat, address) => Some((at, address)),
         Step::Message(..) | Step::Tick(..) | Step::At(..) => None,
     };
-    let mut names: Vec<_> = steps
-        .iter()
-        .filter_map(address)
-        .filter(|it| it.to == node)
-        .map(|it| it.name)
-        .collect();
+    let all = steps.iter().enumerate().filter_map(delivery);
+    all.filter(|(_, it)| it.to == node && !it.is_late).collect()
+}
+
+/// The message of this delivery leaves a copy, which arrives at the end.
+fn repeat(steps: &mut Vec<Step>, (at, address): (usize, Address)) {
+    steps[at] = Step::Message(Fate::Repeat, address);
+    let copy = Address {
+        is_late: true,
+        skip: 0,
+        ..address
+    };
+    steps.push(Step::Message(Fate::Deliver, copy));
+}
+
+/// Earlier messages to this node arrive again at the end. They have one name, and a rare name is as likely as a common one.
+fn deliver_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl Rng) {
+    let mut places = deliveries(steps, node);
+    let mut names: Vec<_> = places.iter().map(|(_, it)| it.name).collect();
     names.sort_unstable();
     names.dedup();
     let Some(&name) = names.get(below(rng, names.len())) else {
         return;
     };
-    let places = (0..steps.len()).filter_map(|at| {
-        Some((
-            at,
-            address(&steps[at]).filter(|it| (it.name, it.to) == (name, node))?,
-        ))
-    });
-    let places: Vec<_> = places.collect();
-    for &(at, address) in places
-        .iter()
-        .skip(below(rng, places.len()))
-        .take(1 + below(rng, 3))
-    {
-        steps[at] = Step::Message(Fate::Repeat, address);
-        steps.push(Step::Message(
-            Fate::Deliver,
-            Address {
-                is_late: true,
-                skip: 0,
-                ..address
-            },
-        ));
+    places.retain(|(_, it)| it.name == name);
+    let first = below(rng, places.len());
+    for place in places.into_iter().skip(first).take(1 + below(rng, 3)) {
+        repeat(steps, place);
+    }
+}
+
+/// The node's first messages arrive again at the end. A new replica on that node takes them for its own.
+fn deliver_first_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl Rng) {
+    let places = deliveries(steps, node);
+    for place in places.into_iter().take(2 + below(rng, 20)) {
+        repeat(steps, place);
     }
 }

@@ -45,7 +45,10 @@ impl Finding {
 
     /// Numbered steps, the replicas at the end, and the broken rule.
     pub fn explanation(&self) -> String {
-        let mut world = World::new(self.schedule.setup);
+        let setup = self.schedule.setup;
+        let Ok(mut world) = judged(|| World::new(setup)) else {
+            return format!("A group with {setup} is founded.\n\n{}", self.verdict());
+        };
         let mut lines = Vec::new();
         let mut steps = self.schedule.steps.iter();
         let verdict = steps.try_for_each(|step| tell(&mut world, *step, &mut lines));
@@ -141,8 +144,8 @@ fn describe(world: &World, step: Step) -> String {
 /// `n1 leader term=3 last=2@3 commit=1`
 fn summary(replica: &Replica) -> String {
     let node = replica.node;
-    let Some(raft) = &replica.raft else {
-        let state = if replica.exists() {
+    let Some(raft) = replica.core() else {
+        let state = if replica.process.is_none() {
             "is down"
         } else {
             "has no replica"
@@ -171,7 +174,7 @@ fn summary(replica: &Replica) -> String {
     text
 }
 
-/// The summary, with the vote and the log on the disk.
+/// The summary, with the vote, the log, the state and the snapshots on the disk.
 fn state(replica: &Replica) -> String {
     let log = &replica.disk.log;
     if !replica.exists() {
@@ -189,9 +192,15 @@ fn state(replica: &Replica) -> String {
         .vote
         .map_or("none".to_owned(), |id| format!("n{id}"));
     let term = log.hard_state.term;
-    format!(
-        "{:40}  disk: term={term} vote={vote} log=[{}]",
+    let contents = replica.storage.contents();
+    let mut text = format!(
+        "{:40}  disk: term={term} vote={vote} log=[{}] state={}",
         summary(replica),
-        entries.join(" ")
-    )
+        entries.join(" "),
+        contents.durable.applied
+    );
+    for file in &contents.files {
+        write!(text, " snapshot={}", file.snapshot.index).expect("into a string");
+    }
+    text
 }

@@ -40,13 +40,13 @@ impl Schedule {
 
     /// Takes the steps.
     pub fn play(&self) -> Verdict<World> {
-        let mut world = World::new(self.setup);
         judged(|| {
-            self.steps
-                .iter()
-                .try_for_each(|step| world.take(*step).map(drop))
-        })?;
-        Ok(world)
+            let mut world = World::new(self.setup)?;
+            for step in &self.steps {
+                world.take(*step)?;
+            }
+            Ok(world)
+        })
     }
 
     /// The same run, with the steps of its healing as its own.
@@ -61,7 +61,9 @@ impl Schedule {
 
     /// The steps that are not possible when their turn comes.
     fn skipped(&self) -> Vec<String> {
-        let mut world = World::new(self.setup);
+        let Ok(mut world) = World::new(self.setup) else {
+            return Vec::new();
+        };
         let skipped = self
             .steps
             .iter()

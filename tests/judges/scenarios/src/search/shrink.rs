@@ -107,6 +107,7 @@ impl Shrinker {
             }
         }
         self.accepts(|it| it.setup.witnesses = Nodes::default());
+        self.accepts(|it| it.setup.group = 0);
     }
 
     /// Takes a node out of the founders, and the last node out of the run.
@@ -117,7 +118,7 @@ impl Shrinker {
                 voters: setup.voters - Nodes::of(node),
                 learners: setup.learners - Nodes::of(node),
                 witnesses: setup.witnesses - Nodes::of(node),
-                flags: setup.flags,
+                ..setup
             };
             self.accepts(|it| it.setup = without(it.setup));
         }
@@ -162,6 +163,7 @@ fn plainer(step: Step) -> Vec<Step> {
                 .map(without)
                 .collect()
         }
+        Step::At(node, Act::Stop | Act::Interrupt) => vec![Step::At(node, Act::Crash)],
         Step::At(..) => Vec::new(),
     }
 }

@@ -35,10 +35,18 @@ pub enum Kind {
     LoseLog,
     Wipe,
     Recover,
+    Idle,
+    LeaveBehind,
+    Refill,
+    Replace,
+    Move,
+    FailDisk,
+    Damage,
+    Retire,
 }
 
 /// Each kind, its largest weight, and the runs of which one has it.
-const KINDS: [(Kind, usize, usize); 22] = [
+const KINDS: [(Kind, usize, usize); 30] = [
     (Kind::Timeout, 8, 1),
     (Kind::Heartbeat, 16, 1),
     (Kind::Ticks, 16, 2),
@@ -61,6 +69,14 @@ const KINDS: [(Kind, usize, usize); 22] = [
     (Kind::LoseLog, 2, 8),
     (Kind::Wipe, 8, 2),
     (Kind::Recover, 4, 8),
+    (Kind::Idle, 8, 8),
+    (Kind::LeaveBehind, 8, 8),
+    (Kind::Refill, 8, 16),
+    (Kind::Replace, 8, 8),
+    (Kind::Move, 16, 1),
+    (Kind::FailDisk, 2, 12),
+    (Kind::Damage, 4, 6),
+    (Kind::Retire, 16, 3),
 ];
 
 /// The messages without which a group does not get on.
@@ -96,6 +112,9 @@ impl Profile {
             let runs = match kind {
                 Kind::Read | Kind::Ticks if setup.has(Flag::Leases) => 1,
                 Kind::Wipe if !setup.has(Flag::Incarnations) => continue,
+                Kind::Idle if setup.quiesces() => 2,
+                Kind::LeaveBehind if setup.has(Flag::SlowTasks) => 4,
+                Kind::Move if !setup.has(Flag::TwoShards) => continue,
                 _ => runs,
             };
             if one_in(rng, runs) {
@@ -125,7 +144,8 @@ impl Profile {
     }
 }
 
-/// A group of one to five voters, with learners, witnesses and nodes that can join.
+/// A group of one to five voters, with learners, witnesses and nodes that can join. One in three has the options of a
+/// storage node.
 pub fn setup(rng: &mut impl RngCore) -> Setup {
     let voters = pick(rng, &[1, 2, 2, 3, 3, 3, 3, 3, 4, 4, 5, 5]);
     let nodes = (voters + pick(rng, &[0, 0, 1, 1, 2])).min(MAX_NODE);
@@ -139,19 +159,55 @@ pub fn setup(rng: &mut impl RngCore) -> Setup {
         voters: (1..=voters).collect(),
         learners: learners - witnesses,
         witnesses,
+        group: pick(rng, &[0, 1, 2, 3, 4]),
         flags: 0,
     };
+    let is_storage_node = one_in(rng, 3);
     for (flag, _) in Flag::NAMES {
-        let runs = match flag {
-            Flag::SlowDisk | Flag::SingleEntries | Flag::PreVote => 2,
-            Flag::SlowApply | Flag::CheckQuorum | Flag::Incarnations | Flag::VolatileState => 3,
-            Flag::Leases | Flag::SlowReads | Flag::SmallWindow | Flag::CommitOnDemand => 4,
-            Flag::Quiesce | Flag::LeadOn | Flag::DiskTimeout => 6,
-            Flag::CommitByCounting => continue,
+        let is_set = if is_storage_node && !flag.varies_among_storage_nodes() {
+            Flag::OF_STORAGE_NODE.contains(&flag)
+        } else if flag == Flag::NoCache && setup.has(Flag::SlowReads) {
+            one_in(rng, 2) // a fetch is otherwise needed only after a start
+        } else {
+            rarity(flag).is_some_and(|runs| one_in(rng, runs))
         };
-        if one_in(rng, runs) {
+        if is_set {
             setup = setup.toggled(flag);
         }
     }
     setup
+}
+
+/// The runs of which one has this option.
+fn rarity(flag: Flag) -> Option<usize> {
+    Some(match flag {
+        Flag::SlowDisk
+        | Flag::SlowTasks
+        | Flag::SingleEntries
+        | Flag::PreVote
+        | Flag::Pulses
+        | Flag::RareHeartbeats => 2,
+        Flag::SlowApply
+        | Flag::CheckQuorum
+        | Flag::VolatileState
+        | Flag::LazyFlush
+        | Flag::Supervised => 3,
+        Flag::Leases
+        | Flag::Incarnations
+        | Flag::SlowReads
+        | Flag::SmallWindow
+        | Flag::CommitOnDemand
+        | Flag::Quiesce
+        | Flag::EagerSnapshots
+        | Flag::LongTicks => 4,
+        Flag::LeadOn | Flag::LeadAgain | Flag::DiskTimeout | Flag::NoCache | Flag::NoRejoins => 6,
+        Flag::ShortPatience | Flag::SmallBudgets | Flag::TwoShards => 8,
+        Flag::DefaultTiming
+        | Flag::EarlyApply
+        | Flag::Priorities
+        | Flag::NewFormat
+        | Flag::MixedFormats
+        | Flag::Invited => 12,
+        Flag::CommitByCounting => return None,
+    })
 }

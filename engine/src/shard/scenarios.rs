@@ -1,0 +1,86 @@
+//! What the search for schedules needs of a node without its threads. A node is built without it.
+
+use std::sync::Arc;
+
+use super::turn::Turn;
+use super::{Shard, Supervision, Uncounted};
+use crate::config::Config;
+use crate::error::StartError;
+use crate::raft::Group;
+use crate::raft::effects::{Effects, Input};
+use crate::snapshot::SnapshotStore;
+use crate::start::Start;
+use crate::state_machine::StateMachine;
+use crate::traits::{Log, WriteBatch};
+use crate::types::GroupId;
+
+/// Sees each core within the turns of its shard.
+pub trait Observer: Send + Sync {
+    /// The shard has restored or created a core.
+    fn on_created(&self, core: &Group);
+
+    /// A core is about to get an input other than a tick.
+    fn before_input(&self, core: &Group, input: &Input);
+
+    /// A core has had an input or a tick.
+    fn after_input(&self, core: &mut Group);
+
+    /// A core has ended its turn with these effects.
+    fn on_effects(&self, core: &Group, effects: &Effects);
+}
+
+/// The parts of a node whose caller runs the shards.
+pub struct Node<'a, M> {
+    pub config: &'a Config,
+    pub log: Arc<dyn Log>,
+    pub machine: &'a Arc<M>,
+    pub snapshots: &'a dyn SnapshotStore,
+    pub supervision: &'a Arc<Supervision>,
+    /// A wiped replica rejoins by itself.
+    pub rejoins: bool,
+    pub observer: Option<Arc<dyn Observer>>,
+}
+
+impl<M: StateMachine> Node<'_, M> {
+    /// Starts the shards as a host does. The first one gets all groups.
+    pub fn start<P, R>(self, seed: u64) -> Result<Vec<Shard<P, R>>, StartError> {
+        self.config.validate()?;
+        let start = Start {
+            config: self.config,
+            log: &self.log,
+            machine: self.machine,
+            snapshots: self.snapshots,
+        };
+        let uncounted = if self.rejoins {
+            Uncounted::Rejoins
+        } else {
+            Uncounted::Stays
+        };
+        let mut shards = start.new_shards(seed, uncounted, &Arc::default(), self.supervision);
+        for shard in &mut shards {
+            shard.turn.observer.clone_from(&self.observer);
+        }
+        start.restore_groups(&mut shards, |_| 0)?;
+        Ok(shards)
+    }
+}
+
+impl<P, R> Shard<P, R> {
+    /// The core of a replica in this shard.
+    pub fn core(&self, group: GroupId) -> Option<&Group> {
+        self.groups.get(&group).map(|replica| &replica.raft)
+    }
+
+    /// The write with which a host ends this shard.
+    pub fn write_before_stop(&mut self) -> Option<WriteBatch> {
+        self.last_write()
+    }
+}
+
+impl<P, R> Turn<P, R> {
+    pub(super) fn observe(&self, tell: impl FnOnce(&dyn Observer)) {
+        if let Some(observer) = &self.observer {
+            tell(&**observer);
+        }
+    }
+}
