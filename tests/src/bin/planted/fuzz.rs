@@ -1,4 +1,4 @@
-//! Measures the fuzzer: the time that it takes to find each bug of the Raft core.
+//! Measures the fuzzer: the time that it takes to find each bug of the Raft core and its driver.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -162,9 +162,9 @@ fn median(
     Ok(findings.into_iter().nth(rank))
 }
 
-/// Parses `TARGET failed at seed N after T s: RULE`.
+/// Parses `TARGET failed at seed N after T s: RULE`, or the line that the fuzzer prints before it shrinks a schedule.
 fn finding_in(line: &str) -> Option<Finding> {
-    let (_, rest) = line.split_once(" failed at seed ")?;
+    let (_, rest) = (line.split_once(" failed at seed ")).or(line.split_once(" breaks a rule"))?;
     let (seconds, text) = rest.split_once(" after ")?.1.split_once(" s: ")?;
     let rule = text.split_once(": ").map_or(text, |(rule, _)| rule);
     Some(Finding {
@@ -189,6 +189,10 @@ mod tests {
             (
                 "raft_search failed at seed 7 after 0.25 s: log matching: entry 3",
                 Some(finding(0.25, "log matching")),
+            ),
+            (
+                "raft_search breaks a rule after 0.25 s: Commit: shrinking 90 steps",
+                Some(finding(0.25, "Commit")),
             ),
             (&long, Some(finding(3.0, &"§".repeat(RULE_LENGTH)))),
             ("  10 of 60 s: 300 inputs", None),

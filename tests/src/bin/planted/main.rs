@@ -41,7 +41,7 @@ struct Arguments {
     /// Only these bugs, by their present or former names, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Run only the fuzzer, on the bugs of the Raft core, and print the median time to find each.
+    /// Run only the fuzzer, on the bugs of the Raft core and its driver, and print the median time to find each.
     #[arg(long, conflicts_with_all = ["seeds", "tries", "ticks"])]
     fuzz: bool,
     /// The duration of one search of the fuzzer.
@@ -112,7 +112,7 @@ fn run_all(arguments: &Arguments) -> Result<ExitCode, String> {
         other => other,
     });
     let fuzzer = Fuzzer::new(&programs, arguments);
-    if bugs.iter().any(|bug| bug.is_in_core()) {
+    if bugs.iter().any(|bug| bug.is_fuzzed()) {
         fuzzer.check_baseline()?;
     }
     if arguments.fuzz {
@@ -124,12 +124,14 @@ fn run_all(arguments: &Arguments) -> Result<ExitCode, String> {
 
 /// The bugs that the arguments ask for.
 fn chosen<'a>(bugs: &'a [Patch], arguments: &Arguments) -> Result<Vec<&'a Patch>, String> {
-    let is_in_reach = |bug: &Patch| !arguments.fuzz || bug.is_in_core();
+    let is_in_reach = |bug: &Patch| !arguments.fuzz || bug.is_fuzzed();
     for name in &arguments.only {
         match bugs.iter().find(|bug| bug.is_named(name)) {
             None => return Err(format!("there is no tests/planted/{name}.patch")),
             Some(bug) if !is_in_reach(bug) => {
-                return Err(format!("{name} is not in the Raft core: omit --fuzz"));
+                return Err(format!(
+                    "{name} is not in the Raft core or its driver: omit --fuzz"
+                ));
             }
             Some(_) => {}
         }
@@ -190,10 +192,10 @@ fn report(
             look_for(&bug.name, programs, arguments)
         };
         let mut finding = None;
-        if !found.is_caught() && bug.is_in_core() {
+        if !found.is_caught() && bug.is_fuzzed() {
             finding = fuzzer.measure(bug)?;
         }
-        // As with `--fuzz`, only a safety bug of the core has to be found.
+        // As with `--fuzz`, only a safety bug of the core or its driver has to be found.
         let is_due = bug.breaks().is_none_or(|breaks| breaks == Breaks::Safety);
         if is_due && !found.is_caught() && finding.is_none() {
             missed.push(&bug.name);

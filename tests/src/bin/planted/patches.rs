@@ -14,6 +14,9 @@ use diffy::patch_set::{FileOperation, ParseOptions, PatchKind, PatchSet};
 /// The patch that is no bug: by it a process chooses its own.
 const COMMON: &str = "common";
 
+/// The beginnings of the paths under `engine/src` that the fuzzer runs.
+const FUZZED: [&str; 5] = ["raft/", "shard", "apply.rs", "snapshot.rs", "start.rs"];
+
 /// Texts of the files that differ, by their paths in the workspace.
 type Patched = BTreeMap<PathBuf, String>;
 
@@ -24,7 +27,7 @@ pub struct Patch {
     text: String,
 }
 
-/// The kind of property that a bug of the Raft core breaks.
+/// The kind of property that a bug of the Raft core or its driver breaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Breaks {
     Safety,
@@ -106,7 +109,7 @@ impl Patch {
         self.name == name || self.header("Formerly") == Some(name)
     }
 
-    /// `None` outside the Raft core.
+    /// `None` outside the Raft core and its driver.
     pub fn breaks(&self) -> Option<Breaks> {
         match self.header("Breaks")? {
             "safety" => Some(Breaks::Safety),
@@ -116,9 +119,10 @@ impl Patch {
         }
     }
 
-    /// Whether it changes the Raft core.
-    pub fn is_in_core(&self) -> bool {
-        self.text.contains("+++ b/engine/src/raft/")
+    /// Whether it changes the Raft core or its driver, which the fuzzer runs.
+    pub fn is_fuzzed(&self) -> bool {
+        let changes = |path| self.text.contains(&format!("+++ b/engine/src/{path}"));
+        FUZZED.into_iter().any(changes)
     }
 
     /// Whether it changes the account of space or the rules of health.
@@ -243,13 +247,13 @@ mod tests {
     }
 
     #[test]
-    fn every_bug_of_the_core_says_what_it_breaks() {
+    fn every_fuzzed_bug_says_what_it_breaks() {
         for bug in bugs(&root()).unwrap() {
             let name = &bug.name;
             assert_eq!(
                 bug.breaks().is_some(),
-                bug.is_in_core(),
-                "{name}.patch: exactly the bugs of the core need `Breaks: safety`, `liveness` or `nothing`"
+                bug.is_fuzzed(),
+                "{name}.patch: exactly the bugs of the core and its driver need `Breaks: safety`, `liveness` or `nothing`"
             );
             assert_eq!(
                 bug.header("Because").is_some(),
