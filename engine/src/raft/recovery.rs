@@ -198,10 +198,9 @@ impl Group {
         missing.map(|id| id.get()).collect()
     }
 
-    /// A witness may have a longer log, whose entries no survivor could supply. Its refusal counts as a vote, because it
-    /// shows that the witness has entered the new term.
+    /// A witness's refusal ends the recovery too: it may have committed an entry that this replica would replace.
     pub(super) fn count_survivor(&mut self, from: NodeId, granted: bool) {
-        if !granted && !self.configuration.witnesses.contains(&from) {
+        if !granted {
             tracing::error!(group = %self.id, node = %from, "the recovery ends, because a survivor refuses its vote: it has a more complete log, or waits for the group's state");
             return self.become_follower(self.term(), None);
         }

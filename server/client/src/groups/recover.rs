@@ -172,16 +172,12 @@ impl Plan {
                 longer.last_index, longer.last_term
             ));
         }
-        // A witness does not give back what it knows to be committed.
-        let is_ahead = |r: &GroupStatus| {
-            let is_other = r.last_term > replica.last_term && r.commit_index > replica.commit_index;
-            is_other || r.commit_index > replica.last_index
-        };
-        if let Some((witness, ahead)) = found.iter().find(|(_, r)| is_ahead(r)) {
+        // A witness with a more complete log refuses its vote, but cannot supply the entries.
+        if let Some((witness, ahead)) = found.iter().find(|(_, r)| end(r) > end(replica)) {
             return Err(format!(
-                "node {witness} knows that entry {} was committed, and no survivor with data may have it: leave node \
-                 {witness} out of --survivors, and add it again when the group has a leader",
-                ahead.commit_index
+                "node {witness} has entry {} of term {}, which no survivor with data has: leave node {witness} out of \
+                 --survivors, and add it again when the group has a leader",
+                ahead.last_index, ahead.last_term
             ));
         }
         if let Some(node) = rival(&found, best) {
@@ -261,7 +257,7 @@ mod tests {
             (vec![follower(1, (3, 9)), follower(2, (3, 10))], 2),
             (vec![follower(1, (4, 8)), follower(2, (3, 10))], 1), // a later term counts more
             (
-                vec![status(1, Role::Witness, (4, 12), 0), follower(2, (3, 10))],
+                vec![status(1, Role::Witness, (3, 10), 0), follower(2, (3, 10))],
                 2,
             ), // has no data
         ] {
@@ -291,11 +287,10 @@ mod tests {
         let led = [status(1, Role::Follower, (3, 9), 5)];
         let text = refusal(&survivors(&[1]), &led);
         assert!(text.contains("node 5 leads group 7"), "{text}");
-        let mut ahead = [
+        let ahead = [
             status(1, Role::Witness, (3, 9), 0),
             status(2, Role::Follower, (3, 8), 0),
         ];
-        ahead[0].groups[0].commit_index = 9;
         let text = refusal(&survivors(&[1, 2]), &ahead);
         assert!(text.contains("leave node 1 out of --survivors"), "{text}");
         let witness = [status(1, Role::Witness, (3, 9), 0)];

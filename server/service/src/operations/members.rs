@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use multiraft_engine::error::ChangeMembershipError;
+use multiraft_engine::raft::RoleName;
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::membership::{MemberRole, Membership};
 use multiraft_engine::raft::recovery::Seen;
@@ -227,12 +228,16 @@ impl Operations {
                 && status.membership.joint.is_none()
                 && status.membership.members.keys().eq(&survivors)
         };
-        let explain = |error: Status| {
-            let needs = "A recovery needs the vote of each survivor, and then its copy of the log. The log of this node names a \
-                         survivor that has refused or is silent: start it, recover on it if its log is more complete, or leave it out";
-            Status::new(error.code(), format!("{}. {needs}", error.message()))
+        let has_ended = |status: &GroupStatus| {
+            is_so(status) || matches!(status.role, RoleName::Follower | RoleName::PreCandidate)
         };
-        let status = self.insist(group, || {}, is_so).await.map_err(explain)?;
+        let status = self.insist(group, || {}, has_ended).await?;
+        if !is_so(&status) {
+            return Err(Status::unavailable(format!(
+                "the recovery of group {group} has ended, because it needs each survivor: the log of node {node} names the one \
+                 that has refused or is silent. Start that node, recover there if its log is more complete, or leave it out"
+            )));
+        }
         self.agent.await_members(group, &survivors).await;
         Ok(RecoverQuorumResponse {
             term: status.term.0,

@@ -222,7 +222,7 @@ impl Judge {
         Ok(())
     }
 
-    /// A recovery needs the votes of all survivors with data, and each other election a quorum.
+    /// A recovery needs the votes of all survivors, and each other election a quorum.
     fn check_votes(&self, node: Node, end: End, view: View, survivors: Option<Nodes>) -> Verdict {
         let is_valid = |vote: &&Vote| {
             (vote.candidate, vote.term, vote.is_sent) == (node, view.term, true)
@@ -232,7 +232,7 @@ impl Judge {
         let peers = self.votes.iter().filter(is_valid).map(|vote| vote.voter);
         let voters: Nodes = peers.chain(self.counts(node).then_some(node)).collect();
         let configuration = self.configuration_at(view.membership);
-        let has_all = |survivors: Nodes| (survivors - configuration.witnesses - voters).is_empty();
+        let has_all = |survivors: Nodes| (survivors - voters).is_empty();
         if survivors.map_or(configuration.is_quorum(voters), has_all) {
             return Ok(());
         }
