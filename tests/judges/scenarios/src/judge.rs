@@ -216,7 +216,7 @@ impl Judge {
     }
 
     /// A replica has nothing more to do in this step.
-    pub fn on_turns_ended(&self, replica: &Replica) -> Verdict {
+    pub fn on_turns_ended(&mut self, replica: &Replica) -> Verdict {
         let (node, Some(process)) = (replica.node, &replica.process) else {
             return Ok(());
         };
@@ -235,6 +235,9 @@ impl Judge {
             return Rule::Assertion.broken(format!("n{node} breaks its invariant \"{invariant}\""));
         }
         let Record { memory, disk, .. } = self.records[node];
+        if self.has_changed && memory.standing == Standing::Member {
+            self.count_waiting_change(memory, raft.log().has_unknown_kinds());
+        }
         let has_rivals = raft.has_rivals() && !self.has_recovery();
         if has_rivals || (raft.is_lost() && disk.standing != Standing::Lost) {
             return Rule::OneHistory.broken(format!("n{node} reports a conflict or a rollback"));

@@ -61,6 +61,14 @@ impl Judge {
         );
     }
 
+    /// A shard applies a committed change in its next turn, unless other work is in the way.
+    pub(super) fn count_waiting_change(&mut self, view: View, is_unread: bool) {
+        if self.configuration_at(view.commit).index > view.membership {
+            self.tally.count_if(!is_unread, Situation::ChangeWaits);
+            self.tally.count_if(is_unread, Situation::ChangeUnread);
+        }
+    }
+
     /// A membership leaves for this node.
     pub(super) fn count_telling(&mut self, node: Node, configuration: Index) {
         if self.configuration_at(configuration).all().contains(node) {

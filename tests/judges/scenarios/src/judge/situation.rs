@@ -35,6 +35,8 @@ pub enum Situation {
     StateLost,
     UnwrittenTail,
     UnwrittenBranch,
+    ChangeWaits,
+    ChangeUnread,
     RestartInChange,
     BoundVoterAsked,
     BoundTermRises,
@@ -75,7 +77,7 @@ pub enum Situation {
 
 impl Situation {
     /// All of them, with their descriptions.
-    pub const NAMES: [(Self, &str); 65] = [
+    pub const NAMES: [(Self, &str); 67] = [
         (Self::Election, "a leader is elected"),
         (
             Self::TwoLeaders,
@@ -120,6 +122,11 @@ impl Situation {
             Self::UnwrittenTail,
             "a replica campaigns with unwritten entries",
         ),
+        (
+            Self::ChangeWaits,
+            "a committed change waits for the disk or the apply stage",
+        ),
+        (Self::ChangeUnread, "it waits for a read of the log"),
         (
             Self::RestartInChange,
             "a replica starts with an unapplied change",

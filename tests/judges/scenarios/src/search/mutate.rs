@@ -21,7 +21,7 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
         Step::At(node, _) => pick(rng, &[node, node, node, other]),
         Step::Tick(..) => other,
     };
-    match below(rng, 23) {
+    match below(rng, 25) {
         0 => steps.truncate(at),
         1 => drop(steps.remove(at)),
         2 => steps[at..].rotate_left(1),
@@ -43,6 +43,8 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
         9 | 10 => steps.extend(ask_for_vote(node, other)),
         11 | 12 => deliver_first_again(steps, node, rng),
         13 => delay_results(steps, node, rng),
+        14 => steps.extend(hand_over(other, node)),
+        15 => steps.push(Step::At(node, Act::Timeout)),
         _ => {
             let at = at + below(rng, 2);
             steps.splice(at..at, disturbance(node, other, prefix.setup.nodes, rng));
@@ -98,18 +100,27 @@ fn disturbance(node: Node, other: Node, nodes: usize, rng: &mut impl Rng) -> Vec
     }
 }
 
+fn deliver(from: Node, to: Node, name: &'static str) -> Step {
+    let address = Address {
+        from,
+        to,
+        name,
+        is_late: false,
+        skip: 0,
+    };
+    Step::Message(Fate::Deliver, address)
+}
+
+/// A leader hands over, and its call reaches the node before any other message does.
+fn hand_over(leader: Node, node: Node) -> [Step; 2] {
+    [
+        Step::At(leader, Act::Transfer(node)),
+        deliver(leader, node, "TimeoutNow"),
+    ]
+}
+
 /// A peer campaigns, and its request reaches the node before any other message does.
 fn ask_for_vote(node: Node, candidate: Node) -> [Step; 6] {
-    let deliver = |from, to, name| {
-        let address = Address {
-            from,
-            to,
-            name,
-            is_late: false,
-            skip: 0,
-        };
-        Step::Message(Fate::Deliver, address)
-    };
     [
         Step::At(candidate, Act::Timeout),
         deliver(candidate, node, "PreVote"),

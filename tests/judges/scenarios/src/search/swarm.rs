@@ -188,13 +188,13 @@ fn rarity(flag: Flag) -> Option<usize> {
         | Flag::Pulses
         | Flag::RareHeartbeats => 2,
         Flag::SlowApply
+        | Flag::SlowReads
         | Flag::CheckQuorum
         | Flag::VolatileState
         | Flag::LazyFlush
         | Flag::Supervised => 3,
         Flag::Leases
         | Flag::Incarnations
-        | Flag::SlowReads
         | Flag::SmallWindow
         | Flag::CommitOnDemand
         | Flag::Quiesce
