@@ -201,19 +201,16 @@ impl Group {
             || (configuration.witnesses.contains(&voter) && leader.rounds.contains_key(&voter))
     }
 
-    /// Whether a leader's present quorum needs no replica that may lack its barrier. A change of the voters waits for that,
-    /// because a pending one can keep the first voter from naming barriers.
-    pub(super) fn has_voting_quorum(&self) -> bool {
-        let present = &self.configuration;
-        present.has_quorum_of(|id| self.can_vote(id, present))
-    }
-
     /// Whether each new voter can get its barrier, both while a change to these voters is pending and afterwards.
+    ///
+    /// The present quorum must need none, because a pending change can keep the first voter from naming barriers. A voter with
+    /// data must have the log, because a leader would otherwise send the witnesses nothing, and could confirm no read.
     pub(super) fn keeps_barriers_in_reach(&self, next: &Configuration) -> bool {
-        let mut holders = self.progress().filter(|(_, it)| it.has_arrived());
-        let is_in_reach = next.has_quorum_of(|id| self.can_vote(id, next))
-            || next.needs(self.node)
-            || holders.any(|(id, _)| next.needs(id));
-        next.halves() == self.configuration.halves() || (self.has_voting_quorum() && is_in_reach)
+        let can_decide = |it: &Configuration| it.has_quorum_of(|id| self.can_vote(id, it));
+        let mut holders = next.all();
+        holders.retain(|&id| next.may_lead(id) && self.can_vote(id, next));
+        let is_in_reach = holders.iter().any(|&id| can_decide(next) || next.needs(id));
+        next.halves() == self.configuration.halves()
+            || (can_decide(&self.configuration) && is_in_reach)
     }
 }

@@ -372,7 +372,7 @@ impl Group {
                 }
                 self.release(held);
             }
-            Relation::Unproven => self.on_unproven(sender),
+            Relation::Unproven => self.on_unproven(sender, held),
             Relation::Branch if self.is_recovery_between(&theirs, is_member) => {
                 self.forget_rival(sender.node);
                 self.on_removed(sender.node, sender.term, &told, applied, Coverage::Unknown);
@@ -382,11 +382,17 @@ impl Group {
     }
 
     /// A peer without a history of its own may have a wiped disk.
-    fn on_unproven(&mut self, sender: Sender) {
+    ///
+    /// A candidate with a shorter log gets its refusal. This replica would otherwise not learn that candidate's term, and each
+    /// of its own campaigns could be a term behind.
+    fn on_unproven(&mut self, sender: Sender, mut held: Vec<Envelope>) {
         self.forget_rival(sender.node);
         if self.membership.disowns(sender.node, sender.incarnation) {
-            self.tell_membership(sender.node);
+            return self.tell_membership(sender.node);
         }
+        let own = (self.log.last_term(), self.log.last());
+        held.retain(|it| matches!(it.message, Message::RequestVote(asked) if (asked.last_term, asked.last_index) < own));
+        self.release(held);
     }
 
     /// Whether an operator has chosen between two branches: a quorum recovery has left one of the two replicas out.

@@ -29,7 +29,7 @@ use super::conf_change::{Change, ConfChange, Transition};
 use super::formats::FIRST_FORMAT;
 use super::message::{Envelope, Message, VoteRequest};
 use super::{Group, Role};
-use crate::types::NodeId;
+use crate::types::{NodeId, Term};
 
 /// A node, and which life of its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +66,13 @@ impl Group {
                     self.tell_membership(from);
                 }
                 return incarnation == 0 || request.incarnation == incarnation;
+            }
+            // The question for a barrier confirms nothing. A quarantined replica believes no member without its response.
+            Message::ReadIndex { .. } if envelope.term == Term::ZERO => {
+                if is_disowned {
+                    self.tell_membership(from);
+                }
+                return true;
             }
             // Another incarnation of a member can lead only in a later term than the one that recorded this one.
             Message::AppendEntries { .. }

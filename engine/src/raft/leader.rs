@@ -493,9 +493,15 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return;
         };
+        let is_in_reach = || {
+            let next = self
+                .membership
+                .changed(&ConfChange::default(), self.log.last());
+            next.is_ok_and(|next| self.keeps_barriers_in_reach(&next.configuration()))
+        };
         if self.configuration.auto_leave
             && self.log.applied() >= leader.pending_conf_change
-            && (leader.survivors.is_some() || self.has_voting_quorum())
+            && (leader.survivors.is_some() || is_in_reach())
             && let Err(reason) = self.append_conf_change(&ConfChange::default())
         {
             // Tried again at the next tick, and by whoever leads then.

@@ -160,7 +160,7 @@ impl Group {
         };
         let configuration = membership.configuration();
         let is_group = !configuration.voters.is_empty() && membership.index <= applied;
-        let is_disowned = membership.disowns(self.node, self.incarnation) && !self.is_lost();
+        let is_disowned = membership.disowns(self.node, self.incarnation);
         let is_without_us = is_group && (is_disowned || !configuration.contains(self.node));
         // A caller's Join turns out to be the return of a wiped member. Such a replica holds nothing.
         let is_return = is_disowned && self.is_joining() && !self.is_amnesiac();

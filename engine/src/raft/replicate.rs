@@ -416,8 +416,12 @@ impl Group {
         let from = peer
             .state_missing
             .map_or(begin, |from| from.max(begin).max(joined));
-        // One from before the peer joined says that it is no member: it would refuse it.
-        let has_peer = |s: &Snapshot| s.membership.configuration().contains(to);
+        // The peer would refuse one from before it joined, which says that it is no member, or that it has data.
+        let has_peer = |snapshot: &Snapshot| {
+            let named = snapshot.membership.configuration();
+            named.contains(to)
+                && named.witnesses.contains(&to) == self.configuration.witnesses.contains(&to)
+        };
         let found = source.snapshot(from).filter(has_peer);
         let found = found.or_else(|| source.snapshot(from.max(self.membership.index)));
         let Some(snapshot) = found else {

@@ -40,11 +40,12 @@ impl Group {
         (is_current && told.disowns(self.node, self.incarnation)).then_some(told)
     }
 
-    /// The role and address with which an uncounted replica rejoins, once it may be deleted. A replica with entries waits for
+    /// The role and address with which an uncounted replica rejoins, once it may be deleted. A replica with data waits for
     /// a quorum, because one member may lack them.
     pub(crate) fn place_to_rejoin(&self) -> Option<Member> {
         let told = self.disowned_by()?;
-        if self.log.last() > Index::ZERO && !self.life.farewell()?.has_quorum() {
+        let has_data = self.log.last() > Index::ZERO || self.is_lost();
+        if has_data && !self.life.farewell()?.has_quorum() {
             return None;
         }
         if let Some(wished) = self.wished_place().filter(|_| self.is_joining()) {

@@ -264,6 +264,8 @@ impl Judge {
         let record = &mut self.records[node];
         let old = std::mem::replace(&mut record.disk, view);
         record.was_witness |= replica.disk.description.is_witness;
+        record.was_set_aside =
+            view.standing == Standing::Left && (record.is_set_aside || record.was_set_aside);
         if view.standing == Standing::Left {
             (record.is_set_aside, record.promise) = (false, Promise::NONE);
             (record.question, record.barrier) = (None, None);

@@ -106,6 +106,8 @@ pub(crate) struct Record {
     pub(super) is_dead: bool,
     /// Its replica has stopped for an export, and is not deleted yet.
     pub(super) is_set_aside: bool,
+    /// The log has forgotten such a replica, and its state may still wait for its deletion.
+    pub(super) was_set_aside: bool,
     /// A fault has taken its state or a snapshot.
     pub(super) has_lost_data: bool,
     /// Its log has been that of a witness.
@@ -134,6 +136,7 @@ impl Record {
         is_wiped: false,
         is_dead: false,
         is_set_aside: false,
+        was_set_aside: false,
         has_lost_data: false,
         was_witness: false,
         promise: Promise::NONE,

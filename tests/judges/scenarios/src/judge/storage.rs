@@ -72,7 +72,7 @@ impl Judge {
     pub fn check_storage(&mut self, replica: &Replica) -> Verdict {
         let (node, contents) = (replica.node, replica.storage.contents());
         self.records[node].disk.applied = contents.durable.applied;
-        if self.records[node].is_set_aside {
+        if self.records[node].is_set_aside || self.records[node].was_set_aside {
             return Ok(());
         }
         self.check_state(node, "state", contents.state)?;
