@@ -146,7 +146,10 @@ impl Group {
         if !is_known && !self.was_founded_before(membership) {
             return; // it was not asked: a stranger could name a membership in which it alone is the quorum
         }
-        if epoch(term) < epoch(self.term()) {
+        // A wiped replica has nothing to lose, and may have its term from a recovery that has failed.
+        let is_wiped =
+            self.log.last() == Index::ZERO && membership.disowns(self.node, self.incarnation);
+        if epoch(term) < epoch(self.term()) && !is_wiped {
             return; // a recovery has left the sender out, and may have undone its changes
         }
         if self.joins_as_witness() && self.awaits_barrier() {

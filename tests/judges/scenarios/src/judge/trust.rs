@@ -105,7 +105,8 @@ impl Judge {
             return Ok(());
         };
         let (term, applied) = trust.last_account;
-        if epoch(term) < epoch(own.term) {
+        let is_blank = self.records[node].is_wiped && own.end.1 == Index::ZERO;
+        if !is_blank && epoch(term) < epoch(own.term) {
             return Rule::Removal.broken(format!(
                 "n{node} believes its removal by entry {index} of a history that a recovery has ended"
             ));
