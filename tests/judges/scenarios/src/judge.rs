@@ -270,7 +270,14 @@ impl Judge {
             (record.is_set_aside, record.promise) = (false, Promise::NONE);
             (record.question, record.barrier) = (None, None);
         } else if record.is_set_aside {
-            record.disk = old;
+            // It counts its whole log as committed. After a restart it may follow a leader again.
+            let (commit, applied) = (old.commit.min(view.end.1), old.applied);
+            record.disk = View {
+                commit,
+                applied,
+                ..view
+            };
+            record.memory = record.disk;
             return Ok(());
         }
         if view.standing == Standing::Member
