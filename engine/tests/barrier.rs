@@ -6,6 +6,7 @@ use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::{Input, Snapshot};
 use multiraft_engine::raft::incarnation::Identity;
+use multiraft_engine::raft::joining::Wish;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::{AppendResponse, Envelope, Message, VoteRequest};
 use multiraft_engine::raft::{Group, Limits};
@@ -35,6 +36,10 @@ fn three_voters(index: u64) -> Membership {
 
 /// Node 1, whose earlier replica has left by this entry. Zero: the node has no record of one.
 fn joiner(left_by: u64) -> Group {
+    joining(three_voters(left_by))
+}
+
+fn joining(membership: Membership) -> Group {
     let stored = StoredGroup {
         group: GroupId(1),
         meta: Bytes::new(),
@@ -45,7 +50,7 @@ fn joiner(left_by: u64) -> Group {
     let description = Description {
         standing: Standing::Joining,
         is_witness: false,
-        membership: three_voters(left_by),
+        membership,
     };
     let limits = Limits {
         check_quorum: false,
@@ -147,6 +152,27 @@ fn a_joiner_declines_a_snapshot_from_before_its_barrier_and_asks_for_a_newer_one
     assert!(group.is_joining());
     hear(&mut group, 3, snapshot(12, 3));
     assert!(!group.is_joining());
+}
+
+/// Its request to join may have added it, and a later replica in its place could wait for a barrier for ever.
+#[test]
+fn a_witness_is_counted_from_its_barrier_on() {
+    for (role, is_counted) in [(MemberRole::Witness, true), (MemberRole::Learner, false)] {
+        let mut membership = three_voters(0);
+        let place = membership.members.get_mut(&id(1)).unwrap();
+        place.role = role;
+        let wish = Wish::Join(place.clone());
+        let mut group = joining(membership);
+        group.step(Input::Wish(Some(wish)));
+        let sent = group.take_effects(&mut |_, _, _| Ok(Vec::new())).send;
+        let Message::ReadIndex { request } = sent[0].message else {
+            panic!("{sent:?}");
+        };
+        assert!(!group.is_counted());
+        let index = Some(Index(12));
+        hear(&mut group, 3, Message::ReadIndexResponse { request, index });
+        assert_eq!(group.is_counted(), is_counted);
+    }
 }
 
 /// A quorum recovery has lost the barrier, and the change by which the earlier replica has left.

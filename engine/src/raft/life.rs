@@ -220,8 +220,9 @@ impl Group {
         self.life.lost().is_some()
     }
 
-    /// Whether a leader has spoken to this joining replica: the group counts on it then.
+    /// Whether a leader has spoken to this joining replica: the group counts on it then. A witness may be counted
+    /// from its barrier on, because it then asks to join. A later replica in its place might get no barrier.
     pub fn is_counted(&self) -> bool {
-        self.life.told().is_some()
+        self.life.told().is_some() || (self.barrier_to_store().is_some() && !self.is_lost())
     }
 }
