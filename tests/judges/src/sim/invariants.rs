@@ -263,9 +263,14 @@ impl Invariants {
     }
 
     /// The operators ask the heir to go on with these members.
-    pub fn on_survivors_named(&mut self, group: GroupId, survivors: &BTreeSet<NodeId>) {
+    pub fn on_survivors_named(
+        &mut self,
+        group: GroupId,
+        heir: NodeId,
+        survivors: &BTreeSet<NodeId>,
+    ) {
         if let Some(in_force) = self.in_force.get_mut(&group) {
-            in_force.on_survivors_named(survivors);
+            in_force.on_survivors_named(heir, survivors);
         }
     }
 

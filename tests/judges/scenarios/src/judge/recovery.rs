@@ -22,6 +22,8 @@ pub(super) struct Recovery {
     survivors: Nodes,
     /// The term in which the heir asks for the survivors' votes.
     term: Term,
+    /// The time until which a lease from before this recovery can hold.
+    lease_end: u64,
 }
 
 impl Judge {
@@ -42,6 +44,7 @@ impl Judge {
             heir,
             survivors,
             term,
+            lease_end: self.former_lease_end,
         });
         let membership = |node: Node| self.known_configuration(self.records[node].memory).index;
         let differs = survivors
@@ -91,7 +94,10 @@ impl Judge {
     /// A replica commits or hands over. An heir cannot know that the former leader has restarted, and must outwait its lease.
     pub(super) fn check_former_lease(&self, node: Node, action: &str, now: u64) -> Verdict {
         let term = self.records[node].memory.term;
-        if now < self.former_lease_end && self.survivors_of(node, term).is_some() {
+        if self
+            .recovery_of(node, term)
+            .is_some_and(|it| now < it.lease_end)
+        {
             return Rule::Lease.broken(format!(
                 "n{node} {action} in a recovery, while a former leader's lease can hold"
             ));
@@ -126,9 +132,12 @@ impl Judge {
 
     /// The survivors, if this node has taken this term to recover the group.
     pub(super) fn survivors_of(&self, node: Node, term: Term) -> Option<Nodes> {
+        Some(self.recovery_of(node, term)?.survivors)
+    }
+
+    fn recovery_of(&self, node: Node, term: Term) -> Option<&Recovery> {
         let mut asked = self.recoveries.iter();
-        let recovery = asked.rfind(|it| (it.heir, it.term) == (node, term))?;
-        Some(recovery.survivors)
+        asked.rfind(|it| (it.heir, it.term) == (node, term))
     }
 
     /// A survivor is about to lead without an election.

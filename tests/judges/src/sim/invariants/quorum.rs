@@ -43,7 +43,10 @@ impl InForce {
     }
 
     /// The operators name these survivors: the heir does not count on other members.
-    pub fn on_survivors_named(&mut self, survivors: &BTreeSet<NodeId>) {
+    pub fn on_survivors_named(&mut self, heir: NodeId, survivors: &BTreeSet<NodeId>) {
+        if let Some((chosen, _)) = &mut self.recovering {
+            *chosen = heir;
+        }
         self.named = Some(survivors.clone());
     }
 

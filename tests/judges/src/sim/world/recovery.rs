@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use multiraft_engine::shard::ShardInput;
+use multiraft_engine::raft::membership::MemberRole;
+use multiraft_engine::shard::{GroupStatus, ShardInput};
 use multiraft_engine::types::NodeId;
 use rand::Rng;
 use rand::seq::SliceRandom;
@@ -97,7 +98,22 @@ impl World {
             let Some(recovery) = self.recoveries.get_mut(&group) else {
                 continue;
             };
-            let at = recovery.heir.get() as usize - 1;
+            // An heir that has crashed may lack entries that it had sent. A survivor with them refuses its vote, and takes over.
+            let id_at = |at: usize| self.nodes[at].id;
+            let end = |status: &GroupStatus| (status.seen.last.1, status.seen.last.0);
+            let heirs = replicas.iter().filter(|(at, status)| {
+                recovery.survivors.contains(&id_at(*at))
+                    && status.member_role == Some(MemberRole::Voter)
+            });
+            let best = heirs.clone().max_by_key(|(_, status)| end(status));
+            let present = heirs.clone().find(|(at, _)| id_at(*at) == recovery.heir);
+            if let (Some((at, best)), Some((_, present))) = (best, present)
+                && end(best) > end(present)
+                && heirs.clone().all(|(_, status)| status.leader.is_none())
+            {
+                recovery.heir = id_at(*at);
+            }
+            let (heir, at) = (recovery.heir, recovery.heir.get() as usize - 1);
             let Some((_, status)) = replicas.into_iter().find(|replica| replica.0 == at) else {
                 continue;
             };
@@ -115,7 +131,7 @@ impl World {
                 let present = present.filter(|id| known.contains_key(id));
                 let survivors = recovery.survivors.iter().copied().chain(present).collect();
                 if status.leader.is_none() {
-                    self.invariants.on_survivors_named(group, &survivors); // else the heir refuses
+                    self.invariants.on_survivors_named(group, heir, &survivors); // else the heir refuses
                 }
                 let reply = self.replies.wait();
                 let input = ShardInput::Recover(group, survivors, status.seen, reply);
