@@ -94,8 +94,8 @@ impl Group {
         let lacks_data =
             self.log.is_state_missing() || self.configuration.witnesses.contains(&self.node);
         let is_alone = |next: &Configuration| {
-            let mut with_data = next.voters.difference(&next.witnesses);
-            with_data.all(|&id| id == self.node)
+            let mut members = next.all().into_iter();
+            members.all(|id| id == self.node || !next.may_lead(id))
         };
         lacks_data
             && !is_alone(&self.configuration)
