@@ -43,7 +43,7 @@ one_test() {
 
 # The first debug build takes the third-party libraries that .ci/run has built.
 debug_cargo() {
-    tests/cargo-apart "$cache/target/debug" "$CARGO_TARGET_DIR" "$@"
+    tests/operations/cargo-apart "$cache/target/debug" "$CARGO_TARGET_DIR" "$@"
 }
 
 runs_a_cluster() {

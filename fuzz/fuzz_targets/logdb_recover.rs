@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| multiraft_tests::fuzz::logdb_recover(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| multiraft_tests_fuzzing::logdb_recover(data));

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| multiraft_tests::fuzz::message_decode(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| multiraft_tests_fuzzing::message_decode(data));

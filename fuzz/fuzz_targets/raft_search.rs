@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| multiraft_tests::fuzz::raft_search(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| multiraft_tests_fuzzing::raft_search(data));

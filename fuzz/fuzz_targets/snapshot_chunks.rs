@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| multiraft_tests::fuzz::snapshot_chunks(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| multiraft_tests_fuzzing::snapshot_chunks(data));

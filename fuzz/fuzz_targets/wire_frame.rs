@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| multiraft_tests::fuzz::wire_frame(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| multiraft_tests_fuzzing::wire_frame(data));

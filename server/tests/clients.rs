@@ -1,6 +1,6 @@
 //! Clients in other languages than etcd's own work on a group, also when its leader dies.
 //!
-//! The judges are `tests/rust_client`, on the crate `etcd-client`, and `tests/python_client`, on the package `aetcd`.
+//! The judges are `tests/etcd/rust_client`, on the crate `etcd-client`, and `tests/etcd/python_client`, on the package `aetcd`.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -24,7 +24,7 @@ async fn judge(program: &mut Command) {
 /// `protoc` is not there, which its client is built with, or its crates cannot be fetched.
 fn build_rust() -> Result<PathBuf, String> {
     succeeds(Command::new("protoc").arg("--version"))?;
-    let (source, output) = (source("rust_client"), output("rust_client"));
+    let (source, output) = (source("etcd/rust_client"), output("rust_client"));
     let cargo = |verb| {
         let mut cargo = Command::new(env!("CARGO"));
         cargo.args([verb, "--locked", "--quiet", "--manifest-path"]);
@@ -59,7 +59,7 @@ fn install_python() -> Result<PathBuf, String> {
         "--quiet",
         "--disable-pip-version-check",
     ]);
-    let packages = source("python_client").join("requirements.txt");
+    let packages = source("etcd/python_client").join("requirements.txt");
     succeeds(install.arg("-r").arg(packages))?; // asks nobody for what is there
     Ok(python)
 }
@@ -73,6 +73,6 @@ async fn a_rust_client_finds_an_etcd_also_when_a_leader_dies() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Python with venv"]
 async fn a_python_client_finds_an_etcd_also_when_a_leader_dies() {
-    let program = source("python_client").join("client.py");
+    let program = source("etcd/python_client").join("client.py");
     judge(Command::new(install_python().unwrap()).arg(program)).await;
 }

@@ -150,7 +150,11 @@ fn install() -> Result<(), String> {
     succeeds(Command::new("chromium").arg("--version"))?;
     std::fs::create_dir_all(output("console")).unwrap();
     for file in ["package.json", "package-lock.json", "browse.mjs"] {
-        std::fs::copy(source("console").join(file), output("console").join(file)).unwrap();
+        std::fs::copy(
+            source("operations/console").join(file),
+            output("console").join(file),
+        )
+        .unwrap();
     }
     succeeds(Command::new("npm").current_dir(output("console")).args([
         "ci",

@@ -1,6 +1,6 @@
 //! etcd's own clients cannot tell a group from an etcd: its library, what is built on it, and its command line.
 //!
-//! The judge is `tests/etcd_clients`, a program in Go with an etcd in it.
+//! The judge is `tests/etcd/clients`, a program in Go with an etcd in it.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -29,7 +29,7 @@ async fn etcds_clients_find_an_etcd_through_a_node_without_the_group() {
 }
 
 async fn find_an_etcd(is_routed: bool) {
-    let program = build_go("etcd_clients").unwrap();
+    let program = build_go("etcd/clients").unwrap();
     let mut cluster = Cluster::start(3);
     cluster.bootstrap(DEFAULT_GROUP).await;
     cluster.bootstrap(GROUP).await;
@@ -64,7 +64,7 @@ async fn find_an_etcd(is_routed: bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Go"]
 async fn a_group_follows_an_etcd_and_an_etcd_begins_with_a_group() {
-    let program = build_go("etcd_clients").unwrap();
+    let program = build_go("etcd/clients").unwrap();
     let cluster = Cluster::start(3);
     let endpoints = endpoints(&cluster);
 

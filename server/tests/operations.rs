@@ -72,7 +72,7 @@ fn a_cluster_of_packaged_machines_is_mended_by_the_manual() {
 #[test]
 #[ignore = "needs Python 3.11, root, Go, Helm, Prometheus, kubectl and kube-apiserver"]
 fn an_api_server_accepts_the_chart_and_runs_as_a_tenant_of_kamaji() {
-    let clients = crate::support::judge::build_go("etcd_clients").unwrap();
+    let clients = crate::support::judge::build_go("etcd/clients").unwrap();
     passes_with("kubernetes", &[clients.to_str().unwrap()]);
 }
 
@@ -143,7 +143,7 @@ fn the_program_stands_in_for_etcd() {
 }
 
 fn passes_beside_etcd(name: &str) {
-    let etcd = build_go("etcd_clients").unwrap();
+    let etcd = build_go("etcd/clients").unwrap();
     passes_with(name, &[etcd.to_str().unwrap()]);
 }
 

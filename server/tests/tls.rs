@@ -298,7 +298,7 @@ fn certificates_let_in_whom_they_are_for() {
 #[test]
 #[ignore = "needs Go"]
 fn etcds_own_client_comes_with_a_certificate_to_its_group() {
-    let program = build_go("etcd_clients").unwrap();
+    let program = build_go("etcd/clients").unwrap();
     let node = Secure::start();
     let operator = node.operator();
     node.done(&operator, &["group", "create", "orders"]);

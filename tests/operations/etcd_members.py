@@ -1,4 +1,4 @@
-"""Members of etcd and of `multiraft etcd`, driven alike. The fourth argument is the program of `tests/etcd_clients`."""
+"""Members of etcd and of `multiraft etcd`, driven alike. The fourth argument is the program of `tests/etcd/clients`."""
 
 import json
 import sys

@@ -9,9 +9,9 @@ import json
 import shutil
 
 from etcd import call, decode
-from support import HERE, PROGRAM, Node, attempt, main, run, spawn, until
+from support import PROGRAM, REPOSITORY, Node, attempt, main, run, spawn, until
 
-SET = HERE / "golden/ef8e1ed"
+SET = REPOSITORY / "tests/compat/golden/ef8e1ed"
 GROUPS = ["1", "7"]
 SETTINGS = {"heartbeatPeriod": "0.050s", "election_timeout": "2s", "snapshotEntryThreshold": "7", "compactionRetainEntries": 8, "dataDir": "d"}
 

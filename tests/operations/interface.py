@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Each command, flag, variable, RPC, message field and HTTP route of every release is still there.
 
-`interface.py PROGRAM BASE-PORT` checks. With MULTIRAFT_RELEASE=NAME it records golden/NAME/interface.txt from that program.
+`interface.py PROGRAM BASE-PORT` checks. With MULTIRAFT_RELEASE=NAME it records tests/compat/golden/NAME/interface.txt from that program.
 A line of such a file is `SUBJECT: FACT FACT ...`. The settings of configuration files are checked by server/tests/golden.rs.
 """
 
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from etcd import decode, encode
 from json_calls import Endpoint
-from support import HERE, PATIENCE_SECONDS, PROGRAM, Node, attempt, main, need, spawn, until
+from support import PATIENCE_SECONDS, PROGRAM, REPOSITORY, Node, attempt, main, need, spawn, until
 
 # A program cannot list its routes. A release has those of these that it answers.
 ROUTES = [
@@ -182,7 +182,7 @@ def interface(hidden_commands):
 
 
 def record(release):
-    file = HERE / "golden" / release / "interface.txt"
+    file = REPOSITORY / "tests/compat/golden" / release / "interface.txt"
     assert not file.exists(), f"{file} exists, and never changes"
     file.parent.mkdir(exist_ok=True)
     file.write_text("".join(f"{subject}: {' '.join(sorted(facts))}\n" for subject, facts in sorted(interface([]).items())))
@@ -190,7 +190,7 @@ def record(release):
 
 def test():
     promised = set()
-    for file in HERE.glob("golden/*/interface.txt"):
+    for file in REPOSITORY.glob("tests/compat/golden/*/interface.txt"):
         for subject, facts in (line.split(": ") for line in file.read_text().splitlines()):
             promised |= {(file.parent.name, subject, fact) for fact in facts.split()}
     assert len(promised) > 1000, "the recorded interfaces are missing"

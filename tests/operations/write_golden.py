@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes golden/VERSION for a release, or golden/NAME with MULTIRAFT_RELEASE=NAME. The set of a released version never changes."""
+"""Writes tests/compat/golden/VERSION for a release, or golden/NAME with MULTIRAFT_RELEASE=NAME. The set of a released version never changes."""
 
 import hashlib
 import json
@@ -10,7 +10,7 @@ import shutil
 from pathlib import Path
 
 from etcd import call
-from support import HERE, PROGRAM, Node, attempt, main, run, until
+from support import PROGRAM, REPOSITORY, Node, attempt, main, run, until
 
 # A value for each setting that has no default.
 FLAGS = """--node 1 --raft-advertise one:5000 --api-advertise one:8080 --metrics-port 8081 --otlp-endpoint http://localhost:4317
@@ -90,7 +90,7 @@ def add_user(node, user):
 
 
 def write():
-    golden = HERE / "golden" / os.environ.get("MULTIRAFT_RELEASE", run(PROGRAM, "--version").split()[1])
+    golden = REPOSITORY / "tests/compat/golden" / os.environ.get("MULTIRAFT_RELEASE", run(PROGRAM, "--version").split()[1])
     assert not (golden / "data.tar.xz").exists(), f"{golden} exists: raise the version first"
     out = Path("set")
     out.mkdir()

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Adds a cluster with a directory, a `multiraft etcd` member and a bucket to golden/NAME, with MULTIRAFT_RELEASE=NAME."""
+"""Adds a cluster with a directory, a `multiraft etcd` member and a bucket to tests/compat/golden/NAME, with MULTIRAFT_RELEASE=NAME."""
 
 import json
 import os
 
 import bucket
 from json_calls import Endpoint, b64
-from support import BASE_PORT, HERE, PROGRAM, Node, Process, main, run, until
+from support import BASE_PORT, PROGRAM, REPOSITORY, Node, Process, main, run, until
 
 # The stored addresses are dialled again at each check, so no other test may use this host.
 FIRST_HOST = "127.51.1.2"
@@ -136,7 +136,7 @@ class Bucket:
 
 def record(release):
     for mode in Cluster(FIRST_HOST), Member(FIRST_HOST), Bucket():
-        archive = HERE / "golden" / release / f"{mode.name}.tar.xz"
+        archive = REPOSITORY / "tests/compat/golden" / release / f"{mode.name}.tar.xz"
         assert not archive.exists(), f"{archive} exists, and never changes"
         mode.fill()
         answers = mode.answers()

@@ -20,7 +20,7 @@
 //! frame is larger than its receiver takes; bytes from a peer are checked before they are believed, and
 //! lengths before anything is allocated.
 //!
-//! [`codec`] and [`snapshot`] use no socket and no TLS, because `tests/judges/wire` compiles their files for the simulator.
+//! [`codec`] and [`snapshot`] use no socket and no TLS, because `tests/simulation/wire` compiles their files for the simulator.
 //!
 //! Read [`codec`], [`frame`], [`mod@handshake`], [`address`], [`queue`], [`link`],
 //! [`connection`], [`mod@introduce`], [`links`], [`tcp`]; then [`credentials`], [`certificates`], [`secret`], [`stream`],

@@ -11,7 +11,7 @@ use crate::support::pages::{page, until_page};
 
 const LIBRARY: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/../tests/src/cluster/campaign/clock.c"
+    "/../tests/cluster/src/campaign/clock.c"
 );
 const AGREES: &str = "multiraft_clock_difference_seconds 0.0";
 

@@ -30,7 +30,7 @@ pub fn source(judge: &str) -> PathBuf {
 
 /// Where what is built of it goes.
 pub fn output(judge: &str) -> PathBuf {
-    Path::new(env!("CARGO_TARGET_TMPDIR")).join(judge)
+    Path::new(env!("CARGO_TARGET_TMPDIR")).join(judge.replace('/', "_"))
 }
 
 /// Builds a judge in Go; Go keeps what it has built before.

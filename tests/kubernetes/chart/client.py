@@ -17,7 +17,7 @@ CREDENTIALS = "credentials/orders"
 
 def start(image):
     environment = os.environ | {"CGO_ENABLED": "0", "GOTOOLCHAIN": "auto"}
-    run("go", "build", "-C", REPOSITORY / "tests/etcd_clients", "-o", Path("load").resolve(), "./load", env=environment, timeout=None)
+    run("go", "build", "-C", REPOSITORY / "tests/etcd/clients", "-o", Path("load").resolve(), "./load", env=environment, timeout=None)
     container = {"name": "client", "image": image, "command": ["sleep", "inf"], "workingDir": "/tmp"}
     container["volumeMounts"] = [{"name": "files", "mountPath": "/tmp"}]
     spec = {"containers": [container], "volumes": [{"name": "files", "emptyDir": {}}], "terminationGracePeriodSeconds": 1}
@@ -44,7 +44,7 @@ def contents(endpoint=SERVICE):
 
 @contextlib.contextmanager
 def checked_load(endpoint=SERVICE):
-    """Runs tests/etcd_clients/load. The keys of earlier stages must stay too."""
+    """Runs tests/etcd/clients/load. The keys of earlier stages must stay too."""
     with subprocess.Popen([*EXEC, "./load", endpoint, CREDENTIALS], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as load:
         assert load.stdout.readline() == "started\n"
         before = contents(endpoint)

@@ -1,4 +1,4 @@
-//! The limits of snapshot transfers. `tests/judges/wire` compiles this file too.
+//! The limits of snapshot transfers. `tests/simulation/wire` compiles this file too.
 
 use std::time::Duration;
 

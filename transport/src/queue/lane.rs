@@ -1,4 +1,4 @@
-//! The lane of each message. `tests/judges/wire` compiles this file too.
+//! The lane of each message. `tests/simulation/wire` compiles this file too.
 
 use multiraft_engine::raft::message::Message;
 

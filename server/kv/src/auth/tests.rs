@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
-//! The rules, one test for each that etcd has. That answers are the same is judged by `tests/etcd_clients`.
+//! The rules, one test for each that etcd has. That answers are the same is judged by `tests/etcd/clients`.
 
 use std::time::Duration;
 

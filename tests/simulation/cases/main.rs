@@ -1,0 +1,10 @@
+//! Scenarios, the search and simulations, in one executable.
+#![allow(
+    missing_docs,
+    clippy::unwrap_used,
+    reason = "a test may stop where it stands"
+)]
+
+mod fuzzing;
+mod scenarios;
+mod simulation;
