@@ -25,6 +25,7 @@
 //! each quorum, however, so no change can have been committed without it. That voter names its configuration as the barrier,
 //! whether or not it leads. A leader refuses any other change after which the quorums would need replicas without a barrier.
 
+use super::effects::Snapshot;
 use super::membership::{Configuration, Membership};
 use super::message::{Envelope, Message};
 use super::progress::Progress;
@@ -50,6 +51,15 @@ impl Barrier {
             entry,
             declined: None,
         }
+    }
+
+    /// Whether a snapshot has the barrier's entry, or is from after a recovery that has lost it.
+    ///
+    /// The index suffices, although a voter that names a barrier alone gives it the term of a later entry. That voter may forget
+    /// the commit of that entry in a crash, and could not repeat it without this replica.
+    pub(super) fn is_covered_by(&self, snapshot: &Snapshot) -> bool {
+        let is_covered = |(term, index)| snapshot.index >= index || snapshot.term > term;
+        self.entry.is_some_and(is_covered)
     }
 }
 

@@ -65,7 +65,7 @@ impl Group {
 
     /// Whether this replica waits for the votes of the survivors.
     pub(super) fn begins_recovery(&self) -> bool {
-        matches!(&self.role, Role::Candidate(candidate) if candidate.survivors.is_some())
+        self.survivors().is_some() && !matches!(self.role, Role::Leader(_))
     }
 
     /// Whether this replica could be a leader by its role and data.

@@ -205,9 +205,7 @@ impl Group {
         }
         let term = self.term();
         if let Some(barrier) = self.life.barrier_mut()
-            && barrier
-                .entry
-                .is_none_or(|it| (snapshot.term, snapshot.index) < it)
+            && !barrier.is_covered_by(&snapshot)
         {
             barrier.declined = barrier
                 .declined

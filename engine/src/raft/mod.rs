@@ -469,7 +469,7 @@ impl Group {
         }
         match self.role {
             Role::Leader(_) => self.on_leader_tick(),
-            Role::Candidate(_) if self.begins_recovery() => self.tick_recovery(),
+            _ if self.begins_recovery() => self.tick_recovery(),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
                 self.election_elapsed = self.election_elapsed.saturating_add(1);
                 if self.election_elapsed >= self.election_timeout {

@@ -5,7 +5,8 @@
 //! happens only when an operator asks for it, on the survivor with the most complete log:
 //!
 //! 1. It takes a term that no lost member can have reached ([`TERM_LEAP`]), and needs the votes of all survivors in it.
-//!    None of them then has a more complete log, or helps to commit in an earlier term.
+//!    None of them then has a more complete log, or helps to commit in an earlier term. A pre-vote comes first, so that a
+//!    recovery that cannot succeed leaves all terms as they were.
 //! 2. It leads without a quorum. An entry is committed when all survivors hold it, so a leader that some of them elect under
 //!    another membership has it too. It speaks to survivors only, takes no proposals, and its reads find no quorum.
 //! 3. It removes the others by ordinary changes, one after the other, each an entry of the log: so every
@@ -28,7 +29,7 @@ use std::collections::BTreeSet;
 use super::candidate::Candidate;
 use super::conf_change::{Change, ConfChange, Transition};
 use super::membership::{Configuration, MemberRole};
-use super::message::Message;
+use super::message::{Envelope, Message, Scope};
 use super::progress::Progress;
 use super::quorum::{VoteResult, joint_vote};
 use super::read_index::ReadMode;
@@ -159,7 +160,50 @@ impl Group {
             return;
         }
         tracing::warn!(group = %self.id, ?survivors, "goes on without its quorum: an operator says so");
-        self.hard_state.term = Term(self.hard_state.term.0 + TERM_LEAP);
+        let mut candidate = Candidate::without_quorum(survivors);
+        candidate.is_own_vote_queued = true; // a pre-vote needs no write
+        self.role = Role::PreCandidate(candidate);
+        self.reset_election_timer();
+        self.ask_survivors();
+        self.count_survivor(self.node, true);
+    }
+
+    fn recovery_term(&self) -> Term {
+        Term(self.hard_state.term.0 + TERM_LEAP)
+    }
+
+    /// Handles a message during the pre-vote of a recovery, and returns whether it has. A survivor's own campaign does not end
+    /// that pre-vote.
+    ///
+    /// The term leaps only after it. Otherwise: 1. a recovery fails, and its replica keeps the far term; 2. a second recovery
+    /// leaves that replica out; 3. it returns, and is elected by other outcasts; 4. both histories count one recovery, and stop.
+    pub(super) fn takes_recovery_pre_vote(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        message: &Message,
+    ) -> bool {
+        if !(self.begins_recovery() && matches!(self.role, Role::PreCandidate(_))) {
+            return false;
+        }
+        match *message {
+            Message::PreVoteResponse { granted: true } if term == self.recovery_term() => {
+                self.count_survivor(from, true);
+            }
+            Message::PreVoteResponse { granted: false } => {
+                self.count_survivor(from, false);
+                if term > self.term() {
+                    self.follow_term(term, None); // the next attempt leaps beyond it
+                }
+            }
+            _ => return message.scope() != Scope::AnyTerm,
+        }
+        true
+    }
+
+    /// All survivors would vote.
+    fn leap(&mut self, survivors: BTreeSet<NodeId>) {
+        self.hard_state.term = self.recovery_term();
         self.hard_state.vote = Some(self.node);
         self.role = Role::Candidate(Candidate::without_quorum(survivors));
         self.set_leader(None);
@@ -170,10 +214,15 @@ impl Group {
     /// The survivors respond whichever leader they have last heard, as in a transfer. A granted request also keeps a survivor
     /// from campaigning, so it is repeated to all of them.
     fn ask_survivors(&mut self) {
-        let request = Message::RequestVote(self.vote_request(true));
+        let request = self.vote_request(true);
+        let (term, message) = match self.role {
+            Role::PreCandidate(_) => (self.recovery_term(), Message::PreVote(request)),
+            _ => (self.term(), Message::RequestVote(request)),
+        };
         for survivor in self.survivors().cloned().unwrap_or_default() {
             if survivor != self.node {
-                self.send(survivor, request.clone());
+                let envelope = self.envelope(survivor, message.clone());
+                self.effects().send.push(Envelope { term, ..envelope });
             }
         }
     }
@@ -190,7 +239,7 @@ impl Group {
     }
 
     fn missing_votes(&self) -> Vec<u32> {
-        let Role::Candidate(candidate) = &self.role else {
+        let (Role::PreCandidate(candidate) | Role::Candidate(candidate)) = &self.role else {
             return Vec::new();
         };
         let survivors = candidate.survivors.iter().flatten();
@@ -204,13 +253,16 @@ impl Group {
             tracing::error!(group = %self.id, node = %from, "the recovery ends, because a survivor refuses its vote: it has a more complete log, or waits for the group's state");
             return self.become_follower(self.term(), None);
         }
-        if let Role::Candidate(candidate) = &mut self.role {
+        if let Role::PreCandidate(candidate) | Role::Candidate(candidate) = &mut self.role {
             candidate.votes.insert(from, true);
         }
         if let Some(survivors) = self.survivors().cloned()
             && self.missing_votes().is_empty()
         {
-            self.lead_survivors(survivors);
+            match self.role {
+                Role::PreCandidate(_) => self.leap(survivors),
+                _ => self.lead_survivors(survivors),
+            }
         }
     }
 
@@ -230,11 +282,11 @@ impl Group {
     }
 
     /// The members that an operator has named, while this replica recovers the group.
-    fn survivors(&self) -> Option<&BTreeSet<NodeId>> {
+    pub(super) fn survivors(&self) -> Option<&BTreeSet<NodeId>> {
         match &self.role {
-            Role::Candidate(candidate) => candidate.survivors.as_ref(),
+            Role::PreCandidate(it) | Role::Candidate(it) => it.survivors.as_ref(),
             Role::Leader(leader) => leader.survivors.as_ref(),
-            Role::Follower | Role::PreCandidate(_) => None,
+            Role::Follower => None,
         }
     }
 

@@ -60,6 +60,9 @@ impl Group {
         if !self.configuration.contains(from) && self.refuses_stranger(from, term, &message) {
             return;
         }
+        if self.takes_recovery_pre_vote(from, term, &message) {
+            return;
+        }
         if message.scope() == Scope::AnyTerm || self.check_term(from, term, &message) {
             self.dispatch(from, term, message);
         }

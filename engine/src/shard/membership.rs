@@ -229,13 +229,13 @@ impl<P, R> Replica<P, R> {
     }
 
     /// The leader says where a change lies. Gives what is to be told at once: who waited for another one there, or this
-    /// one, if that entry was handed out before the leader's word came.
+    /// one, if that entry was handed out before the leader's word came. A replica without state puts a change in force even earlier.
     pub(super) fn place_change(
         &mut self,
         index: Index,
         mut placed: PlacedChange,
     ) -> Option<PlacedChange> {
-        if index > self.handed_out {
+        if index > self.handed_out.max(self.raft.membership().index) {
             return self.changing().placed_changes.insert(index, placed);
         }
         let membership = self.raft.membership();

@@ -574,13 +574,13 @@ impl<P, R> Replica<P, R> {
     /// The log has restarted behind a snapshot, durably: what was on its way to the state machine
     /// before it is over, and the machine takes the snapshot.
     pub(super) fn restore_state(&mut self, turn: &mut Turn<P, R>, snapshot: Snapshot) {
-        if self.is_witness {
+        if self.snapshots.is_restoring {
+            self.snapshots.restore_next = Some(snapshot); // also if it has made this replica a witness
+        } else if self.is_witness {
             // Behind what the apply stage still has of the entries before.
             let task = ApplyTask::Pass(self.group, snapshot.index);
             turn.out.apply.push(task);
             self.on_ready(turn);
-        } else if self.snapshots.is_restoring {
-            self.snapshots.restore_next = Some(snapshot);
         } else {
             self.snapshots.is_restoring = true;
             let task = ApplyTask::Restore(self.group, snapshot);

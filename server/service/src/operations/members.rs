@@ -228,9 +228,7 @@ impl Operations {
                 && status.membership.joint.is_none()
                 && status.membership.members.keys().eq(&survivors)
         };
-        let has_ended = |status: &GroupStatus| {
-            is_so(status) || matches!(status.role, RoleName::Follower | RoleName::PreCandidate)
-        };
+        let has_ended = |status: &GroupStatus| is_so(status) || status.role == RoleName::Follower;
         let status = self.insist(group, || {}, has_ended).await?;
         if !is_so(&status) {
             return Err(Status::unavailable(format!(

@@ -44,10 +44,11 @@ impl Judge {
 
     /// A snapshot has made a joining replica a member.
     pub(super) fn check_admission(&self, node: Node, view: View) -> Verdict {
-        if self.records[node].barrier.is_some_and(|it| it <= view.end) {
+        let (term, index) = view.end;
+        let barrier = self.records[node].barrier;
+        if barrier.is_some_and(|it| it.1 <= index || it.0 < term) {
             return Ok(());
         }
-        let (term, index) = view.end;
         Rule::Amnesia.broken(format!(
             "n{node} is a member by the snapshot {index}@{term}, which does not cover a barrier"
         ))

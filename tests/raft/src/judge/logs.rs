@@ -155,7 +155,9 @@ impl Judge {
         }
         // An entry of an earlier term may differ from the leader's, unless it is committed or an append has matched it.
         let record = &self.records[node];
-        if entry < Some(term) && last > record.offered.max(record.memory.commit) {
+        // The judge does not follow the commit index of a replica that waits for its export.
+        let is_unmatched = last > record.offered.max(record.memory.commit) && !record.is_set_aside;
+        if entry < Some(term) && is_unmatched {
             return Rule::Acknowledgement.broken(format!("n{node} acknowledges entry {last} to the leader of term {term}, although no append has matched that entry"));
         }
         if let Some(leadership) = self.leaderships.get_mut(term) {

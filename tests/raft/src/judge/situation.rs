@@ -65,6 +65,7 @@ pub enum Situation {
     SnapshotIgnored,
     TruncatedDuringFetch,
     DeletedDuringTask,
+    DeletedWithSnapshot,
     LateOutcome,
     TasksOverlap,
     TaskInterrupted,
@@ -77,7 +78,7 @@ pub enum Situation {
 
 impl Situation {
     /// All of them, with their descriptions.
-    pub const NAMES: [(Self, &str); 67] = [
+    pub const NAMES: [(Self, &str); 68] = [
         (Self::Election, "a leader is elected"),
         (
             Self::TwoLeaders,
@@ -248,6 +249,10 @@ impl Situation {
         (
             Self::DeletedDuringTask,
             "a replica is deleted while a snapshot task runs",
+        ),
+        (
+            Self::DeletedWithSnapshot,
+            "its deletion waits for a disk that needs a leader's snapshot",
         ),
         (
             Self::LateOutcome,

@@ -44,6 +44,11 @@ impl Judge {
         self.tally.count(Situation::StateLost);
     }
 
+    /// Whether the node has taken a leader's snapshot since its start.
+    pub fn has_installed(&self, node: Node) -> bool {
+        self.records[node].installed > Index::ZERO
+    }
+
     /// A write has become durable.
     pub fn on_written(&mut self, replica: &Replica) -> Verdict {
         let (node, old) = (replica.node, self.records[replica.node].disk);

@@ -13,7 +13,7 @@ use crate::judge::{Node, Nodes, Rule, Situation, Verdict};
 const DEADLINE_TIMEOUTS: u32 = 100;
 /// Election timeouts for a group that may have lost its quorum for good.
 const DOUBTFUL_TIMEOUTS: u32 = 8;
-/// Steps that may follow from one tick.
+/// Steps that may follow from one tick, or from one message that the faults have left in flight.
 const MOST_STEPS: usize = 5_000;
 
 impl World {
@@ -183,12 +183,18 @@ impl World {
 
     /// A running member that has not applied this entry.
     fn laggard(&self, index: Index) -> Option<Node> {
-        let mut members = self.judge.configuration().all().iter();
+        let configuration = self.judge.configuration();
+        let mut members = configuration.all();
+        // A joint configuration cannot end after each new voter with data has lost it, and no member returns before that end.
+        let holders = configuration.voters - configuration.witnesses;
+        if !configuration.outgoing.is_empty() && (holders - self.damaged).is_empty() {
+            members = members - self.damaged;
+        }
         // A wiped member may have to wait for an operator who removes it.
         let needs_operator = self.setup.has(Flag::NoRejoins) || self.setup.has(Flag::Invited);
         let is_due = |it: &Replica| it.process.is_some() && !(needs_operator && it.wipes > 0);
         let lags = |it: &Replica| is_due(it) && it.applied() < index;
-        members.find(|&node| lags(&self.replicas[node]))
+        members.iter().find(|&node| lags(&self.replicas[node]))
     }
 
     /// The next step of a group without faults, if no clock has to tick for it.
@@ -201,7 +207,7 @@ impl World {
 
     /// Finishes all work, and delivers all messages in order.
     fn drain(&mut self) -> Verdict {
-        for _ in 0..MOST_STEPS {
+        for _ in 0..MOST_STEPS * self.network.len().max(1) {
             let Some(step) = self.due() else {
                 return Ok(());
             };

@@ -4,6 +4,7 @@ use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::message::Message;
 use multiraft_engine::shard::ShardInput;
+use multiraft_engine::types::Index;
 
 use super::{Contents, Disk, Flag, Letter, Remains, Replica, World};
 use crate::judge::{Node, Nodes, Situation, Verdict, id_of};
@@ -201,6 +202,10 @@ impl World {
             }
             self.replicas[outcast].is_dead = true;
             self.count_loss(outcast);
+        }
+        // An heir without entries founds the group a second time, and gives way if it meets the first history.
+        if seen.last.0 == Index::ZERO && self.setup.has(Flag::Incarnations) {
+            self.network.retain(|it| !outcasts.contains(it.from));
         }
         for letter in &mut self.network {
             letter.is_late |= outcasts.contains(letter.from);

@@ -63,6 +63,14 @@ impl World {
             self.judge
                 .tally
                 .count_if(has_task, Situation::DeletedDuringTask);
+            let replica = &self.replicas[node];
+            let needs_file =
+                replica.disk.log.compacted.0 > replica.storage.contents().durable.applied;
+            let is_slow = self.setup.has(Flag::SlowDisk);
+            self.judge.tally.count_if(
+                needs_file && is_slow && self.judge.has_installed(node),
+                Situation::DeletedWithSnapshot,
+            );
             self.judge.on_deleted(node, index, is_discarded)?;
         }
         for envelope in effects.send {

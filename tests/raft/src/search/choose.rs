@@ -6,13 +6,12 @@
 
 use std::collections::VecDeque;
 
-use multiraft_engine::raft::Group;
 use multiraft_engine::raft::conf_change::{Change, Transition};
 use multiraft_engine::raft::membership::MemberRole;
 use rand::RngCore;
 
 use super::dice::{below, one_in, pick};
-use super::plans::{self, Move};
+use super::plans::{self, Move, Work};
 use super::swarm::{COMMON_NAMES, Kind, Profile};
 use crate::judge::{Configuration, MAX_NODE, Node, Nodes, id_of};
 use crate::model::{Act, Changes, Fate, Job, Remains, Replica, Step, World};
@@ -59,6 +58,25 @@ impl Weather {
         (self.disks, self.reads, self.machines) = (held(8), held(4), held(4));
         (self.tasks, self.results) = (held(2), held(4));
     }
+
+    fn release(&mut self) {
+        *self = Self {
+            links: self.links,
+            name: self.name,
+            drops: self.drops,
+            ..Self::default()
+        };
+    }
+
+    fn hold(&mut self, node: Node, work: Work) {
+        self.release();
+        *match work {
+            Work::Writes => &mut self.disks,
+            Work::Applies => &mut self.machines,
+            Work::Tasks => &mut self.tasks,
+            Work::Results => &mut self.results,
+        } = Nodes::of(node);
+    }
 }
 
 /// See the module's documentation.
@@ -91,7 +109,10 @@ impl Chooser {
             due: Vec::new(),
             plan: VecDeque::new(),
         };
-        if one_in(rng, 2) {
+        if !steps.is_empty() && one_in(rng, 6) {
+            let leader = leader(rng, world);
+            chooser.plan = plans::overtake(rng, chooser.last, leader).into();
+        } else if one_in(rng, 2) {
             chooser.change_weather(rng, world);
         }
         chooser
@@ -122,6 +143,8 @@ impl Chooser {
                 }
                 Move::Isolate(nodes) => self.weather.isolate(nodes, world.setup.all()),
                 Move::Slow(node) => self.weather.slow(rng, node),
+                Move::Hold(node, work) => self.weather.hold(node, work),
+                Move::Release => self.weather.release(),
             }
         }
     }
@@ -311,20 +334,13 @@ impl Chooser {
                 Act::LoseLog(pick(rng, &[Remains::First, Remains::Last])),
             ),
             Kind::Wipe => Step::At(node, pick(rng, &[Act::Wipe, Act::Wipe, Act::ReplaceDisk])),
-            Kind::Recover if world.nodes_where(Replica::is_down).is_empty() && one_in(rng, 2) => {
-                Step::At(node, Act::Crash)
+            Kind::Recover if one_in(rng, 3) => Step::At(other, Act::Recover),
+            Kind::Recover => {
+                let lost = subset(rng, all - Nodes::of(other), 2);
+                self.plan = plans::recover(rng, other, lost, node).into();
+                self.next(rng, world)
             }
-            Kind::Recover
-                if world.replicas[other]
-                    .core()
-                    .and_then(Group::leader)
-                    .is_some() =>
-            {
-                self.plan = [Move::Take(Step::At(other, Act::Recover))].into();
-                Step::At(other, pick(rng, &[Act::Restart, Act::Timeout])) // it forgets its leader
-            }
-            Kind::Recover => Step::At(other, Act::Recover),
-            Kind::Idle | Kind::LeaveBehind | Kind::Refill | Kind::Replace => {
+            Kind::Idle | Kind::LeaveBehind | Kind::Depose | Kind::Refill | Kind::Replace => {
                 self.begin_plan(rng, world, kind)
             }
             Kind::Move => Step::At(node, Act::Move),
@@ -343,6 +359,7 @@ impl Chooser {
         let peers = world.judge.configuration().all() - Nodes::of(leader);
         let plan = match (kind, one_of(rng, peers)) {
             (Kind::LeaveBehind, Some(peer)) => plans::leave_behind(rng, leader, peer),
+            (Kind::Depose, Some(peer)) => plans::depose(rng, world, leader, peer),
             (Kind::Refill, Some(peer)) => plans::refill(rng, leader, peer),
             (Kind::Replace, Some(peer)) => plans::replace(rng, leader, peer, other),
             _ => plans::settle(rng, world),

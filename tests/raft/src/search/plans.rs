@@ -20,6 +20,20 @@ pub enum Move {
     Isolate(Nodes),
     /// Some kinds of this node's work are held up.
     Slow(Node),
+    /// Only this kind of the node's work is held up.
+    Hold(Node, Work),
+    /// No work is held up.
+    Release,
+}
+
+/// A kind of work that can be held up.
+#[derive(Debug, Clone, Copy)]
+pub enum Work {
+    Writes,
+    Applies,
+    Tasks,
+    /// The results of fetches and tasks.
+    Results,
 }
 
 const DRAIN: Move = Move::Drain(60);
@@ -50,6 +64,56 @@ pub fn leave_behind(rng: &mut impl RngCore, leader: Node, follower: Node) -> Vec
     plan
 }
 
+/// A leader is cut off with entries that no peer has. Its successor commits others, and may compact them.
+pub fn depose(rng: &mut impl RngCore, world: &World, leader: Node, heir: Node) -> Vec<Move> {
+    let mut plan = vec![Move::Release, Move::Isolate(Nodes::default()), DRAIN];
+    plan.push(Move::Isolate(Nodes::of(leader)));
+    let work = pick(rng, &[Work::Writes, Work::Writes, Work::Results]);
+    plan.push(Move::Hold(leader, work));
+    plan.extend([at(leader, Act::Propose)].repeat(1 + below(rng, 4)));
+    if one_in(rng, 4) {
+        plan.push(at(leader, Act::Restart));
+    }
+    // The followers forget their leader.
+    let others = world.setup.all() - Nodes::of(leader) - Nodes::of(heir);
+    plan.extend(others.iter().map(|node| at(node, Act::PeerDown(leader))));
+    plan.extend([DRAIN, at(heir, Act::Timeout), DRAIN]);
+    if one_in(rng, 2) {
+        let compact = at(heir, Act::Compact(0));
+        plan.extend([compact, DRAIN, compact, DRAIN]);
+    }
+    plan.push(Move::Isolate(Nodes::default()));
+    plan.extend([Move::Take(Step::Tick(Nodes::of(heir), 1)), DRAIN].repeat(2));
+    plan
+}
+
+/// One kind of a node's work waits while the group goes on, and then ends. A rare situation is often only the first half of a
+/// race, and this plan supplies the second.
+pub fn overtake(rng: &mut impl RngCore, node: Node, leader: Node) -> Vec<Move> {
+    let kinds = [Work::Writes, Work::Applies, Work::Tasks, Work::Results];
+    let mut plan = vec![Move::Hold(node, pick(rng, &kinds))];
+    plan.extend([Move::Isolate(Nodes::default()), DRAIN]);
+    let heartbeat = Move::Take(Step::Tick(Nodes::of(leader), 1));
+    for _ in 0..=below(rng, 3) {
+        plan.push(pick(rng, &[heartbeat, heartbeat, at(leader, Act::Propose)]));
+        plan.push(DRAIN);
+    }
+    plan.extend([Move::Release, DRAIN]);
+    plan
+}
+
+/// A node recovers the group without another one, and tries to hand over at once.
+pub fn recover(rng: &mut impl RngCore, heir: Node, lost: Nodes, other: Node) -> Vec<Move> {
+    let mut plan: Vec<_> = lost.iter().map(|node| at(node, Act::Crash)).collect();
+    let forget_leader = at(heir, pick(rng, &[Act::Restart, Act::Timeout]));
+    plan.extend([forget_leader, at(heir, Act::Recover)]);
+    if one_in(rng, 2) {
+        plan.extend([Move::Isolate(Nodes::default()), Move::Drain(below(rng, 40))]);
+        plan.push(at(heir, Act::Transfer(other)));
+    }
+    plan
+}
+
 /// A member loses its state, and a client reads there while the state is on its way back.
 pub fn refill(rng: &mut impl RngCore, leader: Node, member: Node) -> Vec<Move> {
     let compact = at(member, Act::Compact(0));
@@ -72,7 +136,12 @@ pub fn replace(rng: &mut impl RngCore, leader: Node, member: Node, other: Node) 
         at(leader, Act::Change(changes))
     };
     let absent = [other].into_iter().filter(|_| one_in(rng, 2));
-    let mut plan = vec![Move::Isolate(absent.collect()), DRAIN];
+    let absent = Move::Isolate(absent.collect());
+    let mut plan = Vec::new();
+    if one_in(rng, 3) {
+        plan = leave_behind(rng, leader, member);
+    }
+    plan.extend([absent, DRAIN]);
     if one_in(rng, 3) {
         plan.extend([Move::Slow(member), at(member, Act::Compact(0))]);
     }

@@ -37,6 +37,7 @@ pub enum Kind {
     Recover,
     Idle,
     LeaveBehind,
+    Depose,
     Refill,
     Replace,
     Move,
@@ -46,7 +47,7 @@ pub enum Kind {
 }
 
 /// Each kind, its largest weight, and the runs of which one has it.
-const KINDS: [(Kind, usize, usize); 30] = [
+const KINDS: [(Kind, usize, usize); 31] = [
     (Kind::Timeout, 8, 1),
     (Kind::Heartbeat, 16, 1),
     (Kind::Ticks, 16, 2),
@@ -71,6 +72,7 @@ const KINDS: [(Kind, usize, usize); 30] = [
     (Kind::Recover, 4, 8),
     (Kind::Idle, 8, 8),
     (Kind::LeaveBehind, 8, 8),
+    (Kind::Depose, 8, 8),
     (Kind::Refill, 8, 16),
     (Kind::Replace, 8, 8),
     (Kind::Move, 16, 1),
