@@ -1,9 +1,6 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154 # .ci/machine.sh has the other variables.
 # The steps of .ci/run, and their report.
 
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/multiraft
-# These tests have builds of ten minutes. .ci/run skips them, and .ci/release runs them.
-on_request=(a_release_build_does_the_same a_kubernetes_api_server_finds_an_etcd)
 # The third tier, which only `.ci/run --all` runs. docs/testing.md says which tests belong here.
 third_tier=(
     # Upgrades from the releases before the last
@@ -47,12 +44,10 @@ step_in_background() {
 
 # A step on the processor time that the others leave.
 step_when_idle() {
-    step_in_background chrt --idle 0 "$@"
-}
-
-choose_go() {
-    # Debian's Go is old, and fetches the version that go.mod asks for.
-    [ "$(command -v go)" != /usr/bin/go ] || export GOTOOLCHAIN=auto
+    {
+        chrt --idle --pid 0 "$BASHPID" || true
+        step "$@"
+    } >"$(mktemp "$logs/background.XXX")" 2>&1 &
 }
 
 # A test that hangs fails its own program, and the others still run.
@@ -60,33 +55,6 @@ limit_test_programs() {
     local host
     host=$(rustc --print host-tuple | tr 'a-z-' 'A-Z_')
     export "CARGO_TARGET_${host}_RUNNER=timeout --foreground --verbose 30m"
-}
-
-# Copies the checkout into the cache, without the files that git ignores. Cargo compares file times, which mean nothing
-# between two checkouts. In the copy, a file's time is that of the last change of its content.
-mirror_checkout() {
-    # rsync reads each name as a pattern. A wildcard stands for the special characters.
-    git ls-files -z --others --ignored --exclude-standard --directory | sed -z 's|[][*\\]|?|g; s|^|/|' |
-        rsync --recursive --links --perms --checksum --delete-excluded --from0 --exclude-from=- ./ "$cache/source"
-}
-
-# Tools and builds stay in the cache. The run continues in a copy of the checkout there, because the compiler reuses its
-# earlier work only for sources at the same path.
-prepare_machine() {
-    mkdir -p "$cache"
-    exec 9>"$cache/run.lock"
-    flock 9
-    PATH=$(.ci/install 9>&-)
-    choose_go
-    export CARGO_TARGET_DIR=$cache/target CARGO_INCREMENTAL=1 CARGO_PROFILE_DEV_CODEGEN_UNITS=256
-    limit_test_programs
-    mirror_checkout
-    cd "$cache/source" || exit
-}
-
-# The fuzz targets are a workspace of their own, whose lock file must follow this one's.
-check_fuzz_targets() {
-    cargo metadata --locked --format-version 1 --manifest-path fuzz/Cargo.toml >/dev/null
 }
 
 check_dependencies() {
@@ -99,10 +67,17 @@ check_dependencies() {
     cargo deny --workspace --locked --log-level error check "${checks[@]}"
 }
 
-# Builds these releases, and installs the Python packages. The tests would do so themselves, and starve the tests beside them.
-prepare_second_tier() {
+# Downloads what the second tier needs, while the compiler works.
+fetch_second_tier() {
+    tests/operations/install-packages "$CARGO_TARGET_DIR/tmp/operations" &&
+        go list -C tests/etcd/clients -deps . >/dev/null &&
+        cargo fetch --locked --quiet --manifest-path tests/etcd/rust_client/Cargo.toml
+}
+
+# The tests would build these releases themselves, and starve the tests beside them.
+build_releases() {
     local release program operations=$CARGO_TARGET_DIR/tmp/operations
-    tests/operations/install-packages "$operations" || return
+    mkdir -p "$operations"
     for release; do
         program=$(tests/operations/build-previous "$cache" "$release") && ln -sf "$program" "$operations" || return
     done

@@ -1,8 +1,5 @@
 #!/usr/bin/env python3
-"""Fuzzes each target until it has had its processor time on the present code. Needs Linux and cargo-fuzz.
-
-Each target is a step of .ci/release, which keeps its result in .ci/ledger.tsv. A run with --seconds records nothing.
-"""
+"""Gives each target of libFuzzer its processor time. Needs Linux and cargo-fuzz."""
 
 import argparse
 import os
@@ -15,7 +12,6 @@ import tomllib
 from pathlib import Path
 
 FUZZ = Path(__file__).resolve().parent
-RELEASE = FUZZ.parent / ".ci/release"
 SAVE_SECONDS = 10
 MESSAGE_CHARACTERS = 200
 SAVED_INPUT = re.compile(r"Test unit written to .*/(crash|timeout|oom|leak)-")
@@ -25,7 +21,7 @@ FEATURES = {it["name"]: it.get("required-features", []) for it in tomllib.loads(
 
 
 def finding_in(log: str, exit_code: int) -> str:
-    """What ended a run, with the place and message of its panic. The ledger outlasts the machine that has the input."""
+    """What ended a run, with the place and message of its panic."""
     kinds = SAVED_INPUT.findall(log)
     kind = kinds[-1] if kinds else f"exit {exit_code}"
     panic = PANIC.search(log)
@@ -38,7 +34,7 @@ def finding_in(log: str, exit_code: int) -> str:
 class Run:
     """One process of libFuzzer."""
 
-    def __init__(self, program, target, seconds):
+    def __init__(self, program, target, seconds, seed=0):
         self.seconds = seconds
         self.row = {"target": target, "cpu_seconds": 0, "finding": "-"}
         corpus, found = FUZZ / "corpus" / target, FUZZ / "artifacts" / target
@@ -47,7 +43,7 @@ class Run:
         self.log = found.with_suffix(".log")
         # Earlier findings are inputs again, so a run cannot end well while one of them is open.
         inputs = [path for path in (corpus, found, FUZZ / "seeds" / target, FUZZ / "regressions" / target) if path.is_dir()]
-        limits = ["-max_len=8192", "-timeout=60", "-rss_limit_mb=3000", "-print_final_stats=1"]
+        limits = ["-max_len=8192", "-timeout=60", "-rss_limit_mb=3000", "-print_final_stats=1", f"-seed={seed}"]
         with self.log.open("w") as log:
             self.process = subprocess.Popen([program, *inputs, *limits, f"-artifact_prefix={found}/"], stderr=log, process_group=0)
 
@@ -107,7 +103,7 @@ def build(targets):
     return {target: next(out.glob(f"*/release/{target}")) for target in targets}
 
 
-def fuzz(targets, seconds, jobs):
+def fuzz(targets, seconds, jobs, seed):
     """Gives each target this processor time. Returns whether all have had it without a finding."""
     programs, waiting, running, rows = build(targets), list(targets), [], []
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -116,7 +112,7 @@ def fuzz(targets, seconds, jobs):
             while waiting and len(running) < jobs:
                 target = waiting.pop(0)
                 print(f"{target}: fuzzing for {seconds} seconds", flush=True)
-                running.append(Run(programs[target], target, seconds))
+                running.append(Run(programs[target], target, seconds, seed))
                 rows.append(running[-1].row)
             time.sleep(SAVE_SECONDS)
             running = [run for run in running if run.look()]
@@ -134,24 +130,19 @@ def fuzz(targets, seconds, jobs):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"default: all of {', '.join(FEATURES)}")
-    parser.add_argument("--seconds", type=int, help="fuzz each target for this processor time, whatever the ledger has (default: until it has had ten minutes)")
+    parser.add_argument("--seconds", type=int, default=600, help="the processor time of each target (default: 600)")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="targets at a time (default: one for each core)")
-    parser.add_argument("--status", action="store_true", help="only show each target's result")
+    parser.add_argument("--seed", type=int, default=0, help="libFuzzer's seed (default: 0, for a random one)")
     arguments = parser.parse_args()
     if unknown := set(arguments.targets) - set(FEATURES):
         parser.error(f"no target is called {', '.join(unknown)}; there are {', '.join(FEATURES)}")
     if arguments.jobs < 1:
         parser.error("--jobs has to be at least 1")
-    if arguments.seconds is not None and arguments.seconds < 1:
+    if arguments.seconds < 1:
         parser.error("--seconds has to be at least 1")
-    targets = arguments.targets or list(FEATURES)
-    release = [RELEASE, f"--jobs={arguments.jobs}", *(f"fuzz/{target}" for target in targets)]
-    if arguments.status:
-        # The exit code 1 means only that results are missing.
-        return 0 if subprocess.run([*release, "--status"]).returncode in (0, 1) else 1
-    if not arguments.seconds:
-        os.execv(RELEASE, release)
-    return 0 if fuzz(targets, arguments.seconds, arguments.jobs) else 1
+    if not 0 <= arguments.seed < 2**32:
+        parser.error("--seed has to fit in 32 bits")
+    return 0 if fuzz(arguments.targets or list(FEATURES), arguments.seconds, arguments.jobs, arguments.seed) else 1
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-STEPS = Path(__file__).resolve().parents[1] / "steps.sh"
+MACHINE = Path(__file__).resolve().parents[1] / "machine.sh"
 LONG_AGO = (1000, 1000)
 
 
@@ -18,8 +18,8 @@ class Mirror(unittest.TestCase):
     def mirror(self, script):
         checkout = tempfile.mkdtemp(dir=self.folder)
         subprocess.run(["sh", "-ec", f"git init -q; {script}"], cwd=checkout, check=True)
-        command = 'source "$0"; cache=$1; mirror_checkout'
-        subprocess.run(["bash", "-euo", "pipefail", "-c", command, STEPS, self.folder], cwd=checkout, check=True)
+        command = 'source "$0"; mirror_checkout "$1"'
+        subprocess.run(["bash", "-euo", "pipefail", "-c", command, MACHINE, self.copy], cwd=checkout, check=True)
 
     def test_only_a_new_content_gives_a_new_time(self):
         self.mirror("echo 1 >same; echo 1 >changed")

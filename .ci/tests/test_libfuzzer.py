@@ -1,4 +1,4 @@
-"""What the ledger says of a finding of libFuzzer."""
+"""What fuzz/run.py says of a finding, and the libraries of its targets."""
 
 import contextlib
 import io
