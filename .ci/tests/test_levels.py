@@ -201,3 +201,8 @@ class Tables(unittest.TestCase):
             page = (CI.parent / f"docs/testing/{script}.md").read_text()
             for name, limit in limits.items():
                 self.assertRegex(page, rf"\n\| `{name}` \|.* {limit} \|")
+
+    def test_the_chart_starts_from_the_latest_release(self) -> None:
+        (latest,) = re.findall(r"(?m)^latest_release=(\w+)$", (CI / "machine.sh").read_text())
+        stages = (CI.parent / "tests/kubernetes/chart/stages.py").read_text()
+        self.assertEqual(re.findall(r'(?m)^PREVIOUS_COMMIT = "(\w+)"$', stages), [latest])

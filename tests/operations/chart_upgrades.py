@@ -37,8 +37,17 @@ def is_refused(values, cause):
     return ended.returncode != 0 and cause in ended.stderr
 
 
+def check_former_settings():
+    """A pod of a chart up to 0.3.0 lacks the annotation, and mounts the ConfigMap. Its text stays while one such pod exists."""
+    kubectl("annotate", "pods", "it-1", "it-2", "it-4", "it-5", "multiraft/settings=")
+    assert 'multiraft.toml: "cluster-id=7"' in upgrade("settings=cluster_id=7")
+    kubectl("annotate", "pods", "it-3", "multiraft/settings=")
+    assert 'multiraft.toml: "cluster_id=7"' in upgrade("settings=cluster_id=7")
+
+
 def test():
     install()
+    check_former_settings()
     assert is_refused("settings=", "from 7 to 1")
     upgrade("replicas=3,settings=cluster_id=7")
     upgrade("settings=,upgradeUnready=true")

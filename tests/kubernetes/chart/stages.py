@@ -35,7 +35,7 @@ from release import (
 )
 from support import DEPLOY, REPOSITORY, attempt, run, shell_blocks
 
-PREVIOUS_COMMIT = "9491041"
+PREVIOUS_COMMIT = "ad395cf"
 DEFINITIONS = definitions("cert-manager.io/v1", "Certificate", "Issuer")
 DEFINITIONS += definitions("monitoring.coreos.com/v1", "PodMonitor", "PrometheusRule")
 INSTALL, FOUND = steps("Install")[0].splitlines()
@@ -218,7 +218,6 @@ def wrong_setting(arguments):
     corrected = 'group-quota = "4GiB"\n'
     with checked_load():
         misspell_a_setting()
-        assert "qouta" not in get("configmap", "multiraft")["data"]["multiraft.toml"]
         set_values(f"--set minReadySeconds=0 --set-string 'settings={corrected}'")
         await_rollout()
     assert images() == {arguments.image} and set(map(settings_of, pods())) == {corrected}
