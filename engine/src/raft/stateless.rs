@@ -127,7 +127,14 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return;
         };
-        if !self.is_stateless() || leader.survivors.is_some() || leader.transferee.is_some() {
+        if !self.is_stateless() || leader.transferee.is_some() {
+            return;
+        }
+        if leader.survivors.is_some() {
+            // A recovery has to apply its changes. It ends unless this node restores the state by itself.
+            if self.log.is_state_missing() || self.log.is_halted() {
+                self.become_follower(self.hard_state.term, None);
+            }
             return;
         }
         // A halted peer ignores the offer and looks like any other, so equal heirs take turns.

@@ -97,6 +97,10 @@ impl<P, R> Replica<P, R> {
     /// concerned: no entry is handed out before the new state is there.
     pub(super) fn on_halted(&mut self, turn: &mut Turn<P, R>, index: Index, error: GroupError) {
         if self.awaits_state() {
+            if self.raft.log().is_state_missing() {
+                // The core may miss it only for an unreadable entry, which a leader can still replace.
+                self.step(turn, Input::StateLost(None));
+            }
             turn.out.apply.push(ApplyTask::Resume(self.group));
         } else {
             self.on_state_failed(turn, index, error);

@@ -71,6 +71,11 @@ impl<P, R> Shard<P, R> {
         self.groups.get(&group).map(|replica| &replica.raft)
     }
 
+    /// Whether a group is about to leave this shard. Its inputs may wait, and then arrive in one turn.
+    pub fn is_moving(&self) -> bool {
+        self.moving.is_some()
+    }
+
     /// The write with which a host ends this shard.
     pub fn write_before_stop(&mut self) -> Option<WriteBatch> {
         self.last_write()

@@ -47,7 +47,7 @@ pub(super) struct Snapshots {
     wanted: Index,
     /// The log is to be compacted now, and to keep so many entries.
     shorten_to: Option<u64>,
-    /// The last work was to flush the state: a snapshot that a peer needs is next.
+    /// The last work was a flush, whether or not it succeeded. A snapshot that a peer needs is next.
     was_kept: bool,
     /// The state machine is taking one over.
     is_restoring: bool,
@@ -315,6 +315,7 @@ impl<P, R> Replica<P, R> {
     fn keep(&mut self, turn: &mut Turn<P, R>, index: Index, begin: Index) {
         let snapshots = &mut self.snapshots;
         snapshots.is_making = true;
+        snapshots.was_kept = true;
         snapshots.deletes_before = begin;
         if snapshots.wanted <= snapshots.index() {
             snapshots.wanted = Index::ZERO;
@@ -346,6 +347,7 @@ impl<P, R> Replica<P, R> {
             return;
         }
         self.snapshots.is_making = true;
+        self.snapshots.was_kept = false;
         self.snapshots.bytes = 0;
         let membership = self.raft.membership().clone();
         let snapshot = Snapshot {
@@ -412,14 +414,12 @@ impl<P, R> Replica<P, R> {
             SnapshotDone::NotSaved => {
                 let pause = RETRY_ELECTIONS * u64::from(turn.config.limits.election_ticks);
                 self.snapshots.is_making = false;
-                self.snapshots.was_kept = false;
                 self.snapshots.not_before = turn.ticks + pause;
                 self.touch(turn); // a resting replica has to count these ticks
             }
             SnapshotDone::Postponed => self.snapshots.is_making = false,
             SnapshotDone::Saved { snapshot, removed } => {
                 self.snapshots.is_making = false;
-                self.snapshots.was_kept = false;
                 let index = snapshot.index;
                 if self.snapshots.wanted <= index {
                     self.snapshots.wanted = Index::ZERO; // it may be deleted: a peer asks again
@@ -432,7 +432,6 @@ impl<P, R> Replica<P, R> {
             }
             SnapshotDone::Kept { index, removed } => {
                 self.snapshots.is_making = false;
-                self.snapshots.was_kept = true;
                 self.snapshots.kept = index.max(self.snapshots.kept);
                 let newest = &mut self.snapshots.newest;
                 newest.take_if(|newest| removed.contains(&newest.index));

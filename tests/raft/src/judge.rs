@@ -158,10 +158,18 @@ impl Judge {
         self.check_progress(node, raft)
     }
 
-    /// A replica that waits for its export applies its whole log. Only its messages are judged until its deletion.
+    /// A replica that waits for its export applies its whole log. Only its messages are judged until its deletion, or until
+    /// it runs again after a restart and its group has committed all that it has applied.
     fn is_set_aside(&mut self, raft: &Group) -> bool {
-        let record = &mut self.records[node_of(raft.node())];
-        record.is_set_aside |= raft.is_set_aside();
+        let (node, log) = (node_of(raft.node()), raft.log());
+        let resumes = self.records[node].is_set_aside
+            && !raft.is_set_aside()
+            && (log.term(log.commit())).is_some_and(|term| self.is_committed((term, log.commit())));
+        let record = &mut self.records[node];
+        if resumes {
+            (record.memory, record.handed) = (View::of_core(raft), log.applying());
+        }
+        record.is_set_aside = raft.is_set_aside() || (record.is_set_aside && !resumes);
         record.is_set_aside
     }
 

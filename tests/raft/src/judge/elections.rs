@@ -43,7 +43,7 @@ impl Judge {
             let demands = vec![self.demand(node, old), self.demand(node, new)];
             self.on_voted(node, node_of(vote), new.term, demands)?;
             // The heir of a recovery outwaits the lease instead.
-            if self.survivors_of(node_of(vote), new.term).is_none() {
+            if !self.was_recovery_asked(node_of(vote), new.term) {
                 self.check_promise(node, new.term, now)?;
             }
         }
@@ -57,6 +57,7 @@ impl Judge {
         match new.role {
             RoleName::Follower | RoleName::PreCandidate => Ok(()),
             RoleName::Candidate => {
+                self.on_term_taken(node, old.term, new.term);
                 self.tally.count_if(
                     new.end != self.records[node].disk.end,
                     Situation::UnwrittenTail,

@@ -24,6 +24,8 @@ pub(super) struct Recovery {
     term: Term,
     /// The time until which a lease from before this recovery can hold.
     lease_end: u64,
+    /// It has ended before its term was durable, and its heir has reached that term by an ordinary campaign.
+    is_superseded: bool,
 }
 
 impl Judge {
@@ -45,12 +47,27 @@ impl Judge {
             survivors,
             term,
             lease_end: self.former_lease_end,
+            is_superseded: false,
         });
         let membership = |node: Node| self.known_configuration(self.records[node].memory).index;
         let differs = survivors
             .iter()
             .any(|it| membership(it) != membership(heir));
         self.tally.count_if(differs, Situation::UnequalSurvivors);
+    }
+
+    /// A replica has become a candidate, and has left its former term for this one.
+    pub(super) fn on_term_taken(&mut self, node: Node, former: Term, term: Term) {
+        let asked = self.recoveries.iter_mut();
+        for recovery in asked.filter(|it| (it.heir, it.term) == (node, term)) {
+            recovery.is_superseded = former.0 + TERM_LEAP != term.0;
+        }
+    }
+
+    /// Whether a vote may have been requested for a recovery. Such a request can outlive it.
+    pub(super) fn was_recovery_asked(&self, heir: Node, term: Term) -> bool {
+        let mut asked = self.recoveries.iter();
+        asked.any(|it| (it.heir, it.term) == (heir, term))
     }
 
     /// Whether an operator has asked for a recovery.
@@ -137,7 +154,7 @@ impl Judge {
 
     fn recovery_of(&self, node: Node, term: Term) -> Option<&Recovery> {
         let mut asked = self.recoveries.iter();
-        asked.rfind(|it| (it.heir, it.term) == (node, term))
+        asked.rfind(|it| (it.heir, it.term) == (node, term) && !it.is_superseded)
     }
 
     /// A survivor is about to lead without an election.

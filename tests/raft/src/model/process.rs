@@ -188,6 +188,11 @@ impl Process {
         moves
     }
 
+    /// Whether the group's inputs may wait for its move.
+    pub fn is_moving(&self) -> bool {
+        self.lanes[self.home].shard.is_moving()
+    }
+
     /// The log fails, and its waiting batches never become durable.
     pub fn fence(&mut self) {
         let error = LogError::Fenced(Arc::new(std::io::ErrorKind::Other.into()));

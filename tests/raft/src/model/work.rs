@@ -44,7 +44,8 @@ impl World {
                     || (is_quick(Flag::SlowReads) && self.end_job(node, Job::Fetch, 0)?)
                     || (is_quick(Flag::SlowTasks) && self.end_job(node, Job::Task, 0)?));
             if !has_worked {
-                self.pending(node, |it| it.is_batched = false);
+                let is_moving = self.process(node).is_moving();
+                self.pending(node, |it| it.is_batched = is_moving);
                 return self.judge.on_turns_ended(&self.replicas[node]);
             }
         }
