@@ -197,7 +197,10 @@ impl Group {
         true
     }
 
-    /// Whether a leader knows that this voter needs no further barrier. A witness asks to join only with its barrier.
+    /// Whether a leader knows that this voter needs no further barrier.
+    ///
+    /// A witness asks to join only with its barrier. Its request may be from an earlier replica, however, so it counts only for a
+    /// change that adds no other voter. The former voters can then name another barrier.
     fn can_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -206,9 +209,11 @@ impl Group {
         if self.has_blank_voters {
             return true;
         }
+        let added = configuration.voters.difference(&self.configuration.voters);
+        let is_lone_witness = configuration.witnesses.contains(&voter) && added.eq([&voter]);
         voter == self.node
             || (leader.peers.get(&voter)).is_some_and(Progress::has_arrived)
-            || (configuration.witnesses.contains(&voter) && leader.rounds.contains_key(&voter))
+            || (is_lone_witness && leader.rounds.contains_key(&voter))
     }
 
     /// Whether each new voter can get its barrier, both while a change to these voters is pending and afterwards.

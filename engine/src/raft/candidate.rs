@@ -56,6 +56,7 @@ impl Group {
     pub(super) fn may_campaign(&self) -> bool {
         !matches!(self.role, Role::Leader(_))
             && (self.may_lead() || self.may_stand_in())
+            && !self.is_stopped()
             && !self.is_amnesiac()
             && !self.defers_to_rivals()
             && !self.has_stuck_disk()

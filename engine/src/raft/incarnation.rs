@@ -164,6 +164,17 @@ impl Group {
         self.incarnation == 0 || members.all(|id| known.contains_key(id))
     }
 
+    /// A change that adds a member also records its leader. Otherwise: 1. a sole founder's group grows within one tick;
+    /// 2. the founder returns to an earlier volume; 3. no rival has counted it, so it leads alone again.
+    pub(super) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
+        let is_new = |it: &Change| !self.configuration.contains(it.node());
+        let mut change = change.clone();
+        if !self.is_confirmed() && change.changes.iter().any(is_new) {
+            change.incarnations.insert(self.node, self.incarnation);
+        }
+        change
+    }
+
     /// Logs which incarnations the leader has met that the configuration lacks: all at once when
     /// everybody was met, or after an election timeout those that were.
     pub(super) fn admit_members(&mut self) {

@@ -260,7 +260,8 @@ impl Group {
             tracing::debug!(group = %self.id, ?change, reason, "configuration change refused");
             return self.append_proposal(EntryKind::Normal, Bytes::new());
         }
-        let index = self.append_proposal(EntryKind::ConfChange, change.encode())?;
+        let payload = self.with_own_incarnation(change).encode();
+        let index = self.append_proposal(EntryKind::ConfChange, payload)?;
         let next = self.membership.changed(change, index);
         let loses_vote = next.is_ok_and(|m| !m.configuration().votes(self.node));
         if let Role::Leader(leader) = &mut self.role {

@@ -235,6 +235,11 @@ impl Group {
         self.history.conflict = None;
     }
 
+    /// Whether the replica waits for its export. It takes no message, and does not campaign.
+    pub(super) fn is_stopped(&self) -> bool {
+        self.life.farewell().is_some_and(|told| told.is_final)
+    }
+
     /// Lets a stopped outcast take messages again. Only a recovery may follow, because its whole log counts as committed.
     pub(crate) fn forget_farewell(&mut self) {
         self.life.forget_farewell();

@@ -105,7 +105,7 @@ impl Group {
     /// Whether the shard has stopped the replica for its export. Its whole log then counts as committed.
     #[doc(hidden)]
     pub fn is_set_aside(&self) -> bool {
-        self.life.farewell().is_some_and(|told| told.is_final)
+        self.is_stopped()
     }
 
     /// The mistake of the paper's Figure 8: a leader commits what a quorum holds, whatever the entry's term.

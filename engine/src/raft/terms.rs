@@ -17,7 +17,7 @@ const MAX_TERM_STEP: u64 = 1 << 32;
 
 impl Group {
     pub(super) fn on_message(&mut self, envelope: Envelope) {
-        if self.life.farewell().is_some_and(|it| it.is_final) || self.leaves_out(envelope.from) {
+        if self.is_stopped() || self.leaves_out(envelope.from) {
             return;
         }
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;

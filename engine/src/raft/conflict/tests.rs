@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::description::Description;
+use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::effects::Input;
 use crate::raft::lineage::{Account, Lineage, Mark};
 use crate::raft::membership::{Member, MemberRole};
@@ -310,4 +311,26 @@ fn a_voter_that_has_missed_the_entries_of_its_term_elects_their_holder() {
     cluster.start(2, Volume::committed(10).in_term(2));
     cluster.elect(1, |_| true);
     assert_eq!(cluster.replica(2).log.commit(), Index(13));
+}
+
+/// A copy of the founder's volume defers only to a history that has recorded the founder.
+#[test]
+fn a_sole_founder_is_recorded_with_its_first_change() {
+    let (mut cluster, mut volume) = (Cluster::new(true), Volume::blank());
+    volume.membership.members.retain(|node, _| *node == id(1));
+    cluster.start(1, volume);
+    cluster.elect(1, |_| true);
+    let founder = cluster.replica(1);
+    founder.step(Input::Applied(Index(1)));
+    let mut change = ConfChange::new(Transition::Auto, vec![Change::Learner(id(2))]);
+    let address = Volume::blank().membership.members[&id(2)].address.clone();
+    change.addresses.insert(id(2), address);
+    let change = Box::new(change);
+    founder.step(Input::ProposeConfChange { request: 1, change });
+    cluster.settle(|_| true);
+    let founder = cluster.replica(1);
+    let (index, change) = founder.waiting_conf_changes().remove(0);
+    founder.step(Input::ConfChange(index, Box::new(change)));
+    assert!(founder.configuration().contains(id(2)));
+    assert_eq!(founder.membership().incarnations.get(&id(1)), Some(&1));
 }
