@@ -144,6 +144,7 @@ impl Chooser {
                 Move::Isolate(nodes) => self.weather.isolate(nodes, world.setup.all()),
                 Move::Slow(node) => self.weather.slow(rng, node),
                 Move::Hold(node, work) => self.weather.hold(node, work),
+                Move::Lose(name) => (self.weather.name, self.weather.drops) = (Some(name), true),
                 Move::Release => self.weather.release(),
             }
         }

@@ -8,7 +8,7 @@ use rand::RngCore;
 
 use super::dice::{below, one_in, pick};
 use crate::judge::{Node, Nodes, id_of};
-use crate::model::{Act, Changes, Step, World};
+use crate::model::{Act, Changes, Flag, Step, World};
 
 /// One part of a plan.
 #[derive(Debug, Clone, Copy)]
@@ -22,6 +22,8 @@ pub enum Move {
     Slow(Node),
     /// Only this kind of the node's work is held up.
     Hold(Node, Work),
+    /// The messages with this name are lost.
+    Lose(&'static str),
     /// No work is held up.
     Release,
 }
@@ -42,6 +44,12 @@ fn at(node: Node, act: Act) -> Move {
     Move::Take(Step::At(node, act))
 }
 
+/// A slow snapshot lets the log go only with the second request.
+fn compact(node: Node) -> [Move; 4] {
+    let request = at(node, Act::Compact(0));
+    [request, DRAIN, request, DRAIN]
+}
+
 /// The clocks run until the group has nothing left to do. It has recorded its incarnations then, and may quiesce.
 pub fn settle(rng: &mut impl RngCore, world: &World) -> Vec<Move> {
     let tick = Move::Take(Step::Tick(world.setup.all(), 1));
@@ -54,10 +62,9 @@ pub fn settle(rng: &mut impl RngCore, world: &World) -> Vec<Move> {
 pub fn leave_behind(rng: &mut impl RngCore, leader: Node, follower: Node) -> Vec<Move> {
     let mut plan = vec![Move::Slow(follower)];
     for _ in 0..pick(rng, &[1, 2]) {
-        // A slow snapshot lets the log go only with the second request.
-        let compact = at(leader, Act::Compact(0));
         plan.extend([Move::Isolate(Nodes::of(follower)), at(leader, Act::Propose)]);
-        plan.extend([DRAIN, compact, DRAIN, compact]);
+        plan.push(DRAIN);
+        plan.extend(compact(leader));
         plan.push(Move::Isolate(Nodes::default()));
         plan.extend([Move::Take(Step::Tick(Nodes::of(leader), 1)), DRAIN]);
     }
@@ -67,22 +74,33 @@ pub fn leave_behind(rng: &mut impl RngCore, leader: Node, follower: Node) -> Vec
 /// A leader is cut off with entries that no peer has. Its successor commits others, and may compact them.
 pub fn depose(rng: &mut impl RngCore, world: &World, leader: Node, heir: Node) -> Vec<Move> {
     let mut plan = vec![Move::Release, Move::Isolate(Nodes::default()), DRAIN];
+    let loses_state = one_in(rng, 4);
+    if loses_state {
+        plan.extend([compact(leader), compact(heir)].concat());
+    }
+    let reads_slowly = world.setup.has(Flag::SlowReads) && !one_in(rng, 4);
+    let work = if reads_slowly {
+        Work::Results
+    } else {
+        Work::Writes
+    };
     plan.push(Move::Isolate(Nodes::of(leader)));
-    let work = pick(rng, &[Work::Writes, Work::Writes, Work::Results]);
-    plan.push(Move::Hold(leader, work));
+    plan.extend((!loses_state).then_some(Move::Hold(leader, work)));
     plan.extend([at(leader, Act::Propose)].repeat(1 + below(rng, 4)));
-    if one_in(rng, 4) {
-        plan.push(at(leader, Act::Restart));
+    // It reads these entries to send them again.
+    plan.extend([DRAIN, at(leader, Act::PeerDown(heir)), DRAIN]);
+    if loses_state {
+        plan.push(at(leader, Act::LoseState));
     }
     // The followers forget their leader.
     let others = world.setup.all() - Nodes::of(leader) - Nodes::of(heir);
     plan.extend(others.iter().map(|node| at(node, Act::PeerDown(leader))));
     plan.extend([DRAIN, at(heir, Act::Timeout), DRAIN]);
-    if one_in(rng, 2) {
-        let compact = at(heir, Act::Compact(0));
-        plan.extend([compact, DRAIN, compact, DRAIN]);
+    if !loses_state && one_in(rng, 2) {
+        plan.extend(compact(heir));
     }
     plan.push(Move::Isolate(Nodes::default()));
+    plan.extend(loses_state.then_some(Move::Lose("AppendEntries")));
     plan.extend([Move::Take(Step::Tick(Nodes::of(heir), 1)), DRAIN].repeat(2));
     plan
 }
@@ -116,10 +134,10 @@ pub fn recover(rng: &mut impl RngCore, heir: Node, lost: Nodes, other: Node) -> 
 
 /// A member loses its state, and a client reads there while the state is on its way back.
 pub fn refill(rng: &mut impl RngCore, leader: Node, member: Node) -> Vec<Move> {
-    let compact = at(member, Act::Compact(0));
     let loss = pick(rng, &[Act::LoseState, Act::DamageState]);
     let mut plan = vec![Move::Isolate(Nodes::default()), DRAIN];
-    plan.extend([compact, DRAIN, compact, DRAIN, at(member, loss)]);
+    plan.extend(compact(member));
+    plan.push(at(member, loss));
     plan.push(Move::Slow(pick(rng, &[member, member, leader])));
     for _ in 0..2 {
         let heartbeat = Move::Take(Step::Tick(Nodes::of(leader), 1));
