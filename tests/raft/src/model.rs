@@ -37,23 +37,24 @@ use multiraft_engine::shard::ShardInput;
 use multiraft_engine::traits::Room;
 
 use self::clients::Calls;
-pub use self::log::Disk;
 pub use self::network::Letter;
 pub use self::options::Flag;
 pub use self::replica::Replica;
 pub use self::setup::Setup;
-pub use self::step::{Act, Address, Changes, Fate, Job, Remains, Step};
+pub use self::step::{Act, Changes, Job, Remains, Step};
 pub use self::storage::{Contents, File};
 use self::watch::Watcher;
 use crate::judge::{Judge, Node, Nodes, Verdict, id_of};
+use crate::network::Network;
+pub use crate::network::{Address, Fate};
+pub use crate::stored::Disk;
 
 /// See the module's documentation.
 pub struct World {
     pub setup: Setup,
     /// By node. Node 0 does not exist.
     pub replicas: Vec<Replica>,
-    /// The messages in flight, in the order of sending.
-    pub network: Vec<Letter>,
+    pub network: Network<Letter>,
     pub judge: Box<Judge>,
     /// The steps that were tried, if they are wanted.
     pub trail: Option<Vec<Step>>,
@@ -76,7 +77,7 @@ impl World {
         let mut world = Self {
             setup,
             replicas: replicas.collect(),
-            network: Vec::new(),
+            network: Network::default(),
             judge: Box::new(Judge::new(setup)),
             trail: None,
             steps: 0,
@@ -101,7 +102,7 @@ impl World {
             trail.push(step);
         }
         let is_taken = match step {
-            Step::Message(fate, address) => match self.find(address) {
+            Step::Message(fate, address) => match self.network.find(address) {
                 Some(at) => self.transmit(at, fate).map(|()| true)?,
                 None => false,
             },

@@ -1,9 +1,67 @@
-//! A replica's log on a model disk.
+//! The model disk of a replica, for scripts and for the search.
 
 use bytes::Bytes;
 use multiraft_engine::block::{Block, Entry};
+use multiraft_engine::description::{Description, Standing};
+use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::traits::{GroupWrite, StoredGroup};
 use multiraft_engine::types::{GroupId, HardState, Index, Term};
+
+/// What a log holds of the group.
+#[derive(Clone)]
+pub struct Disk {
+    pub log: StoredLog,
+    /// `None`: the log does not know the group.
+    pub meta: Option<Bytes>,
+    /// What `meta` says. A node that never had a replica counts as one that has left.
+    pub description: Description,
+}
+
+impl Default for Disk {
+    fn default() -> Self {
+        Self {
+            log: StoredLog::default(),
+            meta: None,
+            description: Description {
+                standing: Standing::Left,
+                is_witness: false,
+                membership: Membership::default(),
+            },
+        }
+    }
+}
+
+impl Disk {
+    /// The disk of a replica with this log and this description.
+    pub fn new(log: StoredLog, description: Description) -> Self {
+        Self {
+            log,
+            meta: Some(description.encode()),
+            description,
+        }
+    }
+
+    /// Stores another description, as a shard does with a write.
+    pub fn describe(&mut self, change: impl FnOnce(&mut Description)) {
+        change(&mut self.description);
+        self.meta = Some(self.description.encode());
+    }
+
+    pub fn write(&mut self, write: &GroupWrite) {
+        if write.remove {
+            *self = Self::default();
+        }
+        if let Some(meta) = &write.meta {
+            self.description = Description::decode(meta).expect("a shard has encoded it");
+            self.meta = Some(meta.clone());
+        }
+        assert!(
+            self.meta.is_some() || write.remove,
+            "a shard writes to a group that its log does not know"
+        );
+        self.log.write(write);
+    }
+}
 
 /// The part of a replica that a log keeps across a crash.
 #[derive(Debug, Clone, Default)]

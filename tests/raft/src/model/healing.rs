@@ -202,7 +202,7 @@ impl World {
         let mut replicas = self.replicas.iter();
         let work = replicas.find_map(|it| Some(Step::At(it.node, it.work().next()?)));
         let has_messages = !self.network.is_empty();
-        work.or_else(|| has_messages.then(|| Step::Message(Fate::Deliver, self.address(0))))
+        work.or_else(|| has_messages.then(|| Step::Message(Fate::Deliver, self.network.address(0))))
     }
 
     /// Finishes all work, and delivers all messages in order.

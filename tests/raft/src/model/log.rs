@@ -3,59 +3,15 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use multiraft_engine::block::Block;
-use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::raft::log::cut;
-use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::traits::{
     GroupWrite, Log, LogError, LogObserver, Room, StoredGroup, WriteBatch,
 };
 use multiraft_engine::types::{GroupId, Index};
 use parking_lot::Mutex;
 
-use crate::stored::StoredLog;
-
-/// What a log holds of the group.
-#[derive(Clone)]
-pub struct Disk {
-    pub log: StoredLog,
-    /// `None`: the log does not know the group.
-    pub meta: Option<Bytes>,
-    /// What `meta` says. A node that never had a replica counts as one that has left.
-    pub description: Description,
-}
-
-impl Default for Disk {
-    fn default() -> Self {
-        Self {
-            log: StoredLog::default(),
-            meta: None,
-            description: Description {
-                standing: Standing::Left,
-                is_witness: false,
-                membership: Membership::default(),
-            },
-        }
-    }
-}
-
-impl Disk {
-    pub fn write(&mut self, write: &GroupWrite) {
-        if write.remove {
-            *self = Self::default();
-        }
-        if let Some(meta) = &write.meta {
-            self.description = Description::decode(meta).expect("a shard has encoded it");
-            self.meta = Some(meta.clone());
-        }
-        assert!(
-            self.meta.is_some() || write.remove,
-            "a shard writes to a group that its log does not know"
-        );
-        self.log.write(write);
-    }
-}
+use crate::stored::{Disk, StoredLog};
 
 /// The log of one process. Its batches reach the [`Disk`] by the steps of a schedule.
 pub struct MemoryLog {

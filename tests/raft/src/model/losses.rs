@@ -87,11 +87,7 @@ impl World {
                 Remains::Last => (&*disk, StoredLog::with_vote_of(disk.log.hard_state)),
             };
             let description = Description::lost(readable.meta.as_deref());
-            *disk = Disk {
-                log,
-                meta: Some(description.encode()),
-                description,
-            };
+            *disk = Disk::new(log, description);
         })
     }
 
@@ -207,7 +203,7 @@ impl World {
         if seen.last.0 == Index::ZERO && self.setup.has(Flag::Incarnations) {
             self.network.retain(|it| !outcasts.contains(it.from));
         }
-        for letter in &mut self.network {
+        for letter in &mut *self.network {
             letter.is_late |= outcasts.contains(letter.from);
         }
         let request = ShardInput::Recover(self.setup.group(), named, seen, Box::new(drop));

@@ -1,4 +1,4 @@
-//! The messages in flight. They arrive in any order, or twice, or never.
+//! The shards' transport: messages and snapshot files on the network, and the ends of connections.
 
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::shard::ShardInput;
@@ -7,6 +7,7 @@ use multiraft_engine::snapshot::{SnapshotSending, Travelling};
 use super::storage::File;
 use super::{Address, Fate, World};
 use crate::judge::{Node, Nodes, Verdict, id_of, node_of};
+use crate::network::Addressed;
 use crate::scenario::show;
 
 /// A message in flight.
@@ -43,44 +44,21 @@ impl Letter {
             Message::Propose { .. } | Message::ProposeConfChange { .. }
         )
     }
+}
 
-    fn is_like(&self, address: Address) -> bool {
-        (self.from, self.to, self.is_late) == (address.from, address.to, address.is_late)
-            && self.name == address.name
+impl Addressed for Letter {
+    fn address(&self) -> Address {
+        Address {
+            from: self.from,
+            to: self.to,
+            name: self.name,
+            is_late: self.is_late,
+            skip: 0,
+        }
     }
 }
 
 impl World {
-    /// The address of the message at this place of the network.
-    pub fn address(&self, at: usize) -> Address {
-        let Letter {
-            from,
-            to,
-            name,
-            is_late,
-            ..
-        } = self.network[at];
-        let address = Address {
-            from,
-            to,
-            name,
-            is_late,
-            skip: 0,
-        };
-        let older = self.network[..at].iter().filter(|it| it.is_like(address));
-        Address {
-            skip: older.count(),
-            ..address
-        }
-    }
-
-    /// The place of a message in the network.
-    pub fn find(&self, address: Address) -> Option<usize> {
-        let letters = self.network.iter().enumerate();
-        let mut alike = letters.filter(|(_, letter)| letter.is_like(address));
-        alike.nth(address.skip).map(|(at, _)| at)
-    }
-
     pub(super) fn send(&mut self, mut envelope: Envelope, file: Option<Box<File>>) -> Verdict {
         let (from, to) = (node_of(envelope.from), node_of(envelope.to));
         let origin = self.pending(from, |it| it.take_origin(&envelope));
@@ -97,7 +75,7 @@ impl World {
             file,
         };
         self.judge.on_sent(&letter, self.now)?;
-        self.network.push(letter);
+        self.network.send(letter);
         Ok(())
     }
 
@@ -121,7 +99,7 @@ impl World {
             (self.network[at].awaited_by, self.network[at].is_late) = (None, true);
             letter
         } else {
-            self.network.remove(at)
+            self.network.take(at)
         };
         let (from, to) = (letter.from, letter.to);
         let is_awaited = letter.awaited_by == Some(self.replicas[from].starts);

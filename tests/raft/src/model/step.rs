@@ -6,6 +6,7 @@ use multiraft_engine::raft::conf_change::{Change, Transition};
 use multiraft_engine::raft::membership::MemberRole;
 
 use crate::judge::{MAX_NODE, Node, Nodes};
+use crate::network::{Address, Fate};
 use crate::scenario::Command;
 use crate::scenario::show::{MESSAGE_NAMES, change_word};
 
@@ -18,27 +19,6 @@ pub enum Step {
     Tick(Nodes, u32),
     /// `propose 1`
     At(Node, Act),
-}
-
-/// What becomes of a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
-    Deliver,
-    Drop,
-    /// The message arrives, and a copy stays in flight.
-    Repeat,
-}
-
-/// A message in flight.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Address {
-    pub from: Node,
-    pub to: Node,
-    pub name: &'static str,
-    /// It is a copy that an earlier step has left.
-    pub is_late: bool,
-    /// The older messages of this name on this link, which it overtakes.
-    pub skip: usize,
 }
 
 /// What happens at one node.

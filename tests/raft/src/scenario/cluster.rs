@@ -1,6 +1,6 @@
 //! The nodes of a scenario, and the messages on their way.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use multiraft_engine::raft::effects::{Input, ReadOutcome};
 use multiraft_engine::raft::membership::Membership;
@@ -9,6 +9,8 @@ use multiraft_engine::types::{Index, NodeId};
 
 use super::node::{AppendWork, Node};
 use super::show;
+use crate::judge::node_of;
+use crate::network::{Address, Addressed, Fate, Network};
 
 /// Rounds of `stabilize` at most; the longest story needs a few dozen.
 const STABILIZE_ROUNDS: usize = 1_000;
@@ -24,31 +26,21 @@ pub enum Message {
     Applied(NodeId, Index),
 }
 
-impl Message {
-    fn to(&self) -> NodeId {
-        match self {
-            Self::Peer(envelope) => envelope.to,
-            Self::Appended(node, _) | Self::Applied(node, _) => *node,
+impl Addressed for Message {
+    fn address(&self) -> Address {
+        let (from, to, name) = match self {
+            Self::Peer(envelope) => (envelope.from, envelope.to, show::name(&envelope.message)),
+            Self::Appended(node, _) => (*node, *node, "Appended"),
+            Self::Applied(node, _) => (*node, *node, "Applied"),
+        };
+        Address {
+            from: node_of(from),
+            to: node_of(to),
+            name,
+            is_late: false,
+            skip: 0,
         }
     }
-
-    fn is_of_type(&self, wanted: Option<&str>) -> bool {
-        let name = match self {
-            Self::Peer(envelope) => show::name(&envelope.message),
-            Self::Appended(..) => "Appended",
-            Self::Applied(..) => "Applied",
-        };
-        wanted.is_none_or(|wanted| wanted == name)
-    }
-}
-
-/// What becomes of messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
-    /// They arrive.
-    Deliver,
-    /// They are lost; a node's own answers never are.
-    Drop,
 }
 
 /// Who cannot reach whom.
@@ -63,11 +55,11 @@ pub struct Cluster {
     /// By id, of the group in view.
     pub nodes: BTreeMap<NodeId, Node>,
     /// In order of sending.
-    pub messages: VecDeque<Message>,
+    pub messages: Network<Message>,
     /// What the network does.
     pub partition: Partition,
     /// The groups out of view, with their nodes and messages.
-    pub others: BTreeMap<u32, (BTreeMap<NodeId, Node>, VecDeque<Message>)>,
+    pub others: BTreeMap<u32, (BTreeMap<NodeId, Node>, Network<Message>)>,
     /// The group in view.
     pub group: u32,
     /// New members come by `join`. Otherwise `add-nodes` makes them, as members with an empty membership.
@@ -85,7 +77,7 @@ impl Default for Cluster {
     fn default() -> Self {
         Self {
             nodes: BTreeMap::new(),
-            messages: VecDeque::new(),
+            messages: Network::default(),
             partition: Partition::default(),
             others: BTreeMap::new(),
             group: 1,
@@ -207,16 +199,15 @@ impl Cluster {
         }
     }
 
-    /// All messages that wait for `to` now, of one type or of all; returns how many.
+    /// All messages that wait for `to` now, of one type or of all; returns how many. A node's own responses are never dropped.
     pub fn deliver(&mut self, to: NodeId, fate: Fate, of_type: Option<&str>) -> usize {
         let is_peer = |m: &Message| matches!(m, Message::Peer(_));
-        let is_wanted = |m: &Message| {
-            m.to() == to && m.is_of_type(of_type) && (fate == Fate::Deliver || is_peer(m))
-        };
-        let (wanted, rest): (VecDeque<_>, _) = std::mem::take(&mut self.messages)
-            .into_iter()
-            .partition(is_wanted);
-        self.messages = rest;
+        let wanted = self.messages.take_all(|message| {
+            let address = message.address();
+            address.to == node_of(to)
+                && of_type.is_none_or(|name| name == address.name)
+                && (fate == Fate::Deliver || is_peer(message))
+        });
         let count = wanted.len();
         for message in wanted {
             self.deliver_one(to, message, fate);

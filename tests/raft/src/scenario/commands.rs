@@ -19,10 +19,11 @@ use multiraft_engine::raft::{CommitNotice, Limits, OnRemoval};
 use multiraft_engine::traits::{PeerAddress, Room};
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 
-use super::cluster::{Cluster, Fate, Message};
+use super::cluster::{Cluster, Message};
 use super::node::{Node, Setup};
 use super::parse::Command;
 use super::show;
+use crate::network::Fate;
 
 type Done = Result<(), String>;
 
@@ -259,7 +260,7 @@ impl Cluster {
     fn send_snapshot(&mut self, command: &Command) -> Done {
         let [from, to] = two_ids(command)?;
         let node = self.node(from)?;
-        let snapshot = node.disk.snapshot.clone();
+        let snapshot = node.snapshot();
         let envelope = Envelope {
             group: GroupId(1),
             from,
@@ -268,7 +269,7 @@ impl Cluster {
             incarnation: 0,
             message: PeerMessage::InstallSnapshot { snapshot },
         };
-        self.messages.push_back(Message::Peer(envelope));
+        self.messages.send(Message::Peer(envelope));
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! One replica of a scenario: the real core over a disk that is a list of entries.
+//! One replica of a scenario: the real core over the model disk.
 
 use std::collections::VecDeque;
 
@@ -18,26 +18,32 @@ use multiraft_engine::raft::{Group, Limits};
 use multiraft_engine::traits::{GroupWrite, LogError};
 use multiraft_engine::types::{HardState, Index, Moment, NodeId, Term};
 
-use crate::stored::StoredLog;
+use crate::stored::{Disk, StoredLog};
 
-/// What a node finds again after a crash.
-#[derive(Debug, Clone)]
-pub struct Disk {
-    /// Its entries, term and vote.
-    pub log: StoredLog,
-    /// The state machine's: the newest snapshot is always of what is applied.
-    pub snapshot: Snapshot,
-    /// What this node is to the group.
-    pub standing: Standing,
+/// The last entry in a state machine. A script's state is durable at once.
+type Applied = (Index, Term);
+
+/// What the core reads: the disk's entries, and a snapshot of the applied ones.
+struct Reader<'a>(&'a Disk, Applied);
+
+impl Reader<'_> {
+    fn newest(&self) -> Snapshot {
+        let &Self(disk, (index, term)) = self;
+        Snapshot {
+            index,
+            term,
+            membership: Box::new(disk.description.membership.clone()),
+        }
+    }
 }
 
-impl Source for Disk {
+impl Source for Reader<'_> {
     fn blocks(&mut self, first: Index, last: Index, _: usize) -> Result<Vec<Block>, LogError> {
-        Ok(self.log.blocks(first, last))
+        Ok(self.0.log.blocks(first, last))
     }
 
     fn snapshot(&mut self, from: Index) -> Option<Snapshot> {
-        Some(self.snapshot.clone()).filter(|snapshot| snapshot.index >= from)
+        Some(self.newest()).filter(|snapshot| snapshot.index >= from)
     }
 }
 
@@ -77,6 +83,7 @@ pub struct Node {
     pub raft: Group,
     /// Its disk.
     pub disk: Disk,
+    applied: Applied,
     /// Work of the append thread, in order.
     pub append_work: VecDeque<AppendWork>,
     /// Work of the apply thread, in order.
@@ -101,25 +108,22 @@ pub struct Node {
 impl Node {
     /// A node that boots from a snapshot, or empty.
     pub fn new(id: NodeId, setup: Setup) -> Self {
-        let snapshot = setup.snapshot.clone();
-        let disk = Disk {
-            log: StoredLog {
-                compacted: (snapshot.index, snapshot.term),
-                hard_state: HardState {
-                    commit: snapshot.index,
-                    ..HardState::default()
-                },
-                ..StoredLog::default()
+        let applied = (setup.snapshot.index, setup.snapshot.term);
+        let log = StoredLog {
+            compacted: applied,
+            hard_state: HardState {
+                commit: applied.0,
+                ..HardState::default()
             },
-            snapshot,
-            standing: Standing::Member,
+            ..StoredLog::default()
         };
+        let disk = disk_of(log, Standing::Member, *setup.snapshot.membership.clone());
         let life = if setup.has_incarnations {
             u64::from(id.get()) * LIVES
         } else {
             0
         };
-        let raft = Self::boot(id, (life, FIRST_FORMAT), &disk, &setup);
+        let raft = Self::boot(id, (life, FIRST_FORMAT), &disk, applied.0, &setup);
         Self {
             id,
             ticks: 0,
@@ -129,6 +133,7 @@ impl Node {
             raft,
             handed: disk.log.hard_state,
             disk,
+            applied,
             append_work: VecDeque::new(),
             apply_work: VecDeque::new(),
             is_down: false,
@@ -137,13 +142,13 @@ impl Node {
         }
     }
 
-    fn boot(id: NodeId, (life, format): (u64, u32), disk: &Disk, setup: &Setup) -> Group {
-        let description = Description {
-            standing: disk.standing,
-            is_witness: false, // nobody asks here
-            membership: *disk.snapshot.membership.clone(),
-        };
-        let applied = disk.snapshot.index;
+    fn boot(
+        id: NodeId,
+        (life, format): (u64, u32),
+        disk: &Disk,
+        applied: Index,
+        setup: &Setup,
+    ) -> Group {
         let seed = u64::from(id.get());
         let first_candidate = false;
         let own = Identity {
@@ -154,7 +159,7 @@ impl Node {
         let mut raft = Group::restore(
             own,
             &disk.log.stored(),
-            description,
+            disk.description.clone(),
             applied,
             setup.limits,
             first_candidate,
@@ -166,11 +171,21 @@ impl Node {
         raft
     }
 
+    fn reboot(&mut self) {
+        let version = (self.life, self.format);
+        self.raft = Self::boot(self.id, version, &self.disk, self.applied.0, &self.setup);
+    }
+
+    /// A snapshot of what the node has applied.
+    pub fn snapshot(&self) -> Snapshot {
+        Reader(&self.disk, self.applied).newest()
+    }
+
     /// Loses everything but the disk.
     pub fn crash(&mut self) {
         self.append_work.clear();
         self.apply_work.clear();
-        self.raft = Self::boot(self.id, (self.life, self.format), &self.disk, &self.setup);
+        self.reboot();
         self.handed = self.disk.log.hard_state;
         self.is_down = true;
         self.fails_sync = false;
@@ -182,7 +197,7 @@ impl Node {
         *self = Self::new(self.id, self.setup.clone());
         if life > 0 {
             self.life = life + 1;
-            self.raft = Self::boot(self.id, (self.life, self.format), &self.disk, &self.setup);
+            self.reboot();
         }
     }
 
@@ -193,9 +208,9 @@ impl Node {
 
     /// The group goes on without this node. What it was last can still be shown.
     pub fn go(&mut self, membership: Membership) {
-        self.disk.standing = Standing::Left;
         self.disk.log.hard_state = self.raft.state_to_keep();
-        *self.disk.snapshot.membership = membership;
+        self.disk
+            .describe(|it| (it.standing, it.membership) = (Standing::Left, membership));
         self.append_work.clear();
         self.apply_work.clear();
         self.is_down = true;
@@ -204,19 +219,13 @@ impl Node {
     /// Begins to join a group whose members are said to be these. Who has left has kept term and vote,
     /// and by which configuration it is gone.
     pub fn join(&mut self, mut told: Membership) {
-        if self.disk.standing == Standing::Left {
-            told.index = self.disk.snapshot.membership.index;
+        if self.disk.description.standing == Standing::Left {
+            told.index = self.disk.description.membership.index;
         }
         let member = told.members[&self.id].clone();
-        self.disk = Disk {
-            log: StoredLog::with_vote_of(self.disk.log.hard_state),
-            snapshot: Snapshot {
-                index: Index::ZERO,
-                term: Term::ZERO,
-                membership: Box::new(told),
-            },
-            standing: Standing::Joining,
-        };
+        let log = StoredLog::with_vote_of(self.disk.log.hard_state);
+        self.disk = disk_of(log, Standing::Joining, told);
+        self.applied = Applied::default();
         self.crash();
         self.is_down = false;
         self.step(Input::Wish(Some(Wish::Join(member))));
@@ -231,7 +240,7 @@ impl Node {
 
     /// Loses the state machine's state and its snapshot, but not the log.
     pub fn lose_state(&mut self) {
-        self.disk.snapshot.index = Index::ZERO;
+        self.applied.0 = Index::ZERO;
         self.crash();
         self.is_down = false;
     }
@@ -239,17 +248,10 @@ impl Node {
     /// Loses log, term and vote, as after a repair that gave the group up, and starts again: the membership
     /// is all that it knows.
     pub fn lose_log(&mut self) {
-        let membership = self.disk.snapshot.membership.clone();
+        let membership = self.disk.description.membership.clone();
         let place = membership.members[&self.id].clone();
-        self.disk = Disk {
-            log: StoredLog::default(),
-            snapshot: Snapshot {
-                index: Index::ZERO,
-                term: Term::ZERO,
-                membership,
-            },
-            standing: Standing::Lost,
-        };
+        self.disk = disk_of(StoredLog::default(), Standing::Lost, membership);
+        self.applied = Applied::default();
         self.crash();
         self.is_down = false;
         self.step(Input::Wish(Some(Wish::Join(place))));
@@ -271,13 +273,15 @@ impl Node {
     /// One input, and the messages that follow from it alone.
     pub fn step(&mut self, input: Input) {
         self.raft.step(input);
-        self.raft.send_appends(&mut self.disk);
+        self.raft
+            .send_appends(&mut Reader(&self.disk, self.applied));
     }
 
     /// The same for what only a scenario can ask.
     pub fn control(&mut self, control: Control) {
         self.raft.control(control);
-        self.raft.send_appends(&mut self.disk);
+        self.raft
+            .send_appends(&mut Reader(&self.disk, self.applied));
     }
 
     /// Drops entries from disk and memory.
@@ -293,7 +297,9 @@ impl Node {
 
     /// One batch of effects, split by who does it.
     pub fn take_batch(&mut self) -> (Effects, Option<AppendWork>) {
-        let mut effects = self.raft.take_effects(&mut self.disk);
+        let mut effects = self
+            .raft
+            .take_effects(&mut Reader(&self.disk, self.applied));
         let hard_state = self.raft.hard_state();
         // The core answers a pre-vote at once, for it promises nothing; in the order of a scenario
         // all answers follow what was asked.
@@ -324,10 +330,12 @@ impl Node {
             self.crash(); // what was not durable is lost, and nothing of it was promised
             return false;
         }
-        self.disk.log.write(write);
+        self.disk.write(write);
         if let Some(snapshot) = &work.install {
-            self.disk.snapshot = snapshot.clone();
-            self.disk.standing = Standing::Member;
+            let membership = *snapshot.membership.clone();
+            self.applied = (snapshot.index, snapshot.term);
+            self.disk
+                .describe(|it| (it.standing, it.membership) = (Standing::Member, membership));
         }
         true
     }
@@ -340,11 +348,9 @@ impl Node {
             {
                 self.step(Input::ConfChange(entry.index, Box::new(change)));
             }
-            self.disk.snapshot = Snapshot {
-                index: entry.index,
-                term: entry.term,
-                membership: Box::new(self.raft.membership().clone()),
-            };
+            self.applied = (entry.index, entry.term);
+            self.disk
+                .describe(|it| it.membership.clone_from(self.raft.membership()));
         }
         blocks.last().map(Block::last)
     }
@@ -360,6 +366,15 @@ impl Node {
     pub fn is_async(&self) -> bool {
         self.setup.is_async
     }
+}
+
+fn disk_of(log: StoredLog, standing: Standing, membership: Membership) -> Disk {
+    let description = Description {
+        standing,
+        is_witness: false, // only a shard reads it
+        membership,
+    };
+    Disk::new(log, description)
 }
 
 /// The core gathers the proposals that it forwards in a turn; in a scenario each travels alone.

@@ -220,7 +220,7 @@ impl Chooser {
         if world.network.len() > MOST_IN_FLIGHT {
             return Some(Step::Message(
                 Fate::Drop,
-                world.address(below(rng, MOST_IN_FLIGHT)),
+                world.network.address(below(rng, MOST_IN_FLIGHT)),
             ));
         }
         self.due.clear();
@@ -250,7 +250,7 @@ impl Chooser {
             {
                 self.due.push(Due::Message(at));
             } else if self.weather.drops {
-                return Some(Step::Message(Fate::Drop, world.address(at)));
+                return Some(Step::Message(Fate::Drop, world.network.address(at)));
             }
         }
         // A message keeps its place behind the older ones, unless it overtakes them.
@@ -262,7 +262,7 @@ impl Chooser {
         };
         Some(match *self.due.get(below(rng, choices))? {
             Due::Message(at) => {
-                let address = world.address(at);
+                let address = world.network.address(at);
                 let is_repeated = self.profile.repeated.contains(&address.name);
                 Step::Message(
                     if is_repeated {
@@ -298,7 +298,7 @@ impl Chooser {
         };
         let message = |rng: &mut _, fate| match world.network.len() {
             0 => Step::Tick(leaders, 1),
-            count => Step::Message(fate, world.address(below(rng, count))),
+            count => Step::Message(fate, world.network.address(below(rng, count))),
         };
         let election_ticks = world.setup.election_ticks();
         match kind {
@@ -410,7 +410,7 @@ fn late(rng: &mut impl RngCore, world: &World, node: Node) -> Option<Step> {
     let (at, _) = late.nth(below(rng, late.clone().count()))?;
     Some(Step::Message(
         pick(rng, &[Fate::Deliver, Fate::Repeat]),
-        world.address(at),
+        world.network.address(at),
     ))
 }
 

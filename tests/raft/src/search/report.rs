@@ -130,7 +130,7 @@ fn describe(world: &World, step: Step) -> String {
     let Step::Message(fate, address) = step else {
         return step.to_string();
     };
-    let Some(at) = world.find(address) else {
+    let Some(at) = world.network.find(address) else {
         return step.to_string();
     };
     let message = show::message(&world.network[at].envelope);
