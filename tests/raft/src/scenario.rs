@@ -14,7 +14,8 @@
 //! line. The text of a command is: what it delivered (`1→3 …`), answers to reads, the error's name if
 //! it was refused, and the state line of each node that it changed.
 //!
-//! The command `judge` is a whole schedule of the [search](crate::search), with one step in each input line.
+//! The command `judge` is a whole schedule of the [search](crate::search), with one step in each input line. It skips a
+//! step that is not possible. A following command `skipped-steps` lists these steps, and so shows whether the case is reached.
 //!
 //! [`check`] compares, [`update`] writes the text anew, [`project`] prints every node after every
 //! command, whatever the file expects.
@@ -64,6 +65,8 @@ pub struct Difference {
 struct Stage {
     cluster: Cluster,
     arithmetic: Arithmetic,
+    /// The last command `judge`.
+    schedule: Option<Command>,
 }
 
 impl Stage {
@@ -71,6 +74,7 @@ impl Stage {
         let mut stage = Self {
             cluster: Cluster::default(),
             arithmetic: Arithmetic::default(),
+            schedule: None,
         };
         stage.cluster.has_joiners = commands.iter().any(|command| command.name == "join");
         stage
@@ -87,10 +91,24 @@ impl Stage {
         }
         if command.name == crate::search::COMMAND {
             let text = crate::search::run_command(command).map_err(failed)?;
+            self.schedule = Some(command.clone());
             return Ok((text, true));
+        }
+        if command.name == "skipped-steps" {
+            return Ok((self.skipped_steps().map_err(failed)?, true));
         }
         let text = self.cluster.run(command).map_err(failed)?;
         Ok((text, false))
+    }
+
+    fn skipped_steps(&self) -> Result<String, String> {
+        let schedule = self.schedule.as_ref();
+        let steps = crate::search::skipped_steps(schedule.ok_or("no `judge` precedes it")?)?;
+        Ok(if steps.is_empty() {
+            "none\n".to_owned()
+        } else {
+            steps.join("\n") + "\n"
+        })
     }
 }
 

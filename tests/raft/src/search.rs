@@ -27,7 +27,7 @@ use self::corpus::Corpus;
 use self::dice::ByteDice;
 pub use self::report::Finding;
 use self::schedule::Schedule;
-pub(crate) use self::schedule::{COMMAND, PASSED, run_command};
+pub(crate) use self::schedule::{COMMAND, PASSED, run_command, skipped_steps};
 pub use self::schedule::{is_scenario, replay};
 pub use self::states::States;
 use crate::judge::{Tally, Verdict};

@@ -51,6 +51,14 @@ fn a_wrong_expectation_is_found_and_an_update_mends_it() {
     assert!(updated.contains("# A voter.") && updated.contains("# More."));
 }
 
+#[test]
+fn the_skipped_steps_of_a_schedule_are_listed() {
+    let text =
+        "judge nodes=1 voters=(1)\ntimeout 2\n----\nall rules held\n\nskipped-steps\n----\nnone\n";
+    assert_eq!(scenario::check(text).unwrap()[0].found, "timeout 2\n");
+    assert!(scenario::check("skipped-steps\n----\n").is_err());
+}
+
 fn raftscript(arguments: &[&str], text: &str) -> Output {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("scenario.txt");

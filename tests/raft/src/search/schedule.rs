@@ -99,6 +99,12 @@ pub fn run_command(command: &Command) -> Result<String, String> {
     })
 }
 
+/// Returns the steps of the command's schedule that are not possible. An error: it does not parse.
+pub fn skipped_steps(command: &Command) -> Result<Vec<String>, String> {
+    let schedule = Schedule::parse(command)?;
+    caught(|| schedule.skipped())
+}
+
 /// Whether a text has a schedule.
 pub fn is_scenario(text: &str) -> bool {
     text.lines()
