@@ -37,6 +37,7 @@ fn what_was_found_stays_mended() {
 }
 
 #[test]
+#[cfg(feature = "server")] // `TARGETS` lacks the server's targets otherwise
 fn every_target_has_its_file_and_every_file_is_a_target() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/fuzz_targets");
     let files = std::fs::read_dir(dir).unwrap();
