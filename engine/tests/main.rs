@@ -6,6 +6,6 @@
 )]
 
 mod barrier;
-mod cluster;
 mod encodings;
+mod extremes;
 mod restore;

@@ -6,7 +6,7 @@ use multiraft_engine::config::Config;
 use multiraft_engine::raft::RoleName;
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::shard::ShardInput;
-use multiraft_engine::types::{GroupId, Index};
+use multiraft_engine::types::{GroupId, Index, Term};
 
 use super::driven::{Driven, pass, resting_pair, talk};
 use super::requests::{TERM, lead, say};
@@ -177,6 +177,50 @@ fn a_preferred_leader_that_loses_its_place_again_asks_as_soon_as_at_first() {
         pass(&mut nodes, Config::new(id(2)).lead_again_ticks);
         assert_eq!(nodes[1].status()[0].role, RoleName::Leader);
     }
+}
+
+/// The preferred leader reaches the leader, but no quorum. Each of its requests therefore costs the group an election.
+/// It hears of the next leader only after its next request was due, which must not reset its count.
+#[test]
+fn a_preferred_leader_that_cannot_win_asks_less_and_less_often() {
+    let (group, config) = (GroupId(3), Config::new(id(1)));
+    let first = config.lead_again_ticks;
+    let mut node = Driven::new(config);
+    let founding = ShardInput::Bootstrap(group, voters([1, 2, 3]), Box::new(drop));
+    node.inbox.push(founding);
+    let from_leader = |term, message| {
+        ShardInput::Messages(vec![Envelope {
+            group,
+            from: id(2),
+            to: id(1),
+            term: Term(term),
+            incarnation: 0,
+            message,
+        }])
+    };
+    let heartbeat = Message::Heartbeat {
+        commit: Index::ZERO,
+        read_round: 0,
+    };
+    let (mut term, mut silent_until, mut requests) = (1, 0, Vec::new());
+    for tick in 1..=30 * first {
+        if tick > silent_until {
+            node.inbox.push(from_leader(term, heartbeat.clone()));
+        }
+        node.inbox.push(ShardInput::Tick);
+        node.settle();
+        let sent = std::mem::take(&mut node.outbox);
+        if sent.iter().any(|it| it.message == Message::WantLeadership) {
+            requests.push(tick);
+            node.inbox.push(from_leader(term, Message::TimeoutNow));
+            node.settle();
+            assert_eq!(node.status()[0].role, RoleName::Candidate);
+            term += 2; // the former leader wins the election after that one
+            silent_until = tick + (first << requests.len());
+        }
+    }
+    let pauses: Vec<_> = requests.windows(2).map(|it| it[1] - it[0]).collect();
+    assert_eq!(pauses, [4 * first, 8 * first, 16 * first]);
 }
 
 /// A repeated append needs no write, and its answer waits for the write of another group (seed 10001000).

@@ -22,7 +22,7 @@
 //!
 //! All calls outside `procedures` block, and belong on threads that may do so.
 //!
-//! The tests restore random histories, and `BACKUP_SEEDS=100` makes them run more. They also read the sample bucket in
+//! The tests restore random histories, and `SEEDS=0..100` makes them run more. They also read the sample bucket in
 //! `server/backup/samples`. A new format version needs a further sample, which `write.sh` in that folder records.
 
 #![forbid(unsafe_code)]

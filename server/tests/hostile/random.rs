@@ -1,6 +1,6 @@
 //! Every call that a tenant can make, with requests drawn from its schema. A panic would end the node for all tenants.
 //!
-//! The long run: `MULTIRAFT_SEEDS=2000 cargo test --release --test server hostile::random:: -- --ignored`.
+//! The long run: `SEEDS=0..2000 cargo test --release --test server hostile::random:: -- --ignored`.
 
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ fn draw(rng: &mut StdRng, schema: &MessageDescriptor, depth: u32) -> DynamicMess
 #[tokio::test]
 #[ignore = "takes long"]
 async fn random_requests_of_a_tenant_harm_neither_the_node_nor_another_group() {
-    let seeds: u32 = std::env::var("MULTIRAFT_SEEDS").map_or(6, |seeds| seeds.parse().unwrap());
+    let seeds = multiraft_tests_seeds::chosen(0..6);
     let services = descriptor_pool().services().filter(|service| {
         !service.full_name().contains("multiraft") && service.name() != "Cluster"
     });
@@ -76,13 +76,11 @@ async fn random_requests_of_a_tenant_harm_neither_the_node_nor_another_group() {
     let cluster = start(&[]).await;
     let node = &cluster.nodes[0];
     let (before, mut served) = (all(node.channel().await, 1).await.unwrap(), 0);
-    for group in 3..3 + seeds {
+    for (group, seed) in (3..).zip(seeds.clone()) {
+        println!("seed {seed} in group {group}");
         cluster.bootstrap(group).await;
         put(node.channel().await, group, "a", "v").await.unwrap();
-        let (mut rng, mut client) = (
-            StdRng::seed_from_u64(group.into()),
-            Deaf::connect(node).await,
-        );
+        let (mut rng, mut client) = (StdRng::seed_from_u64(seed), Deaf::connect(node).await);
         let mut open = Vec::new();
         for _ in 0..CALLS {
             // Passwords are slow to hash.
@@ -139,6 +137,6 @@ async fn random_requests_of_a_tenant_harm_neither_the_node_nor_another_group() {
         let log = node.log();
         assert!(!log.contains("panicked"), "group {group}: {log}");
     }
-    println!("{served} of {} calls were served", seeds as usize * CALLS);
+    println!("{served} of {} calls were served", seeds.count() * CALLS);
     assert!(served > 0 && before == all(node.channel().await, 1).await.unwrap());
 }

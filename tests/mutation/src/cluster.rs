@@ -8,8 +8,6 @@ use std::process::Command;
 pub const CONTROL_PLANE: &str = "simulation";
 /// The test of space and health.
 pub const RESOURCES: &str = "resources";
-/// The control plane's test goes on after a failure, so one process gets only this many seeds.
-const SEEDS_AT_ONCE: u16 = 20;
 
 /// The first seed that breaks a rule with a bug, and the rule. `target` is the directory of the build with the bugs.
 pub fn first_failure(
@@ -27,22 +25,15 @@ pub fn first_failure(
         .arg(target)
         .arg("survives")
         .current_dir(target.join("source"))
-        .env("MULTIRAFT_PLANTED", bug);
-    seeds
-        .clone()
-        .step_by(SEEDS_AT_ONCE.into())
-        .find_map(|first| {
-            let end = seeds.end.min(first + u64::from(SEEDS_AT_ONCE));
-            let output = cargo
-                .env("SEEDS", format!("{first}..{end}"))
-                .output()
-                .expect("cargo has built the other tests");
-            let failure = super::failure_in(&output.stdout);
-            assert!(
-                output.status.success() || failure.is_some(),
-                "the test `{test}` failed without a seed, with the bug {bug}:\n{}",
-                String::from_utf8_lossy(&output.stderr)
-            );
-            failure
-        })
+        .env("MULTIRAFT_PLANTED", bug)
+        .env("SEEDS", format!("{}..{}", seeds.start, seeds.end))
+        .env_remove("REQUIRE_COVERAGE");
+    let output = cargo.output().expect("cargo has built the other tests");
+    let failure = super::failure_in(&output.stdout);
+    assert!(
+        output.status.success() || failure.is_some(),
+        "the test `{test}` failed without a seed, with the bug {bug}:\n{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    failure
 }

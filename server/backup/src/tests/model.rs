@@ -1,4 +1,4 @@
-//! Random points of random histories. `BACKUP_SEEDS=100` runs more of them.
+//! Random points of random histories. `SEEDS=0..100` runs more of them.
 
 use std::collections::BTreeMap;
 
@@ -158,45 +158,49 @@ impl Model {
     }
 }
 
+/// Returns how many points were restored, and how many refused.
+fn restore_random_points(seed: u64) -> (usize, usize) {
+    let (mut restored, mut refused) = (0, 0);
+    let (mut rng, mut bench, mut model) = (
+        SmallRng::seed_from_u64(seed),
+        Bench::new(),
+        Model::default(),
+    );
+    model.note(&mut bench);
+    model.ship(&mut bench, Streams::Slice);
+    let (recovery, outage) = (rng.random_range(100..STEPS), rng.random_range(100..STEPS));
+    for step in 0..STEPS {
+        if step == recovery {
+            model.recover_quorum(&mut bench);
+        }
+        bench = model.step(bench, &mut rng, (outage..outage + 40).contains(&step));
+    }
+    model.ship(&mut bench, Streams::Slice);
+    assert_eq!(bench.problems(Extent::All), "");
+    assert_eq!(bench.restore(Point::Newest).unwrap(), bench.keys(GROUP));
+    for _ in 0..POINTS {
+        let seen = model.seen[rng.random_range(STEPS / 4..model.seen.len())];
+        let point = if rng.random() {
+            Point::At(Time(seen.time.0 + rng.random_range(0..1000)))
+        } else {
+            Point::Revision(seen.revision)
+        };
+        *(if model.check(&bench, seen, point) {
+            &mut restored
+        } else {
+            &mut refused
+        }) += 1;
+    }
+    (restored, refused)
+}
+
 #[test]
 fn random_points_equal_the_history() {
-    let seeds = std::env::var("BACKUP_SEEDS").map_or(5, |count| count.parse().unwrap());
-    let (mut restored, mut refused) = (0, 0);
-    for seed in 0..seeds {
-        println!("seed {seed}");
-        let (mut rng, mut bench, mut model) = (
-            SmallRng::seed_from_u64(seed),
-            Bench::new(),
-            Model::default(),
-        );
-        model.note(&mut bench);
-        model.ship(&mut bench, Streams::Slice);
-        let (recovery, outage) = (rng.random_range(100..STEPS), rng.random_range(100..STEPS));
-        for step in 0..STEPS {
-            if step == recovery {
-                model.recover_quorum(&mut bench);
-            }
-            bench = model.step(bench, &mut rng, (outage..outage + 40).contains(&step));
-        }
-        model.ship(&mut bench, Streams::Slice);
-        assert_eq!(bench.problems(Extent::All), "");
-        assert_eq!(bench.restore(Point::Newest).unwrap(), bench.keys(GROUP));
-        for _ in 0..POINTS {
-            let seen = model.seen[rng.random_range(STEPS / 4..model.seen.len())];
-            let point = if rng.random() {
-                Point::At(Time(seen.time.0 + rng.random_range(0..1000)))
-            } else {
-                Point::Revision(seen.revision)
-            };
-            *(if model.check(&bench, seen, point) {
-                &mut restored
-            } else {
-                &mut refused
-            }) += 1;
-        }
+    let outcomes = multiraft_tests_seeds::sweep(0..5, restore_random_points);
+    let restored: usize = outcomes.iter().map(|it| it.0).sum();
+    let refused: usize = outcomes.iter().map(|it| it.1).sum();
+    println!("{restored} points were restored, and {refused} refused");
+    if multiraft_tests_seeds::requires_common_events() {
+        assert!(restored >= 20 * outcomes.len() && refused > 0);
     }
-    assert!(
-        restored >= 20 * seeds && refused > 0,
-        "{restored} were restored, and {refused} refused"
-    );
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! tenants' data ─▶ three times: one or two faults ─▶ they end, and tenants delete ─▶ all is well ─▶ an idle minute
 //! ```
-//! `SEEDS=FIRST..END` chooses the seeds, and `TRACE=1` prints the faults and the nodes' logs. [`faults`] lists what a seed draws,
+//! `SEEDS=FROM..TO` chooses the seeds, and `TRACE=1` prints the faults and the nodes' logs. [`faults`] lists what a seed draws,
 //! and [`judge`] the rules.
 //!
 //! Raft, the log, the store and the transport are models, which call the account as the real ones do. A proposal commits at once
@@ -20,17 +20,9 @@ mod snapshots;
 mod volume;
 mod world;
 
-use std::collections::BTreeMap;
-use std::ops::Range;
-use std::panic::catch_unwind;
-
+use multiraft_tests_seeds::{self as seeds, Counts};
 use world::World;
 
-/// How often each kind of event has happened.
-type Counts = BTreeMap<&'static str, u64>;
-
-/// These seeds have each event that the test demands.
-const SEEDS: Range<u64> = 0..24;
 const EPISODES: u32 = 3;
 
 fn run(seed: u64) -> Counts {
@@ -46,43 +38,19 @@ fn run(seed: u64) -> Counts {
 
 #[test]
 fn a_cluster_survives_its_limits() {
-    let chosen = std::env::var("SEEDS").ok().map(|text| {
-        let (first, end) = text.split_once("..").expect("SEEDS is FIRST..END");
-        first.parse().unwrap()..end.parse().unwrap()
-    });
-    let mut all = Counts::new();
-    for seed in chosen.clone().unwrap_or(SEEDS) {
-        let counts = catch_unwind(|| run(seed)).unwrap_or_else(|panic| {
-            let rule = panic.downcast_ref::<String>().map(String::as_str);
-            let rule = rule.or(panic.downcast_ref::<&str>().copied());
-            println!("seed {seed} failed: {}", rule.unwrap_or_default());
-            panic!(
-                "replay: TRACE=1 SEEDS={seed}..{} cargo test -p multiraft-server-cluster --test resources survives",
-                seed + 1
-            );
-        });
-        for (event, count) in counts {
-            *all.entry(event).or_default() += count;
-        }
-    }
-    println!("{all:?}");
-    for event in [
-        "put",
-        "refused put",
+    let common = ["put", "refused put", "installed snapshot", "returned spare"];
+    let rare = [
         "deletion on a full disk",
         "last resort",
         "hand-over",
         "declined group",
-        "installed snapshot",
         "snapshot without room",
         "snapshot without a slot",
         "kept fallback",
-        "returned spare",
         "lossy peer",
         "stalled voter",
-    ] {
-        assert!(chosen.is_some() || all.contains_key(event), "no {event}");
-    }
+    ];
+    seeds::check_events(seeds::sweep(0..24, run), &common, &rare);
 }
 
 #[test]

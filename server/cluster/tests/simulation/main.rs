@@ -3,7 +3,7 @@
 //! ```text
 //! founding ─▶ faults, operator commands and tenants' writes ─▶ the faults end ─▶ rest ─▶ one lasting fault ─▶ rest
 //! ```
-//! `SEEDS=FIRST..END` chooses the seeds, and `TRACE=1` prints what happens.
+//! `SEEDS=FROM..TO` chooses the seeds, and `TRACE=1` prints what happens.
 //!
 //! A seed draws crashes, pauses, partitions, single broken links, late messages, hung disks, wipes, lost and halted replicas,
 //! lost majorities that return, the passing of days, wrong clocks, exports that fail, and rollbacks of all disks. Operator commands
@@ -52,20 +52,11 @@ mod settle;
 mod tenants;
 mod world;
 
-use std::collections::BTreeMap;
-use std::ops::Range;
-use std::panic::catch_unwind;
-
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{DeleteGroupRequest, UndeleteGroupRequest, UpdateClusterRequest};
+use multiraft_tests_seeds::{self as seeds, Counts};
 use world::{SECOND, World};
-
-/// How often each kind of event has happened.
-type Counts = BTreeMap<&'static str, u64>;
-
-/// These seeds have each event that the test demands.
-const SEEDS: Range<u64> = 12..81;
 
 fn run(seed: u64) -> Counts {
     let mut world = World::new(seed);
@@ -76,41 +67,23 @@ fn run(seed: u64) -> Counts {
 
 #[test]
 fn the_control_plane_survives_faults_and_operators() {
-    let chosen = std::env::var("SEEDS").ok().map(|text| {
-        let (first, end) = text.split_once("..").expect("SEEDS is FIRST..END");
-        first.parse().unwrap()..end.parse().unwrap()
-    });
-    let (mut all, mut failed) = (Counts::new(), Vec::new());
-    for seed in chosen.clone().unwrap_or(SEEDS) {
-        let outcome = catch_unwind(|| run(seed)).inspect_err(|panic| {
-            let rule = panic.downcast_ref::<String>().map(String::as_str);
-            let rule = rule.or(panic.downcast_ref::<&str>().copied());
-            println!("seed {seed} failed: {}", rule.unwrap_or_default());
-        });
-        let Ok(counts) = outcome else {
-            eprintln!(
-                "replay: TRACE=1 SEEDS={seed}..{} cargo test -p multiraft-server-cluster --test simulation survives",
-                seed + 1
-            );
-            failed.push(seed);
-            continue;
-        };
-        for (event, count) in counts {
-            *all.entry(event).or_default() += count;
-        }
-    }
-    println!("{all:?}");
-    assert!(failed.is_empty(), "failed seeds: {failed:?}");
-    for event in [
+    let common = [
         "write",
-        "fenced write",
         "replacement",
+        "quorum recovery",
+        "discard",
+        "export",
+        "hours",
+        "wrong clock",
+        "rollback",
+        "authority",
+    ];
+    let rare = [
+        "fenced write",
         "restoration",
         "restoration at a quorum",
         "wipe",
-        "quorum recovery",
         "directory recovery",
-        "discard",
         "group given up",
         "hung node replaced",
         "seat healed",
@@ -118,19 +91,10 @@ fn the_control_plane_survives_faults_and_operators() {
         "unreached voter replaced",
         "retired majority replaced",
         "refused recovery",
-        "export",
-        "hours",
-        "wrong clock",
-        "rollback",
         "failed export",
-        "authority",
         "partial change",
-    ] {
-        assert!(
-            chosen.is_some() || all.contains_key(event),
-            "no seed has a {event}"
-        );
-    }
+    ];
+    seeds::check_events(seeds::sweep(0..64, run), &common, &rare);
 }
 
 #[test]

@@ -8,8 +8,8 @@
 //!
 //! | Variable | Meaning |
 //! |---|---|
-//! | `STORE_TEST_SEED` | the first seed |
-//! | `STORE_TEST_MINUTES` | further seeds are run for so long |
+//! | `SEEDS=FROM..TO` | The seeds. The default is seed 1, or all from there on if the time is limited. |
+//! | `STORE_TEST_MINUTES` | No further seed starts after this time. |
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 
 mod check;
@@ -23,6 +23,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
+use multiraft_tests_seeds as seeds;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use replica::{PROGRESS, REPLICAS, RESTART};
@@ -30,29 +31,25 @@ use replica::{PROGRESS, REPLICAS, RESTART};
 const TEST: &str = "replicas_match_the_model";
 /// Set in the child: the directory of the replicas.
 const CHILD: &str = "STORE_TEST_CHILD";
-const SEED: &str = "STORE_TEST_SEED";
 /// The last child of a seed is not killed.
 const KILLS: usize = 5;
 /// Each damaged file can ask for one restart.
 const MOST_STARTS: usize = 3 * KILLS;
 
-fn number(variable: &str) -> Option<u64> {
-    env::var(variable).ok().map(|text| text.parse().unwrap())
-}
-
 #[test]
 #[ignore = "takes long"]
 fn replicas_match_the_model() {
-    let first = number(SEED).unwrap_or(1);
+    let minutes = env::var("STORE_TEST_MINUTES").ok();
+    let time = minutes.map(|text| Duration::from_secs(60 * text.parse::<u64>().unwrap()));
+    let seeds = seeds::chosen(1..time.map_or(2, |_| u64::MAX));
     if let Some(dir) = env::var_os(CHILD) {
-        replica::run(Path::new(&dir), first);
+        replica::run(Path::new(&dir), seeds.start);
         return;
     }
-    let time = Duration::from_secs(60 * number("STORE_TEST_MINUTES").unwrap_or(0));
     let began = Instant::now();
-    for seed in first.. {
+    for seed in seeds {
         run_seed(seed);
-        if began.elapsed() >= time {
+        if time.is_some_and(|time| began.elapsed() >= time) {
             break;
         }
     }
@@ -62,13 +59,14 @@ fn run_seed(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let mut random = StdRng::seed_from_u64(seed);
     let mut flips = Vec::new();
+    let (variable, only) = seeds::only(seed);
     // Without damage no refusal is allowed either.
     let is_damaged = !seed.is_multiple_of(3);
     for start in 0..MOST_STARTS {
         let mut child = Command::new(env::current_exe().unwrap())
-            .args(["--exact", TEST, "--nocapture"])
+            .args(["--exact", TEST, "--include-ignored", "--nocapture"])
             .env(CHILD, dir.path())
-            .env(SEED, seed.to_string())
+            .env(variable, &only)
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
@@ -90,12 +88,13 @@ fn run_seed(seed: u64) {
         let status = child.wait().unwrap();
         let was_killed = std::os::unix::process::ExitStatusExt::signal(&status) == Some(9);
         if status.success() {
+            assert!(start > 0, "the first child has ended before its kill");
             println!("seed {seed}: {} starts, flipped {flips:?}", start + 1);
             return;
         }
         assert!(
             was_killed || status.code() == Some(RESTART),
-            "{SEED}={seed} fails at start {start} with {status}; flipped {flips:?}"
+            "{variable}={only} fails at start {start} with {status}; flipped {flips:?}"
         );
         for replica in 0..REPLICAS {
             if is_damaged && was_killed && random.random_bool(if start == 0 { 0.8 } else { 0.3 }) {
@@ -103,7 +102,7 @@ fn run_seed(seed: u64) {
             }
         }
     }
-    panic!("{SEED}={seed}: the replicas do not recover; flipped {flips:?}");
+    panic!("{variable}={only}: the replicas do not recover; flipped {flips:?}");
 }
 
 /// Damages one replica. From then on that replica may report damage.

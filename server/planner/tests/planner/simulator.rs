@@ -1,10 +1,11 @@
 //! Histories from a seed: nodes fail, return, join and leave, while moves take time and the leader changes.
 //!
-//! A tick is a second. `PLANNER_SEEDS=FIRST..END` chooses the seeds.
+//! A tick is a second. `SEEDS=FROM..TO` chooses the seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use multiraft_server_planner::{Group, Health, Hold, Step, Wish};
+use multiraft_tests_seeds as seeds;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{Rng, SeedableRng};
@@ -30,31 +31,25 @@ const STALL_TICKS: u32 = 60;
 
 #[test]
 fn every_history_keeps_the_rules_and_comes_to_rest() {
-    let seeds = std::env::var("PLANNER_SEEDS").unwrap_or_else(|_| "0..64".to_owned());
-    let (first, end) = seeds.split_once("..").expect("PLANNER_SEEDS is FIRST..END");
-    let mut kinds = BTreeSet::new();
-    let seeds = first.parse().expect("a number")..end.parse().expect("a number");
-    for seed in seeds.clone() {
-        let steps = std::panic::catch_unwind(|| history(seed));
-        let steps =
-            steps.unwrap_or_else(|_| panic!("replay with PLANNER_SEEDS={seed}..{}", seed + 1));
-        kinds.extend(steps.iter().map(|step| match step {
-            Step::Start(_, moving) => Some(moving.reason),
-            Step::Undo(_) => None,
-        }));
+    let kind = |step: &Step| match step {
+        Step::Start(_, moving) => Some(moving.reason),
+        Step::Undo(_) => None,
+    };
+    let histories = seeds::sweep(0..64, history);
+    let kinds: BTreeSet<_> = histories.iter().flatten().map(kind).collect();
+    if seeds::requires_common_events() {
+        assert!(kinds.len() >= 4, "little happened: {kinds:?}");
     }
-    assert!(
-        seeds.count() < 64 || kinds.len() == 8,
-        "the histories lack a kind of step: {kinds:?}"
-    );
+    if seeds::requires_rare_events() {
+        assert_eq!(kinds.len(), 8, "a kind of step is missing: {kinds:?}");
+    }
 }
 
 #[test]
 fn a_seed_repeats_exactly() {
-    let steps = history(3);
-    assert!(!steps.is_empty());
-    assert_eq!(steps, history(3));
-    assert_ne!(steps, history(4));
+    let steps = [3, 4, 5].map(history);
+    assert_eq!(steps, [3, 4, 5].map(history));
+    assert_ne!(steps, [6, 7, 8].map(history));
 }
 
 #[test]

@@ -59,11 +59,14 @@ struct Arguments {
     /// Start each schedule from a new group, and keep no corpus.
     #[arg(long)]
     unguided: bool,
+    /// Fail if the schedules miss a rare situation. This needs a search of several minutes.
+    #[arg(long)]
+    require_coverage: bool,
     /// The directory for a failing input.
     #[arg(long, value_name = "DIR", default_value = "target/fuzz")]
     out: PathBuf,
     /// Run only the input in this file, which may also come from libFuzzer.
-    #[arg(long, value_name = "FILE", requires = "target", conflicts_with_all = ["seconds", "seed", "jobs", "out", "unguided"])]
+    #[arg(long, value_name = "FILE", requires = "target", conflicts_with_all = ["seconds", "seed", "jobs", "out", "unguided", "require_coverage"])]
     replay: Option<PathBuf>,
 }
 
@@ -71,16 +74,9 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let mut targets = TARGETS.to_vec();
     targets.retain(|it| arguments.target.as_ref().is_none_or(|only| only == it.name));
-    if arguments.unguided
-        && matches!(
-            targets[..],
-            [Share {
-                inputs: Inputs::Bytes(_),
-                ..
-            }]
-        )
-    {
-        let message = "--unguided applies only to the target raft_search";
+    let has_schedules = (targets.iter()).any(|it| matches!(it.inputs, Inputs::Schedules(_)));
+    if (arguments.unguided || arguments.require_coverage) && !has_schedules {
+        let message = "--unguided and --require-coverage apply only to the target raft_search";
         Arguments::command()
             .error(ErrorKind::ArgumentConflict, message)
             .exit();
@@ -168,6 +164,12 @@ fn search(targets: &[Share], arguments: &Arguments) -> Result<String, String> {
         .run(progress)
         .map_err(|finding| report(*finding, &arguments.out))?;
     print_coverage(targets, &passed);
+    let situations = Situation::NAMES.iter();
+    let missed = situations.filter(|it| passed.coverage.tally.of(it.0) == 0);
+    let missed: Vec<_> = missed.map(|it| it.1).collect();
+    if arguments.require_coverage && !missed.is_empty() {
+        return Err(format!("never reached: {}", missed.join("; ")));
+    }
     let inputs = passed.inputs.iter().map(|(inputs, _)| inputs);
     Ok(format!("{} inputs", inputs.sum::<u64>()))
 }
