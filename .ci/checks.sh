@@ -21,9 +21,9 @@ one_test() {
     grep -q '^test result: ok\. 1 passed' "$output" || fail "no test has run: $*"
 }
 
-# Usage: search FIRST-SEED SECONDS
+# Usage: search FIRST-SEED SECONDS FLAG...
 search() {
-    cargo run --release --locked -p multiraft-judges --bin fuzz -- --seed "$1" --seconds "$2" --out "$out"
+    cargo run --release --locked -p multiraft-judges --bin fuzz -- --seed "$1" --seconds "$2" --out "$out" "${@:3}"
 }
 
 # Usage: simulate FIRST-SEED MINUTES FLAG...
@@ -33,9 +33,9 @@ simulate() {
 }
 
 # Usage: sweep control-plane|space|planner debug|optimised FIRST-SEED COUNT
-# These simulators are tests with one thread, so two processes divide the seeds. The debug build is that of .ci/run.
+# These simulators are tests. The debug build is that of .ci/run.
 sweep() {
-    local crate executable test cargo seeds half halves=() status=0
+    local crate executable test cargo
     case $1 in
     control-plane) crate=cluster executable=simulation test=the_control_plane_survives ;;
     space) crate=cluster executable=resources test=a_cluster_survives_its_limits ;;
@@ -45,15 +45,7 @@ sweep() {
     debug) cargo=("${incremental[@]}" cargo test --workspace) ;;
     optimised) cargo=(cargo test --release -p "multiraft-server-$crate") ;;
     esac
-    for seeds in "$3..$(($3 + $4 / 2))" "$(($3 + $4 / 2))..$(($3 + $4))"; do
-        echo "$1: seeds $seeds"
-        one_test env SEEDS="$seeds" PLANNER_SEEDS="$seeds" "${cargo[@]}" --locked --test "$executable" "$test" -- --nocapture &
-        halves+=($!)
-    done
-    for half in "${halves[@]}"; do
-        wait "$half" || status=1
-    done
-    return $status
+    one_test env SEEDS="$3..$(($3 + $4))" "${cargo[@]}" --locked --test "$executable" "$test" -- --nocapture
 }
 
 # Usage: campaign RUNNER FLAG...

@@ -37,7 +37,7 @@ duration() {
 
 # These variables would shorten a test, or change the program under test.
 clear_overrides() {
-    unset "${!MULTIRAFT_@}" "${!PROPTEST_@}" "${!SHUTTLE_@}" "${!STORE_TEST_@}" SEEDS PLANNER_SEEDS BACKUP_SEEDS
+    unset "${!MULTIRAFT_@}" "${!PROPTEST_@}" "${!SHUTTLE_@}" "${!STORE_TEST_@}" SEEDS REQUIRE_COVERAGE
     unset "${!CARGO_PROFILE_@}" CARGO_INCREMENTAL CARGO_ENCODED_RUSTFLAGS RUSTFLAGS SOURCE_COMMIT
     unset RTT_US LATENCY_US IOPS MIB_PER_S PEER_PORTS VOLUMES KUBE_DIR
 }

@@ -130,11 +130,10 @@ step_packages() { echo "NOT CHECKED: something"; }
         for argument in "nothing", "--run", "", "first build":
             self.assertIn("the steps are: first build packages", self.output(2, "", argument))
 
-    def test_a_sweep_fails_with_either_half_or_without_a_test(self) -> None:
+    def test_a_sweep_fails_with_its_seeds_or_without_a_test(self) -> None:
         for cargo, code in [
             ("", 0),
-            ('[ "$SEEDS" != 10..15 ]', 1),
-            ('[ "$SEEDS" != 15..20 ]', 1),
+            ('[ "$SEEDS" != 10..20 ]', 1),
             ("echo 'test result: ok. 0 passed'; exit", 1),
         ]:
             (self.folder / "cargo").write_text(f"#!/bin/sh -e\n{cargo}\necho 'test result: ok. 1 passed'\n")
