@@ -2,13 +2,13 @@
 
 use std::io::{PipeReader, PipeWriter, Write};
 
+use multiraft_tests_harness::{Running, Signal, free_ports};
 use rustix::fs::{OFlags, fcntl_setfl};
 
+use crate::support::Cluster;
 use crate::support::load::put_soon;
 use crate::support::pages::until_page;
 use crate::support::process::program;
-use crate::support::running::Running;
-use crate::support::{Cluster, free_ports};
 
 fn full_pipe() -> (PipeReader, PipeWriter) {
     let (reader, mut writer) = std::io::pipe().unwrap();
@@ -16,16 +16,6 @@ fn full_pipe() -> (PipeReader, PipeWriter) {
     while writer.write(b"\n").is_ok() {}
     fcntl_setfl(&writer, OFlags::empty()).unwrap();
     (reader, writer)
-}
-
-fn terminate(node: &Running) {
-    let mut kill = std::process::Command::new("kill");
-    assert!(
-        kill.arg(node.0.id().to_string())
-            .status()
-            .unwrap()
-            .success()
-    );
 }
 
 #[tokio::test]
@@ -38,7 +28,7 @@ async fn a_node_serves_meanwhile_and_writes_its_lines_before_it_exits() {
     cluster.bootstrap(1).await;
     put_soon(node, 1, "key", "value").await;
 
-    terminate(&running);
+    running.signal(Signal::TERM);
     let reading = std::thread::spawn(|| std::io::read_to_string(reader).unwrap());
     assert!(running.ended().is_some());
     let log = reading.join().unwrap();
@@ -66,7 +56,7 @@ async fn an_etcd_member_serves_and_stops_without_a_reader() {
             .stderr(writer),
     );
     put_soon(node, 1, "key", "value").await;
-    terminate(&running);
+    running.signal(Signal::TERM);
     assert!(running.ended().is_some());
 }
 

@@ -8,7 +8,6 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use crate::support::pages::{readiness, until_page};
-use crate::support::proxy::Proxy;
 use crate::support::{Cluster, PATIENCE, cli, locks, put, retried, to_group, wait};
 
 /// etcd's clients take its own "no leader" for final.
@@ -21,9 +20,9 @@ fn assert_resumable(end: &Status) {
 async fn streams_end_at_a_cut_off_member_which_is_ready_until_it_is_alone() {
     let mut cluster = Cluster::start(3);
     // Only node 1 dials node 2 for Raft, and node 2 is the preferred leader.
-    let link = Proxy::start(cluster.nodes[1].raft_port, u64::MAX).await;
-    cluster.nodes[1].advertised_port = link.port;
-    cluster.nodes[1].restart_with(&[&format!("--raft-advertise=127.0.0.1:{}", link.port)]);
+    let link = cluster.nodes[1].advertise_proxy(None).await;
+    cluster.nodes[1].kill();
+    cluster.nodes[1].start();
     cluster.bootstrap(1).await;
     cli::make_leader(&cluster.nodes[1], 1);
     let channel = cluster.nodes[0].channel().await;
@@ -59,7 +58,7 @@ async fn streams_end_at_a_cut_off_member_which_is_ready_until_it_is_alone() {
     })
     .await;
 
-    link.close();
+    link.refuse();
     assert_resumable(
         &timeout(PATIENCE, watch.message())
             .await
@@ -89,9 +88,9 @@ async fn streams_end_at_a_cut_off_member_which_is_ready_until_it_is_alone() {
 async fn a_leader_reports_a_voter_that_gets_only_small_packets() {
     let mut cluster = Cluster::start(3);
     // Both peers dial node 3.
-    let link = Proxy::start(cluster.nodes[2].raft_port, u64::MAX).await;
-    cluster.nodes[2].advertised_port = link.port;
-    cluster.nodes[2].restart_with(&[&format!("--raft-advertise=127.0.0.1:{}", link.port)]);
+    let link = cluster.nodes[2].advertise_proxy(None).await;
+    cluster.nodes[2].kill();
+    cluster.nodes[2].start();
     cluster.bootstrap(1).await;
     let leader = &cluster.nodes[1];
     cli::make_leader(leader, 1);

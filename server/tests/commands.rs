@@ -9,10 +9,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Output, Stdio};
 
+use multiraft_tests_harness::{Running, free_ports};
+
 use crate::support::lines::Lines;
 use crate::support::process::program;
-use crate::support::running::Running;
-use crate::support::{Cluster, Process, free_ports, put};
+use crate::support::{Cluster, Process, put};
 
 fn multiraft(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_multiraft"))

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use crate::support::cli::{done, multiraft, until};
 use crate::support::judge::{output, source, succeeds};
-use crate::support::running::Running;
 use crate::support::{Cluster, Process, all, put, to_group};
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
 use multiraft_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
+use multiraft_tests_harness::Running;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;

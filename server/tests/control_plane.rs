@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::support::Cluster;
 use crate::support::certificates::Authority;
 use crate::support::load::LOOK;
-use crate::support::running::Running;
-use crate::support::{Cluster, free_ports};
+use multiraft_tests_harness::{Running, free_ports};
 use rcgen::KeyPair;
 
 /// Long beyond anything that works: five programs of Kubernetes begin on what processors there are.

@@ -225,7 +225,7 @@ async fn a_second_process_yields(begin: impl AsyncFnOnce(&Process, GroupConfig) 
     second.start();
     let _calls = begin(&second, call).await;
     until_page(&second, "/readyz", "REJOINING").await;
-    cluster.nodes[0].signal("-CONT");
+    cluster.nodes[0].resume();
     // The quorum needs the member, and the connection that the second process holds.
     put_soon(&cluster.nodes[0], 1, "l", "v").await;
     second.until_logged("another process runs with this node's id");

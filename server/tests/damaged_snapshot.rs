@@ -64,7 +64,7 @@ async fn a_damaged_snapshot_is_fetched_again() {
         let node = &cluster.nodes[2];
         let watcher = Watcher::start(node).await;
         for peer in &cluster.nodes[..2] {
-            peer.signal("-CONT");
+            peer.resume();
         }
         let found = read(node, 1).await;
         let expected = read(&cluster.nodes[1], 1).await;

@@ -4,9 +4,9 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use multiraft_tests_harness::{Running, Signal, free_base};
+
 use crate::support::lines::Lines;
-use crate::support::ports::free_base;
-use crate::support::running::Running;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_multiraft");
 
@@ -56,9 +56,7 @@ impl Dev {
 
     /// Ctrl-C; what it still says.
     fn interrupt(mut self) -> String {
-        let pid = self.child.0.id().to_string();
-        let sent = Command::new("kill").args(["-INT", &pid]).status().unwrap();
-        assert!(sent.success());
+        self.child.signal(Signal::INT);
         let rest: String = self.out.by_ref().map(|line| line + "\n").collect();
         let status = self.child.ended();
         assert!(status.is_some_and(|status| status.success()), "{rest}");

@@ -15,11 +15,11 @@ mod zones;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use multiraft_tests_harness::Running;
 use serde_json::{Value, json};
 
 use crate::support::cli::until;
 use crate::support::lines::Lines;
-use crate::support::running::Running;
 use crate::support::{Cluster, Process};
 
 /// A shell with a working directory and the variables of a connection.

@@ -5,10 +5,11 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
+use multiraft_tests_harness::{Running, Signal};
+
 use crate::support::Cluster;
 use crate::support::judge::{build_go, end, endpoints, holds, start};
 use crate::support::lines::Lines;
-use crate::support::running::Running;
 
 const DEFAULT_GROUP: u32 = 1;
 const GROUP: u32 = 7;
@@ -82,9 +83,7 @@ async fn a_group_follows_an_etcd_and_an_etcd_begins_with_a_group() {
     let mut go_on = || writeln!(moving.0.stdin.as_mut().unwrap()).unwrap();
     go_on();
     assert_eq!(words.next().unwrap(), "all is written");
-    let id = import.0.id().to_string();
-    let stopped = Command::new("kill").args(["-INT", &id]).status();
-    assert!(stopped.unwrap().success());
+    import.signal(Signal::INT);
     let last = told.last().unwrap();
     assert!(last.contains("agree at revision"), "{last}");
     assert!(import.ended().unwrap().success());

@@ -7,7 +7,6 @@ use multiraft_proto::node::event::Event as Kind;
 
 use crate::support::cli::{add, bootstrap, done, make_leader};
 use crate::support::load::put_soon;
-use crate::support::proxy::Proxy;
 use crate::support::watching::Watcher;
 use crate::support::{Cluster, Process, group_status, wait};
 
@@ -107,17 +106,14 @@ fn is_rising(indexes: &[u64]) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_fourteen_kinds_tell_what_really_happened() {
     let mut cluster = Cluster::new(5);
-    let proxy = Proxy::start(cluster.nodes[3].raft_port, LINK_BYTES_PER_SECOND).await;
+    let proxy = cluster.nodes[3]
+        .advertise_proxy(Some(LINK_BYTES_PER_SECOND))
+        .await;
     for node in &mut cluster.nodes {
-        node.arguments = vec![
+        node.arguments.extend([
             format!("--snapshot-entry-threshold={THRESHOLD}"),
             format!("--compaction-retain-entries={RETAINED}"),
-        ];
-        if node.id == 4 {
-            let advertised = format!("--raft-advertise=127.0.0.1:{}", proxy.port);
-            node.arguments.push(advertised);
-            node.advertised_port = proxy.port;
-        }
+        ]);
         node.start();
     }
     let mut watchers = Vec::new();

@@ -220,15 +220,14 @@ fn newer_snapshot(data: &mut [u8]) {
 #[test]
 fn newer_formats_are_refused_and_left_alone() {
     let check = |file: fn(&Path) -> PathBuf, change: fn(&mut Vec<u8>), cause: &str| {
-        let (_dir, node) = node_of(&set(CURRENT), &[]);
+        let (_dir, mut node) = node_of(&set(CURRENT), &[]);
         let file = file(&node.data_dir);
         let mut data = fs::read(&file).unwrap();
         change(&mut data);
         fs::write(&file, &data).unwrap();
-        let log = File::create(node.data_dir.with_extension("log")).unwrap();
-        let ended = crate::support::running::Running::spawn(node.command().stderr(log)).ended();
-        let log = node.log();
-        assert_eq!(ended.and_then(|status| status.code()), Some(1), "{log}");
+        node.launch();
+        let (code, log) = (node.exit_code(), node.log());
+        assert_eq!(code, Some(1), "{log}");
         assert!(log.contains(cause) && !log.contains("panicked"), "{log}");
         assert!(
             fs::read(&file).unwrap() == data,

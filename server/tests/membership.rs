@@ -1,6 +1,6 @@
 //! Nodes that join groups and leave them, as processes.
 
-use crate::support::{Cluster, PATIENCE, Process, all, bootstrap, free_ports, group_status, put};
+use crate::support::{Cluster, PATIENCE, Process, all, bootstrap, group_status, put};
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::admin::group_status::Role as Shown;
 use multiraft_proto::admin::{
@@ -10,6 +10,7 @@ use multiraft_proto::admin::{
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{GroupConfig, JoinRequest, LeaveRequest, MemberConfig};
+use multiraft_tests_harness::free_ports;
 use tonic::{Code, Status};
 
 const GROUP: u32 = 1;

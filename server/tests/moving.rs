@@ -3,10 +3,10 @@
 
 use std::process::{Command, Stdio};
 
+use multiraft_tests_harness::{Running, Signal, free_ports};
+
 use crate::support::cli::{done, refused};
 use crate::support::load::put_soon;
-use crate::support::ports::free_ports;
-use crate::support::running::Running;
 use crate::support::{Cluster, all, wait};
 
 /// The group that a node means if none is named: an etcd for whoever knows no groups.
@@ -42,9 +42,7 @@ async fn a_group_follows_also_without_a_reader_and_without_all_its_nodes() {
         })
         .await;
     }
-    let id = import.0.id().to_string();
-    let stopped = Command::new("kill").args(["-INT", &id]).status();
-    assert!(stopped.unwrap().success());
+    import.signal(Signal::INT);
     assert_eq!(import.ended().unwrap().code(), Some(1), "nobody was told");
     let told = std::io::read_to_string(stderr).unwrap();
     let missing = format!("connect to 127.0.0.1:{nobody}");

@@ -5,12 +5,13 @@ mod streams;
 
 use crate::support::cli::{add, bootstrap, done, make_leader, member, refused, until};
 use crate::support::pages::http;
-use crate::support::{Cluster, Process, free_ports};
+use crate::support::{Cluster, Process};
 use multiraft_proto::admin::NameGroupRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::etcdserverpb::cluster_client::ClusterClient;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{MemberListRequest, RangeRequest};
+use multiraft_tests_harness::free_ports;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 

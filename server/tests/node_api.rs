@@ -2,7 +2,6 @@
 
 use crate::support::lines::Lines;
 use crate::support::process::program;
-use crate::support::running::Running;
 use crate::support::watching::next;
 use crate::support::{Cluster, all, bootstrap, group_status, put};
 use multiraft_proto::admin::admin_client::AdminClient;
@@ -15,6 +14,7 @@ use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{
     BootstrapRequest, GroupConfig, JoinRequest, LeaveRequest, MemberConfig, WatchRequest,
 };
+use multiraft_tests_harness::Running;
 use tonic::Code;
 
 fn member(node_id: u32, host: &str, port: i32, role: Role) -> MemberConfig {

@@ -16,8 +16,9 @@ mod api_e2537ba;
 
 use std::process::Command;
 
+use multiraft_tests_harness::free_base;
+
 use crate::support::judge::{build_go, output, source};
-use crate::support::ports::free_base;
 
 fn passes(name: &str) {
     passes_with(name, &[]);

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use crate::support::cli::{done, make_leader, refused, until};
 use crate::support::{Cluster, PATIENCE, Process, group_status, put, wait};
 use multiraft_proto::node::{WatchRequest, node_client::NodeClient};
+use multiraft_tests_harness::Signal;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };
@@ -60,7 +61,7 @@ async fn reload(node: &Process, settings: &str, outcome: &str) {
     let count = || node.log().matches(outcome).count();
     let before = count();
     std::fs::write(node.data_dir.with_extension("toml"), settings).unwrap();
-    node.signal("-HUP");
+    node.signal(Signal::HUP);
     until(outcome, || (count() > before, node.log())).await;
 }
 
@@ -215,7 +216,7 @@ async fn a_write_that_waits_for_a_frozen_peer_is_traced_as_such() {
     // The wait for the peer must exceed the earlier stages, however long they took.
     tokio::time::sleep(began.elapsed() + Duration::from_secs(2)).await;
     assert!(!written.is_finished(), "the write needs both nodes");
-    cluster.nodes[1].signal("-CONT");
+    cluster.nodes[1].resume();
     written.await.unwrap().unwrap();
     let mut stages = Vec::new();
     let whole = loop {

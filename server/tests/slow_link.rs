@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use crate::support::cli::{bootstrap, done, make_leader, multiraft_within};
 use crate::support::load::LOOK;
-use crate::support::proxy::Proxy;
 use crate::support::watching::Watcher;
 use crate::support::{Cluster, Process, group_status, to_group};
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
@@ -75,17 +74,12 @@ async fn a_snapshot_over_a_slow_link_that_breaks_twice_arrives_once() {
     let mib = setting("MULTIRAFT_TEST_SNAPSHOT_MIB", 64);
     let rate = setting("MULTIRAFT_TEST_LINK_MB", 20) * 1_000_000;
     let mut cluster = Cluster::start(3);
-    let proxy = Proxy::start(cluster.nodes[2].raft_port, rate).await;
+    let proxy = cluster.nodes[2].advertise_proxy(Some(rate)).await;
     // Snapshots are made when the test says so.
     let never = ["--snapshot-byte-threshold=1TiB".to_owned()];
     for node in &mut cluster.nodes {
         node.kill();
         node.arguments.extend(never.clone());
-        if node.id == 3 {
-            let advertised = format!("--raft-advertise=127.0.0.1:{}", proxy.port);
-            node.arguments.push(advertised);
-            node.advertised_port = proxy.port;
-        }
         node.start();
         node.channel().await;
     }
@@ -117,7 +111,7 @@ async fn a_snapshot_over_a_slow_link_that_breaks_twice_arrives_once() {
             tokio::time::sleep(LOOK).await;
         }
         if !add.is_finished() {
-            proxy.cut();
+            proxy.break_busiest();
         }
     }
     let (is_done, text) = add.await.unwrap();

@@ -13,6 +13,7 @@ use multiraft_proto::etcdserverpb::cluster_client::ClusterClient;
 use multiraft_proto::node::WatchRequest;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_server::etcd::certificate::TENANT_URI;
+use multiraft_tests_harness::{Running, free_ports};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -23,8 +24,7 @@ use tonic::{Code, Request, Status};
 use crate::support::certificates::Authority;
 use crate::support::judge::build_go;
 use crate::support::process::program;
-use crate::support::running::Running;
-use crate::support::{PATIENCE, Process, free_ports, wait};
+use crate::support::{PATIENCE, Process, wait};
 
 /// A node with TLS, and a client of it.
 struct Secure {

@@ -2,6 +2,7 @@
 
 use std::process::{Command, Stdio};
 
+use multiraft_tests_harness::{Running, free_ports};
 use serde_json::{Value, json};
 
 use super::imports::LEGACY;
@@ -9,8 +10,7 @@ use super::text;
 use crate::support::cli::{member, multiraft, until};
 use crate::support::lines::Lines;
 use crate::support::load::put_soon;
-use crate::support::running::Running;
-use crate::support::{Cluster, Process, free_ports};
+use crate::support::{Cluster, Process};
 
 const ALIASES: &str = "bootstrap join leave transfer add promote demote remove snapshot compact drain decommission \
     recover-quorum export import watch status put get del range";

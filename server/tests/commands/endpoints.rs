@@ -7,13 +7,14 @@ use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use multiraft_server::etcd::BackendError;
+use multiraft_tests_harness::free_ports;
 use tokio::net::TcpListener;
 use tonic::Status;
 use tonic::body::Body;
 
 use crate::support::cli::{bootstrap, done, multiraft, multiraft_within, refused, until};
 use crate::support::load::put_soon;
-use crate::support::{Cluster, Process, all, free_ports};
+use crate::support::{Cluster, Process, all};
 
 fn address(node: &Process) -> String {
     format!("127.0.0.1:{}", node.api_port)

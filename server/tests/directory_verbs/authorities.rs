@@ -5,6 +5,7 @@ use std::process::Stdio;
 
 use multiraft_server_service::access::certificate::tenant_uri;
 use multiraft_server_service::access::tenant_authority::NAME;
+use multiraft_tests_harness::Running;
 use pkcs8::der::Encode;
 use pkcs8::der::asn1::OctetStringRef;
 use pkcs8::{AlgorithmIdentifierRef, PrivateKeyInfoRef};
@@ -17,7 +18,6 @@ use serde_json::Value;
 use super::seats::{all_ready, blank_seats, start_waiting};
 use super::{Shell, api};
 use crate::support::lines::Lines;
-use crate::support::running::Running;
 
 const EC_PUBLIC_KEY: &str = "1.2.840.10045.2.1";
 const OPERATOR: &str = "multiraft-operator";

@@ -5,12 +5,12 @@ use std::process::Stdio;
 
 use multiraft_server_backup::time::Time;
 use multiraft_server_cluster::directory_group;
+use multiraft_tests_harness::{Running, Signal};
 
 use super::backup::with_bucket;
 use super::{Shell, api};
 use crate::support::Process;
 use crate::support::pages::until_page;
-use crate::support::running::Running;
 
 const MANUAL: &str = include_str!("../../../docs/operations/continuous-backup.md");
 
@@ -56,7 +56,7 @@ async fn nodes_that_stop_together_upload_their_last_writes() {
         shell.done(&format!("kv put --group {name} key value"));
     }
     for node in &nodes {
-        node.signal("-TERM");
+        node.signal(Signal::TERM);
     }
     for node in &mut nodes {
         assert_eq!(node.exit_code(), Some(0));
@@ -182,7 +182,7 @@ async fn a_leader_without_its_peers_confirms_nothing() {
     nodes[1..].iter_mut().for_each(Process::kill);
     let frozen = Time::now();
     // A stop makes a last round and a last heartbeat.
-    nodes[0].signal("-CONT");
+    nodes[0].resume();
     assert_eq!(nodes[0].stop(), Some(0));
     let complete = shell.json("backup verify orders")["completeUntil"].clone();
     assert!(

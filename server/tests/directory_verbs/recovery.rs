@@ -1,10 +1,11 @@
 //! Restores, and groups that have lost their quorum.
 
+use multiraft_tests_harness::free_ports;
 use serde_json::{Value, json};
 
 use super::{Shell, api};
 use crate::support::cli::until;
-use crate::support::{Cluster, free_ports, wait};
+use crate::support::{Cluster, wait};
 
 impl Shell<'_> {
     pub(super) async fn awaits(&self, line: &str, words: &str) {

@@ -91,7 +91,7 @@ async fn check_rollback(later: &str, away: Option<fn(&std::path::Path)>) {
         node.freeze();
         fs::rename(path("bucket"), path("substitute")).unwrap();
         fs::rename(path("away"), path("bucket")).unwrap();
-        node.signal("-CONT");
+        node.resume();
     }
     shell.put_each("orders", "z");
     shell.awaits("backup list orders", "timeline 1").await;

@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::process::Stdio;
 
+use multiraft_tests_harness::Running;
+
 use super::Shell;
 use crate::support::Process;
 use crate::support::cli::until;
 use crate::support::lines::Lines;
 use crate::support::pages::{page, until_page};
-use crate::support::running::Running;
 
 /// Seats with one pair of certificates, which have not started, and an operator's shell at the first.
 pub(super) fn blank_seats(dir: &Path, count: u32) -> (Vec<Process>, Shell<'_>) {

@@ -4,10 +4,11 @@ use std::fs::File;
 use std::io;
 use std::process::Stdio;
 
+use multiraft_tests_harness::Running;
+
 use super::Shell;
 use super::backup::with_bucket;
 use crate::support::lines::Lines;
-use crate::support::running::Running;
 
 /// Begins a replacement of `orders` from standard input, and returns when the command waits for node 1.
 async fn stall(shell: &Shell<'_>) -> (Running, Lines) {

@@ -76,12 +76,12 @@ async fn time_without_a_quorum_does_not_count() {
     let mut served = granted.elapsed();
     sleep(Duration::from_secs(u64::from(TTL) + 1)).await;
     let thawed = Instant::now();
-    cluster.nodes[1].signal("-CONT");
+    cluster.nodes[1].resume();
     let left = ttl(&cluster.nodes[0]).await;
     served += thawed.elapsed();
     let least = i64::from(TTL) - 2 - i64::try_from(served.as_secs()).unwrap();
     assert!(left >= least, "{left} s are left after {served:?}");
-    cluster.nodes[2].signal("-CONT");
+    cluster.nodes[2].resume();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,6 +8,7 @@ use clap::{CommandFactory, Parser};
 use multiraft_server::cli::{Cli, Command as Verb, ConfigCommand};
 use multiraft_server::config::Config;
 use multiraft_server::etcd::auto_compaction::Retention;
+use multiraft_tests_harness::Signal;
 
 use crate::support::Cluster;
 use crate::support::cli::{done, multiraft_within};
@@ -264,7 +265,7 @@ async fn a_node_and_its_clients_take_etcds_spellings() {
     assert_eq!(found, (true, "key\tvalue\n".to_owned()));
 
     std::fs::write(&file[9..], "max-calls = 'many'").unwrap();
-    node.signal("-HUP");
+    node.signal(Signal::HUP);
     let log = || (node.log().contains("stay as they were"), node.log());
     super::until("an error is logged", log).await;
     assert!(!node.log().contains("ready node="), "{}", node.log());

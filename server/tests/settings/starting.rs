@@ -33,9 +33,7 @@ async fn a_restarted_node_is_ready_when_its_groups_have_caught_up() {
         "{response}"
     );
 
-    cluster.nodes[..2]
-        .iter()
-        .for_each(|node| node.signal("-CONT"));
+    cluster.nodes[..2].iter().for_each(Process::resume);
     until_page(three, "/readyz", " 200 ").await;
     assert!(group_status(three, 1).await.unwrap().applied_index >= commit);
 }

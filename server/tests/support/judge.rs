@@ -11,9 +11,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use multiraft_proto::admin::group_status::Role;
+use multiraft_tests_harness::Running;
 
 use super::lines::Lines;
-use super::running::Running;
 use super::{Cluster, group_status, wait};
 
 /// What a judge prints when it is to see the group's leader die. A line on its standard input says that it has died.

@@ -1,6 +1,6 @@
 //! Real nodes in processes of their own, and clients that talk to them as anybody would.
 //!
-//! The helpers differ in what they wait for:
+//! The launcher, the ports and the link proxy come from `tests/harness`. The functions here differ in what they wait for:
 //!
 //! | Function | Returns when |
 //! |---|---|
@@ -27,10 +27,7 @@ pub mod lines;
 pub mod load;
 pub mod locks;
 pub mod pages;
-pub mod ports;
 pub mod process;
-pub mod proxy;
-pub mod running;
 pub mod wait;
 pub mod watching;
 
@@ -46,7 +43,6 @@ use multiraft_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest};
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{BootstrapRequest, GroupConfig, MemberConfig};
-pub use ports::free_ports;
 pub use process::Process;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};

@@ -8,13 +8,8 @@ use super::{PATIENCE, Process, wait};
 
 /// The whole response with its status line, or why there is none.
 pub fn page(node: &Process, path: &str) -> String {
-    let mut response = String::new();
-    let asked = TcpStream::connect(("127.0.0.1", node.metrics_port)).and_then(|mut stream| {
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes())?;
-        stream.read_to_string(&mut response)
-    });
-    asked.map_or_else(|error| error.to_string(), |_| response)
+    let address = ([127, 0, 0, 1], node.metrics_port).into();
+    multiraft_tests_harness::page(address, path, PATIENCE).unwrap_or_else(|error| error.to_string())
 }
 
 /// The response of `/readyz`, as an error unless the node is ready.

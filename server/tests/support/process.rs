@@ -1,14 +1,14 @@
-//! The launcher of one node.
+//! One node of a test: its ports and its command line. Each step panics if the launcher cannot do it.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use multiraft_tests_harness::{self as harness, Proxy, Signal, free_ports};
 use tonic::transport::Channel;
 
 use super::pages::page;
-use super::running::Running;
-use super::{free_ports, wait};
+use super::wait;
 
 /// The lines of each run's log that a failed test prints.
 const PRINTED_LINES: usize = 60;
@@ -34,8 +34,7 @@ pub struct Process {
     pub arguments: Vec<String>,
     /// For tests of sizes.
     pub has_default_segments: bool,
-    child: Option<Running>,
-    earlier_logs: Vec<String>,
+    launcher: harness::Process,
 }
 
 impl Process {
@@ -53,13 +52,23 @@ impl Process {
             api_port: ports[0],
             raft_port: ports[1],
             metrics_port: ports[2],
+            launcher: harness::Process::new(data_dir.with_extension("log")),
             data_dir,
             advertised_port: ports[1],
             arguments,
             has_default_segments: false,
-            child: None,
-            earlier_logs: Vec::new(),
         }
+    }
+
+    /// Puts a proxy in front of its Raft port, which it advertises from its next start on.
+    pub async fn advertise_proxy(&mut self, bytes_per_second: Option<u64>) -> Proxy {
+        let proxy = Proxy::start(self.raft_port, bytes_per_second)
+            .await
+            .unwrap();
+        self.advertised_port = proxy.port;
+        let flag = format!("--raft-advertise=127.0.0.1:{}", proxy.port);
+        self.arguments.push(flag);
+        proxy
     }
 
     /// Starts the node, and waits until `/readyz` responds or the process has ended.
@@ -77,16 +86,15 @@ impl Process {
 
     /// Runs another command as this node, without waiting.
     pub fn launch_with(&mut self, command: &mut Command) {
-        self.keep_log();
-        let log = File::create(self.log_file()).unwrap();
-        self.child = Some(Running::spawn(command.stderr(log)));
+        self.launcher.kill();
+        self.launcher.start(command).unwrap();
     }
 
-    fn until_up(&mut self) {
+    fn until_up(&self) {
         wait::until_blocking(&format!("node {} starts", self.id), || {
-            let exit = self.child.as_mut().unwrap().0.try_wait().unwrap();
+            let has_exited = self.launcher.has_exited();
             let response = page(self, "/readyz");
-            wait::require(exit.is_some() || response.starts_with("HTTP/"), response)
+            wait::require(has_exited || response.starts_with("HTTP/"), response)
         });
     }
 
@@ -134,7 +142,8 @@ impl Process {
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().unwrap().0.id()
+        let pid = self.launcher.pid().expect("the node is up");
+        pid.as_raw_nonzero().get().unsigned_abs()
     }
 
     /// Starts it anew with these arguments.
@@ -146,17 +155,18 @@ impl Process {
 
     /// SIGKILL: nothing is flushed, nothing is said.
     pub fn kill(&mut self) {
-        drop(self.child.take().unwrap());
+        assert!(self.launcher.kill(), "node {} is down", self.id);
     }
 
     /// SIGSTOP: it accepts connections, and answers nothing.
     pub fn freeze(&self) {
-        self.signal("-STOP");
-        // All threads run on until the one that takes the signal is scheduled.
-        wait::until_blocking("the node stops", || {
-            let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid())).unwrap();
-            wait::require(stat.to_lowercase().contains(") t "), stat)
-        });
+        let was_up = self.launcher.freeze().unwrap();
+        assert!(was_up, "node {} is not up", self.id);
+    }
+
+    /// SIGCONT, after [`Self::freeze`].
+    pub fn resume(&self) {
+        assert!(self.launcher.resume(), "node {} is not frozen", self.id);
     }
 
     /// The most memory that it has had since its start.
@@ -176,21 +186,19 @@ impl Process {
         self.until_up();
     }
 
-    pub fn signal(&self, signal: &str) {
-        let id = self.pid().to_string();
-        let sent = Command::new("kill").args([signal, &id]).status();
-        assert!(sent.unwrap().success());
+    pub fn signal(&self, signal: Signal) {
+        assert!(self.launcher.signal(signal), "node {} is not up", self.id);
     }
 
     /// SIGTERM, and what its exit code was.
     pub fn stop(&mut self) -> Option<i32> {
-        self.signal("-TERM");
+        self.signal(Signal::TERM);
         self.exit_code()
     }
 
     /// Waits for the end of a node that was told to stop.
     pub fn exit_code(&mut self) -> Option<i32> {
-        let child = self.child.take().unwrap();
+        let child = self.launcher.take().unwrap();
         child.ended().expect("the node stops").code()
     }
 
@@ -203,16 +211,7 @@ impl Process {
 
     /// What it has written to standard error since its start.
     pub fn log(&self) -> String {
-        fs::read_to_string(self.log_file()).unwrap()
-    }
-
-    fn log_file(&self) -> PathBuf {
-        self.data_dir.with_extension("log")
-    }
-
-    fn keep_log(&mut self) {
-        self.earlier_logs
-            .extend(fs::read_to_string(self.log_file()));
+        self.launcher.logs().unwrap().pop().unwrap()
     }
 }
 
@@ -221,8 +220,7 @@ impl Drop for Process {
         if !std::thread::panicking() {
             return;
         }
-        self.keep_log();
-        for (run, log) in (1..).zip(&self.earlier_logs) {
+        for (run, log) in (1..).zip(self.launcher.logs().unwrap_or_default()) {
             let lines: Vec<_> = log.lines().collect();
             let end = lines[lines.len().saturating_sub(PRINTED_LINES)..].join("\n");
             eprintln!("--- node {}, run {run}\n{end}", self.id);

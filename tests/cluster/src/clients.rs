@@ -1,6 +1,5 @@
 //! Clients that put, get and delete a few keys through every node, and write down what they were told.
 
-use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,20 +12,15 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
 
+use super::call::{AFTER_REFUSAL, Failure, attempt, draw_deadline, to_group};
 use super::history::{Answer, Ask, FOREIGN, Record, Register, Serial};
 use super::{Cluster, Plan};
 
-/// How long a client waits for an answer, one of these.
-pub const DEADLINES_MS: [u64; 4] = [300, 1_000, 3_000, 8_000];
 /// Between two operations of a client.
 const PAUSE_MS: std::ops::Range<u64> = 5..45;
-/// Before the next operation of a client that was refused.
-pub const AFTER_REFUSAL: Duration = Duration::from_millis(100);
-/// Beyond a deadline that the client's own library keeps.
-pub const GRACE: Duration = Duration::from_millis(500);
 
 /// All that clients of a history share.
 pub struct Clients {
@@ -81,8 +75,7 @@ impl Clients {
                 _ => Ask::Delete,
             };
             let node = rng.random_range(plan.nodes());
-            let deadline = DEADLINES_MS[rng.random_range(0..DEADLINES_MS.len())];
-            let deadline = Duration::from_millis(deadline);
+            let deadline = draw_deadline(&mut rng);
             let answer = self.ask(cluster, (client, node), register, ask, deadline);
             if let Answer::Refused(_) = answer.await {
                 tokio::time::sleep(AFTER_REFUSAL).await;
@@ -103,14 +96,11 @@ impl Clients {
         let channel = cluster.node(node).channel.clone();
         let start = self.began.elapsed();
         let asking = send(channel, register, ask, deadline);
-        let (answer, revision) = match tokio::time::timeout(deadline + GRACE, asking).await {
-            Ok(Ok((found, revision))) => (Answer::Found(found), revision),
-            Ok(Err(status)) => (failed(&status), 0),
-            Err(_) => (Answer::Unknown("no answer".to_owned()), 0),
-        };
-        let answer = match answer {
-            Answer::Unknown(why) if ask == Ask::Get => Answer::Refused(why), // nothing can come of it
-            answer => answer,
+        let (answer, revision) = match attempt(deadline, asking).await {
+            Ok((found, revision)) => (Answer::Found(found), revision),
+            Err(Failure::Unknown(why)) if ask != Ask::Get => (Answer::Unknown(why), 0),
+            // A read has no effect, whatever its failure.
+            Err(Failure::Refused(why) | Failure::Unknown(why)) => (Answer::Refused(why), 0),
         };
         let end = self.began.elapsed();
         self.records.lock().push(Record {
@@ -150,21 +140,6 @@ impl Clients {
         });
         readers.collect::<JoinSet<()>>().join_all().await;
     }
-}
-
-/// A request to a group that is given up after the deadline.
-pub fn to_group<T>(group: u32, deadline: Duration, message: T) -> Request<T> {
-    let mut request = to_group_for_ever(group, message);
-    request.set_timeout(deadline);
-    request
-}
-
-/// The same without a deadline, for streams.
-pub fn to_group_for_ever<T>(group: u32, message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    let group = group.to_string().parse().expect("digits are ASCII");
-    request.metadata_mut().insert("multiraft-group", group);
-    request
 }
 
 async fn send(
@@ -224,44 +199,4 @@ pub fn serial(there: Option<&KeyValue>) -> Serial {
     serial
         .and_then(|text| text.trim_end().parse().ok())
         .unwrap_or(FOREIGN)
-}
-
-/// What an error says of a write.
-fn failed(status: &Status) -> Answer {
-    let text = format!("{:?}: {}", status.code(), status.message());
-    if is_refusal(status) {
-        Answer::Refused(text)
-    } else {
-        Answer::Unknown(text)
-    }
-}
-
-/// Whether an error promises that the request never happens. If it does all the same, the judges see a value that nobody
-/// wrote.
-pub fn is_refusal(status: &Status) -> bool {
-    match status.code() {
-        Code::ResourceExhausted
-        | Code::NotFound
-        | Code::FailedPrecondition
-        | Code::InvalidArgument
-        | Code::OutOfRange => true,
-        Code::Unavailable => {
-            let text = status.message();
-            text == "etcdserver: no leader" || text.contains("not accepted") || was_not_sent(status)
-        }
-        _ => false,
-    }
-}
-
-/// No process listened.
-fn was_not_sent(status: &Status) -> bool {
-    let mut source = status.source();
-    while let Some(error) = source {
-        let io = error.downcast_ref::<std::io::Error>();
-        if io.is_some_and(|io| io.kind() == std::io::ErrorKind::ConnectionRefused) {
-            return true;
-        }
-        source = error.source();
-    }
-    false
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
-use super::process::Node;
+use super::node::Node;
 
 /// The library's masks for the kinds of calls.
 pub const READS: u8 = 1;
@@ -67,9 +67,9 @@ pub fn environment(node: &Node) -> [(&'static str, OsString); 2] {
 }
 
 fn switch(node: &Node) -> PathBuf {
-    node.log.with_extension("fault")
+    node.process.log_file().with_extension("fault")
 }
 
 fn mark(node: &Node) -> PathBuf {
-    node.log.with_extension("hit")
+    node.process.log_file().with_extension("hit")
 }

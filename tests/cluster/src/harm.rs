@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use multiraft_tests_harness::Direction;
+
 use super::files::{self, FileFault};
-use super::network::Direction;
-use super::process::Node;
+use super::node::Node;
 use super::{Cluster, Problem};
 
 /// A limit of open files that every node has reached.
@@ -58,8 +59,8 @@ impl Harm {
             Self::Refuse(ref links) => cluster.network.refuse(links),
             Self::Throttle(ref links, rate) => cluster.network.limit(links, Some(rate)),
             Self::Delay(ref links, delay) => cluster.network.delay(links, delay),
-            Self::Pause(node) => return Ok(cluster.node(node).pause()),
-            Self::Kill(node) => return Ok(cluster.node(node).kill()),
+            Self::Pause(node) => return Ok(cluster.node(node).process.pause()),
+            Self::Kill(node) => return Ok(cluster.node(node).process.kill()),
             Self::FullDisk(node) => cluster.disks[&node].fill()?,
             Self::Files(node, fault) => fault.begin(cluster.node(node))?,
             Self::Shrink(node, bytes) => cluster.disks[&node].occupy(bytes)?,
@@ -74,7 +75,7 @@ impl Harm {
             Self::Refuse(ref links) => cluster.network.admit(links),
             Self::Throttle(ref links, _) => cluster.network.limit(links, None),
             Self::Delay(ref links, _) => cluster.network.delay(links, Duration::ZERO),
-            Self::Pause(node) => cluster.node(node).resume(),
+            Self::Pause(node) => _ = cluster.node(node).process.resume(),
             Self::Kill(node) => cluster.node(node).start()?,
             Self::FullDisk(node) | Self::Shrink(node, _) => cluster.disks[&node].free()?,
             Self::Files(node, _) => files::mend(cluster.node(node))?,
@@ -99,6 +100,7 @@ impl Cluster {
 fn limit_files(node: &Node, files: Option<u64>) -> Result<(), Problem> {
     use rustix::process::{Resource, getrlimit, prlimit};
     let pid = node
+        .process
         .pid()
         .ok_or_else(|| Problem("the node does not run".to_owned()))?;
     let mut limit = getrlimit(Resource::Nofile);
@@ -111,6 +113,6 @@ fn limit_files(node: &Node, files: Option<u64>) -> Result<(), Problem> {
 fn limit_files(node: &Node, _: Option<u64>) -> Result<(), Problem> {
     Err(Problem(format!(
         "only Linux can limit process {:?}",
-        node.pid()
+        node.process.pid()
     )))
 }

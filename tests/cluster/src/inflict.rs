@@ -11,17 +11,17 @@ use multiraft_proto::admin::{
 };
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{GroupConfig, JoinRequest, LeaveRequest};
+use multiraft_tests_harness::{Direction, Stopped, machine_of};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 
+use super::call::within;
 use super::faults::{Fault, Planned};
 use super::harm::Harm;
-use super::network::Direction;
-use super::process::{Stopped, machine_of};
 use super::{Cluster, Problem};
 
 /// How long an operator's call may take.
@@ -146,11 +146,11 @@ impl Inflicted {
         }
         let mut newest = (0, 0);
         for node in self.cluster.nodes.values() {
-            let mut request = Request::new(StatusRequest {
+            let request = StatusRequest {
                 group_ids: vec![group],
                 ..StatusRequest::default()
-            });
-            request.set_timeout(CALL);
+            };
+            let request = within(CALL, request);
             let mut client = AdminClient::new(node.channel.clone());
             let asking = tokio::time::timeout(Duration::from_millis(300), client.status(request));
             if let Ok(Ok(status)) = asking.await {
@@ -235,7 +235,7 @@ impl Inflicted {
         let node = self.any_node();
         let cluster = Arc::clone(&self.cluster);
         cluster.note(format!("node {node} is told to stop"));
-        match cluster.node(node).stop(STOP).await {
+        match cluster.node(node).process.stop(STOP).await {
             Stopped::Ended(status) if status.success() => {
                 cluster.note(format!("node {node} has stopped"));
                 cluster.fire(self.fault);
@@ -399,11 +399,4 @@ impl Patience {
     fn is_over(&mut self, healed: &watch::Receiver<bool>) -> bool {
         *healed.borrow() && self.0.get_or_insert_with(Instant::now).elapsed() > RETURN
     }
-}
-
-/// A request that is given up after so long.
-fn within<T>(deadline: Duration, message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.set_timeout(deadline);
-    request
 }

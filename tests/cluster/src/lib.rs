@@ -24,6 +24,7 @@
 //! check never had input.
 #![forbid(unsafe_code)]
 
+mod call;
 #[doc(hidden)]
 pub mod campaign;
 mod cgroup;
@@ -40,8 +41,7 @@ mod history;
 mod inflict;
 mod judge;
 mod mixed;
-mod network;
-mod process;
+mod node;
 mod recovery;
 mod run;
 mod watch;
@@ -53,6 +53,7 @@ use std::time::Duration;
 
 use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role;
+use multiraft_tests_harness::Network;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -67,8 +68,7 @@ pub use mixed::Check;
 pub use run::{Outcome, Settings, run};
 
 use disk::SmallDisk;
-use network::Network;
-use process::Node;
+use node::{Node, raft_address};
 
 /// A running cluster, and what has happened to it.
 struct Cluster {
@@ -118,14 +118,18 @@ impl Cluster {
         self.nodes.values().try_for_each(Node::start)
     }
 
+    fn kill_nodes(&self) {
+        for node in self.nodes.values() {
+            node.process.kill();
+        }
+    }
+
     /// The network, the disks, and nodes that do not run yet.
     async fn prepare(plan: Plan, program: &Path, dir: &Path) -> Result<Self, Problem> {
         static CLUSTERS: AtomicU32 = AtomicU32::new(0);
         let cluster = CLUSTERS.fetch_add(1, Ordering::Relaxed);
-        let host = |node| process::host(cluster, node);
-        let raft = plan
-            .nodes()
-            .map(|node| (node, process::raft_address(host(node))));
+        let host = |node| multiraft_tests_harness::host(cluster, node);
+        let raft = plan.nodes().map(|node| (node, raft_address(host(node))));
         let (network, all_advertised) = Network::start(&raft.collect()).await?;
         let mut nodes = BTreeMap::new();
         for (&id, &advertised) in &all_advertised {

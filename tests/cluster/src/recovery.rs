@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::clients::to_group;
+use super::call::to_group;
 use super::{Cluster, Problem};
 
 /// How long one try may take.
@@ -23,12 +23,12 @@ impl Cluster {
     /// starts it again. Anything else is a problem.
     pub fn restart_ended(&self) -> Result<(), Problem> {
         for node in self.nodes.values() {
-            let Some(status) = node.take_end() else {
+            let Some(status) = node.process.take_exit() else {
                 continue;
             };
             self.note(format!("node {} ended by itself: {status}", node.id));
             if status.code().is_none() || !self.disks.contains_key(&node.id) {
-                let (id, log) = (node.id, node.log.display());
+                let (id, log) = (node.id, node.process.log_file().display());
                 return Err(Problem(format!(
                     "node {id} ended by itself: {status}; see {log}"
                 )));
@@ -42,8 +42,8 @@ impl Cluster {
     pub async fn first_exit(&self) -> Problem {
         loop {
             for node in self.nodes.values() {
-                if let Some(status) = node.take_end() {
-                    let log = std::fs::read_to_string(&node.log).unwrap_or_default();
+                if let Some(status) = node.process.take_exit() {
+                    let log = std::fs::read_to_string(node.process.log_file()).unwrap_or_default();
                     let last = log.lines().last().unwrap_or_default();
                     return Problem(format!(
                         "node {} ended by itself, {status}: {last}",

@@ -13,6 +13,7 @@ use multiraft_proto::etcdserverpb::request_op::Request;
 use multiraft_proto::etcdserverpb::{
     CompactionRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
 };
+use multiraft_tests_harness::machine_of;
 use tonic::{Code, Status};
 
 use super::clients::{Client, LONG_BYTES, range, reply};
@@ -20,7 +21,6 @@ use super::operations::done_if;
 use super::{Campaign, NODES};
 use crate::Problem;
 use crate::directory::{persist, require};
-use crate::process::machine_of;
 
 pub const CANARY: &str = "canary";
 /// The key of the probes' puts.

@@ -392,7 +392,7 @@ impl Disaster {
             self.bucket.mood.lock().denies_uploads = true;
             sleep(OUTAGE).await;
         }
-        site.cluster.nodes.values().for_each(|node| _ = node.kill());
+        site.cluster.kill_nodes();
         writers.shutdown().await;
         self.note("the cluster is lost");
         Ok((ways, outage))

@@ -44,7 +44,7 @@ impl Campaign {
         let members = || async { machines(&self.cluster.group_records().await?, group) };
         let members = persist("the record", patience, members).await?;
         let member = self.cluster.node(self.cluster.choose(members.into_iter()));
-        member.kill();
+        member.process.kill();
         self.restart_and_wait(member).await?;
 
         self.shrink(batches).await?;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use multiraft_tests_harness::page;
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
@@ -21,17 +21,13 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 impl Campaign {
     /// The body of a page of the metrics port. A response other than 200 is an error.
     pub async fn page(&self, node: u32, path: &str) -> Result<String, Status> {
-        let mut response = String::new();
-        let get = async {
-            let mut stream =
-                TcpStream::connect((self.cluster.node(node).host, METRICS_PORT)).await?;
-            stream
-                .write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())
-                .await?;
-            stream.read_to_string(&mut response).await
+        let address = (self.cluster.node(node).host, METRICS_PORT).into();
+        let owned_path = path.to_owned();
+        let get = spawn_blocking(move || page(address, &owned_path, TIMEOUT));
+        let response = match timeout(TIMEOUT, get).await {
+            Ok(Ok(Ok(response))) if !response.is_empty() => response,
+            outcome => return Err(Status::unavailable(format!("{:?}", (node, path, outcome)))),
         };
-        let outcome = timeout(TIMEOUT, get).await;
-        require(matches!(outcome, Ok(Ok(1..))), &(node, path, &outcome))?;
         let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
         if head.split(' ').nth(1) == Some("200") {
             Ok(body.to_owned())

@@ -5,6 +5,7 @@ use std::time::Duration;
 use multiraft_proto::admin::MakeSnapshotRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::cluster::UpdateGroupRequest;
+use multiraft_tests_harness::entrance;
 use rand::Rng;
 use rand::seq::IteratorRandom;
 use tokio::task::JoinSet;
@@ -18,7 +19,6 @@ use super::{Campaign, NODES};
 use crate::directory::{persist, persist_with, require};
 use crate::files::{self, Effect, FileFault, READS, WRITES};
 use crate::harm::Harm;
-use crate::network::entrance;
 use crate::{Cluster, Problem};
 
 /// The delay of a slow file. One call stays below the election timeout, and two exceed it.

@@ -5,8 +5,9 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
+use multiraft_tests_harness::machine_of;
+
 use crate::history::Serial;
-use crate::process::machine_of;
 
 /// A violation shows no more events of a watch. The whole history shows all.
 const SHOWN_EVENTS: usize = 12;

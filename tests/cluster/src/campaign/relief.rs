@@ -10,7 +10,7 @@ use super::clients::Client;
 use super::{Campaign, NODES, setup};
 use crate::Problem;
 use crate::directory::{persist, require};
-use crate::process::{Node, raft_address};
+use crate::node::{Node, raft_address};
 
 /// The tenant that the operator deletes.
 const SPARE: &str = "spare";

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use multiraft_proto::cluster::GroupRecord;
+use multiraft_tests_harness::machine_of;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
@@ -15,7 +16,6 @@ use super::round::Round;
 use super::{Campaign, NODES, RETRY};
 use crate::Problem;
 use crate::directory::{persist, require};
-use crate::process::machine_of;
 
 pub const ALL_IS_WELL: &str = "All is well";
 /// The interval between two probes of a tenant through a node. Some faults take effect late.

@@ -3,9 +3,10 @@
 use std::ffi::OsString;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use multiraft_tests_harness::Running;
 use tonic::Status;
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
@@ -14,7 +15,7 @@ use super::fault::Fault;
 use super::pages::METRICS_PORT;
 use super::round::Round;
 use super::{Campaign, NODES, Options};
-use crate::process::Node;
+use crate::node::Node;
 use crate::{Cluster, Plan, Problem, files};
 
 const CA: &str = "certs/ca.pem";
@@ -44,17 +45,6 @@ pub struct Program {
     pub dir: PathBuf,
     /// Additions to the environment of its commands and nodes.
     pub environment: Vec<(&'static str, OsString)>,
-}
-
-/// A command that ends with its caller.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        if let Err(error) = self.0.kill().and_then(|()| self.0.wait()) {
-            eprintln!("process {}: {error}", self.0.id());
-        }
-    }
 }
 
 impl Program {
@@ -230,7 +220,7 @@ pub async fn equip(node: &mut Node, program: &Program, flags: &[OsString]) -> Re
 
 /// The link with the offset of a node's clock. Without it, the clock is right.
 pub fn clock_link(node: &Node) -> PathBuf {
-    node.log.with_extension("clock")
+    node.process.log_file().with_extension("clock")
 }
 
 async fn build_library(dir: &Path) -> Result<(), Problem> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use multiraft_proto::admin::StatusRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
+use multiraft_tests_harness::Stopped;
 use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -21,7 +22,7 @@ use super::round::Round;
 use super::{Campaign, RETRY};
 use crate::directory::persist;
 use crate::harm::Harm;
-use crate::process::{Node, Stopped};
+use crate::node::Node;
 use crate::{Cluster, Problem};
 
 /// The time for which a restarted node has clients and no peers.
@@ -89,9 +90,7 @@ impl Campaign {
                 }
             }
             Sickness::KillAll => {
-                for node in cluster.nodes.values() {
-                    node.kill();
-                }
+                cluster.kill_nodes();
                 self.restart_alone(node, calls).await?;
                 for other in round.healthy() {
                     self.restart(cluster.node(other))?;
@@ -162,7 +161,7 @@ impl Campaign {
     ) -> Result<(), Problem> {
         let (node, mut rng) = (self.cluster.node(round.node), round.rng());
         // A stop writes each group to its files, and empties the caches.
-        match node.stop(self.patience()).await {
+        match node.process.stop(self.patience()).await {
             Stopped::Ended(status) if status.success() => {}
             other => return Err(Problem(format!("SIGTERM: {other:?}"))),
         }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{CALL, CLIENT_GROUPS, Controller, GROUPS, PATIENCE, space};
-use crate::clients::to_group;
+use crate::call::to_group;
 use crate::directory::persist;
 use crate::{Cluster, Problem};
 

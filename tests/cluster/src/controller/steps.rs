@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::ValueEnum;
 use multiraft_proto::node::member_config::Role;
+use multiraft_tests_harness::Stopped;
 use rand::Rng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 
@@ -11,7 +12,6 @@ use super::calls::Call;
 use super::{Controller, Options, PATIENCE};
 use crate::Problem;
 use crate::harm::Harm;
-use crate::process::Stopped;
 
 /// The roles of new members, by frequency.
 const ROLES: [Role; 4] = [Role::Member, Role::Member, Role::Observer, Role::Witness];
@@ -146,11 +146,11 @@ impl Controller<'_> {
     pub(super) async fn stop(&mut self, node: u32) -> Result<(), Problem> {
         if self.rng.random() {
             self.cluster.note(format!("node {node} is killed"));
-            self.cluster.node(node).kill();
+            self.cluster.node(node).process.kill();
             return Ok(());
         }
         self.cluster.note(format!("node {node} is told to stop"));
-        match self.cluster.node(node).stop(PATIENCE).await {
+        match self.cluster.node(node).process.stop(PATIENCE).await {
             Stopped::Ended(status) if status.success() => Ok(()),
             stopped => Err(Problem(format!("node {node} after SIGTERM: {stopped:?}"))),
         }

@@ -94,9 +94,7 @@ pub async fn run(seed: u64, options: &Options, settings: &Settings) -> Result<Re
     };
     let played = supervise(&cluster, Box::pin(stage.play_all())).await;
     watching.shutdown().await;
-    for node in cluster.nodes.values() {
-        node.kill();
-    }
+    cluster.kill_nodes();
     match played {
         Ok(()) => std::fs::remove_dir_all(&dir)?,
         Err(Problem(text)) => {

@@ -7,11 +7,12 @@ use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{UpdateGroupRequest, UpdateNodeRequest};
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{BootstrapRequest, GroupConfig};
+use multiraft_tests_harness::machine_of;
 use rand::Rng;
 
-use super::{CALL, Inflicted, within};
+use super::{CALL, Inflicted};
+use crate::call::within;
 use crate::directory::{persist, require};
-use crate::process::machine_of;
 use crate::{Cluster, Problem};
 
 /// How long a node's replacement may take. Other faults last for a part of it, and a move to a lost node for 30 s.

@@ -21,7 +21,7 @@ use super::draw::{Draw, LEASED, op, put};
 use super::record::{Answer, Ask, Asked};
 use super::{Group, LONGEST_LEASE};
 use crate::Cluster;
-use crate::clients::{AFTER_REFUSAL, DEADLINES_MS, GRACE, is_refusal, to_group};
+use crate::call::{AFTER_REFUSAL, Failure, attempt, draw_deadline, to_group};
 
 /// Between two operations of a client.
 const PAUSE_MS: std::ops::Range<u64> = 10..90;
@@ -141,8 +141,7 @@ impl Group {
         rng: &mut SmallRng,
     ) -> Answer {
         let node = rng.random_range(cluster.plan.nodes());
-        let deadline = DEADLINES_MS[rng.random_range(0..DEADLINES_MS.len())];
-        let deadline = Duration::from_millis(deadline);
+        let deadline = draw_deadline(rng);
         self.ask(cluster, (client, node), ask, deadline).await
     }
 
@@ -157,17 +156,10 @@ impl Group {
         let channel = cluster.node(node).channel.clone();
         let start = self.began.elapsed();
         let asking = send(channel, self.id, &ask, deadline);
-        let mut answer = match tokio::time::timeout(deadline + GRACE, asking).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(status)) => {
-                let text = format!("{:?}: {}", status.code(), status.message());
-                if is_refusal(&status) {
-                    Answer::Refused(text)
-                } else {
-                    Answer::Unknown(text)
-                }
-            }
-            Err(_) => Answer::Unknown("no answer".to_owned()),
+        let mut answer = match attempt(deadline, asking).await {
+            Ok(answer) => answer,
+            Err(Failure::Refused(why)) => Answer::Refused(why),
+            Err(Failure::Unknown(why)) => Answer::Unknown(why),
         };
         let revision = answer.take_revision();
         self.note_revision(revision);

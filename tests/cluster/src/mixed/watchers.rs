@@ -12,7 +12,7 @@ use super::Group;
 use super::draw::{RANGE, RANGE_END};
 use super::record::{Ending, Stretch};
 use crate::Cluster;
-use crate::clients::to_group_for_ever;
+use crate::call::address;
 use crate::watch::Watch;
 
 /// How long a watcher stays with a node.
@@ -85,7 +85,8 @@ impl Group {
             ..WatchCreateRequest::default()
         };
         let channel = &cluster.node(stretch.node).channel;
-        let mut watch = Watch::open(channel, create, |it| to_group_for_ever(self.id, it)).await?;
+        let group = self.id.to_string();
+        let mut watch = Watch::open(channel, create, |it| address(&group, it)).await?;
         let mut progress = interval(PROGRESS_PERIOD);
         while stretch.end < end && stretch.ending == Ending::Left {
             tokio::select! {

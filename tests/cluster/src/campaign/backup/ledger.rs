@@ -7,7 +7,7 @@ use multiraft_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut};
 use multiraft_proto::etcdserverpb::{
-    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use multiraft_proto::mvccpb::KeyValue;
 use parking_lot::Mutex;
@@ -17,13 +17,14 @@ use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 
 use super::super::Campaign;
 use super::super::clients::LONG_BYTES;
 use super::super::operations::done_if;
 use super::judge::{Keys, Past, Version};
 use crate::Problem;
+use crate::call::{address, all_keys};
 use crate::directory::{persist, require};
 
 /// The key that each transaction compares and writes.
@@ -48,13 +49,6 @@ impl Ledger {
             pen: SmallRng::seed_from_u64(seed ^ u64::from(number) << 40).into(),
         })
     }
-}
-
-fn request<T>(name: &str, message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    let name = name.parse().expect("names are ASCII");
-    request.metadata_mut().insert("multiraft-group", name);
-    request
 }
 
 /// Draws the transaction of a revision, and applies it to the model.
@@ -137,7 +131,7 @@ impl Campaign {
         let (revision, began) = (revision + 1, SystemTime::now());
         let txn = draw(&mut keys, revision, pen);
         let attempt = || async {
-            let answer = timeout(ATTEMPT, self.kv().txn(request(&ledger.name, txn.clone()))).await;
+            let answer = timeout(ATTEMPT, self.kv().txn(address(&ledger.name, txn.clone()))).await;
             let answer = answer.map_err(|_| Status::deadline_exceeded("no answer"))??;
             let header = answer.into_inner().header.unwrap_or_default();
             require(header.revision == revision, &header)
@@ -152,12 +146,7 @@ impl Campaign {
 
     /// The revision and the keys of a group.
     pub(super) async fn read_all(&self, name: &str) -> Result<(i64, Keys), Problem> {
-        let all = RangeRequest {
-            key: "\0".into(),
-            range_end: "\0".into(),
-            ..RangeRequest::default()
-        };
-        let read = || async { self.kv().range(request(name, all.clone())).await };
+        let read = || async { self.kv().range(address(name, all_keys())).await };
         let found = persist(name, self.patience(), read).await?.into_inner();
         let keys = found.kvs.into_iter().map(|it| (it.key.clone(), it));
         Ok((found.header.unwrap_or_default().revision, keys.collect()))
@@ -185,7 +174,7 @@ impl Campaign {
         let compact = || async {
             done_if(
                 Code::OutOfRange,
-                self.kv().compact(request(&ledger.name, compaction)).await,
+                self.kv().compact(address(&ledger.name, compaction)).await,
             )
         };
         self.cluster

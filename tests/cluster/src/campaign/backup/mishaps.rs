@@ -100,7 +100,7 @@ impl Campaign {
             .cluster
             .node(persist("the leader", self.patience(), find).await?);
         let version = self.write_once(ledger).await?;
-        leader.kill();
+        leader.process.kill();
         self.write_once(ledger).await?;
         self.restart_and_wait(leader).await?;
         Ok(version)
@@ -151,7 +151,7 @@ impl Campaign {
                 ledger.name, node.id
             ))
             .await?;
-            node.kill();
+            node.process.kill();
             self.restart_and_wait(node).await?;
         }
         swap()?;
@@ -191,12 +191,12 @@ impl Campaign {
         self.cluster.comes_to_rest(self.patience()).await?;
 
         let pen = &mut *ledger.pen.lock().await;
-        survivor.kill();
+        survivor.process.kill();
         let version = self.write(ledger, pen).await?;
         self.write(ledger, pen).await?;
         self.ship(ledger).await?;
         for &node in &lost {
-            self.cluster.node(node).kill();
+            self.cluster.node(node).process.kill();
         }
         self.restart_and_wait(survivor).await?;
 

@@ -32,7 +32,7 @@ impl Disaster {
         let node = site.cluster.node(id);
         symlink(seconds.to_string(), clock_link(node))?;
         if boots {
-            node.kill();
+            node.process.kill();
             node.start()?;
         }
         self.insist(site, &format!("group transfer {NAME} --to {id}"))

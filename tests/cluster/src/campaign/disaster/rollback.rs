@@ -11,7 +11,6 @@ use rand::rngs::SmallRng;
 use super::probe::Probe;
 use super::{Disaster, Site};
 use crate::Problem;
-use crate::process::Node;
 
 /// The tenant that only the dropped history has.
 pub const DROPPED: &str = "dropped";
@@ -35,10 +34,10 @@ fn set_back(volume: &Path) -> io::Result<()> {
 
 /// Changes each volume while all nodes are down.
 fn restart_all(site: &Site, change: fn(&Path) -> io::Result<()>) -> io::Result<()> {
-    let nodes = || site.cluster.nodes.values();
-    nodes().for_each(|node| _ = node.kill());
-    nodes().try_for_each(|node| change(&node.data_dir))?;
-    nodes().try_for_each(Node::start)
+    site.cluster.kill_nodes();
+    let mut nodes = site.cluster.nodes.values();
+    nodes.try_for_each(|node| change(&node.data_dir))?;
+    site.cluster.start_nodes()
 }
 
 impl Disaster {

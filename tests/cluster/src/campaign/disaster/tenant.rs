@@ -10,7 +10,7 @@ use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
 use multiraft_proto::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserAddRequest,
     AuthUserDeleteRequest, AuthUserListRequest, DeleteRangeRequest, LeaseGrantRequest,
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
 };
 use multiraft_server_backup::time::Time;
 use parking_lot::Mutex;
@@ -22,6 +22,7 @@ use tonic::Status;
 
 use super::super::clients::{Client, in_time};
 use super::super::operations::{enable_authentication, log_in};
+use crate::call::all_keys;
 
 /// The TTL of each lease. None expires within a history.
 pub const TTL: i64 = 3600;
@@ -271,11 +272,7 @@ impl Tenant {
     /// Reads the state of a group that was restored from this tenant. Each lease of a key must exist.
     pub async fn read(&self, client: Client) -> Result<State, Status> {
         let client = &self.open(client).await?;
-        let all = client.request(RangeRequest {
-            key: vec![0].into(),
-            range_end: vec![0].into(),
-            ..RangeRequest::default()
-        });
+        let all = client.request(all_keys());
         let mut state = State::default();
         for pair in KvClient::new(client.channel.clone())
             .range(all)

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::contents::Contents;
-use crate::process::Node;
 use crate::{Cluster, Problem};
 
 /// A volume that is not mounted.
@@ -46,14 +45,18 @@ impl<'a> Shelf<'a> {
     pub fn copy_mounted(&mut self, nodes: &[u32]) -> io::Result<Vec<Volume>> {
         let cluster = self.cluster;
         let nodes = nodes.iter().map(|&node| cluster.node(node));
-        nodes.clone().try_for_each(Node::freeze)?;
+        for node in nodes.clone() {
+            node.process.freeze()?;
+        }
         let mut copies = Vec::new();
         for node in nodes.clone() {
             let copy = self.label(node.id, self.mounted[&node.id]);
             copy_tree(&node.data_dir, &self.path(&copy))?;
             copies.push(copy);
         }
-        nodes.for_each(Node::resume);
+        for node in nodes {
+            node.process.resume();
+        }
         Ok(copies)
     }
 

@@ -8,14 +8,14 @@ use std::time::Duration;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::request_op::Request;
 use multiraft_proto::etcdserverpb::response_op::Response;
-use multiraft_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use multiraft_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::Stage;
 use crate::Problem;
-use crate::clients::to_group;
+use crate::call::{all_keys, to_group};
 use crate::controller::{CALL, PATIENCE};
 use crate::directory::{persist, require};
 
@@ -93,13 +93,11 @@ impl Stage<'_> {
 
     /// A linearizable read of a group's writes.
     pub(super) async fn read(&self, group: u32, node: u32) -> Result<BTreeSet<Write>, Status> {
-        let all = RangeRequest {
-            key: vec![0].into(),
-            range_end: vec![0].into(),
-            ..RangeRequest::default()
-        };
         let mut client = KvClient::new(self.channel(node));
-        let found = client.range(to_group(group, CALL, all)).await?.into_inner();
+        let found = client
+            .range(to_group(group, CALL, all_keys()))
+            .await?
+            .into_inner();
         Ok(found
             .kvs
             .iter()

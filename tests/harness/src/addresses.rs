@@ -1,6 +1,6 @@
-//! Ports for tests. No two processes of a machine get the same, whatever checkouts they test.
+//! Loopback ports and hosts for tests. No two processes of a machine get the same, whatever checkouts they test.
 
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, TcpListener};
 
 use parking_lot::Mutex;
 
@@ -60,4 +60,14 @@ pub fn free_ports(count: usize) -> Vec<u16> {
         }
     }
     ports
+}
+
+/// The address of a node of a cluster of this process: no other process listens there, and outgoing connections are
+/// given none of its ports.
+pub fn host(cluster: u32, node: u32) -> Ipv4Addr {
+    let [_, _, high, low] = std::process::id().to_be_bytes();
+    let [_, _, _, cluster] = cluster.to_be_bytes();
+    let [_, _, _, node] = node.to_be_bytes();
+    // 127.0.0.1 is left to others, and so is the first block: 127.128-255.
+    Ipv4Addr::new(127, 128 | high, low, cluster % 32 * 8 + node)
 }

@@ -1,19 +1,18 @@
-//! The nodes: processes that run `multiraft serve`, each with a loopback address, a directory and a log file of its own.
+//! The nodes of a history: each has a loopback address, a directory, an identity and a command line of its own.
 
 use std::ffi::OsString;
-use std::fs::{File, OpenOptions};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role;
+use multiraft_tests_harness::Process;
 use multiraft_transport::credentials::SEAT_STRIDE;
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 
 use super::cgroup::MemoryCgroup;
@@ -54,43 +53,10 @@ pub struct Node {
     pub cgroup: Option<MemoryCgroup>,
     /// All that it stores.
     pub data_dir: PathBuf,
-    /// What it says, over all its starts.
-    pub log: PathBuf,
-    state: Mutex<State>,
-}
-
-enum State {
-    Down,
-    Running(Child),
-    Paused(Child),
-    /// It was told to stop, and has not ended yet.
-    Stopping(Child),
-}
-
-/// What came of a SIGTERM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stopped {
-    /// The process ended.
-    Ended(ExitStatus),
-    /// It did not end in time.
-    TooLate,
-    /// None ran, or another fault ended it.
-    Otherwise,
-}
-
-/// The address of a node of a cluster of this process: no other process listens there, and outgoing connections are
-/// given none of its ports.
-pub fn host(cluster: u32, node: u32) -> Ipv4Addr {
-    let [_, _, high, low] = std::process::id().to_be_bytes();
-    let [_, _, _, cluster] = cluster.to_be_bytes();
-    let [_, _, _, node] = node.to_be_bytes();
-    // 127.0.0.1 is left to others, and so is the first block: 127.128-255.
-    Ipv4Addr::new(127, 128 | high, low, cluster % 32 * 8 + node)
-}
-
-/// The machine on which a node runs or ran.
-pub fn machine_of(node_id: u32) -> u32 {
-    node_id % SEAT_STRIDE
+    /// Its process and its log.
+    pub process: Process,
+    /// Keeps a start back during a wipe.
+    wiping: Mutex<()>,
 }
 
 /// Where a node listens for Raft.
@@ -125,8 +91,8 @@ impl Node {
             environment: Vec::new(),
             cgroup: None,
             data_dir: dir.join(format!("node-{id}")),
-            log: dir.join(format!("node-{id}.log")),
-            state: Mutex::new(State::Down),
+            process: Process::new(dir.join(format!("node-{id}.log"))),
+            wiping: Mutex::default(),
         })
     }
 
@@ -148,14 +114,6 @@ impl Node {
         Ok(endpoint.tls_config(tls)?.connect_lazy())
     }
 
-    /// Its process, if it runs.
-    pub fn pid(&self) -> Option<Pid> {
-        let State::Running(child) = &*self.state.lock() else {
-            return None;
-        };
-        Some(Pid::from_child(child))
-    }
-
     /// Its present id.
     pub fn node_id(&self) -> u32 {
         self.present_id.load(Ordering::Relaxed)
@@ -166,8 +124,8 @@ impl Node {
     /// # Errors
     /// The data cannot be removed, or the program cannot be started.
     pub fn wipe(&self, is_new: bool) -> io::Result<()> {
-        let mut state = self.state.lock();
-        end_any(std::mem::replace(&mut *state, State::Down));
+        let wiping = self.wiping.lock();
+        self.process.kill();
         // The directory itself may be a mount point.
         if self.data_dir.exists() {
             for entry in std::fs::read_dir(&self.data_dir)? {
@@ -183,7 +141,7 @@ impl Node {
         if is_new {
             self.present_id.fetch_add(SEAT_STRIDE, Ordering::Relaxed);
         }
-        drop(state);
+        drop(wiping);
         self.start()
     }
 
@@ -192,18 +150,11 @@ impl Node {
     /// # Errors
     /// The program cannot be started.
     pub fn start(&self) -> io::Result<()> {
-        let mut state = self.state.lock();
-        if matches!(*state, State::Down) {
-            let log = OpenOptions::new()
-                .create(true)
-                .append(true)
-                .open(&self.log)?;
-            *state = State::Running(self.command(log).spawn()?);
-        }
-        Ok(())
+        let _wiping = self.wiping.lock();
+        self.process.start(&mut self.command())
     }
 
-    fn command(&self, log: File) -> Command {
+    fn command(&self) -> Command {
         let host = self.host.to_string();
         let (flag, id) = if self.is_seat {
             ("--seat", self.id)
@@ -226,8 +177,7 @@ impl Node {
             .arg("--data-dir")
             .arg(&self.data_dir)
             .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log);
+            .stdout(Stdio::null());
         if let (Some(peers), joins) = &self.join {
             command.args(["--zone", &format!("zone-{}", self.zone)]);
             if joins.load(Ordering::Relaxed) {
@@ -238,92 +188,6 @@ impl Node {
         command
     }
 
-    /// SIGKILL; returns whether there was a process.
-    pub fn kill(&self) -> bool {
-        end_any(std::mem::replace(&mut *self.state.lock(), State::Down))
-    }
-
-    /// SIGTERM, if it runs; returns how the process ended. One that takes longer than `patience` is killed.
-    pub async fn stop(&self, patience: Duration) -> Stopped {
-        {
-            let mut state = self.state.lock();
-            match std::mem::replace(&mut *state, State::Down) {
-                State::Running(child) => {
-                    signal(&child, Signal::TERM);
-                    *state = State::Stopping(child);
-                }
-                other => {
-                    *state = other;
-                    return Stopped::Otherwise;
-                }
-            }
-        }
-        let began = tokio::time::Instant::now();
-        while began.elapsed() < patience {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-            let mut state = self.state.lock();
-            let State::Stopping(child) = &mut *state else {
-                return Stopped::Otherwise; // somebody killed it
-            };
-            if let Ok(Some(status)) = child.try_wait() {
-                *state = State::Down;
-                return Stopped::Ended(status);
-            }
-        }
-        self.kill();
-        Stopped::TooLate
-    }
-
-    /// SIGSTOP; returns whether it ran.
-    pub fn pause(&self) -> bool {
-        let mut state = self.state.lock();
-        match std::mem::replace(&mut *state, State::Down) {
-            State::Running(child) => {
-                signal(&child, Signal::STOP);
-                *state = State::Paused(child);
-                true
-            }
-            other => {
-                *state = other;
-                false
-            }
-        }
-    }
-
-    /// Pauses it, and returns when none of its threads can change a file.
-    pub fn freeze(&self) -> io::Result<()> {
-        if let Some(pid) = self.pid()
-            && self.pause()
-        {
-            let changes = WaitIdOptions::STOPPED | WaitIdOptions::EXITED;
-            waitid(WaitId::Pid(pid), changes | WaitIdOptions::NOWAIT)?;
-        }
-        Ok(())
-    }
-
-    /// SIGCONT, if it is paused.
-    pub fn resume(&self) {
-        let mut state = self.state.lock();
-        *state = match std::mem::replace(&mut *state, State::Down) {
-            State::Paused(child) => {
-                signal(&child, Signal::CONT);
-                State::Running(child)
-            }
-            other => other,
-        };
-    }
-
-    /// How it ended, if it did so by itself since the last call. It can be started again then.
-    pub fn take_end(&self) -> Option<ExitStatus> {
-        let mut state = self.state.lock();
-        let (State::Running(child) | State::Paused(child)) = &mut *state else {
-            return None;
-        };
-        let status = child.try_wait().ok().flatten()?;
-        *state = State::Down;
-        Some(status)
-    }
-
     /// A voter with this id on its machine.
     pub fn member(&self, node_id: u32) -> MemberConfig {
         MemberConfig {
@@ -332,30 +196,5 @@ impl Node {
             port: i32::from(self.advertised.port()),
             role: Role::Member.into(),
         }
-    }
-}
-
-fn signal(child: &Child, signal: Signal) {
-    let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    if let Some(Err(error)) = pid.map(|pid| kill_process(pid, signal)) {
-        eprintln!("process {}: {error}", child.id()); // it has ended by itself: `take_end` tells
-    }
-}
-
-/// Returns whether there was a process.
-fn end_any(state: State) -> bool {
-    let (State::Running(mut child) | State::Paused(mut child) | State::Stopping(mut child)) = state
-    else {
-        return false;
-    };
-    if let Err(error) = child.kill().and_then(|()| child.wait().map(|_| ())) {
-        eprintln!("process {}: {error}", child.id());
-    }
-    true
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        self.kill();
     }
 }
