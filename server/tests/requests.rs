@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use crate::support::{Cluster, PATIENCE, Process, bootstrap, put, to_group};
+use crate::support::{Cluster, PATIENCE, Process, bootstrap, put, retried, to_group};
 use multiraft_proto::admin::DrainRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::etcdserverpb::RangeRequest;
@@ -57,32 +57,13 @@ async fn a_witness_sends_clients_to_a_member_with_data() {
     }
 }
 
-/// Asks for as long as the answer is that now is no time for it.
-async fn patiently<F: Future<Output = Result<(), Status>>>(call: impl Fn() -> F) {
-    let asking = async {
-        while let Err(status) = call().await {
-            let is_early = [Code::Unavailable, Code::DeadlineExceeded].contains(&status.code());
-            assert!(is_early, "{status}");
-        }
-    };
-    let done = tokio::time::timeout(PATIENCE, asking).await;
-    done.expect("in time");
-}
-
 async fn leave_and_join(node: &Process, members: Vec<MemberConfig>) {
     let group_id = GROUP;
-    let client = NodeClient::new(node.channel().await);
-    patiently(|| {
-        let mut client = client.clone();
-        async move { client.leave(LeaveRequest { group_id }).await.map(|_| ()) }
-    })
-    .await;
+    let mut client = NodeClient::new(node.channel().await);
+    retried(async || client.leave(LeaveRequest { group_id }).await).await;
     let group = Some(GroupConfig { group_id, members });
-    patiently(|| {
-        let (mut client, group) = (client.clone(), group.clone());
-        async move { client.join(JoinRequest { group }).await.map(|_| ()) }
-    })
-    .await;
+    let join = JoinRequest { group };
+    retried(async || client.join(join.clone()).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
