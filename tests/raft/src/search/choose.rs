@@ -341,9 +341,12 @@ impl Chooser {
                 self.plan = plans::recover(rng, other, lost, node).into();
                 self.next(rng, world)
             }
-            Kind::Idle | Kind::LeaveBehind | Kind::Depose | Kind::Refill | Kind::Replace => {
-                self.begin_plan(rng, world, kind)
-            }
+            Kind::Idle
+            | Kind::LeaveBehind
+            | Kind::Depose
+            | Kind::Refill
+            | Kind::Heal
+            | Kind::Replace => self.begin_plan(rng, world, kind),
             Kind::Move => Step::At(node, Act::Move),
             Kind::FailDisk => Step::At(node, Act::FailDisk),
             Kind::Damage => Step::At(node, pick(rng, &DAMAGES)),
@@ -362,6 +365,7 @@ impl Chooser {
             (Kind::LeaveBehind, Some(peer)) => plans::leave_behind(rng, leader, peer),
             (Kind::Depose, Some(peer)) => plans::depose(rng, world, leader, peer),
             (Kind::Refill, Some(peer)) => plans::refill(rng, leader, peer),
+            (Kind::Heal, Some(peer)) => plans::heal(rng, world, peer),
             (Kind::Replace, Some(peer)) => plans::replace(rng, leader, peer, other),
             _ => plans::settle(rng, world),
         };

@@ -21,7 +21,7 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
         Step::At(node, _) => pick(rng, &[node, node, node, other]),
         Step::Tick(..) => other,
     };
-    match below(rng, 25) {
+    match below(rng, 27) {
         0 => steps.truncate(at),
         1 => drop(steps.remove(at)),
         2 => steps[at..].rotate_left(1),
@@ -45,6 +45,7 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
         13 => delay_results(steps, node, rng),
         14 => steps.extend(hand_over(other, node)),
         15 => steps.push(Step::At(node, Act::Timeout)),
+        16 | 17 => deliver_last_again(steps, node, rng),
         _ => {
             let at = at + below(rng, 2);
             steps.splice(at..at, disturbance(node, other, prefix.setup.nodes, rng));
@@ -176,6 +177,14 @@ fn deliver_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl Rng) {
     places.retain(|(_, it)| it.name == name);
     let first = below(rng, places.len());
     for place in places.into_iter().skip(first).take(1 + below(rng, 3)) {
+        repeat(steps, place);
+    }
+}
+
+/// One of the node's last messages arrives again, at the replica that it has just changed.
+fn deliver_last_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl Rng) {
+    let places = deliveries(steps, node);
+    if let Some(&place) = places.iter().nth_back(pick(rng, &[0, 0, 1, 2])) {
         repeat(steps, place);
     }
 }

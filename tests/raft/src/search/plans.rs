@@ -8,7 +8,7 @@ use rand::RngCore;
 
 use super::dice::{below, one_in, pick};
 use crate::judge::{Node, Nodes, id_of};
-use crate::model::{Act, Changes, Flag, Step, World};
+use crate::model::{Act, Changes, Flag, Remains, Step, World};
 
 /// One part of a plan.
 #[derive(Debug, Clone, Copy)]
@@ -143,6 +143,22 @@ pub fn refill(rng: &mut impl RngCore, leader: Node, member: Node) -> Vec<Move> {
         let heartbeat = Move::Take(Step::Tick(Nodes::of(leader), 1));
         plan.extend([heartbeat, DRAIN, at(member, Act::Read), DRAIN]);
     }
+    plan
+}
+
+/// A member loses its log or its disk, and is on its way back into the group when its node restarts.
+pub fn heal(rng: &mut impl RngCore, world: &World, member: Node) -> Vec<Move> {
+    let losses = [
+        Act::LoseLog(Remains::First),
+        Act::LoseLog(Remains::Last),
+        Act::Wipe,
+    ];
+    let mut plan = settle(rng, world);
+    plan.push(at(member, pick(rng, &losses)));
+    let work = pick(rng, &[Work::Writes, Work::Applies, Work::Tasks]);
+    plan.push(Move::Hold(member, work));
+    plan.extend(settle(rng, world));
+    plan.extend([at(member, Act::Restart)].repeat(below(rng, 2)));
     plan
 }
 

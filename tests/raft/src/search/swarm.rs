@@ -39,6 +39,7 @@ pub enum Kind {
     LeaveBehind,
     Depose,
     Refill,
+    Heal,
     Replace,
     Move,
     FailDisk,
@@ -47,7 +48,7 @@ pub enum Kind {
 }
 
 /// Each kind, its largest weight, and the runs of which one has it.
-const KINDS: [(Kind, usize, usize); 31] = [
+const KINDS: [(Kind, usize, usize); 32] = [
     (Kind::Timeout, 8, 1),
     (Kind::Heartbeat, 16, 1),
     (Kind::Ticks, 16, 2),
@@ -74,6 +75,7 @@ const KINDS: [(Kind, usize, usize); 31] = [
     (Kind::LeaveBehind, 8, 8),
     (Kind::Depose, 8, 8),
     (Kind::Refill, 8, 16),
+    (Kind::Heal, 8, 16),
     (Kind::Replace, 8, 8),
     (Kind::Move, 16, 1),
     (Kind::FailDisk, 2, 12),
