@@ -184,6 +184,16 @@ impl Group {
         if !granted {
             self.on_vote_refused(from, request);
         }
+        // A candidate without pre-vote that cannot win would otherwise interrupt most of this replica's slower campaigns.
+        let is_hopeless = self.configuration.needs(self.node) && !self.knows_enough(request);
+        if is_hopeless
+            && self.limits.pre_vote
+            && self.leader.is_none()
+            && !self.begins_recovery()
+            && !request.transfer
+        {
+            self.campaign();
+        }
     }
 
     fn accepts(&self, candidate: NodeId, request: VoteRequest) -> bool {

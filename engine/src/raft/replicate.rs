@@ -59,6 +59,8 @@ impl Group {
                     self.on_progress(from);
                 }
             }
+            // No snapshot covers that entry yet, and its commit may need this peer. The peer asks again at each heartbeat.
+            AppendResponse::StateMissing { from } if from > self.log.commit() => {}
             AppendResponse::StateMissing { from } => peer.on_state_missing(from),
         }
     }
