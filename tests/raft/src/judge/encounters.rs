@@ -55,6 +55,11 @@ impl Judge {
             old.standing == Standing::Member && new.commit > old.commit && has_conflict,
             Situation::CommitBeforeTail,
         );
+        let is_inherited = new.end > old.end && new.end.0 < new.term;
+        self.tally.count_if(
+            is_inherited && Index::ZERO < new.commit && new.commit < new.end.1,
+            Situation::InheritedTail,
+        );
         self.tally.count_if(
             new.uncounted > old.uncounted && new.end.1 > Index::ZERO,
             Situation::ToldUncounted,

@@ -12,6 +12,7 @@ pub enum Situation {
     Truncation,
     AcknowledgedBeforeTail,
     CommitBeforeTail,
+    InheritedTail,
     OldTermOnQuorum,
     LostWrite,
     Snapshot,
@@ -66,6 +67,7 @@ pub enum Situation {
     TruncatedDuringFetch,
     DeletedDuringTask,
     DeletedWithSnapshot,
+    DiscardedWithoutTerm,
     LateOutcome,
     TasksOverlap,
     TaskInterrupted,
@@ -78,7 +80,7 @@ pub enum Situation {
 
 impl Situation {
     /// All of them, with their descriptions.
-    pub const NAMES: [(Self, &str); 68] = [
+    pub const NAMES: [(Self, &str); 70] = [
         (Self::Election, "a leader is elected"),
         (
             Self::TwoLeaders,
@@ -113,6 +115,10 @@ impl Situation {
         (
             Self::CommitBeforeTail,
             "a follower commits entries before a conflicting one",
+        ),
+        (
+            Self::InheritedTail,
+            "a follower gets entries of earlier terms, and commits only some",
         ),
         (
             Self::OldTermOnQuorum,
@@ -253,6 +259,10 @@ impl Situation {
         (
             Self::DeletedWithSnapshot,
             "its deletion waits for a disk that needs a leader's snapshot",
+        ),
+        (
+            Self::DiscardedWithoutTerm,
+            "a quarantined replica without a term is deleted without a confirmation",
         ),
         (
             Self::LateOutcome,

@@ -1,6 +1,7 @@
 //! The work of a process, and what the judge and the network get of it.
 
 use multiraft_engine::description::Standing;
+use multiraft_engine::types::Term;
 
 use super::process::{Input, Process, Turned};
 use super::{Flag, Job, World};
@@ -60,18 +61,7 @@ impl World {
         if let Some(index) = deleted_by {
             let process = self.process(node);
             let is_discarded = std::mem::take(&mut process.is_discarding);
-            let has_task = process.jobs(Job::Task) > 0;
-            self.judge
-                .tally
-                .count_if(has_task, Situation::DeletedDuringTask);
-            let replica = &self.replicas[node];
-            let needs_file =
-                replica.disk.log.compacted.0 > replica.storage.contents().durable.applied;
-            let is_slow = self.setup.has(Flag::SlowDisk);
-            self.judge.tally.count_if(
-                needs_file && is_slow && self.judge.has_installed(node),
-                Situation::DeletedWithSnapshot,
-            );
+            self.count_deletion(node, is_discarded);
             self.judge.on_deleted(node, index, is_discarded)?;
         }
         for envelope in effects.send {
@@ -92,6 +82,22 @@ impl World {
             self.answer(node, answer)?;
         }
         Ok(())
+    }
+
+    /// Counts the situations in which a deletion can meet other work, or a crash.
+    fn count_deletion(&mut self, node: Node, is_discarded: bool) {
+        let has_task = self.process(node).jobs(Job::Task) > 0;
+        let replica = &self.replicas[node];
+        let (log, state) = (&replica.disk.log, replica.storage.contents().durable);
+        let needs_file = log.compacted.0 > state.applied && self.judge.has_installed(node);
+        let lacks_term = replica.standing() == Standing::Lost && log.hard_state.term == Term::ZERO;
+        let tally = &mut self.judge.tally;
+        tally.count_if(has_task, Situation::DeletedDuringTask);
+        tally.count_if(
+            needs_file && self.setup.has(Flag::SlowDisk),
+            Situation::DeletedWithSnapshot,
+        );
+        tally.count_if(lacks_term && is_discarded, Situation::DiscardedWithoutTerm);
     }
 
     /// The oldest write becomes durable. Returns whether there was one.

@@ -181,10 +181,11 @@ fn deliver_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl Rng) {
     }
 }
 
-/// One of the node's last messages arrives again, at the replica that it has just changed.
+/// One of the node's last messages arrives again, perhaps after a restart.
 fn deliver_last_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl Rng) {
     let places = deliveries(steps, node);
     if let Some(&place) = places.iter().nth_back(pick(rng, &[0, 0, 1, 2])) {
+        steps.extend([Step::At(node, Act::Restart)].repeat(below(rng, 2)));
         repeat(steps, place);
     }
 }

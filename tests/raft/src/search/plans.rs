@@ -185,6 +185,9 @@ pub fn replace(rng: &mut impl RngCore, leader: Node, member: Node, other: Node) 
         // It asks the others, and is deleted when they confirm its removal.
         plan.extend([at(member, Act::Timeout), at(member, Act::Timeout), DRAIN]);
     }
+    if one_in(rng, 6) {
+        plan.push(at(member, Act::LoseLog(Remains::First)));
+    }
     let fates = [
         Act::Discard,
         Act::Forget,
