@@ -260,6 +260,7 @@ impl<P, R> Shard<P, R> {
         self.evict_entries();
         self.go_on_moving();
         self.run_steps(); // of a group that stays after all
+        self.turn.out.wants_turn |= !self.turn.dirty.is_empty(); // its effects have caused a further step
         self.turn.out.fetches = self.turn.fetches.take_due();
         self.turn.out.visits = self.groups.take_visits();
         std::mem::take(&mut self.turn.out)

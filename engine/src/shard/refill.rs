@@ -4,7 +4,7 @@
 //! the state failed at an entry ─▶ own snapshot, and the log again ─▶ fails there again ─▶ a peer's snapshot
 //!     ─▶ none comes, or it fails there again ─▶ it waits, twice as long each time, and begins with its own snapshot again
 //! an entry cannot be read ─ the state has it ─▶ a snapshot behind it: the log forgets it
-//!                         └ the state lacks it ─▶ a peer's snapshot
+//!                         └ the state lacks it ─▶ its own snapshot behind it, or a peer's
 //! ```
 //! Meanwhile the replica serves nothing and does not lead, and the other groups go on.
 
@@ -184,7 +184,10 @@ impl<P, R> Replica<P, R> {
     pub(super) fn on_unreadable(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let group = self.group;
         if self.awaits_state() {
-            tracing::error!(%group, %index, "an entry that is not applied cannot be read: a peer sends the state");
+            tracing::error!(%group, %index, "an entry that is not applied cannot be read: its own snapshot or a peer's replaces the state");
+            if self.snapshots.index() >= index {
+                self.step(turn, Input::StateLost(self.own_state()));
+            }
             let error = GroupError::Damaged(format!("entry {index} cannot be read"));
             self.stop_serving(turn, error);
         } else {

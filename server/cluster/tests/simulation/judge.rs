@@ -26,6 +26,8 @@ pub struct Recovered {
     pub lost: BTreeSet<NodeId>,
     /// The first copy whose record has none of the lost members.
     pub recorded: Option<(u32, u64)>,
+    /// A survivor has removed all lost members.
+    pub is_finished: bool,
 }
 
 impl Recovered {
@@ -92,6 +94,15 @@ impl Judge {
         self.resumed.extend(resumed);
     }
 
+    pub fn note_finished_recoveries(&mut self, id: NodeId, engine: &Engine) {
+        for (group, recovery) in &mut self.recovered {
+            let replica = engine.replicas.get(group).filter(|it| it.is_ready);
+            let mut lost = recovery.lost.iter();
+            recovery.is_finished |= recovery.survivors.contains(&id)
+                && replica.is_some_and(|it| !lost.any(|id| it.membership.members.contains_key(id)));
+        }
+    }
+
     /// The groups whose replicas on this node can meet applied entries that contradict their own.
     pub fn conflicts_at(&self, id: NodeId, engine: &Engine) -> BTreeSet<GroupId> {
         let is_outcast = |group: &&GroupId| {
@@ -105,8 +116,13 @@ impl Judge {
             let follows_outcasts = replica.term.0 / TERM_LEAP < self.newest.group(group.0)?.epoch;
             (is_learner && follows_outcasts).then_some(group)
         });
+        // A crash can end a recovery after its first commit. The members that it left out may then go on without it.
+        let survivors = self.recovered.iter().filter_map(|(group, it)| {
+            (!it.is_finished && it.survivors.contains(&id)).then_some(group)
+        });
         outcasts
             .chain(learners)
+            .chain(survivors)
             .chain(&self.refounded)
             .copied()
             .collect()

@@ -260,6 +260,7 @@ impl World {
                 .lost
                 .extend(all.filter(|node| !survivors.contains(node)));
             (recovery.survivors, recovery.recorded) = (survivors, None);
+            recovery.is_finished = false;
         }
     }
 

@@ -321,6 +321,7 @@ impl World {
         else {
             return;
         };
+        self.judge.note_finished_recoveries(id, &node.engine);
         node.engine.may_conflict = self.judge.conflicts_at(id, &node.engine);
         node.engine.run(self.tick);
         let (envelopes, outcomes) = (

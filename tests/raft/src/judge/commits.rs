@@ -82,7 +82,13 @@ impl Judge {
             for index in (self.commit().0 + 1..=new.commit.0).map(Index) {
                 self.on_committed(node, new, index)?;
             }
-            self.check_quorum(node, new)?;
+            // A leader can commit and step down within one input.
+            let role = if old.role == RoleName::Leader && old.term == new.term {
+                old.role
+            } else {
+                new.role
+            };
+            self.check_quorum(node, View { role, ..new })?;
             self.check_later_leaders(new.term)?;
         }
         Ok(())
