@@ -162,6 +162,7 @@ impl<P, R> Replica<P, R> {
                 }
             }
         }
+        self.refuse_reads_as_witness(turn);
         // An empty command behind these changes stands for a refused one.
         let end = self.handed_out;
         if self.raft.membership().index == before {
