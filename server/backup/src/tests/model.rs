@@ -179,13 +179,13 @@ fn restore_random_points(seed: u64) -> (usize, usize) {
     assert_eq!(bench.problems(Extent::All), "");
     assert_eq!(bench.restore(Point::Newest).unwrap(), bench.keys(GROUP));
     for _ in 0..POINTS {
-        let seen = model.seen[rng.random_range(STEPS / 4..model.seen.len())];
+        let moment = model.seen[rng.random_range(STEPS / 4..model.seen.len())];
         let point = if rng.random() {
-            Point::At(Time(seen.time.0 + rng.random_range(0..1000)))
+            Point::At(Time(moment.time.0 + rng.random_range(0..1000)))
         } else {
-            Point::Revision(seen.revision)
+            Point::Revision(moment.revision)
         };
-        *(if model.check(&bench, seen, point) {
+        *(if model.check(&bench, moment, point) {
             &mut restored
         } else {
             &mut refused
