@@ -323,6 +323,11 @@ impl Judge {
         self.on_disk(replica)?;
         self.on_crashed(replica.node);
         let record = &mut self.records[replica.node];
+        let contents = replica.storage.contents();
+        record.found_snapshot = contents
+            .files
+            .last()
+            .map_or(Index::ZERO, |it| it.snapshot.index);
         record.is_wiped = replica.wipes > 0;
         record.incarnation = replica.incarnation(&self.setup);
         Ok(())

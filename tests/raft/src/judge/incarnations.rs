@@ -48,7 +48,7 @@ impl Judge {
     }
 
     /// A heartbeat's commit index is bounded by what the node has acknowledged. A replica that cannot rule out a former
-    /// incarnation may therefore commit only entries that the leader has sent to this process.
+    /// incarnation may therefore commit only entries that the leader has sent to this process, or that its snapshot has.
     pub(super) fn check_unconfirmed(&self, node: Node, old: View, new: View) -> Verdict {
         let record = &self.records[node];
         let is_confirmed =
@@ -56,7 +56,8 @@ impl Judge {
         let is_follower = old.standing == Standing::Member
             && old.role != RoleName::Leader
             && new.role == RoleName::Follower;
-        if is_follower && !is_confirmed(old) && new.commit > old.commit.max(record.offered) {
+        let known = old.commit.max(record.offered).max(record.found_snapshot);
+        if is_follower && !is_confirmed(old) && new.commit > known {
             return Rule::Amnesia.broken(format!(
                 "n{node} commits entry {} by a heartbeat that may mean a former incarnation",
                 new.commit

@@ -82,6 +82,8 @@ pub(crate) struct Record {
     pub(super) installed: Index,
     /// The last entry that an append, a snapshot or an account may have named to this process.
     pub(super) offered: Index,
+    /// The last entry of the newest snapshot that it had at its start.
+    pub(super) found_snapshot: Index,
     /// The group's commit index at its start.
     pub(super) started_at: Index,
     /// A read index that covers that one has reached it.
@@ -122,6 +124,7 @@ impl Record {
         handed: Index::ZERO,
         installed: Index::ZERO,
         offered: Index::ZERO,
+        found_snapshot: Index::ZERO,
         started_at: Index::ZERO,
         has_barrier: false,
         question: None,
