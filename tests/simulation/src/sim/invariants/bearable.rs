@@ -14,7 +14,7 @@
 
 use std::collections::BTreeSet;
 
-use multiraft_engine::description::Standing;
+use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::raft::conf_change::{Change, ConfChange};
 use multiraft_engine::raft::membership::{Configuration, Membership};
 use multiraft_engine::traits::PeerAddress;
@@ -224,9 +224,19 @@ impl Invariants {
     }
 
     /// Whether a node has no log of the group, and gets one by joining. An absent founder bootstraps the group instead.
+    /// A replica that the group has removed may be deleted at any moment, even if it is added again.
     fn needs_barrier(&self, id: NodeId, group: GroupId) -> bool {
         let is_founding = self.in_force[&group].founders.contains(&id) && self.is_blank(id, group);
-        !is_founding && !self.log(id, group).is_some_and(Shadow::is_member)
+        let log = self.log(id, group).filter(|log| log.is_member());
+        let stays = |description: &Description| {
+            let all = self.in_force[&group].all();
+            let mut since = all.filter(|it| it.index >= description.membership.index);
+            since.all(|it| it.configuration().contains(id))
+        };
+        !is_founding
+            && !log
+                .and_then(|log| log.description.as_ref())
+                .is_some_and(stays)
     }
 
     /// Whether this replica is a member that has forgotten nothing.
