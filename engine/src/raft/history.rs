@@ -337,7 +337,9 @@ impl Group {
         let (mut own, mut theirs) = (self.account(), told.take_account().unwrap_or_default());
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
-        let relation = if self.awaits_election_beside(sender, &theirs) {
+        let relation = if self.continues_branch(&theirs) {
+            Relation::Branch
+        } else if self.awaits_election_beside(sender, &theirs) {
             let (own, theirs) = (own.as_candidate_of(&theirs), theirs.as_candidate_of(&own));
             self.relation(&own, sender, &told, &theirs)
         } else {
@@ -377,7 +379,11 @@ impl Group {
                 self.forget_rival(sender.node);
                 self.on_removed(sender.node, sender.term, &told, applied, Coverage::Unknown);
             }
-            Relation::Branch | Relation::Foreign => self.on_rival(sender, told),
+            Relation::Branch => {
+                self.on_rival(sender, told);
+                self.track_branch(sender.node, &own, &theirs);
+            }
+            Relation::Foreign => self.on_rival(sender, told),
         }
     }
 

@@ -151,11 +151,23 @@ impl Account {
         let marks = other.lineage.marks.iter();
         let firsts = marks.map(|mark| (mark.first, mark.term));
         let committed = firsts.filter(|(first, _)| *first <= other.commit.0);
-        committed.chain([other.commit]).any(|(index, term)| {
-            let marks = self.lineage.marks.iter();
-            let mut binding = marks.filter(|mark| self.leads || mark.first <= self.commit.0);
-            binding.any(|mark| mark.rules_out(index, term))
-        })
+        let mut committed = committed.chain([other.commit]);
+        committed.any(|(index, term)| self.binding_marks().any(|it| it.rules_out(index, term)))
+    }
+
+    /// The marks that stay in this log: the committed ones, and all of a leader's.
+    pub(super) fn binding_marks(&self) -> impl Iterator<Item = Mark> {
+        let marks = self.lineage.marks.iter().copied();
+        marks.filter(|mark| self.leads || mark.first <= self.commit.0)
+    }
+
+    /// Whether this log has another leadership in a term of which the other replica has committed entries.
+    pub(super) fn replaces_leader_of(&self, other: &Self) -> bool {
+        let differs = |own: Mark| {
+            let theirs = other.lineage.mark_of(own.term);
+            theirs.is_some_and(|it| it != own && it.first <= other.commit.0)
+        };
+        self.binding_marks().any(differs)
     }
 
     fn encode(&self) -> String {

@@ -334,3 +334,26 @@ fn a_sole_founder_is_recorded_with_its_first_change() {
     assert!(founder.configuration().contains(id(2)));
     assert_eq!(founder.membership().incarnations.get(&id(1)), Some(&1));
 }
+
+/// A snapshot of the branch would otherwise replace the only copy of the original entries.
+#[test]
+fn a_rival_stays_one_after_it_has_dropped_the_marks_that_showed_it() {
+    let mut cluster = Cluster::new(true);
+    cluster.start(1, Volume::committed(5));
+    cluster.start(3, Volume::committed(5));
+    cluster.elect(1, |_| true);
+    cluster.start(2, Volume::committed(6));
+    for round in 0..40 {
+        cluster.pass(15);
+        assert_eq!(cluster.replica(2).term(), Term(1), "round {round}");
+        for node in [1, 3] {
+            let commit = cluster.replica(node).log.commit();
+            let mut volume = cluster.stop(node);
+            volume.stored.hard_state.commit = commit;
+            cluster.start(node, volume);
+        }
+        cluster.elect(1 + round % 2 * 2, |_| true);
+    }
+    let marks = &cluster.replica(1).history.lineage.marks;
+    assert!(marks.iter().all(|mark| mark.first > Index(6)), "{marks:?}");
+}
