@@ -139,8 +139,9 @@ impl Group {
         }
         // A halted peer ignores the offer and looks like any other, so equal heirs take turns.
         let turn = leader.ticks / u64::from(STAND_IN * self.limits.election_ticks);
+        let since = (leader.ticks).saturating_sub(self.limits.election_ticks.into());
         let heir = self.heir(turn, |peer| {
-            peer.recent_active && peer.state_missing.is_none()
+            peer.is_heard_since(since) && peer.state_missing.is_none()
         });
         let is_whole = self.log.applying() >= self.log.unreadable();
         match heir {
