@@ -185,7 +185,7 @@ impl<P, R> Replica<P, R> {
         let group = self.group;
         if self.awaits_state() {
             tracing::error!(%group, %index, "an entry that is not applied cannot be read: its own snapshot or a peer's replaces the state");
-            if self.snapshots.index() >= index {
+            if self.raft.log().is_state_missing() && self.snapshots.index() >= index {
                 self.step(turn, Input::StateLost(self.own_state()));
             }
             let error = GroupError::Damaged(format!("entry {index} cannot be read"));
