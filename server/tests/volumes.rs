@@ -198,6 +198,28 @@ async fn a_replica_ahead_of_a_rolled_back_majority_stops_and_is_exported_when_it
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_volume_from_before_all_marks_of_its_group_is_exported_before_it_follows() {
+    let mut cluster = original().await;
+    let nodes = &mut cluster.nodes;
+    nodes[2].kill();
+    copy_volume(&nodes[2]);
+    nodes[2].start();
+    for round in 0..40 {
+        make_leader(&nodes[round % 2], GROUP);
+        write(nodes, "later").await;
+    }
+    nodes[2].kill();
+    // A leader that the node has acknowledged entries to would prove the rollback.
+    for node in &nodes[..2] {
+        make_leader(node, GROUP);
+    }
+    start_on_spare(&mut nodes[2]);
+    assert_eq!(keys(&nodes[2], GROUP).await, ["later", "original"]);
+    assert_eq!(exported_keys(&nodes[2]).await, ["original"]);
+    cluster.ready().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_on_an_earlier_copy_is_ready_when_it_votes_again() {
     let mut cluster = original().await;
     go_back_under_one_leader(&mut cluster).await;

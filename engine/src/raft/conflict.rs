@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 use super::effects::Source;
 use super::history::Sender;
-use super::lineage::{Account, Mark};
+use super::lineage::Account;
 use super::membership::{MAX_MEMBERS, Membership};
 use super::quorum::{VoteResult, joint_vote};
 use super::{Group, Role};
@@ -53,8 +53,6 @@ struct Rival {
     age: u32,
     /// The term in which its append has contradicted a committed entry.
     contradicted_in: Option<Term>,
-    /// Its newest mark, if its log lacks a committed entry of this replica. Each log with that mark lacks the entry too.
-    branch: Option<Mark>,
 }
 
 impl Conflict {
@@ -186,7 +184,6 @@ impl Group {
             membership,
             age: 0,
             contradicted_in: self.rival(sender).and_then(|it| it.contradicted_in),
-            branch: self.rival(sender).and_then(|it| it.branch),
         };
         let conflict = self.history.conflict.get_or_insert_default();
         conflict.rivals.insert(sender.node, rival);
@@ -194,29 +191,6 @@ impl Group {
         let must_step_down = self.defers_to_rivals() && !matches!(self.role, Role::Follower);
         if must_step_down || self.leader == Some(sender.node) {
             self.become_follower(self.term(), None);
-        }
-    }
-
-    /// Whether a peer's log continues one that lacked a committed entry of this replica. Otherwise: 1. the other history has
-    /// further leaders; 2. their marks displace those that have shown the conflict; 3. its snapshot replaces this replica's data.
-    pub(super) fn continues_branch(&self, theirs: &Account) -> bool {
-        let rivals = self
-            .history
-            .conflict
-            .iter()
-            .flat_map(|it| it.rivals.values());
-        let mut branches = rivals.filter_map(|rival| rival.branch);
-        branches.any(|branch| theirs.binding_marks().any(|mark| mark == branch))
-    }
-
-    /// Follows a rival's history from one account to the next.
-    pub(super) fn track_branch(&mut self, node: NodeId, own: &Account, theirs: &Account) {
-        let lacks_entry = theirs.contradicts(own) || theirs.replaces_leader_of(own);
-        if (lacks_entry || self.continues_branch(theirs))
-            && let Some(conflict) = &mut self.history.conflict
-            && let Some(rival) = conflict.rivals.get_mut(&node)
-        {
-            rival.branch = theirs.binding_marks().last();
         }
     }
 

@@ -43,6 +43,20 @@ pub(super) struct History {
     checked: Option<(Term, u64)>,
     pending: Option<Box<Pending>>,
     pub(super) conflict: Option<Box<Conflict>>,
+    export: Export,
+}
+
+/// The export that precedes contact with a peer whose lineage has [outgrown](Account::has_outgrown) this replica.
+/// Otherwise: 1. all nodes run on earlier copies of their volumes, under many leaders; 2. the original volumes return one at a
+/// time; 3. no mark shows the branch, so a snapshot replaces each of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Export {
+    /// The core's driver does not respond to a request for an export.
+    Disabled,
+    Unneeded,
+    Due,
+    /// The export counts until the replica has adopted a leader's lineage.
+    Done,
 }
 
 /// Checks that are under way.
@@ -84,6 +98,7 @@ impl History {
             checked: None,
             pending: None,
             conflict: None,
+            export: Export::Disabled,
         }
     }
 
@@ -150,13 +165,40 @@ impl Group {
             random: (mix(self.history.random, self.term().0) >> 32) as u32,
         };
         let held = self.history.lineage.within(&self.log);
-        let lineage = held.continued(mark, self.log.commit());
-        self.history.set_lineage(lineage);
         self.history.pending = None;
+        self.announce_lineage(held.continued(mark, self.log.commit()));
+    }
+
+    /// A leader drops old marks once all members have entries of its term. An absent member needs them to detect a branch.
+    pub(super) fn prune_lineage(&mut self) {
+        let matched = self.progress().map(|(_, peer)| peer.matched);
+        let replicated = matched.fold(self.log.commit(), Index::min);
+        if let Some(lineage) = self.history.lineage.pruned(replicated) {
+            self.announce_lineage(lineage);
+        }
+    }
+
+    fn announce_lineage(&mut self, lineage: Lineage) {
+        self.history.set_lineage(lineage);
         let message = self.account_message(self.account());
         for peer in self.progress().map(|(id, _)| id).collect::<Vec<_>>() {
             self.send(peer, message.clone());
         }
+    }
+
+    /// The driver promises to call [`Self::on_exported`] whenever [`Self::needs_export`] holds.
+    pub(crate) fn enable_exports(&mut self) {
+        self.history.export = Export::Unneeded;
+    }
+
+    /// Whether the replica ignores a peer until its node has exported its state.
+    pub(crate) fn needs_export(&self) -> bool {
+        self.history.export == Export::Due
+    }
+
+    /// The node has exported the state with all committed entries, or cannot export this replica at all.
+    pub(crate) fn on_exported(&mut self) {
+        self.history.export = Export::Done;
     }
 
     /// Passes a message on to the rules of Raft, if its sender has this replica's history.
@@ -337,9 +379,7 @@ impl Group {
         let (mut own, mut theirs) = (self.account(), told.take_account().unwrap_or_default());
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
-        let relation = if self.continues_branch(&theirs) {
-            Relation::Branch
-        } else if self.awaits_election_beside(sender, &theirs) {
+        let relation = if self.awaits_election_beside(sender, &theirs) {
             let (own, theirs) = (own.as_candidate_of(&theirs), theirs.as_candidate_of(&own));
             self.relation(&own, sender, &told, &theirs)
         } else {
@@ -356,6 +396,11 @@ impl Group {
                 if self.lacks_acknowledged(sender.term, &theirs) {
                     self.history.is_unsaved = true;
                     return self.on_rollback(&told);
+                }
+                let is_unexported = matches!(self.history.export, Export::Unneeded | Export::Due);
+                if is_unexported && !self.is_joining() && theirs.has_outgrown(&own) {
+                    self.history.export = Export::Due;
+                    return;
                 }
                 let coverage = if theirs.covers(&own) {
                     Coverage::Proven
@@ -379,11 +424,7 @@ impl Group {
                 self.forget_rival(sender.node);
                 self.on_removed(sender.node, sender.term, &told, applied, Coverage::Unknown);
             }
-            Relation::Branch => {
-                self.on_rival(sender, told);
-                self.track_branch(sender.node, &own, &theirs);
-            }
-            Relation::Foreign => self.on_rival(sender, told),
+            Relation::Branch | Relation::Foreign => self.on_rival(sender, told),
         }
     }
 
@@ -468,6 +509,9 @@ impl Group {
             return;
         }
         self.history.checked = Some((sender.term, sender.incarnation));
+        if self.history.export == Export::Done {
+            self.history.export = Export::Unneeded;
+        }
         let own = &self.history.lineage;
         let lineage = if self.log.commit() > Index::ZERO {
             let mut lineage = lineage.unwrap_or_else(|| own.clone());

@@ -291,6 +291,7 @@ impl Group {
         if has_waited {
             self.maybe_commit(); // no further write or response may follow
         }
+        self.prune_lineage();
         self.admit_members();
         self.maybe_leave_joint();
         self.shrink();

@@ -22,8 +22,10 @@ use super::membership::Membership;
 use super::membership::notes::Note;
 use crate::types::{Index, NodeId, Term};
 
-/// The terms that a lineage reaches back.
-const MOST_MARKS: usize = 16;
+/// The marks that a lineage retains although all members have their entries. Release 0.4.0 reads only this many.
+const RETAINED_MARKS: usize = 16;
+/// The marks that a lineage retains for an absent member.
+const MAX_MARKS: usize = 256;
 
 /// One leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,15 +76,15 @@ impl Lineage {
     ///
     /// A full lineage whose newer half is uncommitted drops its newest mark, and not its oldest. Otherwise: 1. a replica in conflict
     /// wins elections, and steps down each time; 2. their marks displace those that show the conflict; 3. a rival follows it.
-    ///
-    /// A lineage without a founding keeps its oldest mark in that place. Otherwise: 1. a replica is absent while its group replaces
-    /// all members; 2. further leaders displace the marks that it knows; 3. it takes its own group for a second founding.
     pub(super) fn continued(&self, mark: Mark, commit: Index) -> Self {
         let mut marks = self.marks.to_vec();
-        if marks.len() >= MOST_MARKS {
-            let is_committed = marks[MOST_MARKS / 2].first <= commit;
-            let oldest = usize::from(self.founding.is_none());
-            marks.remove(if is_committed { oldest } else { MOST_MARKS - 1 });
+        if marks.len() >= MAX_MARKS {
+            let is_committed = marks[MAX_MARKS / 2].first <= commit;
+            marks.remove(if is_committed {
+                self.pinned_marks()
+            } else {
+                MAX_MARKS - 1
+            });
         }
         marks.push(mark);
         let founding = (mark.first == Index(1)).then_some(mark.random);
@@ -90,6 +92,26 @@ impl Lineage {
             founding: founding.or(self.founding),
             marks: marks.into(),
         }
+    }
+
+    /// This lineage without the marks that no member needs, once they are half of it. All members have the entry `replicated`.
+    pub(super) fn pruned(&self, replicated: Index) -> Option<Self> {
+        let is_due =
+            self.marks.len() >= 2 * RETAINED_MARKS && self.marks.last()?.first <= replicated;
+        is_due.then(|| {
+            let (mut marks, pinned) = (self.marks.to_vec(), self.pinned_marks());
+            marks.drain(pinned..pinned + self.marks.len() - RETAINED_MARKS);
+            Self {
+                founding: self.founding,
+                marks: marks.into(),
+            }
+        })
+    }
+
+    /// A lineage without a founding keeps its oldest mark in that place. Otherwise: 1. a replica is absent while its group replaces
+    /// all members; 2. further leaders displace the marks that it knows; 3. it takes its own group for a second founding.
+    fn pinned_marks(&self) -> usize {
+        usize::from(self.founding.is_none())
     }
 
     pub(super) fn mark_of(&self, term: Term) -> Option<Mark> {
@@ -137,6 +159,17 @@ impl Account {
         self.commit.0 >= index && mark.is_some() && self.lineage.mark_of(term) == mark
     }
 
+    /// Whether this lineage has dropped a mark that would show if it has the other replica's last committed entry: that of
+    /// the entry's term, or the next one. A lineage with only a few later marks was interrupted by a leader that draws none.
+    pub(super) fn has_outgrown(&self, other: &Self) -> bool {
+        let (_, term) = other.commit;
+        let marks = &self.lineage.marks;
+        let later = &marks[marks.partition_point(|mark| mark.term <= term)..];
+        other.lineage.mark_of(term).is_some()
+            && later.len() >= RETAINED_MARKS / 2
+            && (self.lineage.mark_of(term).is_none() || later[0].previous != term)
+    }
+
     /// This account with its whole log binding, if that log would win the other replica's vote (Raft §5.4.1).
     pub(super) fn as_candidate_of(&self, other: &Self) -> Self {
         Self {
@@ -156,18 +189,9 @@ impl Account {
     }
 
     /// The marks that stay in this log: the committed ones, and all of a leader's.
-    pub(super) fn binding_marks(&self) -> impl Iterator<Item = Mark> {
+    fn binding_marks(&self) -> impl Iterator<Item = Mark> {
         let marks = self.lineage.marks.iter().copied();
         marks.filter(|mark| self.leads || mark.first <= self.commit.0)
-    }
-
-    /// Whether this log has another leadership in a term of which the other replica has committed entries.
-    pub(super) fn replaces_leader_of(&self, other: &Self) -> bool {
-        let differs = |own: Mark| {
-            let theirs = other.lineage.mark_of(own.term);
-            theirs.is_some_and(|it| it != own && it.first <= other.commit.0)
-        };
-        self.binding_marks().any(differs)
     }
 
     fn encode(&self) -> String {
@@ -179,8 +203,10 @@ impl Account {
             self.question,
             self.acknowledged.0,
         ];
-        let marks = self.lineage.marks.iter();
-        let marks = marks.flat_map(|mark| {
+        // The newest marks come first, because release 0.4.0 ignores the others.
+        let marks = &self.lineage.marks;
+        let (older, newest) = marks.split_at(marks.len().saturating_sub(RETAINED_MARKS));
+        let marks = newest.iter().chain(older).flat_map(|mark| {
             [
                 mark.term.0,
                 mark.first.0,
@@ -208,7 +234,8 @@ impl Account {
                 random: u32::try_from(next()?).ok()?,
             })
         });
-        let marks = marks.take(MOST_MARKS).collect();
+        let mut marks: Box<[Mark]> = marks.take(MAX_MARKS).collect();
+        marks.sort_by_key(|mark| mark.term);
         Some(Self {
             lineage: Lineage { founding, marks },
             commit,

@@ -4,8 +4,10 @@
 //! the group goes on without it ─ a quorum provably has its data ──────────────────────────────▶ deleted
 //!                              └ otherwise ─┬▶ applies its whole log ─▶ the node exports it ─▶ deleted
 //! another history ─▶ stopped ─ Leave ───────┘
+//! no mark in common with its group ─▶ the node exports it ─▶ it follows its group again
 //! ```
-//! A node without exports, such as an embedded engine, keeps such a replica until Leave is called.
+//! A node without exports, such as an embedded engine, keeps a replica of the first two kinds until Leave is called. A replica of
+//! the last kind follows at once there.
 
 use bytes::Bytes;
 
@@ -21,7 +23,10 @@ use crate::types::GroupId;
 impl<P, R> Replica<P, R> {
     /// Whether the replica serves nothing although it has its state.
     pub(super) fn is_withdrawn(&self) -> bool {
-        self.is_uncounted() || self.raft.is_in_conflict() || self.awaits_export()
+        self.is_uncounted()
+            || self.raft.is_in_conflict()
+            || self.awaits_export()
+            || self.raft.needs_export()
     }
 
     pub(super) fn awaits_export(&self) -> bool {
@@ -51,6 +56,29 @@ impl<P, R> Replica<P, R> {
         turn.supervision.unexported.lock().insert(self.group);
         self.touch(turn);
         turn.out.wants_turn = true;
+    }
+
+    /// Asks the node for the export that the core needs, once the state has all committed entries.
+    pub(super) fn request_export(&mut self, turn: &mut Turn<P, R>) {
+        if !self.raft.needs_export() {
+            return;
+        }
+        let (log, supervision) = (self.raft.log(), &turn.supervision);
+        let has_state = !(self.is_witness || log.is_state_missing() || log.is_halted());
+        if !has_state || !supervision.has_exports() {
+            self.resume_after_export(turn);
+        } else if log.applied() >= log.commit() && supervision.unexported.lock().insert(self.group)
+        {
+            tracing::warn!(group = %self.group, "the group has had too many leaders since this replica's last entry to show that it has that entry: the replica follows after its export");
+            self.stop_serving(turn, Withdrawal::Kept.error());
+        }
+    }
+
+    fn resume_after_export(&mut self, turn: &mut Turn<P, R>) {
+        self.raft.on_exported();
+        if !self.awaits_export() {
+            turn.supervision.unexported.lock().remove(&self.group);
+        }
     }
 
     /// Leave was called. Returns whether the replica goes without asking its group, which it cannot reach.
@@ -123,7 +151,10 @@ impl<P, R> Shard<P, R> {
     #[doc(hidden)]
     pub fn discard_exported(&mut self, group: GroupId) {
         self.with(group, |replica, turn| {
-            if let Some(told) = replica.changing().after_export.clone() {
+            if replica.raft.needs_export() {
+                replica.resume_after_export(turn);
+                replica.touch(turn);
+            } else if let Some(told) = replica.changing().after_export.clone() {
                 replica.end(turn, *told);
             }
         });

@@ -68,7 +68,8 @@ pub(super) struct Replica<P, R> {
 }
 
 impl<P, R> Replica<P, R> {
-    pub(super) fn new(group: GroupId, raft: Group, newest: Option<Snapshot>) -> Self {
+    pub(super) fn new(group: GroupId, mut raft: Group, newest: Option<Snapshot>) -> Self {
+        raft.enable_exports();
         let snapshots = Snapshots::new(newest, raft.log().first().prev());
         let mut retention = Retention::default();
         retention.on_file(snapshots.index());
@@ -316,6 +317,7 @@ impl<P, R> Replica<P, R> {
         }
         self.advance_rejoin(turn);
         self.tend_kept(turn);
+        self.request_export(turn);
         self.answer_joiners(turn, effects.join_refused.take());
         if let Some(index) = effects.unreadable.take() {
             self.on_unreadable(turn, index);

@@ -239,6 +239,7 @@ impl Node {
         } else {
             Host::start(engine, parts).inspect(|host| records.supervise(host.supervision()))?
         });
+        host.supervision().begin_exports();
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
         let backend = backend.on_node(transport.clone(), records, &settings);

@@ -174,6 +174,20 @@ impl Cluster {
         panic!("node {node} is not elected");
     }
 
+    /// Nodes 1 and 3 restart, and lead by turns.
+    fn change_leaders(&mut self, count: u32) {
+        for round in 0..count {
+            for node in [1, 3] {
+                let commit = self.replica(node).log.commit();
+                let mut volume = self.stop(node);
+                volume.stored.hard_state.commit = commit;
+                self.start(node, volume);
+            }
+            self.elect(1 + round % 2 * 2, |_| true);
+            self.pass(15);
+        }
+    }
+
     fn pass(&mut self, ticks: u32) {
         for _ in 0..ticks {
             for (replica, _) in self.nodes.values_mut() {
@@ -337,23 +351,56 @@ fn a_sole_founder_is_recorded_with_its_first_change() {
 
 /// A snapshot of the branch would otherwise replace the only copy of the original entries.
 #[test]
-fn a_rival_stays_one_after_it_has_dropped_the_marks_that_showed_it() {
+fn a_branch_keeps_the_marks_that_an_absent_member_needs() {
     let mut cluster = Cluster::new(true);
     cluster.start(1, Volume::committed(5));
     cluster.start(3, Volume::committed(5));
-    cluster.elect(1, |_| true);
+    cluster.change_leaders(100);
     cluster.start(2, Volume::committed(6));
-    for round in 0..40 {
-        cluster.pass(15);
-        assert_eq!(cluster.replica(2).term(), Term(1), "round {round}");
-        for node in [1, 3] {
-            let commit = cluster.replica(node).log.commit();
-            let mut volume = cluster.stop(node);
-            volume.stored.hard_state.commit = commit;
-            cluster.start(node, volume);
-        }
-        cluster.elect(1 + round % 2 * 2, |_| true);
+    cluster.pass(LONG_TICKS);
+    assert_eq!(cluster.replica(2).rivals(), [id(1), id(3)]);
+    assert_eq!(cluster.replica(2).log.last(), Index(6));
+}
+
+#[test]
+fn a_long_absence_needs_no_export_and_its_marks_go_at_its_end() {
+    let mut cluster = Cluster::new(true);
+    cluster.start(1, Volume::committed(5));
+    cluster.start(3, Volume::committed(5));
+    cluster.change_leaders(100);
+    cluster.start(2, Volume::committed(5));
+    cluster.replica(2).enable_exports();
+    cluster.pass(LONG_TICKS);
+    let last = cluster.replica(1).log.last();
+    for node in 1..=3 {
+        let replica = cluster.replica(node);
+        assert_eq!(replica.log.commit(), last, "node {node}");
+        assert_eq!(replica.history.lineage.marks.len(), 16, "node {node}");
     }
-    let marks = &cluster.replica(1).history.lineage.marks;
-    assert!(marks.iter().all(|mark| mark.first > Index(6)), "{marks:?}");
+}
+
+#[test]
+fn a_replica_before_the_oldest_mark_follows_only_after_its_export() {
+    for (case, leaders, has_copy) in [("a copy has run", 40, true), ("a full lineage", 300, false)]
+    {
+        let mut cluster = Cluster::new(true);
+        for node in (1..=3).filter(|node| *node != 2 || has_copy) {
+            cluster.start(node, Volume::committed(5));
+        }
+        cluster.change_leaders(leaders);
+        if has_copy {
+            cluster.stop(2);
+            cluster.change_leaders(1);
+        }
+        cluster.start(2, Volume::committed(5));
+        cluster.replica(2).enable_exports();
+        cluster.pass(LONG_TICKS);
+        assert!(cluster.replica(2).needs_export(), "{case}");
+        assert_eq!(cluster.replica(2).log.last(), Index(5), "{case}");
+        cluster.replica(2).on_exported();
+        cluster.pass(LONG_TICKS);
+        assert!(!cluster.replica(2).needs_export(), "{case}");
+        let last = cluster.replica(1).log.last();
+        assert_eq!(cluster.replica(2).log.commit(), last, "{case}");
+    }
 }

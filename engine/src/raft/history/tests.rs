@@ -28,7 +28,8 @@ fn imported(recorded: u32, random: u32, leaders: u64) -> Membership {
             previous: Term(term - 1),
             random,
         };
-        lineage.continued(mark, mark.first.prev())
+        let lineage = lineage.continued(mark, mark.first.prev());
+        lineage.pruned(mark.first).unwrap_or(lineage)
     };
     let mut membership = Membership::new([(id(1), voter.clone()), (id(2), voter)].into());
     membership.incarnations = [(id(recorded), recorded.into())].into();
@@ -42,7 +43,7 @@ fn imported(recorded: u32, random: u32, leaders: u64) -> Membership {
 fn a_quarantined_replica_knows_its_group_by_the_marks_of_its_lost_log() {
     for (random, (own_leaders, leaders), rivals) in [
         (7, (1, 1), vec![]),
-        (7, (1, 17), vec![]),
+        (7, (1, 33), vec![]),
         (7, (30, 100), vec![]),
         (8, (1, 1), vec![id(2)]),
         (8, (30, 100), vec![id(2)]),

@@ -56,12 +56,12 @@ fn marks_tell_histories_on_the_same_volumes_apart() {
 
 #[test]
 fn leaders_that_commit_nothing_do_not_hide_a_branch() {
-    let marks: Vec<_> = (1..60).map(|term| (term, term, 7)).collect();
-    let own = account(&marks, (20, 20));
-    assert_eq!(own.last_term(), Term(59));
-    assert_eq!(own.lineage.marks.len(), MOST_MARKS);
-    // The branch begins in one of the last eight committed terms, or of the seven after them.
-    for term in 13..=27 {
+    let marks: Vec<_> = (1..600).map(|term| (term, term, 7)).collect();
+    let own = account(&marks, (200, 200));
+    assert_eq!(own.last_term(), Term(599));
+    assert_eq!(own.lineage.marks.len(), MAX_MARKS);
+    // The branch begins in one of the last 128 committed terms, or of the 127 after them.
+    for term in [73, 200, 201, 327] {
         let common = marks.iter().copied().filter(|mark| mark.0 < term);
         let branch: Vec<_> = common.chain([(term, term, 8)]).collect();
         let rival = account(&branch, (term, term));
@@ -92,9 +92,21 @@ fn incarnations_protect_a_group_of_an_earlier_release() {
 #[test]
 fn a_long_lineage_keeps_its_founding_and_proves_only_its_latest_terms() {
     let marks: Vec<_> = (1..=40).map(|term| (term, term, 7)).collect();
-    let long = account(&marks, (40, 40));
-    assert_eq!(long.lineage.founding, Some(7));
+    let mut long = account(&marks, (40, 40));
     assert_eq!(Account::decode(&long.encode()).as_ref(), Some(&long));
+    assert_eq!(long.lineage.pruned(Index(39)), None);
+    let unpruned = long.encode();
+    long.lineage = long
+        .lineage
+        .pruned(Index(40))
+        .expect("all members have the last term");
+    assert!(
+        unpruned.starts_with(&long.encode()),
+        "release 0.4.0 reads 16 marks"
+    );
+    assert_eq!(long.lineage.founding, Some(7));
+    assert!(!long.has_outgrown(&account(&marks[..25], (25, 25))));
+    assert!(long.has_outgrown(&account(&marks[..24], (24, 24))));
     assert!(long.covers(&account(&marks[..25], (25, 25))));
     assert!(!long.covers(&account(&marks[..24], (24, 24))));
     assert!(!long.covers(&account(&marks, (41, 40))));

@@ -113,7 +113,6 @@ impl Agent {
     /// Adds the node's tasks. Those of the directory sleep until it is enrolled.
     pub fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
         tasks.spawn_boxed(Arc::clone(self.records()).keep_saved());
-        self.node.host.supervision().begin_exports();
         tasks.spawn_boxed(Arc::clone(self).export_kept());
         let agent = Arc::clone(self);
         tasks.spawn_boxed(async move {

@@ -11,7 +11,7 @@ use multiraft_engine::enrolment::Roster;
 use multiraft_engine::raft::progress::Window;
 use multiraft_engine::raft::read_index::ReadMode;
 use multiraft_engine::raft::{CommitNotice, Limits};
-use multiraft_engine::shard::{ApplyTask, Fetch, PeerBudget, Shard, ShardInput};
+use multiraft_engine::shard::{ApplyTask, Fetch, PeerBudget, Shard, ShardInput, Supervision};
 use multiraft_engine::snapshot::{SnapshotStore, SnapshotTask};
 use multiraft_engine::space::{self, Account};
 use multiraft_engine::start::{forget_left, load};
@@ -328,6 +328,11 @@ impl Node {
                 .checking_invariants()
         };
         let mut shards: Vec<_> = (0..self.shards).map(new_shard).collect();
+        let supervision = Arc::<Supervision>::default();
+        supervision.begin_exports();
+        for shard in &mut shards {
+            shard.supervise(Arc::clone(&supervision));
+        }
         Shard::form_node(&mut shards);
         let stored = log.take_stored_groups();
         for group in &stored {
