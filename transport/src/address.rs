@@ -45,11 +45,11 @@ impl Addresses {
     pub fn name(&mut self, addresses: Vec<PeerAddress>) {
         let is_new = |address: &PeerAddress| !self.named.contains(address);
         let new = addresses.iter().position(is_new);
-        let present = self.named.get(self.next);
+        let current = self.named.get(self.next);
         let same = || {
             addresses
                 .iter()
-                .position(|address| Some(address) == present)
+                .position(|address| Some(address) == current)
         };
         self.next = new.or_else(same).unwrap_or(0);
         self.named = addresses;
@@ -61,9 +61,9 @@ impl Addresses {
     /// The peer introduces itself.
     pub fn introduce(&mut self, address: PeerAddress) {
         // An address that a group names is not kept a second time.
-        let place = self.named.iter().position(|named| *named == address);
-        self.next = place.unwrap_or(self.next);
-        self.introduced = place.is_none().then_some(address);
+        let position = self.named.iter().position(|named| *named == address);
+        self.next = position.unwrap_or(self.next);
+        self.introduced = position.is_none().then_some(address);
     }
 
     /// Nobody answered there, or another node.

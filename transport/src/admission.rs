@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::book::AddressBook;
+use crate::address_book::AddressBook;
 use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::ports::Dialler;
@@ -39,7 +39,7 @@ pub struct Admission {
     pub(crate) standbys: Standbys,
     pub(crate) twin: Twin,
     /// When this node last met an enrolled peer without being enrolled.
-    pub(crate) met_directory: Mutex<Option<Instant>>,
+    pub(crate) met_enrolled_peer_at: Mutex<Option<Instant>>,
     /// All nodes are refused.
     pub(crate) is_isolated: AtomicBool,
 }
@@ -53,7 +53,7 @@ impl Admission {
             book: AddressBook::default(),
             dialler: Dialler::default(),
             twin: Twin::default(),
-            met_directory: Mutex::default(),
+            met_enrolled_peer_at: Mutex::default(),
             standbys: Standbys::default(),
             is_isolated: false.into(),
         }
@@ -83,18 +83,18 @@ impl Admission {
     ) -> Result<(), NotAdmitted> {
         let roster = self.roster.borrow();
         if roster.is_none() && directory.is_some() {
-            *self.met_directory.lock() = Some(Instant::now());
+            *self.met_enrolled_peer_at.lock() = Some(Instant::now());
         }
         (roster.as_ref()).map_or(Ok(()), |roster| roster.admit(node, incarnation, directory))
     }
 
     /// Whether the roster binds a node's id to this incarnation.
-    pub(crate) fn lists(&self, node: NodeId, incarnation: u64) -> bool {
+    pub(crate) fn is_in_roster(&self, node: NodeId, incarnation: u64) -> bool {
         self.directory().is_some() && self.check_enrolment(node, incarnation, None).is_ok()
     }
 
     /// Waits until the id of a connected peer turns out to belong to another disk.
-    pub(crate) async fn contradicted(&self, node: NodeId, incarnation: u64) -> Error {
+    pub(crate) async fn incarnation_mismatch(&self, node: NodeId, incarnation: u64) -> Error {
         let is_other = |roster: &Roster| roster.contradicts(node, incarnation);
         let mut rosters = self.roster.subscribe();
         let waited = rosters.wait_for(|roster| roster.as_ref().is_some_and(is_other));
@@ -159,12 +159,12 @@ impl Admission {
         tokio::select! {
             _ = refused.wait_for(|nodes| nodes.contains(&node)) => Error::Banned(node.get()),
             error = self.twin.yielded() => error,
-            error = invalid(credentials, chain), if !self.is_plain(chain) => error,
+            error = wait_until_invalid(credentials, chain), if !self.is_plain(chain) => error,
         }
     }
 }
 
-async fn invalid(credentials: &Credentials, chain: &[CertificateDer<'_>]) -> Error {
+async fn wait_until_invalid(credentials: &Credentials, chain: &[CertificateDer<'_>]) -> Error {
     let Credentials::Certificates(certificates) = credentials else {
         return std::future::pending().await;
     };
@@ -175,14 +175,14 @@ async fn invalid(credentials: &Credentials, chain: &[CertificateDer<'_>]) -> Err
         }
         tokio::select! {
             _ = renewals.changed() => {}
-            () = out_of_date(chain) => {}
+            () = wait_until_expired(chain) => {}
         }
     }
 }
 
 /// Returns when a certificate is outside its validity period. Nothing else changes a verdict between two renewals, and
 /// verifying the signatures of all connections at each check would take most of an idle node's CPU time.
-async fn out_of_date(chain: &[CertificateDer<'_>]) {
+async fn wait_until_expired(chain: &[CertificateDer<'_>]) {
     let is_current = |certificate: &CertificateDer<'_>| {
         X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.validity().is_valid())
     };

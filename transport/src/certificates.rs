@@ -115,8 +115,8 @@ impl PemFile {
         authorities: &RootCertStore,
     ) -> Result<(), CertificateError> {
         let (new, used) = (self.revocation_lists(new)?, self.revocation_lists(used)?);
-        let is_lost = |root| has_list_of(&used, root) && !has_list_of(&new, root);
-        if authorities.roots.iter().any(is_lost) {
+        let is_missing = |root| has_list_of(&used, root) && !has_list_of(&new, root);
+        if authorities.roots.iter().any(is_missing) {
             return Err(self.unusable(
                 "the list of an authority that is still trusted is missing: add it again",
             ));
@@ -267,7 +267,11 @@ impl CertificateFiles {
         both.is_some_and(|(new, known)| new.iter().all(|one| known.contains(one)))
     }
 
-    fn parse(&self, contents: &Contents, list: List) -> Result<Certificates, CertificateError> {
+    fn parse(
+        &self,
+        contents: &Contents,
+        list: CrlSource,
+    ) -> Result<Certificates, CertificateError> {
         let key = PrivateKeyDer::from_pem_slice(&contents.key);
         let mut lists = Vec::new();
         if let (Some(file), Some(bytes)) = (&self.crl, &contents.crl) {
@@ -282,7 +286,11 @@ impl CertificateFiles {
             let roots = authorities.insert(Arc::clone(&trusted.roots));
             // The list of another authority would take back every revocation.
             let is_ours = roots.roots.iter().any(|root| has_list_of(&lists, root));
-            if let Some(crl) = self.crl.as_ref().filter(|_| !is_ours && list == List::Read) {
+            if let Some(crl) = self
+                .crl
+                .as_ref()
+                .filter(|_| !is_ours && list == CrlSource::File)
+            {
                 return Err(crl.unusable(format!(
                     "no list in it is of an authority in {}",
                     file.path.display()
@@ -306,31 +314,32 @@ impl CertificateFiles {
 
 /// Where a revocation list comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum List {
-    Read,
+enum CrlSource {
+    File,
     /// It is in use already, and may outlive its authority.
-    Kept,
+    InUse,
 }
 
 /// Makes what is used out of what the files say.
-type Make<T> = dyn Fn(&CertificateFiles, Certificates) -> Result<T, CertificateError> + Send + Sync;
+type Build<T> =
+    dyn Fn(&CertificateFiles, Certificates) -> Result<T, CertificateError> + Send + Sync;
 
 /// What is made of certificates in files: always of the newest that can be used.
 pub struct Renewed<T> {
     files: CertificateFiles,
-    make: Box<Make<T>>,
+    build: Box<Build<T>>,
     state: Mutex<State<T>>,
     renewals: watch::Sender<()>,
 }
 
 struct State<T> {
     /// The files that were unusable at the last look: each is told once.
-    faults: BTreeSet<&'static str>,
+    unusable_files: BTreeSet<&'static str>,
     /// Other contents are tried at each look: a certificate may not be valid yet.
     used: Contents,
     current: T,
     /// The own certificate in `current`.
-    shown: Vec<u8>,
+    leaf: Vec<u8>,
 }
 
 impl<T: Clone> Renewed<T> {
@@ -340,22 +349,22 @@ impl<T: Clone> Renewed<T> {
     /// At the start there are no older ones to go on with.
     pub fn open(
         files: CertificateFiles,
-        make: impl Fn(&CertificateFiles, Certificates) -> Result<T, CertificateError>
+        build: impl Fn(&CertificateFiles, Certificates) -> Result<T, CertificateError>
         + Send
         + Sync
         + 'static,
     ) -> Result<Arc<Self>, CertificateError> {
         let contents = files.read()?;
-        let parsed = files.parse(&contents, List::Read)?;
+        let parsed = files.parse(&contents, CrlSource::File)?;
         let state = State {
-            shown: parsed.chain[0].to_vec(),
+            leaf: parsed.chain[0].to_vec(),
             used: contents,
-            current: make(&files, parsed)?,
-            faults: BTreeSet::new(),
+            current: build(&files, parsed)?,
+            unusable_files: BTreeSet::new(),
         };
         Ok(Arc::new(Self {
             files,
-            make: Box::new(make),
+            build: Box::new(build),
             state: Mutex::new(state),
             renewals: watch::Sender::new(()),
         }))
@@ -373,42 +382,42 @@ impl<T: Clone> Renewed<T> {
 
     /// The own certificate that is in use now, as DER.
     pub fn shown(&self) -> Vec<u8> {
-        self.state.lock().shown.clone()
+        self.state.lock().leaf.clone()
     }
 
     /// The names of the files that were unusable at the last look.
     #[doc(hidden)]
     pub fn refused_files(&self) -> Vec<&'static str> {
-        self.state.lock().faults.iter().copied().collect()
+        self.state.lock().unusable_files.iter().copied().collect()
     }
 
     /// Looks at the files. Blocks for as long as their disk does.
     pub fn renew(&self) {
-        let (files, mut faults) = (&self.files, BTreeMap::new());
+        let (files, mut unusable_files) = (&self.files, BTreeMap::new());
         if let Err(error) = files
             .read()
-            .and_then(|contents| self.adopt(contents, List::Read))
+            .and_then(|contents| self.adopt(contents, CrlSource::File))
         {
             let used = || self.state.lock().used.clone();
             let list = files
                 .read_crl()
-                .and_then(|crl| self.adopt(Contents { crl, ..used() }, List::Read));
+                .and_then(|crl| self.adopt(Contents { crl, ..used() }, CrlSource::File));
             if let authority @ Some(_) = files.fewer_authorities(&used()) {
                 drop(self.adopt(
                     Contents {
                         authority,
                         ..used()
                     },
-                    List::Kept,
+                    CrlSource::InUse,
                 ));
             }
             let Contents { authority, crl, .. } = used();
             drop(
                 files
                     .read_with(crl)
-                    .and_then(|own| self.adopt(Contents { authority, ..own }, List::Kept)),
+                    .and_then(|own| self.adopt(Contents { authority, ..own }, CrlSource::InUse)),
             );
-            faults.extend(
+            unusable_files.extend(
                 list.err()
                     .into_iter()
                     .chain([error])
@@ -416,10 +425,13 @@ impl<T: Clone> Renewed<T> {
             );
         }
         let known = std::mem::replace(
-            &mut self.state.lock().faults,
-            faults.keys().copied().collect(),
+            &mut self.state.lock().unusable_files,
+            unusable_files.keys().copied().collect(),
         );
-        for error in faults.values().filter(|error| !known.contains(error.name)) {
+        for error in unusable_files
+            .values()
+            .filter(|error| !known.contains(error.name))
+        {
             tracing::warn!(
                 certificate = %self.files.certificate.path.display(),
                 %error,
@@ -428,7 +440,7 @@ impl<T: Clone> Renewed<T> {
         }
     }
 
-    fn adopt(&self, contents: Contents, list: List) -> Result<(), CertificateError> {
+    fn adopt(&self, contents: Contents, list: CrlSource) -> Result<(), CertificateError> {
         let mut state = self.state.lock();
         if contents == state.used {
             return Ok(());
@@ -445,9 +457,9 @@ impl<T: Clone> Renewed<T> {
         ) {
             file.check_not_older(new, used, authorities)?;
         }
-        (state.shown, state.current, state.used) = (
+        (state.leaf, state.current, state.used) = (
             parsed.chain[0].to_vec(),
-            (self.make)(&self.files, parsed)?,
+            (self.build)(&self.files, parsed)?,
             contents,
         );
         self.renewals.send_replace(());
@@ -463,8 +475,8 @@ impl<T: Clone> Renewed<T> {
         loop {
             tokio::time::sleep(RENEWAL_PERIOD).await;
             let renewed = Arc::clone(&self);
-            let looking = tokio::task::spawn_blocking(move || renewed.renew());
-            if let Err(error) = looking.await {
+            let renewing = tokio::task::spawn_blocking(move || renewed.renew());
+            if let Err(error) = renewing.await {
                 tracing::warn!(%error, "the certificates were not looked at");
             }
         }

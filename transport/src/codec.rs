@@ -41,8 +41,8 @@ const AM_I_MEMBER: u8 = 19;
 const REMOVED: u8 = 20;
 const JOIN: u8 = 21;
 const JOIN_REFUSED: u8 = 22;
-const APPEND_NO_ROOM: u8 = 23;
-const REST: u8 = 24;
+const APPEND_NO_SPACE: u8 = 23;
+const QUIESCE: u8 = 24;
 const WANT_LEADERSHIP: u8 = 25;
 
 /// A message without its ends.
@@ -57,15 +57,15 @@ pub struct Item {
 }
 
 /// From this minor version on a follower says that its disk is full.
-const KNOWS_NO_ROOM: u16 = 2;
+const NO_SPACE_SINCE_MINOR: u16 = 2;
 /// From this minor version on a group may rest. Older followers hear nothing, and may elect one of them.
-const KNOWS_REST: u16 = 4;
+const QUIESCE_SINCE_MINOR: u16 = 4;
 /// From this minor version on the preferred leader of a group asks for its place.
-const KNOWS_WANT_LEADERSHIP: u16 = 5;
+const WANT_LEADERSHIP_SINCE_MINOR: u16 = 5;
 /// From this minor version on a joiner is told that it needs an invitation. The request of an older one times out.
-const KNOWS_NOT_INVITED: u16 = 6;
+const NOT_INVITED_SINCE_MINOR: u16 = 6;
 /// Blocks from this size on stay a slice of their frame, which has seldom more than four times as much.
-const SLICED_BYTES: usize = 256 << 10;
+const MIN_SLICED_BYTES: usize = 256 << 10;
 
 impl From<Envelope> for Item {
     fn from(envelope: Envelope) -> Self {
@@ -81,10 +81,10 @@ impl From<Envelope> for Item {
 /// connection of all groups; a leader that gets no answer asks again after a heartbeat.
 pub fn is_known(message: &Message, minor: u16) -> bool {
     let since = match message {
-        Message::AppendEntriesResponse(AppendResponse::NoRoom { .. }) => KNOWS_NO_ROOM,
-        Message::Rest { .. } => KNOWS_REST,
-        Message::WantLeadership => KNOWS_WANT_LEADERSHIP,
-        Message::JoinRefused(JoinRefusal::NotInvited) => KNOWS_NOT_INVITED,
+        Message::AppendEntriesResponse(AppendResponse::NoRoom { .. }) => NO_SPACE_SINCE_MINOR,
+        Message::Rest { .. } => QUIESCE_SINCE_MINOR,
+        Message::WantLeadership => WANT_LEADERSHIP_SINCE_MINOR,
+        Message::JoinRefused(JoinRefusal::NotInvited) => NOT_INVITED_SINCE_MINOR,
         _ => 0,
     };
     minor >= since
@@ -97,7 +97,7 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
         Message::ProposeResponse {
             outcome: Err(reason),
             ..
-        } => put_reason(*reason),
+        } => encode_reason(*reason),
         _ => item.term.0,
     });
     match &item.message {
@@ -126,7 +126,7 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
             put_kind(meta, HEARTBEAT, &[commit.0, *read_round]);
         }
         Message::Rest { commit, ticks } => {
-            put_kind(meta, REST, &[commit.0]);
+            put_kind(meta, QUIESCE, &[commit.0]);
             meta.put_u32_le(*ticks);
         }
         Message::HeartbeatResponse { read_round } => {
@@ -177,7 +177,7 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
 fn put_append_response(meta: &mut BytesMut, response: AppendResponse) {
     match response {
         AppendResponse::Accepted { last } => put_kind(meta, APPEND_ACCEPTED, &[last.0]),
-        AppendResponse::NoRoom { last } => put_kind(meta, APPEND_NO_ROOM, &[last.0]),
+        AppendResponse::NoRoom { last } => put_kind(meta, APPEND_NO_SPACE, &[last.0]),
         AppendResponse::StateMissing { from } => put_kind(meta, APPEND_STATE_MISSING, &[from.0]),
         AppendResponse::Rejected {
             prev,
@@ -196,7 +196,7 @@ fn append_response(kind: u8, meta: &mut Bytes) -> Result<AppendResponse, Error> 
     let first = Index(u64(meta)?);
     Ok(match kind {
         APPEND_ACCEPTED => AppendResponse::Accepted { last: first },
-        APPEND_NO_ROOM => AppendResponse::NoRoom { last: first },
+        APPEND_NO_SPACE => AppendResponse::NoRoom { last: first },
         APPEND_STATE_MISSING => AppendResponse::StateMissing { from: first },
         _ => AppendResponse::Rejected {
             prev: first,
@@ -228,14 +228,14 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
             commit: Index(u64(meta)?),
             blocks: take_blocks(meta, blocks)?,
         },
-        kind @ (APPEND_ACCEPTED | APPEND_REJECTED | APPEND_STATE_MISSING | APPEND_NO_ROOM) => {
+        kind @ (APPEND_ACCEPTED | APPEND_REJECTED | APPEND_STATE_MISSING | APPEND_NO_SPACE) => {
             Message::AppendEntriesResponse(append_response(kind, meta)?)
         }
         HEARTBEAT => Message::Heartbeat {
             commit: Index(u64(meta)?),
             read_round: u64(meta)?,
         },
-        REST => Message::Rest {
+        QUIESCE => Message::Rest {
             commit: Index(u64(meta)?),
             ticks: u32(meta)?,
         },
@@ -278,7 +278,7 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
             let first_request = u64(meta)?;
             let count = u32::try_from(u64(meta)?).map_err(|_| Error::Malformed("count"))?;
             let outcome = match Index(u64(meta)?) {
-                Index::ZERO => Err(reason(std::mem::take(&mut term))),
+                Index::ZERO => Err(decode_reason(std::mem::take(&mut term))),
                 index => Ok(index),
             };
             Message::ProposeResponse {
@@ -369,14 +369,14 @@ const REASONS: [Refusal; 5] = [
     Refusal::DiskFull,
 ];
 
-fn put_reason(reason: Refusal) -> u64 {
+fn encode_reason(reason: Refusal) -> u64 {
     let at = REASONS.iter().position(|&known| known == reason);
     u64::MAX - at.unwrap_or_default() as u64
 }
 
 /// Of an older peer, whose refusal has a term there, or of a newer one with another reason: propose again.
-fn reason(place: Term) -> Refusal {
-    let at = usize::try_from(u64::MAX - place.0).ok();
+fn decode_reason(term: Term) -> Refusal {
+    let at = usize::try_from(u64::MAX - term.0).ok();
     let known = at.and_then(|at| REASONS.get(at)).copied();
     known.unwrap_or(Refusal::NoLeader)
 }
@@ -384,14 +384,14 @@ fn reason(place: Term) -> Refusal {
 /// The incarnation, then the one who joins as a membership of its own.
 fn put_join(meta: &mut BytesMut, request: &JoinRequest) {
     put_kind(meta, JOIN, &[request.incarnation]);
-    let alone = [(request.node, request.member.clone())];
-    put_bytes(meta, &Membership::new(alone.into()).encode());
+    let joiner = [(request.node, request.member.clone())];
+    put_bytes(meta, &Membership::new(joiner.into()).encode());
 }
 
 fn join(meta: &mut Bytes) -> Result<JoinRequest, Error> {
     let incarnation = u64(meta)?;
-    let mut alone = membership(meta)?.members.into_iter();
-    match (alone.next(), alone.next()) {
+    let mut joiner = membership(meta)?.members.into_iter();
+    match (joiner.next(), joiner.next()) {
         (Some((node, member)), None) => Ok(JoinRequest {
             node,
             incarnation,
@@ -480,14 +480,14 @@ fn vote(meta: &mut Bytes) -> Result<VoteRequest, Error> {
 /// Blocks are copied out of their frame, but for large ones. A slice would keep the whole frame alive, and
 /// what was received with it, for as long as its group keeps the block: a MiB for 140 bytes.
 fn take_blocks(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Vec<Block>, Error> {
-    let count = counted(meta, 4)?;
+    let count = take_count(meta, 4)?;
     let mut taken = Vec::with_capacity(count);
     for _ in 0..count {
         let length = u32(meta)? as usize;
         let stored = blocks
             .get(..length)
             .ok_or(Error::Malformed("a block is longer than the frame"))?;
-        let block = if length < SLICED_BYTES {
+        let block = if length < MIN_SLICED_BYTES {
             Block::decode_copy(stored)?
         } else {
             Block::decode(blocks.slice(..length))?
@@ -502,7 +502,7 @@ fn take_blocks(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Vec<Block>, Error
 }
 
 fn take_payloads(meta: &mut Bytes) -> Result<Vec<Bytes>, Error> {
-    let count = counted(meta, 4)?;
+    let count = take_count(meta, 4)?;
     let mut payloads = Vec::with_capacity(count);
     for _ in 0..count {
         let length = u32(meta)? as usize;
@@ -515,9 +515,9 @@ fn take_payloads(meta: &mut Bytes) -> Result<Vec<Bytes>, Error> {
 }
 
 /// A count of things of at least `each` bytes: no more than could follow.
-pub(crate) fn counted(meta: &mut Bytes, each: usize) -> Result<usize, Error> {
+pub(crate) fn take_count(meta: &mut Bytes, min_item_bytes: usize) -> Result<usize, Error> {
     let count = u32(meta)? as usize;
-    if count > meta.len() / each {
+    if count > meta.len() / min_item_bytes {
         return Err(Error::Malformed("a count beyond the frame"));
     }
     Ok(count)

@@ -120,7 +120,7 @@ impl Config {
 
     /// Refuses what could not work.
     pub fn validate(&self) -> Result<(), Error> {
-        let wrong =
+        let problem =
             if self.queue_bytes == 0 || self.control_queue_bytes == 0 || self.frame_bytes == 0 {
                 "queue_bytes, control_queue_bytes and frame_bytes must be at least 1"
             } else if self.frame_bytes > crate::frame::MAX_META_BYTES / 2 {
@@ -141,17 +141,17 @@ impl Config {
                 "host, advertise.host and client_address.host must have at most 255 bytes"
             } else if self.advertise.as_ref().is_some_and(|own| own.port == 0) {
                 "advertise.port must not be 0"
-            } else if let Some(wrong) = self.snapshots.wrong() {
-                wrong
+            } else if let Some(problem) = self.snapshots.find_problem() {
+                problem
             } else {
                 return Ok(());
             };
-        Err(Error::Config(wrong))
+        Err(Error::Config(problem))
     }
 
     fn hosts(&self) -> impl Iterator<Item = &String> {
-        let told = self.advertise.iter().chain(&self.client_address);
-        told.map(|own| &own.host).chain([&self.host])
+        let advertised = self.advertise.iter().chain(&self.client_address);
+        advertised.map(|own| &own.host).chain([&self.host])
     }
 
     /// Where peers reach a node that listens on `local`; an empty host as in [`Config::advertise`].

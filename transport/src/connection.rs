@@ -15,9 +15,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::codec::Item;
 use crate::error::Error;
 use crate::frame::{self, HEADER_BYTES};
-use crate::handshake::{HAS_PULSE, Peer};
+use crate::frame_writer::FrameWriter;
+use crate::handshake::{FREQUENT_PINGS_SINCE_MINOR, Peer};
 use crate::link::{Common, Link};
-use crate::outlet::Outlet;
 use crate::stream::{Reader, Stream, Writer};
 use crate::woken::when_woken;
 
@@ -38,7 +38,7 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
         ..
     } = stream;
     let common = &link.common;
-    let ping_period = if peer.minor >= HAS_PULSE {
+    let ping_period = if peer.minor >= FREQUENT_PINGS_SINCE_MINOR {
         common.config.ping_period.min(PULSE_PERIOD)
     } else {
         common.config.ping_period
@@ -47,7 +47,7 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
         tokio::select! {
             result = write_frames(writer, link, generation, ping_period) => result,
             error = common.admission.revoked(&common.credentials, link.node, &chain) => Err(error),
-            error = common.admission.contradicted(link.node, peer.incarnation) => Err(error),
+            error = common.admission.incarnation_mismatch(link.node, peer.incarnation) => Err(error),
             () = link.replaced(generation) => Err(Error::Replaced(link.node)),
         }
     };
@@ -70,23 +70,28 @@ async fn write_frames(
     let [frames, bytes] = [&metrics.frames_sent, &metrics.bytes_sent]
         .map(|family| family.get_or_create(&link.label).clone());
     let heartbeats = link.heartbeats_per_frame.clone();
-    let shared = Arc::new(Mutex::new(Outlet::new(writer, frames, bytes, heartbeats)));
-    link.share(generation, &shared);
+    let shared = Arc::new(Mutex::new(FrameWriter::new(
+        writer, frames, bytes, heartbeats,
+    )));
+    link.set_frame_writer(generation, &shared);
     let mut ping_at = Instant::now() + ping_period;
     loop {
-        let mut outlet = shared.lock().await;
+        let mut frame_writer = shared.lock().await;
         let filled = loop {
-            let flushed = timeout(config.silence_timeout * FRAME_TIMEOUTS, outlet.flush());
+            let flushed = timeout(
+                config.silence_timeout * FRAME_TIMEOUTS,
+                frame_writer.flush(),
+            );
             flushed.await.map_err(|_| Error::Silent)??;
-            match link.take_items(generation, &mut outlet.items)? {
+            match link.take_items(generation, &mut frame_writer.items)? {
                 None => {}
                 Some(filled) if Instant::now() < ping_at => break filled,
                 Some(_) => link.on_idle(), // a ping follows
             }
-            outlet.put(|item| link.on_oversized(item));
+            frame_writer.put(|item| link.on_oversized(item));
             ping_at = Instant::now() + ping_period;
         };
-        drop(outlet);
+        drop(frame_writer);
         let deadline = link.deadline().map_or(ping_at, |due| due.min(ping_at));
         timeout_at(deadline, filled.notified()).await.ok(); // either way the queue tells what is due
     }
@@ -183,7 +188,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Bytes that have all arrived, and how often somebody has read.
     struct Arrived(Vec<u8>, usize);
@@ -205,14 +210,7 @@ mod tests {
     #[tokio::test]
     async fn a_buffer_grows_with_what_arrives_and_not_with_what_is_announced() {
         let (mut reader, mut buffer) = (Arrived(vec![0; 1000], 0), BytesMut::new());
-        let filled = fill(
-            &mut reader,
-            &mut buffer,
-            80 << 20,
-            PATIENCE,
-            &Budget::new(0),
-        )
-        .await;
+        let filled = fill(&mut reader, &mut buffer, 80 << 20, TIMEOUT, &Budget::new(0)).await;
         assert!(matches!(filled, Err(Error::Closed)));
         assert!(buffer.capacity() <= 2 * READ_AHEAD_BYTES);
     }
@@ -222,7 +220,7 @@ mod tests {
         let budget = Budget::new(4 << 20);
         let receive = async |bytes| {
             let mut reader = Arrived(vec![0; bytes], 0);
-            fill(&mut reader, &mut BytesMut::new(), bytes, PATIENCE, &budget).await
+            fill(&mut reader, &mut BytesMut::new(), bytes, TIMEOUT, &budget).await
         };
         let others = budget.take(4 << 20);
         assert!(matches!(receive(4 << 20).await, Err(Error::Overloaded)));
@@ -242,7 +240,7 @@ mod tests {
         let mut buffer = BytesMut::new();
         for _ in 0..10 {
             for bytes in [HEADER_BYTES, FRAME_BYTES - HEADER_BYTES] {
-                let filled = fill(&mut reader, &mut buffer, bytes, PATIENCE, &Budget::new(0)).await;
+                let filled = fill(&mut reader, &mut buffer, bytes, TIMEOUT, &Budget::new(0)).await;
                 filled.expect("all is here");
                 drop(buffer.split_to(bytes));
             }

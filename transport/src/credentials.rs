@@ -103,17 +103,18 @@ impl Credentials {
                     PeerCheck::Host(host) => host.dialling.clone(),
                     PeerCheck::Node | PeerCheck::Nothing => None,
                 };
-                let make = move |files: &CertificateFiles, found| ends(files, found, &uri, &check);
+                let build =
+                    move |files: &CertificateFiles, found| build_ends(files, found, &uri, &check);
                 let dialling = separate
-                    .map(|files| Renewed::open(*files, make.clone()))
+                    .map(|files| Renewed::open(*files, build.clone()))
                     .transpose()?;
-                let make = move |files: &CertificateFiles, found| {
+                let build = move |files: &CertificateFiles, found| {
                     Ok(Ends {
                         dialling: dialling.clone(),
-                        ..make(files, found)?
+                        ..build(files, found)?
                     })
                 };
-                Self::Certificates(Renewed::open(files.clone(), make)?)
+                Self::Certificates(Renewed::open(files.clone(), build)?)
             }
         })
     }
@@ -179,7 +180,7 @@ fn check_uri(
     })
 }
 
-fn ends(
+fn build_ends(
     files: &CertificateFiles,
     found: Certificates,
     uri: &[String; 2],
@@ -193,11 +194,11 @@ fn ends(
         only_restricts,
         ..
     } = found;
-    let (verifier, of_nodes) = match authorities.zip(verifier) {
+    let (verifier, server_verifier) = match authorities.zip(verifier) {
         _ if **check == PeerCheck::Nothing => AnyCertificate::verifiers(),
         Some((authorities, verifier)) => {
-            let of_nodes = ServerVerifier::of_nodes(authorities, Arc::clone(&verifier));
-            (verifier, Arc::new(of_nodes) as _)
+            let server_verifier = ServerVerifier::of_nodes(authorities, Arc::clone(&verifier));
+            (verifier, Arc::new(server_verifier) as _)
         }
         None => {
             let reason = "peers need an authority of their certificates beside it";
@@ -241,7 +242,7 @@ fn ends(
         .with_protocol_versions(&[&TLS13])
         .map_err(unusable)?;
     let builder = builder.dangerous();
-    let builder = builder.with_custom_certificate_verifier(of_nodes);
+    let builder = builder.with_custom_certificate_verifier(server_verifier);
     let mut client = builder
         .with_client_auth_cert(chain, key)
         .map_err(unusable)?;

@@ -19,8 +19,8 @@ use crate::queue::{Lane, LaneFull, Queue};
 /// The longest wait.
 const DELAY: Duration = Duration::from_millis(10);
 /// More appends or bytes than these are worth an fsync of their own.
-const MOST_APPENDS: usize = 32;
-const MOST_BYTES: usize = 32 << 10;
+const MAX_APPENDS: usize = 32;
+const MAX_BYTES: usize = 32 << 10;
 
 /// The deferred messages of one connection.
 #[derive(Default)]
@@ -70,8 +70,8 @@ impl Deferral {
     ) -> Result<(), LaneFull> {
         let bytes = self.bytes + weight(&item.message);
         let is_first = self.newest.replace(now).is_none();
-        let is_full = self.appends.len() >= MOST_APPENDS
-            || bytes + queue.bytes() > MOST_BYTES.min(config.queue_bytes);
+        let is_full = self.appends.len() >= MAX_APPENDS
+            || bytes + queue.bytes() > MAX_BYTES.min(config.queue_bytes);
         if is_first || is_full {
             return self.push_urgent(item, queue, config);
         }
@@ -86,7 +86,7 @@ impl Deferral {
         queue.push(item, config)
     }
 
-    pub fn on_time(&mut self, queue: &mut Queue, now: Instant) {
+    pub fn on_timer(&mut self, queue: &mut Queue, now: Instant) {
         let is_over = |since: Instant| now >= since + DELAY;
         if self.held_since.is_some_and(is_over) {
             self.release(queue);
@@ -216,7 +216,7 @@ mod tests {
             for step in 0..600 {
                 now += DELAY / 50;
                 if timer.take_if(|at| *at <= now).is_some() {
-                    sender.deferral.on_time(&mut sender.queue, now);
+                    sender.deferral.on_timer(&mut sender.queue, now);
                 }
                 if step < 500 && rng.random_bool(load) {
                     let (group, kind) = (rng.random_range(0..4), rng.random_range(0..3));
@@ -242,7 +242,7 @@ mod tests {
                 }
                 timer = timer.or(sender.deferral.deadline());
                 assert!(waiting.iter().all(|sent| sent.2 > now), "seed {seed}");
-                assert!(sender.deferral.bytes <= MOST_BYTES);
+                assert!(sender.deferral.bytes <= MAX_BYTES);
             }
             assert_eq!(timer, None, "an idle connection has no timer");
         }

@@ -27,21 +27,21 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::error::Error;
-use crate::handshake::{self, dialable};
+use crate::handshake::{self, to_dialable};
 use crate::link::Common;
 use crate::{inquiry, introduce};
 
 /// No protobuf message begins with a zero, so a version without visits takes the question for an unknown one.
-pub(crate) const MARK: &[u8] = b"\0addresses";
+pub(crate) const TAG: &[u8] = b"\0addresses";
 /// The pause between two rounds of visits grows from the first to the second.
-const PAUSES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
+const RETRY_INTERVALS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
 /// The most visits in one round. Each answer can name further addresses.
-const MOST_VISITS: usize = 1024;
+const MAX_VISITS: usize = 1024;
 
 /// The result of a visit.
 struct Visit {
     /// `None`: the roster does not list the host with its incarnation.
-    host: Option<NodeId>,
+    node: Option<NodeId>,
     others: BTreeMap<NodeId, PeerAddress>,
 }
 
@@ -51,7 +51,7 @@ pub(crate) async fn find_peers(common: Arc<Common>, mut seeds: Vec<PeerAddress>)
     let mut unmet: BTreeSet<NodeId> = book.all().into_keys().filter(|node| *node != own).collect();
     seeds.extend(book.best(own)); // a peer may have this node's former address
     let (mut visits, mut tried) = (JoinSet::new(), Vec::new());
-    let (mut due, mut pause) = (Instant::now(), PAUSES[0]);
+    let (mut due, mut interval) = (Instant::now(), RETRY_INTERVALS[0]);
     while !unmet.is_empty() {
         let mut addresses = Vec::new();
         tokio::select! {
@@ -62,21 +62,21 @@ pub(crate) async fn find_peers(common: Arc<Common>, mut seeds: Vec<PeerAddress>)
                 addresses.extend(unmet.iter().filter_map(|node| met.remove(node)));
                 addresses.extend(met.into_values().choose(&mut rand::rng()));
                 // The first round suffices unless a node has moved or is down.
-                if pause > PAUSES[0] {
+                if interval > RETRY_INTERVALS[0] {
                     addresses.extend(seeds.iter().cloned());
                 }
                 tried = vec![common.own.clone()];
-                (due, pause) = (Instant::now() + pause, (2 * pause).min(PAUSES[1]));
+                (due, interval) = (Instant::now() + interval, (2 * interval).min(RETRY_INTERVALS[1]));
             }
             Some(ended) = visits.join_next() => {
-                if let Ok(Some(Visit { host, others })) = ended {
-                    unmet.retain(|node| Some(*node) != host);
+                if let Ok(Some(Visit { node: visited, others })) = ended {
+                    unmet.retain(|node| Some(*node) != visited);
                     addresses.extend(unmet.iter().filter_map(|node| others.get(node).cloned()));
                 }
             }
         }
         for address in addresses {
-            if !tried.contains(&address) && tried.len() < MOST_VISITS {
+            if !tried.contains(&address) && tried.len() < MAX_VISITS {
                 tried.push(address.clone());
                 visits.spawn(try_visit(Arc::clone(&common), address));
             }
@@ -94,10 +94,10 @@ async fn try_visit(common: Arc<Common>, address: PeerAddress) -> Option<Visit> {
 
 async fn visit(common: &Common, address: &PeerAddress) -> Result<Visit, Error> {
     let (mut stream, node, peer) = handshake::connect_to_any(common, address).await?;
-    let answer = inquiry::exchange(&mut stream, &greeting(common)).await?;
+    let response = inquiry::exchange(&mut stream, &own_address_message(common)).await?;
     let (mut address, mut others) = (address.clone(), BTreeMap::new());
-    if let Some(mut rest) = answer.strip_prefix(MARK) {
-        address = dialable(introduce::read(&mut rest).await?, stream.remote).unwrap_or(address);
+    if let Some(mut rest) = response.strip_prefix(TAG) {
+        address = to_dialable(introduce::read(&mut rest).await?, stream.remote).unwrap_or(address);
         while !rest.is_empty() {
             let other = NodeId::new(rest.read_u32_le().await?);
             others.insert(
@@ -106,36 +106,36 @@ async fn visit(common: &Common, address: &PeerAddress) -> Result<Visit, Error> {
             );
         }
     }
-    let is_listed = common.admission.lists(node, peer.incarnation);
+    let is_listed = common.admission.is_in_roster(node, peer.incarnation);
     if is_listed {
         common.admission.book.on_announced(node, &address);
     }
     Ok(Visit {
-        host: is_listed.then_some(node),
+        node: is_listed.then_some(node),
         others,
     })
 }
 
 /// The answer to a visitor. `question` has what follows the mark.
-pub(crate) async fn answer(
+pub(crate) async fn respond(
     common: &Common,
     (node, incarnation): (NodeId, u64),
     remote: IpAddr,
-    mut question: &[u8],
+    mut request: &[u8],
 ) -> Result<Vec<u8>, Error> {
     let book = &common.admission.book;
-    let address = dialable(introduce::read(&mut question).await?, remote);
-    if let Some(address) = address.filter(|_| common.admission.lists(node, incarnation)) {
+    let address = to_dialable(introduce::read(&mut request).await?, remote);
+    if let Some(address) = address.filter(|_| common.admission.is_in_roster(node, incarnation)) {
         book.on_announced(node, &address);
     }
-    let mut answer = greeting(common);
+    let mut response = own_address_message(common);
     for (node, address) in book.all() {
-        answer.extend(node.get().to_le_bytes());
-        answer.extend(introduce::encode(&address));
+        response.extend(node.get().to_le_bytes());
+        response.extend(introduce::encode(&address));
     }
-    Ok(answer)
+    Ok(response)
 }
 
-fn greeting(common: &Common) -> Vec<u8> {
-    [MARK, &introduce::encode(&common.own)].concat()
+fn own_address_message(common: &Common) -> Vec<u8> {
+    [TAG, &introduce::encode(&common.own)].concat()
 }

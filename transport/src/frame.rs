@@ -36,7 +36,7 @@ const HEARTBEAT_BYTES: usize = 28;
 const RESPONSE_BYTES: usize = 20;
 
 /// A frame's length reserves room for at most this many messages.
-const MOST_RESERVED_ITEMS: usize = 1024;
+const MAX_RESERVED_ITEMS: usize = 1024;
 
 /// A frame's lengths, checked against the limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub struct FrameBuilder {
 }
 
 /// Room that is reserved for a message, so that its fields do not grow the buffer one by one.
-const USUAL_MESSAGE_BYTES: usize = 128;
+const TYPICAL_MESSAGE_BYTES: usize = 128;
 
 impl FrameBuilder {
     /// Adds one message: heartbeats and their answers to the lists, all else in order.
@@ -109,7 +109,7 @@ impl FrameBuilder {
             }
             _ => {
                 let before = self.blocks.len();
-                self.messages.reserve(USUAL_MESSAGE_BYTES);
+                self.messages.reserve(TYPICAL_MESSAGE_BYTES);
                 codec::encode(item, &mut self.messages, &mut self.blocks);
                 self.block_bytes += self.blocks[before..].iter().map(Bytes::len).sum::<usize>();
                 self.message_count += 1;
@@ -139,13 +139,13 @@ impl FrameBuilder {
         clippy::expect_used,
         reason = "it encodes this node's own data"
     )]
-    pub(crate) fn drain(&mut self, copied_bytes: usize, mut on_piece: impl FnMut(Bytes)) {
+    pub(crate) fn drain(&mut self, copy_below_bytes: usize, mut on_piece: impl FnMut(Bytes)) {
         let meta_bytes = self.meta_bytes();
         let copied = self
             .blocks
             .iter()
             .map(Bytes::len)
-            .filter(|bytes| *bytes < copied_bytes);
+            .filter(|bytes| *bytes < copy_below_bytes);
         let frame = &mut self.frame;
         frame.reserve(HEADER_BYTES + meta_bytes + copied.sum::<usize>());
         frame.put_u32_le(u32::try_from(meta_bytes).expect("bounded by MAX_META_BYTES"));
@@ -167,7 +167,7 @@ impl FrameBuilder {
         let crc = checksum(&frame[0..8], &frame[HEADER_BYTES..]);
         frame[8..12].copy_from_slice(&crc.to_le_bytes());
         for block in self.blocks.drain(..) {
-            if block.len() < copied_bytes {
+            if block.len() < copy_below_bytes {
                 frame.put_slice(&block);
                 continue;
             }
@@ -227,10 +227,10 @@ pub(crate) fn decode_body_as<T>(
     }
     let mut items = Vec::with_capacity(
         (meta.len() / HEARTBEAT_BYTES)
-            .min(MOST_RESERVED_ITEMS)
+            .min(MAX_RESERVED_ITEMS)
             .next_power_of_two(),
     );
-    for _ in 0..codec::counted(&mut meta, HEARTBEAT_BYTES)? {
+    for _ in 0..codec::take_count(&mut meta, HEARTBEAT_BYTES)? {
         items.push(convert(Item {
             group: GroupId(codec::u32(&mut meta)?),
             term: Term(codec::u64(&mut meta)?),
@@ -240,7 +240,7 @@ pub(crate) fn decode_body_as<T>(
             },
         }));
     }
-    for _ in 0..codec::counted(&mut meta, RESPONSE_BYTES)? {
+    for _ in 0..codec::take_count(&mut meta, RESPONSE_BYTES)? {
         items.push(convert(Item {
             group: GroupId(codec::u32(&mut meta)?),
             term: Term(codec::u64(&mut meta)?),
@@ -249,7 +249,7 @@ pub(crate) fn decode_body_as<T>(
             },
         }));
     }
-    for _ in 0..codec::counted(&mut meta, 13)? {
+    for _ in 0..codec::take_count(&mut meta, 13)? {
         items.push(convert(codec::decode(&mut meta, &mut body)?));
     }
     if meta.is_empty() && body.is_empty() {

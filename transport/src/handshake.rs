@@ -67,19 +67,19 @@ const SNAPSHOTS: u32 = 2;
 const INTRODUCTION: u32 = 3;
 const INQUIRY: u32 = 4;
 /// From this minor version on ([`crate::inquiry`]).
-const KNOWS_INQUIRIES: u16 = 6;
+const INQUIRIES_SINCE_MINOR: u16 = 6;
 /// From this minor version on.
-const KNOWS_INTRODUCTIONS: u16 = 1;
+const INTRODUCTIONS_SINCE_MINOR: u16 = 1;
 /// From this minor version on the dialler of a connection for messages says where it is reached.
-const TELLS_ADDRESS: u16 = 2;
+const ADDRESS_SINCE_MINOR: u16 = 2;
 /// From this minor version on both ends say where they serve clients.
-const TELLS_CLIENT_ADDRESS: u16 = 3;
+const CLIENT_ADDRESS_SINCE_MINOR: u16 = 3;
 /// From this minor version on both ends name their process.
-const TELLS_PROCESS: u16 = 6;
+const PROCESS_SINCE_MINOR: u16 = 6;
 /// From this minor version on both ends name their directory.
-const TELLS_DIRECTORY: u16 = 7;
+const DIRECTORY_SINCE_MINOR: u16 = 7;
 /// From this minor version on.
-pub(crate) const HAS_PULSE: u16 = 8;
+pub(crate) const FREQUENT_PINGS_SINCE_MINOR: u16 = 8;
 /// In a hello's kind: who says it has a secret to prove.
 const HAS_SECRET: u32 = 1 << 31;
 /// Bytes of a hello.
@@ -158,12 +158,12 @@ pub async fn connect_for_messages(
 ) -> Result<(Stream, Peer), Error> {
     let connecting = async {
         let (mut stream, mut theirs) = dial(common, peer, address, MESSAGES).await?;
-        if theirs.minor >= TELLS_ADDRESS {
+        if theirs.minor >= ADDRESS_SINCE_MINOR {
             let own = introduce::encode(&common.own);
             stream.writer.send(&own).await?;
         }
-        if theirs.minor >= TELLS_CLIENT_ADDRESS {
-            tell_client_address(&mut stream, &common.config).await?;
+        if theirs.minor >= CLIENT_ADDRESS_SINCE_MINOR {
+            send_client_address(&mut stream, &common.config).await?;
             theirs.client_address = read_address(&mut stream).await?;
         }
         common
@@ -195,7 +195,7 @@ pub(crate) async fn connect_to_introduce(
     address: &PeerAddress,
 ) -> Result<Stream, Error> {
     let (stream, theirs) = dial(common, peer, address, INTRODUCTION).await?;
-    if theirs.minor < KNOWS_INTRODUCTIONS {
+    if theirs.minor < INTRODUCTIONS_SINCE_MINOR {
         return Err(Error::Refused("its version knows no introductions"));
     }
     Ok(stream)
@@ -208,7 +208,7 @@ pub(crate) async fn connect_to_inquire(
     address: &PeerAddress,
 ) -> Result<Stream, Error> {
     let (stream, theirs) = dial(common, peer, address, INQUIRY).await?;
-    (theirs.minor >= KNOWS_INQUIRIES)
+    (theirs.minor >= INQUIRIES_SINCE_MINOR)
         .then_some(stream)
         .ok_or(Error::Refused("its version knows no inquiries"))
 }
@@ -243,8 +243,8 @@ async fn dial(
     let connect = |address: PeerAddress| {
         Box::pin(async move {
             let (stream, _, theirs) = dial_for(common, Some(peer), &address, kind).await?;
-            if common.admission.lists(peer, theirs.incarnation) {
-                book.on_reached(peer, &address);
+            if common.admission.is_in_roster(peer, theirs.incarnation) {
+                book.on_connected(peer, &address);
             }
             Ok((stream, theirs))
         })
@@ -252,14 +252,14 @@ async fn dial(
     let direct = Box::pin(book.dial(peer, address, connect));
     let reverse = |stream| {
         Box::pin(async move {
-            let (stream, _, theirs) = greet(common, Some(peer), stream, kind).await?;
+            let (stream, _, theirs) = initiate(common, Some(peer), stream, kind).await?;
             Ok((stream, theirs))
         })
     };
     common
         .admission
         .standbys
-        .back_up((peer, address), direct, reverse)
+        .dial_with_fallback((peer, address), direct, reverse)
         .await
 }
 
@@ -272,7 +272,7 @@ async fn dial_for(
     let connect = |credentials: Credentials| {
         Box::pin(async move {
             let stream = Stream::dial(address, &credentials).await?;
-            greet(common, expected, stream, kind).await
+            initiate(common, expected, stream, kind).await
         })
     };
     common
@@ -283,7 +283,7 @@ async fn dial_for(
 }
 
 /// The dialler's part of the handshake.
-async fn greet(
+async fn initiate(
     common: &Common,
     expected: Option<NodeId>,
     mut stream: Stream,
@@ -305,11 +305,11 @@ async fn greet(
         (Some(peer), found) if found == Some(peer) => peer,
         (None, Some(peer)) if peer == config.node => {
             if theirs.incarnation != config.incarnation {
-                common.admission.twin.on_met();
+                common.admission.twin.on_duplicate_reached();
             }
             return Err(Error::Duplicate(peer));
         }
-        (None, Some(_)) if theirs.minor < TELLS_DIRECTORY => {
+        (None, Some(_)) if theirs.minor < DIRECTORY_SINCE_MINOR => {
             return Err(Error::Refused("its version knows no directory"));
         }
         (None, Some(peer)) => {
@@ -332,11 +332,11 @@ async fn greet(
         prove_as_dialler(&mut stream, secret, [encode(ours), encode(theirs)]).await?;
     }
     let mut theirs = theirs.peer();
-    if theirs.minor >= TELLS_PROCESS {
-        tell_process(&mut stream, common, &theirs).await?;
+    if theirs.minor >= PROCESS_SINCE_MINOR {
+        send_process(&mut stream, common, &theirs).await?;
         let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
         if process.is_none() {
-            common.admission.twin.on_seen();
+            common.admission.twin.on_duplicate_detected();
             return Err(Error::Duplicate(config.node));
         }
         theirs.process = process;
@@ -350,16 +350,16 @@ async fn greet(
 }
 
 /// Names this process, and its directory if the peer's version reads that.
-async fn tell_process(stream: &mut Stream, common: &Common, peer: &Peer) -> Result<(), Error> {
+async fn send_process(stream: &mut Stream, common: &Common, peer: &Peer) -> Result<(), Error> {
     let mut bytes = common.process.get().to_le_bytes().to_vec();
-    if peer.minor >= TELLS_DIRECTORY {
+    if peer.minor >= DIRECTORY_SINCE_MINOR {
         bytes.put_u64_le(common.admission.directory().map_or(0, NonZeroU64::get));
     }
     Ok(stream.writer.send(&bytes).await?)
 }
 
 async fn read_directory(stream: &mut Stream, peer: &Peer) -> Result<Option<NonZeroU64>, Error> {
-    if peer.minor < TELLS_DIRECTORY {
+    if peer.minor < DIRECTORY_SINCE_MINOR {
         return Ok(None);
     }
     Ok(NonZeroU64::new(stream.reader.read_u64_le().await?))
@@ -403,11 +403,14 @@ pub(crate) async fn respond(
     } = common;
     let ours = hello(common, theirs.from, theirs.kind);
     let random: [u8; RANDOM_BYTES] = rand::random();
-    let answer = encode(ours);
+    let response = encode(ours);
     if ours.has_secret && theirs.has_secret {
-        stream.writer.send(&[&answer[..], &random].concat()).await?;
+        stream
+            .writer
+            .send(&[&response[..], &random].concat())
+            .await?;
     } else {
-        stream.writer.send(&answer).await?;
+        stream.writer.send(&response).await?;
     }
     check(config, theirs)?;
     if (theirs.from, theirs.to, theirs.incarnation) == (ours.from, 0, ours.incarnation) {
@@ -418,10 +421,10 @@ pub(crate) async fn respond(
     stream.check_identity(config.cluster_id, node)?;
     check_secrets(ours, theirs)?;
     if let Some(secret) = credentials.secret() {
-        prove_as_acceptor(&mut stream, secret, [encode(theirs), answer], random).await?;
+        prove_as_acceptor(&mut stream, secret, [encode(theirs), response], random).await?;
     }
     let (mut peer, mut directory) = (theirs.peer(), None);
-    if theirs.minor >= TELLS_PROCESS {
+    if theirs.minor >= PROCESS_SINCE_MINOR {
         let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
         peer.process = Some(process.ok_or(Error::Malformed("process 0"))?);
         directory = read_directory(&mut stream, &peer).await?;
@@ -430,14 +433,14 @@ pub(crate) async fn respond(
             stream.writer.send(&0_u64.to_le_bytes()).await?;
             return Err(Error::Duplicate(node));
         }
-        tell_process(&mut stream, common, &peer).await?;
+        send_process(&mut stream, common, &peer).await?;
     }
     if theirs.kind != INQUIRY {
         (common.admission).check_enrolment(node, peer.incarnation, directory)?;
     }
     common.admission.on_authenticated(node, stream.remote);
     let purpose = match theirs.kind {
-        MESSAGES if theirs.minor >= TELLS_ADDRESS => {
+        MESSAGES if theirs.minor >= ADDRESS_SINCE_MINOR => {
             Purpose::Messages(Some(read_introduction(&mut stream).await?))
         }
         MESSAGES => Purpose::Messages(None),
@@ -446,9 +449,9 @@ pub(crate) async fn respond(
         INTRODUCTION => Purpose::Introduction(read_introduction(&mut stream).await?),
         _ => return Err(Error::Malformed("an unknown kind of connection")),
     };
-    if theirs.kind == MESSAGES && theirs.minor >= TELLS_CLIENT_ADDRESS {
+    if theirs.kind == MESSAGES && theirs.minor >= CLIENT_ADDRESS_SINCE_MINOR {
         peer.client_address = read_address(&mut stream).await?;
-        tell_client_address(&mut stream, config).await?;
+        send_client_address(&mut stream, config).await?;
     }
     common.admission.verify(credentials, node, &stream.chain)?;
     if let Purpose::Messages(Some(address)) | Purpose::Introduction(address) = &purpose {
@@ -494,21 +497,21 @@ async fn read_introduction(stream: &mut Stream) -> Result<PeerAddress, Error> {
 }
 
 async fn read_address(stream: &mut Stream) -> Result<Option<PeerAddress>, Error> {
-    Ok(dialable(
+    Ok(to_dialable(
         introduce::read(&mut stream.reader).await?,
         stream.remote,
     ))
 }
 
 /// An address that can be dialled: that of the connection stands in for an empty host. `None`: port 0.
-pub(crate) fn dialable(mut address: PeerAddress, remote: IpAddr) -> Option<PeerAddress> {
+pub(crate) fn to_dialable(mut address: PeerAddress, remote: IpAddr) -> Option<PeerAddress> {
     if address.host.is_empty() {
         address.host = remote.to_canonical().to_string();
     }
     Some(address).filter(|address| address.port != 0)
 }
 
-async fn tell_client_address(stream: &mut Stream, config: &Config) -> Result<(), Error> {
+async fn send_client_address(stream: &mut Stream, config: &Config) -> Result<(), Error> {
     let nowhere = PeerAddress {
         host: String::new(),
         port: 0,

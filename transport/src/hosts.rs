@@ -65,11 +65,11 @@ impl HostCheck {
     /// Whether a certificate has allowed names.
     #[doc(hidden)]
     pub fn allows(&self, certificate: &CertificateDer<'_>) -> bool {
-        !self.filters() || self.allowed(certificate).is_ok()
+        !self.filters() || self.check_names(certificate).is_ok()
     }
 
     /// The names of a certificate, if they are allowed. One connection carries both directions, so both ends ask.
-    fn allowed(&self, own: &CertificateDer<'_>) -> Result<Names, Error> {
+    fn check_names(&self, own: &CertificateDer<'_>) -> Result<Names, Error> {
         let names = Names::of(own).ok_or(Error::Refused("its certificate cannot be read"))?;
         if !self.common_names.is_empty() && !self.common_names.contains(&names.common) {
             return Err(Error::Host {
@@ -93,7 +93,7 @@ impl PeerCheck {
     ) -> Result<(), Error> {
         match (self, chain.first()) {
             (Self::Host(_), Some(own)) if !is_for(own, host) => Err(mismatch(own, host)),
-            (Self::Host(check), Some(own)) => check.allowed(own).map(drop),
+            (Self::Host(check), Some(own)) => check.check_names(own).map(drop),
             _ => Ok(()),
         }
     }
@@ -107,9 +107,9 @@ impl PeerCheck {
         let (Self::Host(check), Some(own)) = (self, chain.first()) else {
             return Ok(());
         };
-        let names = check.allowed(own)?;
+        let names = check.check_names(own)?;
         let from = from.to_canonical();
-        if check.skips_address || names.include(from).await {
+        if check.skips_address || names.match_address(from).await {
             Ok(())
         } else {
             Err(mismatch(own, &from.to_string()))
@@ -166,7 +166,7 @@ impl Names {
     }
 
     /// Whether an address is among the names, or a name resolves to it. A wildcard matches the address's reverse name.
-    async fn include(&self, address: IpAddr) -> bool {
+    async fn match_address(&self, address: IpAddr) -> bool {
         if self.addresses.contains(&address) || self.addresses.len() + self.hosts.len() == 0 {
             return true;
         }

@@ -30,11 +30,11 @@ use crate::slots::Slots;
 use crate::stream::Stream;
 use crate::{discovery, standby, tunnel};
 
-const QUESTION_BYTES: u32 = 4 << 10;
-const ANSWER_BYTES: u32 = 2 << 20;
+const MAX_REQUEST_BYTES: u32 = 4 << 10;
+const MAX_RESPONSE_BYTES: u32 = 2 << 20;
 /// Inquiries that are served at a time, of all peers and of one.
-const MOST_OPEN: usize = 64;
-const MOST_OF_PEER: usize = 8;
+const MAX_OPEN: usize = 64;
+const MAX_OPEN_PER_PEER: usize = 8;
 /// How long one may take.
 pub const INQUIRY_TIME: Duration = Duration::from_secs(70);
 
@@ -57,13 +57,13 @@ pub(crate) struct Inquiries {
 impl Inquiries {
     pub fn new() -> Self {
         Self {
-            slots: Slots::new(MOST_OPEN, MOST_OF_PEER),
+            slots: Slots::new(MAX_OPEN, MAX_OPEN_PER_PEER),
             listener: Mutex::default(),
         }
     }
 
     pub fn listen(&self) -> mpsc::Receiver<Inquiry> {
-        let (sender, receiver) = mpsc::channel(MOST_OPEN);
+        let (sender, receiver) = mpsc::channel(MAX_OPEN);
         *self.listener.lock() = Some(sender);
         receiver
     }
@@ -83,16 +83,16 @@ impl Inquiries {
         let serving = async {
             // A path that loses a question loses the end of its connection too. Such inquiries must not keep their slots.
             let reading =
-                tokio::time::timeout(common.config.handshake_timeout, read_question(&mut stream));
-            let Some(question) = reading.await.unwrap_or(Err(Error::Silent))? else {
+                tokio::time::timeout(common.config.handshake_timeout, read_request(&mut stream));
+            let Some(request) = reading.await.unwrap_or(Err(Error::Silent))? else {
                 return Ok(Some(stream));
             };
-            if let Some(question) = question.strip_prefix(discovery::MARK) {
-                let answer = discovery::answer(common, peer, stream.remote, question).await?;
-                return write(&mut stream, &answer).await.map(|()| None);
+            if let Some(request) = request.strip_prefix(discovery::TAG) {
+                let response = discovery::respond(common, peer, stream.remote, request).await?;
+                return write(&mut stream, &response).await.map(|()| None);
             }
-            if question == standby::MARK && common.admission.has_standbys() {
-                write(&mut stream, standby::MARK).await?;
+            if request == standby::TAG && common.admission.has_standbys() {
+                write(&mut stream, standby::TAG).await?;
                 common.admission.standbys.keep(from, stream);
                 return Ok(None);
             }
@@ -100,17 +100,17 @@ impl Inquiries {
                 tracing::debug!(%from, "an inquiry is dropped: the node may still be starting");
                 return Ok(None);
             };
-            let (answer, answered) = oneshot::channel();
+            let (respond, responded) = oneshot::channel();
             listener
                 .send(Inquiry {
                     from,
-                    question,
-                    answer,
+                    question: request,
+                    answer: respond,
                 })
                 .await
                 .map_err(|_| Error::Closed)?;
             tokio::select! {
-                answer = answered => write(&mut stream, &answer.map_err(|_| Error::Closed)?).await?,
+                response = responded => write(&mut stream, &response.map_err(|_| Error::Closed)?).await?,
                 _ = stream.reader.read_u8() => {}
             }
             Ok(None)
@@ -127,22 +127,22 @@ pub(crate) async fn inquire(
     common: &Common,
     peer: NodeId,
     address: &PeerAddress,
-    question: &[u8],
+    request: &[u8],
 ) -> Result<Vec<u8>, Error> {
     let mut stream = handshake::connect_to_inquire(common, peer, address).await?;
-    exchange(&mut stream, question).await
+    exchange(&mut stream, request).await
 }
 
 pub(crate) async fn round_trip(
     common: &Common,
     peer: NodeId,
     address: &PeerAddress,
-    question: &[u8],
+    request: &[u8],
 ) -> Result<Duration, Error> {
     let mut stream = handshake::connect_to_inquire(common, peer, address).await?;
-    let asked = Instant::now();
-    exchange(&mut stream, question).await?;
-    Ok(asked.elapsed())
+    let started = Instant::now();
+    exchange(&mut stream, request).await?;
+    Ok(started.elapsed())
 }
 
 /// Asks the node at an address before the caller has an id of its own. Returns that node's cluster id and its answer.
@@ -152,13 +152,13 @@ pub async fn inquire_as_visitor(
     credentials: &Credentials,
     guess: (u64, NodeId),
     address: &PeerAddress,
-    question: &[u8],
+    request: &[u8],
 ) -> Result<(u64, Vec<u8>), Error> {
     visit(
         (credentials, &PeerPorts::default()),
         guess,
         address,
-        question,
+        request,
     )
     .await
 }
@@ -169,7 +169,7 @@ pub async fn visit(
     (credentials, ports): (&Credentials, &PeerPorts),
     (mut cluster_id, mut peer): (u64, NodeId),
     address: &PeerAddress,
-    question: &[u8],
+    request: &[u8],
 ) -> Result<(u64, Vec<u8>), Error> {
     let visitor = NodeId::new(u32::MAX).ok_or(Error::Closed)?;
     let mut corrections = 0..2;
@@ -177,14 +177,14 @@ pub async fn visit(
         let config = Config::new(cluster_id, visitor, u64::MAX);
         let mut common = Common::new(config, credentials.clone(), address.clone());
         common.admission.dialler.ports = ports.clone();
-        match inquire(&common, peer, address, question).await {
+        match inquire(&common, peer, address, request).await {
             Err(Error::Cluster { theirs, .. }) if corrections.next().is_some() => {
                 cluster_id = theirs;
             }
             Err(Error::Node { found, .. }) if corrections.next().is_some() => {
                 peer = NodeId::new(found).ok_or(Error::Malformed("a hello of node 0"))?;
             }
-            answer => return Ok((cluster_id, answer?)),
+            response => return Ok((cluster_id, response?)),
         }
     }
 }
@@ -193,18 +193,18 @@ pub async fn visit(
 pub async fn inquire_at(
     config: Config,
     address: &PeerAddress,
-    question: &[u8],
+    request: &[u8],
 ) -> Result<Vec<u8>, Error> {
     let credentials = Credentials::open(&config.authentication, config.cluster_id, config.node)?;
     let common = Common::new(config, credentials, address.clone());
     let (mut stream, ..) = handshake::connect_to_any(&common, address).await?;
-    exchange(&mut stream, question).await
+    exchange(&mut stream, request).await
 }
 
-pub(crate) async fn exchange(stream: &mut Stream, question: &[u8]) -> Result<Vec<u8>, Error> {
-    write(stream, question).await?;
-    let head = read_head(stream).await?;
-    read(stream, head, ANSWER_BYTES).await
+pub(crate) async fn exchange(stream: &mut Stream, request: &[u8]) -> Result<Vec<u8>, Error> {
+    write(stream, request).await?;
+    let header = read_header(stream).await?;
+    read(stream, header, MAX_RESPONSE_BYTES).await
 }
 
 async fn write(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {
@@ -214,22 +214,26 @@ async fn write(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {
 }
 
 /// `None`: the peer opens a tunnel.
-async fn read_question(stream: &mut Stream) -> Result<Option<Vec<u8>>, Error> {
-    let head = read_head(stream).await?;
-    if head == (tunnel::OPEN, 0) {
+async fn read_request(stream: &mut Stream) -> Result<Option<Vec<u8>>, Error> {
+    let header = read_header(stream).await?;
+    if header == (tunnel::OPEN, 0) {
         return Ok(None);
     }
-    read(stream, head, QUESTION_BYTES).await.map(Some)
+    read(stream, header, MAX_REQUEST_BYTES).await.map(Some)
 }
 
 /// Reads a length and a checksum.
-async fn read_head(stream: &mut Stream) -> Result<(u32, u32), Error> {
+async fn read_header(stream: &mut Stream) -> Result<(u32, u32), Error> {
     let reader = &mut stream.reader;
     Ok((reader.read_u32_le().await?, reader.read_u32_le().await?))
 }
 
-async fn read(stream: &mut Stream, (length, crc): (u32, u32), most: u32) -> Result<Vec<u8>, Error> {
-    if length > most {
+async fn read(
+    stream: &mut Stream,
+    (length, crc): (u32, u32),
+    max_bytes: u32,
+) -> Result<Vec<u8>, Error> {
+    if length > max_bytes {
         return Err(Error::Malformed("an inquiry or its answer is too long"));
     }
     let mut bytes = Vec::new();

@@ -36,7 +36,7 @@ use crate::error::Error;
 use crate::handshake;
 use crate::link::{Common, Link};
 
-const HEAD_BYTES: usize = 4;
+const HEADER_BYTES: usize = 4;
 const CRC_BYTES: usize = 4;
 
 /// Introduces this node to a peer with a lower id whenever it has been without a connection for
@@ -47,13 +47,14 @@ pub async fn introduce_forever(link: &Link) {
         link.disconnected().await;
         let mut backoff = config.backoff();
         // By itself the lower id dials again soon.
-        let mut is_connected = wait(link, tokio::time::sleep(config.introduce_after)).await;
+        let mut is_connected =
+            wait_for_connection(link, tokio::time::sleep(config.introduce_after)).await;
         while !is_connected {
             let Some(address) = link.next_address() else {
                 return;
             };
             introduce_once(link, &address).await;
-            is_connected = wait(link, backoff.pause()).await;
+            is_connected = wait_for_connection(link, backoff.pause()).await;
         }
     }
 }
@@ -72,7 +73,7 @@ async fn introduce_once(link: &Link, address: &PeerAddress) {
 }
 
 /// Returns whether the link is connected.
-async fn wait(link: &Link, pause: impl Future<Output = ()>) -> bool {
+async fn wait_for_connection(link: &Link, pause: impl Future<Output = ()>) -> bool {
     tokio::select! {
         biased;
         () = link.connected() => true,
@@ -95,7 +96,7 @@ async fn introduce(common: &Common, peer: NodeId, address: &PeerAddress) -> Resu
 pub fn encode(address: &PeerAddress) -> Bytes {
     let host = address.host.as_bytes();
     let host_bytes = u16::try_from(host.len()).expect("Config::validate checks the length");
-    let mut out = BytesMut::with_capacity(HEAD_BYTES + host.len() + CRC_BYTES);
+    let mut out = BytesMut::with_capacity(HEADER_BYTES + host.len() + CRC_BYTES);
     out.put_u16_le(address.port);
     out.put_u16_le(host_bytes);
     out.put_slice(host);
@@ -105,9 +106,9 @@ pub fn encode(address: &PeerAddress) -> Bytes {
 
 /// Reads what [`encode`] wrote. The host may be empty, and the port 0.
 pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Result<PeerAddress, Error> {
-    let mut head = [0; HEAD_BYTES];
-    reader.read_exact(&mut head).await?;
-    let [port_low, port_high, length_low, length_high] = head;
+    let mut header = [0; HEADER_BYTES];
+    reader.read_exact(&mut header).await?;
+    let [port_low, port_high, length_low, length_high] = header;
     let port = u16::from_le_bytes([port_low, port_high]);
     let host_bytes = usize::from(u16::from_le_bytes([length_low, length_high]));
     if host_bytes > MAX_HOST_BYTES {
@@ -116,7 +117,7 @@ pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Result<PeerAddress, 
     let mut host = vec![0; host_bytes];
     reader.read_exact(&mut host).await?;
     let crc = reader.read_u32_le().await?;
-    if crc != crc32fast::hash(&[head.as_slice(), &host].concat()) {
+    if crc != crc32fast::hash(&[header.as_slice(), &host].concat()) {
         return Err(Error::Checksum);
     }
     let host = String::from_utf8(host)

@@ -28,8 +28,8 @@
 #![forbid(unsafe_code)]
 
 pub mod address;
+mod address_book;
 pub mod admission;
-mod book;
 pub mod certificates;
 pub mod codec;
 pub mod config;
@@ -39,6 +39,7 @@ mod deferral;
 mod discovery;
 pub mod error;
 pub mod frame;
+mod frame_writer;
 pub mod handshake;
 pub mod hosts;
 pub mod inquiry;
@@ -46,7 +47,6 @@ pub mod introduce;
 pub mod link;
 pub mod links;
 pub mod metrics;
-mod outlet;
 mod p521;
 pub mod pending;
 #[doc(hidden)]

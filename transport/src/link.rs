@@ -36,14 +36,14 @@ use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::deferral::Deferral;
 use crate::error::Error;
-use crate::handshake::{HAS_PULSE, Peer};
+use crate::frame_writer::FrameWriter;
+use crate::handshake::{FREQUENT_PINGS_SINCE_MINOR, Peer};
 use crate::metrics::{Metrics, PeerLabel, label};
-use crate::outlet::Outlet;
 use crate::queue::Queue;
 use crate::traffic::Traffic;
 
 /// A sender leaves a longer queue to the connection's task.
-const MOST_DIRECT_BYTES: usize = 64 << 10;
+const MAX_DIRECT_BYTES: usize = 64 << 10;
 
 /// Who is told, if anybody is.
 pub type ObserverSlot = Arc<Mutex<Option<Arc<dyn TransportObserver>>>>;
@@ -113,11 +113,11 @@ struct State {
     /// `None`: none is up.
     connection: Option<Connection>,
     /// A task looks after the link.
-    is_sought: bool,
+    has_dial_task: bool,
     /// That the peer is down was told since the last connection.
-    is_told_down: bool,
+    has_reported_down: bool,
     /// That certificates or secrets do not fit was logged since the last connection.
-    is_told_stranger: bool,
+    has_warned: bool,
 }
 
 /// The connection that is up.
@@ -128,13 +128,13 @@ struct Connection {
     queue: Queue,
     deferral: Deferral,
     queue_bytes: Gauge,
-    outlet: Weak<AsyncMutex<Outlet>>,
+    frame_writer: Weak<AsyncMutex<FrameWriter>>,
     /// Wakes the connection's task.
     filled: Arc<Notify>,
 }
 
 impl Connection {
-    fn show_queue(&self) {
+    fn update_queue_gauge(&self) {
         self.queue_bytes
             .set(self.queue.bytes().try_into().unwrap_or(i64::MAX));
     }
@@ -145,12 +145,12 @@ impl Connection {
     }
 
     /// The outlet, if the sender should write the next frame itself.
-    fn free_outlet(&self) -> Option<OwnedMutexGuard<Outlet>> {
-        if !self.deferral.is_due() || self.queue.bytes() > MOST_DIRECT_BYTES {
+    fn try_lock_writer(&self) -> Option<OwnedMutexGuard<FrameWriter>> {
+        if !self.deferral.is_due() || self.queue.bytes() > MAX_DIRECT_BYTES {
             return None;
         }
-        let outlet = self.outlet.upgrade()?.try_lock_owned().ok()?;
-        outlet.is_clear().then_some(outlet)
+        let frame_writer = self.frame_writer.upgrade()?.try_lock_owned().ok()?;
+        frame_writer.is_flushed().then_some(frame_writer)
     }
 }
 
@@ -197,7 +197,7 @@ impl Link {
 
     /// The groups of this node name these addresses, and no others, from now on.
     pub fn name(&self, addresses: Vec<PeerAddress>) -> Seek {
-        self.learn(|state| state.addresses.name(addresses))
+        self.update_addresses(|state| state.addresses.name(addresses))
     }
 
     /// No group of this node names the peer any more.
@@ -208,18 +208,18 @@ impl Link {
     /// Somebody says that the peer is reached there; ignored while it is connected, for then the peer has
     /// no reason to say so, and somebody else might.
     pub fn introduce(&self, address: PeerAddress) -> Seek {
-        self.learn(|state| {
+        self.update_addresses(|state| {
             if state.connection.is_none() {
                 state.addresses.introduce(address);
             }
         })
     }
 
-    fn learn(&self, change: impl FnOnce(&mut State)) -> Seek {
+    fn update_addresses(&self, change: impl FnOnce(&mut State)) -> Seek {
         let mut state = self.state.lock();
         change(&mut state);
-        let begins = !state.is_sought && state.addresses.next().is_some();
-        state.is_sought |= begins;
+        let begins = !state.has_dial_task && state.addresses.next().is_some();
+        state.has_dial_task |= begins;
         drop(state);
         self.changed.notify_waiters();
         if begins { Seek::Begin } else { Seek::Nothing }
@@ -249,15 +249,15 @@ impl Link {
     pub fn next_address(&self) -> Option<PeerAddress> {
         let mut state = self.state.lock();
         let address = state.addresses.next().cloned();
-        state.is_sought = address.is_some();
+        state.has_dial_task = address.is_some();
         address
     }
 
     /// Where a connection of another kind may find the peer: where it is connected now, then all others.
     pub fn addresses(&self) -> Vec<PeerAddress> {
         let state = self.state.lock();
-        let present = state.connection.iter().map(|up| &up.address);
-        let mut all: Vec<PeerAddress> = present.cloned().collect();
+        let current = state.connection.iter().map(|up| &up.address);
+        let mut all: Vec<PeerAddress> = current.cloned().collect();
         let enrolled = self.common.admission.book.best(self.node);
         for address in enrolled.iter().chain(state.addresses.all()) {
             if !all.contains(address) {
@@ -270,7 +270,7 @@ impl Link {
     /// Whether nothing is known of the peer any more, and nobody looks after the link.
     pub fn is_idle(&self) -> bool {
         let state = self.state.lock();
-        !state.is_sought && state.connection.is_none() && state.addresses.next().is_none()
+        !state.has_dial_task && state.connection.is_none() && state.addresses.next().is_none()
     }
 
     /// Where the peer serves clients, if it is connected and has said so.
@@ -280,9 +280,10 @@ impl Link {
     }
 
     /// The frames received so far, if the peer is connected and its version has a pulse.
-    pub(crate) fn pulse(&self) -> Option<u64> {
-        let has_pulse = self.state.lock().connection.as_ref()?.peer.minor >= HAS_PULSE;
-        has_pulse.then(|| self.received_frames.load(Ordering::Relaxed))
+    pub(crate) fn liveness_counter(&self) -> Option<u64> {
+        let pings_frequently =
+            self.state.lock().connection.as_ref()?.peer.minor >= FREQUENT_PINGS_SINCE_MINOR;
+        pings_frequently.then(|| self.received_frames.load(Ordering::Relaxed))
     }
 
     /// A connection for messages is up, and the peer has said this: returns its generation. An older one is closed.
@@ -297,13 +298,13 @@ impl Link {
             Reached::Unknown(end) => state.addresses.next().cloned().unwrap_or(end),
         };
         if let Some(older) = state.connection.take() {
-            self.tell(&older.address, ConnectionState::Closed);
-            self.tell_down(&mut state); // the peer may have restarted before its silence was noticed
+            self.notify_connection(&older.address, ConnectionState::Closed);
+            self.notify_down(&mut state); // the peer may have restarted before its silence was noticed
         }
         state.generation += 1;
-        state.is_told_down = false;
-        state.is_told_stranger = false;
-        self.tell(&address, ConnectionState::Established);
+        state.has_reported_down = false;
+        state.has_warned = false;
+        self.notify_connection(&address, ConnectionState::Established);
         tracing::debug!(node = %self.node, %address, "connected");
         state.connection = Some(Connection {
             address,
@@ -316,10 +317,10 @@ impl Link {
                 .queue_bytes
                 .get_or_create(&self.label)
                 .clone(),
-            outlet: Weak::new(),
+            frame_writer: Weak::new(),
             filled: Arc::default(),
         });
-        self.show(&state);
+        self.update_gauges(&state);
         let generation = state.generation;
         drop(state);
         self.changed.notify_waiters();
@@ -335,9 +336,9 @@ impl Link {
         let Some(ended) = state.connection.take() else {
             return;
         };
-        self.show(&state);
+        self.update_gauges(&state);
         self.on_failure(&mut state, &ended.address, ConnectionState::Broken, error);
-        self.tell_down(&mut state); // whatever the error: no later one may come
+        self.notify_down(&mut state); // whatever the error: no later one may come
         drop(state);
         self.changed.notify_waiters();
     }
@@ -364,21 +365,21 @@ impl Link {
     ) {
         let failures = &self.common.metrics.failures;
         failures.get_or_create(&self.label).inc();
-        if error.needs_operator() && !state.is_told_stranger {
-            state.is_told_stranger = true;
+        if error.needs_operator() && !state.has_warned {
+            state.has_warned = true;
             tracing::warn!(node = %self.node, %address, %error, "no connection");
         } else {
             tracing::debug!(node = %self.node, %address, %error, "no connection");
         }
-        self.tell(address, change);
+        self.notify_connection(address, change);
         if state.connection.is_none() && error.means_down() {
-            self.tell_down(state);
+            self.notify_down(state);
         }
     }
 
     /// Tells the groups once: they have nothing new to learn from each failed call.
-    fn tell_down(&self, state: &mut State) {
-        if !std::mem::replace(&mut state.is_told_down, true)
+    fn notify_down(&self, state: &mut State) {
+        if !std::mem::replace(&mut state.has_reported_down, true)
             && let Some(observer) = self.common.observer()
         {
             observer.on_peer_down(self.node);
@@ -386,13 +387,13 @@ impl Link {
     }
 
     /// Under the state's lock, so that the order is right.
-    fn tell(&self, address: &PeerAddress, state: ConnectionState) {
+    fn notify_connection(&self, address: &PeerAddress, state: ConnectionState) {
         if let Some(observer) = self.common.observer() {
             observer.on_connection(self.node, address, ConnectionKind::Messages, state);
         }
     }
 
-    fn show(&self, state: &State) {
+    fn update_gauges(&self, state: &State) {
         let Metrics {
             connected,
             queue_bytes,
@@ -435,7 +436,7 @@ impl Link {
             while let Some(envelope) = envelopes.next() {
                 prefetch::messages(|distance| Some(&envelopes.as_slice().get(distance)?.message));
                 let is_known = codec::is_known(&envelope.message, up.peer.minor);
-                let told = Unsent::of(&envelope);
+                let report = Unsent::of(&envelope);
                 let push = || {
                     if may_defer.is_some_and(|may_defer| may_defer(&envelope)) {
                         up.deferral.push_deferred(
@@ -452,25 +453,27 @@ impl Link {
                 if is_known && push().is_ok() {
                     dropped -= 1;
                 } else {
-                    unsent.extend(told);
+                    unsent.extend(report);
                 }
             }
-            direct = may_defer.and_then(|_| up.free_outlet()).map(|mut outlet| {
-                up.take(&mut outlet.items, config);
-                (outlet, Arc::clone(&up.filled))
-            });
+            direct = may_defer
+                .and_then(|_| up.try_lock_writer())
+                .map(|mut frame_writer| {
+                    up.take(&mut frame_writer.items, config);
+                    (frame_writer, Arc::clone(&up.filled))
+                });
             if up.deferral.is_due() || (!had_timer && up.deferral.deadline().is_some()) {
                 up.filled.notify_one();
             }
-            up.show_queue();
+            up.update_queue_gauge();
         } else {
             self.traffic.on_unsent(envelopes.as_slice());
             unsent.extend(envelopes.as_slice().iter().filter_map(Unsent::of));
         }
         drop(state);
-        if let Some((mut outlet, filled)) = direct {
-            outlet.put(|item| self.on_oversized(item));
-            if !outlet.flush_now() {
+        if let Some((mut frame_writer, filled)) = direct {
+            frame_writer.put(|item| self.on_oversized(item));
+            if !frame_writer.flush_now() {
                 filled.notify_one();
             }
         }
@@ -500,19 +503,23 @@ impl Link {
         let mut state = self.state.lock();
         let up = state.connection_of(generation);
         let up = up.ok_or(Error::Replaced(self.node))?;
-        up.deferral.on_time(&mut up.queue, Instant::now());
+        up.deferral.on_timer(&mut up.queue, Instant::now());
         up.take(items, &self.common.config);
         if items.is_empty() {
             return Ok(Some(Arc::clone(&up.filled)));
         }
-        up.show_queue();
+        up.update_queue_gauge();
         Ok(None)
     }
 
     /// Lets senders write to the connection of this generation.
-    pub(crate) fn share(&self, generation: u64, outlet: &Arc<AsyncMutex<Outlet>>) {
+    pub(crate) fn set_frame_writer(
+        &self,
+        generation: u64,
+        frame_writer: &Arc<AsyncMutex<FrameWriter>>,
+    ) {
         if let Some(up) = self.state.lock().connection_of(generation) {
-            up.outlet = Arc::downgrade(outlet);
+            up.frame_writer = Arc::downgrade(frame_writer);
         }
     }
 
@@ -570,7 +577,7 @@ impl Link {
         let mut state = self.state.lock();
         state.generation += 1;
         state.connection = None;
-        self.show(&state);
+        self.update_gauges(&state);
         drop(state);
         self.changed.notify_waiters();
     }

@@ -119,8 +119,8 @@ impl Links {
         tracing::debug!(%node, %address, "introduced");
         let links = self.known.lock();
         let is_new = !links.contains_key(&node);
-        let strangers = links.values().filter(|link| link.is_only_introduced());
-        if is_new && strangers.count() >= self.common.config.introduced_peers {
+        let introduced = links.values().filter(|link| link.is_only_introduced());
+        if is_new && introduced.count() >= self.common.config.introduced_peers {
             return Err(Error::Refused("too many peers introduce themselves"));
         }
         self.change(links, node, |link| link.introduce(address));
@@ -133,14 +133,14 @@ impl Links {
         node: NodeId,
         change: impl FnOnce(&Link) -> Seek,
     ) {
-        let link = self.known_or_new(&mut links, node);
+        let link = self.get_or_create(&mut links, node);
         if change(&link) == Seek::Begin {
             drop(links);
-            self.spawn(Arc::clone(self).seek(link));
+            self.spawn(Arc::clone(self).run_dial_task(link));
         }
     }
 
-    fn known_or_new(&self, links: &mut BTreeMap<NodeId, Arc<Link>>, node: NodeId) -> Arc<Link> {
+    fn get_or_create(&self, links: &mut BTreeMap<NodeId, Arc<Link>>, node: NodeId) -> Arc<Link> {
         let new = || {
             let mut link = Link::new(node, Arc::clone(&self.common));
             link.heartbeats_per_frame = self.heartbeats_per_frame.clone();
@@ -151,7 +151,7 @@ impl Links {
     }
 
     /// Looks for a peer as long as there is an address to try.
-    async fn seek(self: Arc<Self>, link: Arc<Link>) {
+    async fn run_dial_task(self: Arc<Self>, link: Arc<Link>) {
         self.started.wait().await;
         if link.node > self.common.config.node {
             dial_forever(&link).await;
@@ -169,19 +169,20 @@ impl Links {
     /// Where each connected peer serves clients, if it has said so.
     pub fn client_addresses(&self) -> BTreeMap<NodeId, PeerAddress> {
         let links = self.known.lock();
-        let told = links
+        let advertised = links
             .iter()
             .map(|(&node, link)| (node, link.client_address()));
-        told.filter_map(|(node, address)| Some((node, address?)))
+        advertised
+            .filter_map(|(node, address)| Some((node, address?)))
             .collect()
     }
 
-    pub(crate) fn pulses(&self) -> BTreeMap<NodeId, u64> {
+    pub(crate) fn liveness_counters(&self) -> BTreeMap<NodeId, u64> {
         let links = self.known.lock();
-        let pulses = links
+        let liveness_counters = links
             .iter()
-            .filter_map(|(&node, link)| Some((node, link.pulse()?)));
-        pulses.collect()
+            .filter_map(|(&node, link)| Some((node, link.liveness_counter()?)));
+        liveness_counters.collect()
     }
 
     /// The peers that groups name, each with its first address.
@@ -211,7 +212,7 @@ impl Links {
                     "too many peers are connected that no group names",
                 ));
             }
-            let link = self.known_or_new(&mut links, node);
+            let link = self.get_or_create(&mut links, node);
             let generation = link.connect(reached, connection.1.clone());
             (link, generation)
         };

@@ -30,13 +30,13 @@ pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let ring = tokio_rustls::rustls::crypto::ring::default_provider();
     let WebPkiSupportedAlgorithms { all, mapping } = ring.signature_verification_algorithms;
     // In TLS 1.2 a scheme names only the hash. TLS 1.3 uses a scheme's first algorithm, which must stay first.
-    let mapping = mapping.iter().map(|&(scheme, usual)| {
+    let mapping = mapping.iter().map(|&(scheme, original)| {
         let added = match scheme {
             SignatureScheme::ECDSA_NISTP384_SHA384 => &ALGORITHMS[1..2],
             SignatureScheme::ECDSA_NISTP256_SHA256 => &ALGORITHMS[2..],
             _ => &[],
         };
-        (scheme, &*[usual, added].concat().leak())
+        (scheme, &*[original, added].concat().leak())
     });
     let mapping: Vec<_> = mapping.chain([(SCHEME, &ALGORITHMS[..1])]).collect();
     Arc::new(CryptoProvider {

@@ -17,11 +17,11 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 /// Places that the address of a known peer keeps: its messages, an introduction and its snapshots need fewer.
-const PROTECTED_PLACES: usize = 8;
+const PROTECTED_SLOTS: usize = 8;
 
 /// Who has a place.
 pub struct Pending {
-    places: usize,
+    capacity: usize,
     state: Mutex<State>,
 }
 
@@ -41,14 +41,14 @@ pub struct Place {
     pending: Arc<Pending>,
     address: IpAddr,
     number: u64,
-    lost: oneshot::Receiver<()>,
+    evicted: oneshot::Receiver<()>,
 }
 
 impl Pending {
     /// With so many places.
-    pub fn new(places: usize) -> Arc<Self> {
+    pub fn new(capacity: usize) -> Arc<Self> {
         Arc::new(Self {
-            places,
+            capacity,
             state: Mutex::default(),
         })
     }
@@ -66,7 +66,7 @@ impl Pending {
     }
 
     fn enter(self: &Arc<Self>, mut state: MutexGuard<'_, State>, address: IpAddr) -> Place {
-        let (keep, lost) = oneshot::channel();
+        let (keep, evicted) = oneshot::channel();
         let number = state.next;
         state.next += 1;
         state.count += 1;
@@ -75,7 +75,7 @@ impl Pending {
             .entry(address)
             .or_default()
             .push_back((number, keep));
-        if state.count > self.places {
+        if state.count > self.capacity {
             state.evict();
         }
         drop(state);
@@ -83,7 +83,7 @@ impl Pending {
             pending: Arc::clone(self),
             address,
             number,
-            lost,
+            evicted,
         }
     }
 }
@@ -94,7 +94,7 @@ impl State {
         let waiting = self.waiting.iter();
         let oldest = waiting.filter_map(|(&address, waiting)| {
             let &(oldest, _) = waiting.front()?;
-            let is_protected = self.known.contains(&address) && waiting.len() <= PROTECTED_PLACES;
+            let is_protected = self.known.contains(&address) && waiting.len() <= PROTECTED_SLOTS;
             Some((!is_protected, waiting.len(), Reverse(oldest), address))
         });
         if let Some((_, _, Reverse(oldest), address)) = oldest.max() {
@@ -120,7 +120,7 @@ impl State {
 impl Place {
     /// Waits until the place is another's.
     pub async fn lost(&mut self) {
-        drop((&mut self.lost).await); // an error: its sender is gone, and that is the word
+        drop((&mut self.evicted).await); // an error: its sender is gone, and that is the word
     }
 }
 
@@ -150,7 +150,7 @@ mod tests {
     }
 
     fn is_lost(place: &mut Place) -> bool {
-        place.lost.try_recv() == Err(oneshot::error::TryRecvError::Closed)
+        place.evicted.try_recv() == Err(oneshot::error::TryRecvError::Closed)
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::socket::{is_local, unix_path};
 
 /// The most peers whose scheme is remembered.
-const MOST_PEERS: usize = 256;
+const MAX_PEERS: usize = 256;
 
 /// See the module's documentation. The default stands for the one listener of a [`Config`](crate::Config).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -103,7 +103,7 @@ impl Dialler {
         }
         let connected = connect(with(!has_tls)).await?;
         let mut known = self.had_tls.lock();
-        if known.len() >= MOST_PEERS {
+        if known.len() >= MAX_PEERS {
             known.clear();
         }
         known.insert(peer, !has_tls);

@@ -37,11 +37,11 @@ const BACKLOG_FRAME_BYTES: usize = 256 << 10;
 /// The messages that wait for one peer.
 #[derive(Debug, Default)]
 pub struct Queue {
-    control: Waiting,
-    data: Waiting,
+    control: Fifo,
+    data: Fifo,
     backlogs: Backlogs,
     /// The groups with a wake-up call beyond the control lane's limit. Only such calls have entered the lane since.
-    called: BTreeSet<GroupId>,
+    wake_up_groups: BTreeSet<GroupId>,
 }
 
 /// A lane has no room for a message.
@@ -51,7 +51,7 @@ pub struct LaneFull;
 
 /// One lane.
 #[derive(Debug, Default)]
-struct Waiting {
+struct Fifo {
     items: VecDeque<Item>,
     bytes: usize,
     /// How many items have left.
@@ -61,12 +61,12 @@ struct Waiting {
 /// The data of groups from their first large message on.
 #[derive(Debug, Default)]
 struct Backlogs {
-    by_group: BTreeMap<GroupId, Waiting>,
+    by_group: BTreeMap<GroupId, Fifo>,
     /// A backlog begins when so many small messages have left, because they include the earlier ones of its group.
     turns: VecDeque<(GroupId, u64)>,
     bytes: usize,
     /// The last frame has left without them.
-    have_yielded: bool,
+    skipped_last_frame: bool,
 }
 
 impl Backlogs {
@@ -94,7 +94,7 @@ impl Backlogs {
     }
 }
 
-impl Waiting {
+impl Fifo {
     fn push(&mut self, item: Item, bytes: usize) {
         self.bytes += bytes;
         self.items.push_back(item);
@@ -119,10 +119,12 @@ impl Queue {
         let bytes = weight(&item.message);
         match Lane::of(&item.message) {
             Lane::Control if self.control.bytes + bytes <= config.control_queue_bytes => {
-                self.called.clear();
+                self.wake_up_groups.clear();
                 self.control.push(item, bytes);
             }
-            Lane::Control if item.message.is_wake_up_call() && self.called.insert(item.group) => {
+            Lane::Control
+                if item.message.is_wake_up_call() && self.wake_up_groups.insert(item.group) =>
+            {
                 self.control.push(item, bytes);
             }
             Lane::Data if self.data.bytes + self.backlogs.bytes + bytes <= config.queue_bytes => {
@@ -169,10 +171,10 @@ impl Queue {
         }
         // A frame is delivered only when it is whole, so the backlogs leave each second one to small appends.
         let backlogs = &mut self.backlogs;
-        backlogs.have_yielded =
-            backlogs.bytes > 0 && self.data.taken > before && !backlogs.have_yielded;
+        backlogs.skipped_last_frame =
+            backlogs.bytes > 0 && self.data.taken > before && !backlogs.skipped_last_frame;
         let mut total = 0;
-        while !backlogs.have_yielded
+        while !backlogs.skipped_last_frame
             && total < frame_bytes.clamp(1, BACKLOG_FRAME_BYTES)
             && let Some((item, bytes)) = backlogs.pop(self.data.taken)
         {

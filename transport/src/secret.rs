@@ -52,17 +52,17 @@ impl Secret {
         Ok(Self(secret.into()))
     }
 
-    fn proof(&self, prover: Prover, greeting: &Greeting) -> Hmac<Sha256> {
+    fn proof(&self, prover: Prover, transcript: &Transcript) -> Hmac<Sha256> {
         let hmac = Hmac::<Sha256>::new_from_slice(&self.0);
         let mut hmac = hmac.expect("a key of any length is one");
         hmac.update(match prover {
             Prover::Dialler => b"multiraft dialler ",
             Prover::Acceptor => b"multiraft acceptor",
         });
-        for part in greeting.hellos {
+        for part in transcript.hellos {
             hmac.update(&part);
         }
-        for part in greeting.random {
+        for part in transcript.random {
             hmac.update(&part);
         }
         hmac
@@ -76,7 +76,7 @@ enum Prover {
 }
 
 /// What both ends have said, the dialler first.
-struct Greeting {
+struct Transcript {
     hellos: [[u8; HELLO_BYTES]; 2],
     random: [[u8; RANDOM_BYTES]; 2],
 }
@@ -88,15 +88,15 @@ pub async fn prove_as_dialler(
     hellos: [[u8; HELLO_BYTES]; 2],
 ) -> Result<(), Error> {
     let ours = rand::random();
-    let greeting = Greeting {
+    let transcript = Transcript {
         hellos,
         random: [ours, read(stream).await?],
     };
-    let proof = secret.proof(Prover::Dialler, &greeting).finalize();
-    let answer = [&ours[..], &proof.into_bytes()].concat();
-    stream.writer.send(&answer).await?;
+    let proof = secret.proof(Prover::Dialler, &transcript).finalize();
+    let response = [&ours[..], &proof.into_bytes()].concat();
+    stream.writer.send(&response).await?;
     let theirs: [u8; PROOF_BYTES] = read(stream).await?;
-    check(&secret.proof(Prover::Acceptor, &greeting), &theirs)
+    check(&secret.proof(Prover::Acceptor, &transcript), &theirs)
 }
 
 /// The other end of [`prove_as_dialler`]. `ours` has followed this node's hello.
@@ -106,13 +106,13 @@ pub async fn prove_as_acceptor(
     hellos: [[u8; HELLO_BYTES]; 2],
     ours: [u8; RANDOM_BYTES],
 ) -> Result<(), Error> {
-    let greeting = Greeting {
+    let transcript = Transcript {
         hellos,
         random: [read(stream).await?, ours],
     };
     let theirs: [u8; PROOF_BYTES] = read(stream).await?;
-    check(&secret.proof(Prover::Dialler, &greeting), &theirs)?;
-    let proof = secret.proof(Prover::Acceptor, &greeting).finalize();
+    check(&secret.proof(Prover::Dialler, &transcript), &theirs)?;
+    let proof = secret.proof(Prover::Acceptor, &transcript).finalize();
     Ok(stream.writer.send(&proof.into_bytes()).await?)
 }
 
@@ -123,8 +123,8 @@ async fn read<const BYTES: usize>(stream: &mut Stream) -> Result<[u8; BYTES], Er
 }
 
 /// Takes as long for a nearly right proof as for any other.
-fn check(right: &Hmac<Sha256>, proof: &[u8; PROOF_BYTES]) -> Result<(), Error> {
-    let verified = right.clone().verify_slice(proof);
+fn check(expected: &Hmac<Sha256>, proof: &[u8; PROOF_BYTES]) -> Result<(), Error> {
+    let verified = expected.clone().verify_slice(proof);
     verified.map_err(|_| Error::Secret("the peer has another one: give all nodes the same"))
 }
 
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn the_proofs_stay_as_they_are() {
         let secret = Secret::new(&[7; 32]).expect("long enough");
-        let greeting = Greeting {
+        let transcript = Transcript {
             hellos: [[1; HELLO_BYTES], [2; HELLO_BYTES]],
             random: [[3; RANDOM_BYTES], [4; RANDOM_BYTES]],
         };
@@ -143,7 +143,7 @@ mod tests {
             (Prover::Dialler, [86, 70, 115, 5, 137, 4, 235, 179]),
             (Prover::Acceptor, [23, 182, 114, 50, 250, 195, 156, 43]),
         ] {
-            let proof = secret.proof(prover, &greeting).finalize().into_bytes();
+            let proof = secret.proof(prover, &transcript).finalize().into_bytes();
             assert_eq!(proof[..8], start);
         }
     }

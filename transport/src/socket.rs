@@ -145,10 +145,10 @@ pub(crate) fn tune(
 }
 
 /// Sends small writes at once, and lets the kernel probe a client after so much silence.
-pub fn tune_for_client(stream: &TcpStream, silence: Duration) -> io::Result<()> {
+pub fn tune_for_client(stream: &TcpStream, idle_time: Duration) -> io::Result<()> {
     let tuned = tune(stream, |stream| {
         stream.set_nodelay(true)?;
-        SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(silence))
+        SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(idle_time))
     });
     tuned.map(drop)
 }

@@ -20,23 +20,23 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::book::staggered;
+use crate::address_book::staggered;
 use crate::error::Error;
 use crate::handshake::{self, Hello};
 use crate::inquiry;
 use crate::link::{Common, Link};
 use crate::stream::Stream;
 
-pub(crate) const MARK: &[u8] = b"\0standby";
+pub(crate) const TAG: &[u8] = b"\0standby";
 /// An unused connection is replaced after this time, because a firewall may have dropped it silently.
-const LIFE: Duration = Duration::from_secs(10);
+const LIFETIME: Duration = Duration::from_secs(10);
 /// How long a dial runs alone, and the same if the previous one has failed.
 const HEAD_START: Duration = Duration::from_secs(1);
 const SHORT_HEAD_START: Duration = Duration::from_millis(50);
 /// The limit for getting a standby connection and greeting on it.
-const PATIENCE: Duration = Duration::from_secs(1);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-const MOST_PEERS: usize = 64;
+const MAX_PEERS: usize = 64;
 
 /// The connections that peers have offered.
 #[derive(Default)]
@@ -56,8 +56,8 @@ impl Standbys {
     pub fn keep(&self, peer: NodeId, stream: Stream) {
         let mut offers = self.offers.lock();
         let is_needed = offers.remove(&peer).is_some_and(|old| old.is_needed);
-        offers.retain(|_, offer| offer.at.elapsed() < 2 * LIFE);
-        if offers.len() < MOST_PEERS {
+        offers.retain(|_, offer| offer.at.elapsed() < 2 * LIFETIME);
+        if offers.len() < MAX_PEERS {
             offers.insert(
                 peer,
                 Offer {
@@ -86,11 +86,11 @@ impl Standbys {
     }
 
     /// The result of `direct`, or else that of `greet` on the peer's standby connection.
-    pub async fn back_up<T, F: Future<Output = Result<T, Error>>>(
+    pub async fn dial_with_fallback<T, F: Future<Output = Result<T, Error>>>(
         &self,
         (peer, address): (NodeId, &PeerAddress),
         direct: impl Future<Output = Result<T, Error>>,
-        greet: impl FnOnce(Stream) -> F,
+        initiate: impl FnOnce(Stream) -> F,
     ) -> Result<T, Error> {
         let was_needed = self
             .offers
@@ -98,11 +98,11 @@ impl Standbys {
             .get(&peer)
             .is_some_and(|offer| offer.is_needed);
         let reverse = async {
-            let greeting = async { greet(self.take(peer).await.ok_or(Error::Closed)?).await };
-            let greeted = timeout(PATIENCE, greeting)
+            let initiating = async { initiate(self.take(peer).await.ok_or(Error::Closed)?).await };
+            let initiated = timeout(HANDSHAKE_TIMEOUT, initiating)
                 .await
                 .unwrap_or(Err(Error::Silent));
-            greeted.map(|connection| (connection, true))
+            initiated.map(|connection| (connection, true))
         };
         let direct = async { direct.await.map(|connection| (connection, false)) };
         let head_start = if was_needed {
@@ -167,16 +167,16 @@ async fn offer(
 ) -> Result<Option<(Stream, Hello)>, Error> {
     let offering = async {
         let mut stream = handshake::connect_to_offer(common, peer, address).await?;
-        let answer = inquiry::exchange(&mut stream, MARK).await?;
-        Ok((stream, answer))
+        let response = inquiry::exchange(&mut stream, TAG).await?;
+        Ok((stream, response))
     };
     let offered = timeout(common.config.handshake_timeout, offering).await;
-    let (mut stream, answer) = offered.unwrap_or(Err(Error::Silent))?;
-    if answer != MARK {
-        sleep(LIFE).await;
+    let (mut stream, response) = offered.unwrap_or(Err(Error::Silent))?;
+    if response != TAG {
+        sleep(LIFETIME).await;
         return Ok(None);
     }
-    let hello = timeout(LIFE, handshake::read(&mut stream))
+    let hello = timeout(LIFETIME, handshake::read(&mut stream))
         .await
         .ok()
         .transpose()?;

@@ -69,7 +69,7 @@ impl Stream {
     /// Connects to an address.
     pub async fn dial(address: &PeerAddress, credentials: &Credentials) -> Result<Self, Error> {
         let stream = socket::connect(address).await?;
-        let remote = socket::tune(&stream, send_soon)?;
+        let remote = socket::tune(&stream, set_low_latency)?;
         let Credentials::Certificates(certificates) = credentials else {
             return Ok(Self::plain(stream, remote));
         };
@@ -89,7 +89,7 @@ impl Stream {
 
     /// Takes a connection that somebody else has made.
     pub async fn accept(stream: TcpStream, credentials: &Credentials) -> Result<Self, Error> {
-        let remote = socket::tune(&stream, send_soon)?;
+        let remote = socket::tune(&stream, set_low_latency)?;
         let Credentials::Certificates(certificates) = credentials else {
             return Ok(Self::plain(stream, remote));
         };
@@ -113,8 +113,8 @@ impl Stream {
     }
 
     fn tls(stream: Socket, remote: IpAddr, check: &PeerCheck) -> Self {
-        let shown = stream.get_ref().1.peer_certificates();
-        let chain = shown.unwrap_or_default().to_vec();
+        let presented = stream.get_ref().1.peer_certificates();
+        let chain = presented.unwrap_or_default().to_vec();
         let (reader, writer) = split(stream);
         Self {
             reader: Reader::Tls(reader),
@@ -139,7 +139,7 @@ impl Stream {
 }
 
 /// Nothing waits in the kernel for more to come, and only a little for its turn.
-fn send_soon(stream: &TcpStream) -> io::Result<()> {
+fn set_low_latency(stream: &TcpStream) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES)?;
     stream.set_nodelay(true)
@@ -192,7 +192,7 @@ impl Writer {
 }
 
 /// The pieces of one system call.
-const MOST_PIECES: usize = 64;
+const MAX_PIECES: usize = 64;
 
 async fn write_pieces(
     writer: &mut (impl AsyncWrite + Unpin),
@@ -203,12 +203,12 @@ async fn write_pieces(
             pieces.pop_front();
             continue;
         }
-        let mut slices = [IoSlice::new(&[]); MOST_PIECES];
+        let mut slices = [IoSlice::new(&[]); MAX_PIECES];
         for (slice, piece) in slices.iter_mut().zip(&*pieces) {
             *slice = IoSlice::new(piece);
         }
         let mut written = writer
-            .write_vectored(&slices[..pieces.len().min(MOST_PIECES)])
+            .write_vectored(&slices[..pieces.len().min(MAX_PIECES)])
             .await?;
         if written == 0 {
             return Err(Error::Closed);

@@ -127,7 +127,8 @@ impl TcpTransport {
     #[doc(hidden)]
     pub fn is_shut_out(&self) -> bool {
         let common = &self.shared.common;
-        twin::is_seen(common) || twin::is_recent(common, *common.admission.met_directory.lock())
+        twin::has_recent_evidence(common)
+            || twin::is_recent(common, *common.admission.met_enrolled_peer_at.lock())
     }
 
     /// Where it listens.
@@ -211,11 +212,11 @@ impl TcpTransport {
         &self,
         peer: NodeId,
         address: &PeerAddress,
-        question: &[u8],
-        patience: Duration,
+        request: &[u8],
+        timeout: Duration,
     ) -> Result<Vec<u8>, Error> {
-        let asking = inquiry::inquire(&self.shared.common, peer, address, question);
-        tokio::time::timeout(patience, asking)
+        let inquiring = inquiry::inquire(&self.shared.common, peer, address, request);
+        tokio::time::timeout(timeout, inquiring)
             .await
             .unwrap_or(Err(Error::Silent))
     }
@@ -225,12 +226,12 @@ impl TcpTransport {
         &self,
         peer: NodeId,
         address: &PeerAddress,
-        question: &[u8],
-        patience: Duration,
+        request: &[u8],
+        timeout: Duration,
     ) -> Result<Duration, Error> {
-        let asking = inquiry::round_trip(&self.shared.common, peer, address, question);
-        let asked = tokio::time::timeout(patience, asking).await;
-        asked.unwrap_or(Err(Error::Silent))
+        let inquiring = inquiry::round_trip(&self.shared.common, peer, address, request);
+        let outcome = tokio::time::timeout(timeout, inquiring).await;
+        outcome.unwrap_or(Err(Error::Silent))
     }
 
     /// The messages of single groups.
@@ -248,14 +249,14 @@ impl TcpTransport {
         &self,
         peer: NodeId,
         address: &PeerAddress,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<DuplexStream, Error> {
         let common = Arc::clone(&self.shared.common);
-        let dialled = tokio::time::timeout(patience, tunnel::dial(&common, peer, address)).await;
+        let dialled = tokio::time::timeout(timeout, tunnel::dial(&common, peer, address)).await;
         let connection = dialled.unwrap_or(Err(Error::Silent))?;
-        let (own, stream) = tunnel::ends();
-        let carrying = async move { tunnel::carry(&common, peer, connection, own).await };
-        self.shared.links.spawn(carrying);
+        let (own, stream) = tunnel::stream_pair();
+        let relaying = async move { tunnel::relay(&common, peer, connection, own).await };
+        self.shared.links.spawn(relaying);
         Ok(stream)
     }
 
@@ -289,12 +290,17 @@ impl Transport for TcpTransport {
         self.shared.links.send_deferring(envelopes, Some(may_defer))
     }
 
-    fn may_displace(&self, address: &PeerAddress, is_called: bool) -> bool {
-        twin::is_ruled_out(&self.shared.common, &self.shared.links, address, is_called)
+    fn may_displace(&self, address: &PeerAddress, is_join_requested: bool) -> bool {
+        twin::is_duplicate_ruled_out(
+            &self.shared.common,
+            &self.shared.links,
+            address,
+            is_join_requested,
+        )
     }
 
     fn pulses(&self) -> BTreeMap<NodeId, u64> {
-        self.shared.links.pulses()
+        self.shared.links.liveness_counters()
     }
 
     fn send_snapshot(&self, envelope: Envelope) {
@@ -403,14 +409,14 @@ impl Shared {
         displaced: impl Future<Output = ()>,
     ) {
         let connected = |node| self.links.get(node)?.process();
-        let greeting =
+        let responding =
             Box::pin(async { handshake::respond(hello.await?, &self.common, connected).await });
-        let greeting = tokio::time::timeout(self.common.config.handshake_timeout, greeting);
-        let greeted = tokio::select! {
-            result = greeting => result.unwrap_or(Err(Error::Silent)),
+        let responding = tokio::time::timeout(self.common.config.handshake_timeout, responding);
+        let outcome = tokio::select! {
+            result = responding => result.unwrap_or(Err(Error::Silent)),
             () = displaced => Err(Error::Displaced),
         };
-        let result = match greeted {
+        let result = match outcome {
             Ok(accepted) => self.on_accepted(accepted, from).await,
             Err(error) => Err(error),
         };
@@ -439,10 +445,10 @@ impl Shared {
         } = accepted;
         let sender = (node, peer.incarnation);
         match purpose {
-            Purpose::Messages(told) => {
+            Purpose::Messages(advertised) => {
                 let (host, port) = (from.ip().to_canonical().to_string(), from.port());
                 let end = Reached::Unknown(PeerAddress { host, port });
-                let reached = told.map_or(end, Reached::Told);
+                let reached = advertised.map_or(end, Reached::Told);
                 self.links.serve(node, reached, (stream, peer)).await?;
             }
             Purpose::Snapshots => self.snapshots.receive(stream, sender).await,

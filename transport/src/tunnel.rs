@@ -26,8 +26,8 @@ const ACCEPTED: u8 = 1;
 /// Bytes that are buffered in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
 /// Accepted tunnels, of all peers and of one.
-const MOST_OPEN: usize = 4096;
-const MOST_OF_PEER: usize = 8;
+const MAX_OPEN: usize = 4096;
+const MAX_OPEN_PER_PEER: usize = 8;
 
 /// A tunnel that a peer has opened.
 #[derive(Debug)]
@@ -47,13 +47,13 @@ pub(crate) struct Tunnels {
 impl Tunnels {
     pub fn new() -> Self {
         Self {
-            slots: Slots::new(MOST_OPEN, MOST_OF_PEER),
+            slots: Slots::new(MAX_OPEN, MAX_OPEN_PER_PEER),
             listener: Mutex::default(),
         }
     }
 
     pub fn listen(&self) -> mpsc::Receiver<Tunnel> {
-        let (sender, receiver) = mpsc::channel(MOST_OPEN);
+        let (sender, receiver) = mpsc::channel(MAX_OPEN);
         *self.listener.lock() = Some(sender);
         receiver
     }
@@ -68,12 +68,12 @@ impl Tunnels {
         let slot = self.slots.take(peer);
         let _slot = slot.ok_or(Error::Refused("too many tunnels"))?;
         let listener = self.listener.lock().clone();
-        let (own, stream) = ends();
+        let (own, stream) = stream_pair();
         listener
             .and_then(|listener| listener.try_send(Tunnel { from, stream }).ok())
             .ok_or(Error::Refused("this node accepts no tunnels"))?;
         connection.writer.send(&[ACCEPTED]).await?;
-        carry(common, peer, connection, own).await;
+        relay(common, peer, connection, own).await;
         Ok(())
     }
 }
@@ -96,12 +96,12 @@ pub(crate) async fn dial(
 }
 
 /// The two ends of a tunnel within this process: one for [`carry`], one for its user.
-pub(crate) fn ends() -> (DuplexStream, DuplexStream) {
+pub(crate) fn stream_pair() -> (DuplexStream, DuplexStream) {
     duplex(BUFFER_BYTES)
 }
 
 /// Copies bytes in both directions until either side closes.
-pub(crate) async fn carry(common: &Common, peer: NodeId, connection: Stream, own: DuplexStream) {
+pub(crate) async fn relay(common: &Common, peer: NodeId, connection: Stream, own: DuplexStream) {
     let Stream {
         mut reader,
         mut writer,

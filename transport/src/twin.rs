@@ -24,7 +24,7 @@ use crate::links::Links;
 use crate::throttle::Throttle;
 
 /// How long evidence counts, in longest pauses between two dials.
-const LIFETIME_PAUSES: u32 = 2;
+const LIFETIME_BACKOFFS: u32 = 2;
 /// A process yields for this many lifetimes of evidence, within which it dials again.
 const YIELD_LIFETIMES: u32 = 3;
 
@@ -32,9 +32,9 @@ const YIELD_LIFETIMES: u32 = 3;
 #[derive(Default)]
 pub(crate) struct Twin {
     /// When a peer last refused this process as a duplicate, or a dial met the other process.
-    seen: Mutex<Option<Instant>>,
+    detected_at: Mutex<Option<Instant>>,
     /// The dials that have met the other process.
-    meetings: AtomicU64,
+    times_reached: AtomicU64,
     /// This node, and the time until which it leaves all connections to the member.
     yields: watch::Sender<Option<(NodeId, Instant)>>,
     dials: Mutex<BTreeMap<PeerAddress, Dial>>,
@@ -56,17 +56,17 @@ enum Listener {
 }
 
 impl Twin {
-    pub(crate) fn on_seen(&self) {
-        *self.seen.lock() = Some(Instant::now());
+    pub(crate) fn on_duplicate_detected(&self) {
+        *self.detected_at.lock() = Some(Instant::now());
         if self.warnings.pass().is_some() {
             tracing::warn!("another process runs with this node's id: stop one of them");
         }
     }
 
     /// A dial has reached the other process.
-    pub(crate) fn on_met(&self) {
-        self.meetings.fetch_add(1, Ordering::Relaxed);
-        self.on_seen();
+    pub(crate) fn on_duplicate_reached(&self) {
+        self.times_reached.fetch_add(1, Ordering::Relaxed);
+        self.on_duplicate_detected();
     }
 
     /// Fails while this process leaves the connections to the member.
@@ -90,7 +90,7 @@ impl Twin {
 }
 
 fn lifetime(common: &Common) -> Duration {
-    LIFETIME_PAUSES * common.config.backoff_max
+    LIFETIME_BACKOFFS * common.config.backoff_max
 }
 
 pub(crate) fn is_recent(common: &Common, evidence: Option<Instant>) -> bool {
@@ -98,31 +98,31 @@ pub(crate) fn is_recent(common: &Common, evidence: Option<Instant>) -> bool {
 }
 
 /// Whether there is recent evidence.
-pub(crate) fn is_seen(common: &Common) -> bool {
-    is_recent(common, *common.admission.twin.seen.lock())
+pub(crate) fn has_recent_evidence(common: &Common) -> bool {
+    is_recent(common, *common.admission.twin.detected_at.lock())
 }
 
 /// Whether there is no evidence after a recent dial of `address`. Starts a dial if none is recent.
-pub(crate) fn is_ruled_out(
+pub(crate) fn is_duplicate_ruled_out(
     common: &Arc<Common>,
     links: &Links,
     address: &PeerAddress,
-    is_called: bool,
+    is_join_requested: bool,
 ) -> bool {
     let twin = &common.admission.twin;
     let mut dials = twin.dials.lock();
     match dials.get_mut(address) {
         Some(Dial::Running) => return false,
-        Some(Dial::Ended(listener, read))
-            if read.is_none_or(|at| at.elapsed() < lifetime(common)) =>
+        Some(Dial::Ended(listener, first_used))
+            if first_used.is_none_or(|at| at.elapsed() < lifetime(common)) =>
         {
-            read.get_or_insert_with(Instant::now);
+            first_used.get_or_insert_with(Instant::now);
             let is_clear = match listener {
                 Listener::Own => true,
                 Listener::Twin => false,
-                Listener::None => is_called || twin.seen.lock().is_none(),
+                Listener::None => is_join_requested || twin.detected_at.lock().is_none(),
             };
-            return is_clear && !is_seen(common);
+            return is_clear && !has_recent_evidence(common);
         }
         Some(Dial::Ended(..)) | None => {}
     }
@@ -134,17 +134,20 @@ pub(crate) fn is_ruled_out(
 
 async fn dial(common: Arc<Common>, address: PeerAddress) {
     let twin = &common.admission.twin;
-    let meetings = twin.meetings.load(Ordering::Relaxed);
+    let times_reached = twin.times_reached.load(Ordering::Relaxed);
     let dial = handshake::connect_to_any(&common, &address);
     let listener = match tokio::time::timeout(common.config.handshake_timeout, dial).await {
-        _ if twin.meetings.load(Ordering::Relaxed) > meetings => Listener::Twin,
+        _ if twin.times_reached.load(Ordering::Relaxed) > times_reached => Listener::Twin,
         Ok(Err(Error::Duplicate(_))) => Listener::Own,
         Ok(_) | Err(_) => Listener::None,
     };
     if listener == Listener::Twin {
         let until = Instant::now() + YIELD_LIFETIMES * lifetime(&common);
         twin.yields.send_replace(Some((common.config.node, until)));
-    } else if listener == Listener::None && twin.seen.lock().is_some() && !is_seen(&common) {
+    } else if listener == Listener::None
+        && twin.detected_at.lock().is_some()
+        && !has_recent_evidence(&common)
+    {
         tracing::warn!(%address, "the member at this address may only be restarting: call Join to replace it");
     }
     twin.dials

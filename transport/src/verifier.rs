@@ -115,9 +115,9 @@ impl Authorities {
     pub(crate) fn new(certificates: Vec<CertificateDer<'_>>) -> Self {
         let (mut roots, mut details) = (RootCertStore::empty(), Vec::new());
         for certificate in certificates {
-            let its = Details::of(&certificate).unwrap_or_default();
+            let anchor_details = Details::of(&certificate).unwrap_or_default();
             if roots.add(certificate).is_ok() {
-                details.push(its);
+                details.push(anchor_details);
             }
         }
         let roots = Arc::new(roots);
@@ -138,15 +138,17 @@ impl Authorities {
     }
 
     fn next_revoked(&self, lists: &[CertRevocationList<'_>]) -> Option<usize> {
-        self.all().position(|(anchor, its)| {
+        self.all().position(|(anchor, details)| {
             let mut issuers = self
                 .all()
-                .filter(|(other, _)| *other.subject == its.issuer)
+                .filter(|(other, _)| *other.subject == details.issuer)
                 .peekable();
             let is_orphan =
                 issuers.peek().is_some() && issuers.all(|(_, issuer)| issuer.is_revoked);
-            let is_root = *anchor.subject == its.issuer;
-            !its.is_revoked && !is_root && (is_orphan || lists.iter().any(|list| its.is_in(list)))
+            let is_root = *anchor.subject == details.issuer;
+            !details.is_revoked
+                && !is_root
+                && (is_orphan || lists.iter().any(|list| details.is_in(list)))
         })
     }
 
@@ -154,11 +156,11 @@ impl Authorities {
         let length = path.intermediate_certificates().count();
         let mut valid = self
             .all()
-            .filter(|(root, its)| *root == path.anchor() && !its.is_revoked)
+            .filter(|(root, details)| *root == path.anchor() && !details.is_revoked)
             .peekable();
         valid.peek().ok_or(webpki::Error::CertRevoked)?;
         valid
-            .any(|(_, its)| its.path_limit.is_none_or(|most| length <= most))
+            .any(|(_, details)| details.path_limit.is_none_or(|max| length <= max))
             .then_some(())
             .ok_or(webpki::Error::PathLenConstraintViolated)
     }
@@ -177,15 +179,15 @@ pub(crate) fn client_verifiers(
     let builder = WebPkiClientVerifier::builder_with_provider(roots, provider());
     // An authority without a list has revoked nothing.
     let builder = builder.with_crls(lists).allow_unknown_revocation_status();
-    let usual = [
+    let standard = [
         builder.clone().build()?,
         builder.allow_unauthenticated().build()?,
     ];
     let lists = parsed?;
     let authorities = authorities.clone().with_revocations(&lists);
-    Ok(usual.map(|usual| {
+    Ok(standard.map(|standard| {
         Arc::new(ClientVerifier {
-            usual,
+            standard,
             authorities: authorities.clone(),
             lists: Arc::clone(&lists),
         }) as _
@@ -195,18 +197,18 @@ pub(crate) fn client_verifiers(
 #[derive(Debug)]
 struct ClientVerifier {
     /// The library's verifier for the same authorities and lists.
-    usual: Arc<dyn ClientCertVerifier>,
+    standard: Arc<dyn ClientCertVerifier>,
     authorities: Authorities,
     lists: Arc<[CertRevocationList<'static>]>,
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.usual.client_auth_mandatory()
+        self.standard.client_auth_mandatory()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.usual.root_hint_subjects()
+        self.standard.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -215,12 +217,12 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, TlsError> {
-        let usual = || {
-            self.usual
+        let standard = || {
+            self.standard
                 .verify_client_cert(leaf, intermediates, now)
                 .map(drop)
         };
-        if let Some(leaf) = Normalised::after(usual, leaf, intermediates, &self.authorities)? {
+        if let Some(leaf) = Normalised::after(standard, leaf, intermediates, &self.authorities)? {
             let usage = KeyUsage::client_auth();
             leaf.verify(intermediates, &self.authorities, &self.lists, usage, now)?;
         }
@@ -233,8 +235,8 @@ impl ClientCertVerifier for ClientVerifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        let usual = &self.usual;
-        usual.verify_tls12_signature(message, &readable(leaf), signed)
+        let standard = &self.standard;
+        standard.verify_tls12_signature(message, &readable(leaf), signed)
     }
 
     fn verify_tls13_signature(
@@ -243,12 +245,12 @@ impl ClientCertVerifier for ClientVerifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        let usual = &self.usual;
-        usual.verify_tls13_signature(message, &readable(leaf), signed)
+        let standard = &self.standard;
+        standard.verify_tls13_signature(message, &readable(leaf), signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        self.standard.supported_verify_schemes()
     }
 }
 
@@ -299,9 +301,9 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, TlsError> {
         let (parsed, authorities) = (ParsedCertificate::try_from(leaf)?, &self.authorities);
         let (roots, all) = (&authorities.roots, algorithms().all);
-        let usual =
+        let standard =
             || verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all);
-        if let Some(leaf) = Normalised::after(usual, leaf, intermediates, authorities)? {
+        if let Some(leaf) = Normalised::after(standard, leaf, intermediates, authorities)? {
             leaf.verify(
                 intermediates,
                 authorities,
@@ -343,7 +345,7 @@ impl Normalised {
     /// A chain with intermediate certificates always remains, because the library does not limit its length. So does
     /// each chain while an authority is revoked.
     fn after(
-        usual: impl FnOnce() -> Result<(), TlsError>,
+        standard: impl FnOnce() -> Result<(), TlsError>,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         authorities: &Authorities,
@@ -351,8 +353,8 @@ impl Normalised {
         if let changed @ Some(_) = Self::of(leaf) {
             return Ok(changed);
         }
-        usual()?;
-        let has_revoked = authorities.details.iter().any(|its| its.is_revoked);
+        standard()?;
+        let has_revoked = authorities.details.iter().any(|details| details.is_revoked);
         Ok((has_revoked || !intermediates.is_empty()).then(|| Self {
             certificate: leaf.clone().into_owned(),
             body: Vec::new(),
@@ -395,7 +397,7 @@ impl Normalised {
         now: UnixTime,
     ) -> Result<(), TlsError> {
         let all = algorithms().all.iter();
-        let all: Vec<_> = all.map(|usual| OverOriginal(*usual, self)).collect();
+        let all: Vec<_> = all.map(|standard| OverOriginal(*standard, self)).collect();
         let all: Vec<&dyn SignatureVerificationAlgorithm> =
             all.iter().map(|one| one as _).collect();
         let lists: Vec<_> = lists.iter().collect();
@@ -441,10 +443,10 @@ impl SignatureVerificationAlgorithm for OverOriginal<'_> {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), InvalidSignature> {
-        let Self(usual, leaf) = self;
+        let Self(standard, leaf) = self;
         let is_leaf = message == leaf.body;
         let signed = if is_leaf { &leaf.signed_body } else { message };
-        usual.verify_signature(key, signed, signature)
+        standard.verify_signature(key, signed, signature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {

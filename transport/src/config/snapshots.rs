@@ -57,7 +57,7 @@ impl Default for SnapshotLimits {
 
 impl SnapshotLimits {
     /// What could not work.
-    pub(super) fn wrong(&self) -> Option<&'static str> {
+    pub(super) fn find_problem(&self) -> Option<&'static str> {
         if self.chunk_bytes == 0 || self.chunk_bytes > MAX_CHUNK_BYTES {
             Some("snapshots.chunk_bytes must be at least 1 and at most 8 MiB")
         } else if self.window_chunks == 0 || self.window_chunks > MAX_WINDOW_CHUNKS {
@@ -73,7 +73,7 @@ impl SnapshotLimits {
                 "snapshots: stall_timeout must be above zero, finish_timeout and \
                  partial_retention not below it",
             )
-        } else if self.starves() {
+        } else if self.is_rate_too_low() {
             Some(
                 "snapshots.bytes_per_second must let every transfer's chunk pass in half a stall_timeout",
             )
@@ -82,7 +82,7 @@ impl SnapshotLimits {
         }
     }
 
-    fn starves(&self) -> bool {
+    fn is_rate_too_low(&self) -> bool {
         self.bytes_per_second != 0 && self.bytes_per_second < self.min_bytes_per_second()
     }
 

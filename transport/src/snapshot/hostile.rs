@@ -16,7 +16,7 @@ use crate::config::SnapshotLimits;
 use crate::error::Error;
 
 /// Partial files that the receiver under attack keeps.
-const PLACES: usize = 2;
+const MAX_PARTIALS: usize = 2;
 /// A sender's connections at once.
 const CONNECTIONS: usize = 3;
 
@@ -48,7 +48,7 @@ pub struct Hostile {
     store: Arc<dyn SnapshotStore>,
     receiver: Arc<Receiver>,
     retention: Duration,
-    lines: Vec<Line>,
+    connections: Vec<Connection>,
     files: Vec<Genuine>,
     now: Duration,
 }
@@ -58,13 +58,15 @@ impl Hostile {
     /// like them.
     pub fn new(store: &Arc<dyn SnapshotStore>, files: Vec<Genuine>) -> Self {
         let limits = SnapshotLimits {
-            parallel_receives: PLACES,
+            parallel_receives: MAX_PARTIALS,
             ..SnapshotLimits::default()
         };
         let receiver = Receiver::new(Arc::clone(store), &limits);
         Self {
             store: Arc::clone(store),
-            lines: (0..CONNECTIONS).map(|_| Line::new(&receiver)).collect(),
+            connections: (0..CONNECTIONS)
+                .map(|_| Connection::new(&receiver))
+                .collect(),
             receiver,
             retention: limits.partial_retention,
             files,
@@ -84,8 +86,8 @@ impl Hostile {
 
     /// All connections break.
     pub fn hang_up(&mut self) {
-        let lines = self.lines.iter_mut();
-        lines.for_each(|line| *line = Line::new(&self.receiver));
+        let connections = self.connections.iter_mut();
+        connections.for_each(|connection| *connection = Connection::new(&self.receiver));
     }
 
     /// So much time passes that no partial file of before is left.
@@ -102,33 +104,33 @@ impl Hostile {
     /// file, an answer that does not decode.
     pub fn step(&mut self, data: &mut &[u8]) -> Vec<Envelope> {
         let step = data.get_u8();
-        let line = &mut self.lines[usize::from(step >> 4) % CONNECTIONS];
+        let connection = &mut self.connections[usize::from(step >> 4) % CONNECTIONS];
         match step & 0xF {
-            0 => *line = Line::new(&self.receiver),
+            0 => *connection = Connection::new(&self.receiver),
             1 => {
                 self.now += self.retention / 2;
                 self.receiver.expire(self.now);
             }
-            2 => line.bytes.extend_from_slice(&take(data)),
-            3 => line.say(&Frame::Offer(absurd_offer(data))),
-            4 => line.offer_own(data),
-            5 => line.offer_genuine(&self.files, data),
-            6 => line.offer_with_a_lie(&self.files, data),
-            7 => line.say(&Frame::Chunk {
+            2 => connection.bytes.extend_from_slice(&take(data)),
+            3 => connection.send(&Frame::Offer(arbitrary_offer(data))),
+            4 => connection.offer_arbitrary_bytes(data),
+            5 => connection.offer_genuine(&self.files, data),
+            6 => connection.offer_with_wrong_field(&self.files, data),
+            7 => connection.send(&Frame::Chunk {
                 offset: number(data).into(),
                 bytes: take(data),
             }),
-            8 => line.say(&receivers_frame(data)),
-            9 => line.send_damaged(number(data)),
-            10 => line.bytes.extend_from_slice(&claim(data)),
-            _ => line.send_honestly(),
+            8 => connection.send(&receivers_frame(data)),
+            9 => connection.send_damaged(number(data)),
+            10 => connection.bytes.extend_from_slice(&truncated_frame(data)),
+            _ => connection.send_next_chunk(),
         }
-        let arrived = line.drain(self.now);
+        let arrived = connection.drain(self.now);
         if arrived.is_none() {
-            *line = Line::new(&self.receiver);
+            *connection = Connection::new(&self.receiver);
         }
         assert!(
-            self.receiver.partials() <= PLACES,
+            self.receiver.partials() <= MAX_PARTIALS,
             "more partial files than allowed"
         );
         let arrived = arrived.unwrap_or_default();
@@ -152,7 +154,7 @@ fn check_delivered(store: &dyn SnapshotStore, envelope: &Envelope) {
 }
 
 /// One connection, seen from its hostile end.
-struct Line {
+struct Connection {
     incoming: Incoming,
     bytes: BytesMut,
     /// The file of the last offer that is not absurd, and how much of it was acknowledged.
@@ -160,7 +162,7 @@ struct Line {
     acked: u64,
 }
 
-impl Line {
+impl Connection {
     fn new(receiver: &Arc<Receiver>) -> Self {
         let node = |id| NodeId::new(id).expect("not 0");
         let ends = Ends {
@@ -176,27 +178,27 @@ impl Line {
         }
     }
 
-    fn say(&mut self, frame: &Frame) {
+    fn send(&mut self, frame: &Frame) {
         self.bytes.extend_from_slice(&wire::encode(frame));
     }
 
     /// An honest offer of bytes that are no snapshot, unless the store takes any.
-    fn offer_own(&mut self, data: &mut &[u8]) {
+    fn offer_arbitrary_bytes(&mut self, data: &mut &[u8]) {
         self.file = take(data);
         let checksum = crc32fast::hash(&self.file);
         let offer = offer(data, self.file.len() as u64, checksum);
-        self.say(&Frame::Offer(offer));
+        self.send(&Frame::Offer(offer));
     }
 
     fn offer_genuine(&mut self, files: &[Genuine], data: &mut &[u8]) {
         if let Some(genuine) = choose(files, data) {
             self.file = genuine.file.clone();
-            self.say(&Frame::Offer(genuine.offer.clone()));
+            self.send(&Frame::Offer(genuine.offer.clone()));
         }
     }
 
     /// An offer of a genuine file in which one thing is not true of it.
-    fn offer_with_a_lie(&mut self, files: &[Genuine], data: &mut &[u8]) {
+    fn offer_with_wrong_field(&mut self, files: &[Genuine], data: &mut &[u8]) {
         let Some(genuine) = choose(files, data) else {
             return;
         };
@@ -213,25 +215,25 @@ impl Line {
             6 => snapshot.term.0 += 1,
             _ => *snapshot.membership = Membership::default(),
         }
-        self.say(&Frame::Offer(offer));
+        self.send(&Frame::Offer(offer));
     }
 
     /// The bytes that follow: half of what is left, or a few.
-    fn send_honestly(&mut self) {
+    fn send_next_chunk(&mut self) {
         if let Some(bytes) = self.next_bytes() {
             let offset = self.acked;
-            self.say(&Frame::Chunk { offset, bytes });
+            self.send(&Frame::Chunk { offset, bytes });
         }
     }
 
     /// The same with one bit changed, in a frame whose checksum is right.
-    fn send_damaged(&mut self, place: u8) {
+    fn send_damaged(&mut self, position: u8) {
         if let Some(bytes) = self.next_bytes() {
             let (offset, mut bytes) = (self.acked, bytes.to_vec());
-            let at = usize::from(place) % bytes.len();
-            bytes[at] ^= 1 << (place % 8);
+            let at = usize::from(position) % bytes.len();
+            bytes[at] ^= 1 << (position % 8);
             let bytes = bytes.into();
-            self.say(&Frame::Chunk { offset, bytes });
+            self.send(&Frame::Chunk { offset, bytes });
         }
     }
 
@@ -285,7 +287,7 @@ fn offer(data: &mut &[u8], bytes: u64, checksum: u32) -> Offer {
 }
 
 /// An offer of a length and a checksum that have nothing to do with each other.
-fn absurd_offer(data: &mut &[u8]) -> Offer {
+fn arbitrary_offer(data: &mut &[u8]) -> Offer {
     let bytes = length(data);
     let checksum = number(data).into();
     offer(data, bytes, checksum)
@@ -301,7 +303,7 @@ fn length(data: &mut &[u8]) -> u64 {
 }
 
 /// The header of a long frame of which nothing else comes.
-fn claim(data: &mut &[u8]) -> [u8; wire::HEADER_BYTES] {
+fn truncated_frame(data: &mut &[u8]) -> [u8; wire::HEADER_BYTES] {
     let mut header = [0; wire::HEADER_BYTES];
     (header[6], header[8]) = (number(data), number(data) % 3);
     header

@@ -11,7 +11,7 @@ use std::time::Duration;
 pub struct RateLimit {
     bytes_per_second: u64,
     /// When all that was reserved so far has passed at the rate.
-    paid: Duration,
+    next_free: Duration,
 }
 
 impl RateLimit {
@@ -19,7 +19,7 @@ impl RateLimit {
     pub fn new(bytes_per_second: u64) -> Self {
         Self {
             bytes_per_second,
-            paid: Duration::ZERO,
+            next_free: Duration::ZERO,
         }
     }
 
@@ -28,9 +28,9 @@ impl RateLimit {
         if self.bytes_per_second == 0 {
             return now;
         }
-        let turn = self.paid.max(now);
+        let send_at = self.next_free.max(now);
         let nanos = bytes as u128 * 1_000_000_000 / u128::from(self.bytes_per_second);
-        self.paid = turn + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        turn
+        self.next_free = send_at + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
+        send_at
     }
 }

@@ -32,7 +32,7 @@ use crate::error::Error;
 /// All partial files of a node.
 pub struct Receiver {
     store: Arc<dyn SnapshotStore>,
-    places: usize,
+    max_partials: usize,
     retention: Duration,
     table: Mutex<Table>,
 }
@@ -41,11 +41,11 @@ pub struct Receiver {
 struct Table {
     closed: bool,
     connections: u64,
-    partials: BTreeMap<Place, Partial>,
+    partials: BTreeMap<SlotKey, Partial>,
 }
 
 /// Who sends it, and whose it is.
-type Place = (NodeId, GroupId);
+type SlotKey = (NodeId, GroupId);
 
 struct Partial {
     offer: Offer,
@@ -54,7 +54,7 @@ struct Partial {
     /// The connection that may add to it; `None` when that broke.
     owner: Option<u64>,
     /// When it last grew, or was offered.
-    progress: Duration,
+    last_progress: Duration,
 }
 
 /// The ends of a connection.
@@ -82,7 +82,7 @@ enum Current {
     /// Nothing, until there is an offer.
     Nothing,
     /// The file of this place.
-    Transfer(Place),
+    Transfer(SlotKey),
     /// As `Nothing`; but the sender may not know yet that we gave up, and its chunks are skipped. To
     /// close the connection in their face could lose the word that says so (TCP resets it).
     Refused,
@@ -125,7 +125,7 @@ impl Receiver {
     pub fn new(store: Arc<dyn SnapshotStore>, limits: &SnapshotLimits) -> Arc<Self> {
         Arc::new(Self {
             store,
-            places: limits.parallel_receives,
+            max_partials: limits.parallel_receives,
             retention: limits.partial_retention,
             table: Mutex::default(),
         })
@@ -146,7 +146,7 @@ impl Receiver {
     /// Deletes the files that did not grow for too long, and returns their number. Blocks.
     pub fn expire(&self, now: Duration) -> usize {
         let mut table = self.table.lock();
-        let is_old = |partial: &Partial| partial.progress + self.retention <= now;
+        let is_old = |partial: &Partial| partial.last_progress + self.retention <= now;
         let partials = std::mem::take(&mut table.partials);
         let (expired, kept): (BTreeMap<_, _>, _) = partials
             .into_iter()
@@ -173,19 +173,23 @@ impl Receiver {
 
 impl Table {
     /// Takes the file of a place out, if it is this connection's.
-    fn take(&mut self, place: Place, owner: u64) -> Option<Box<dyn IncomingSnapshot>> {
-        let partial = self.partials.get_mut(&place)?;
+    fn take(&mut self, key: SlotKey, owner: u64) -> Option<Box<dyn IncomingSnapshot>> {
+        let partial = self.partials.get_mut(&key)?;
         partial.file.take_if(|_| partial.owner == Some(owner))
     }
 
     /// Makes room for one more; the file that had to go for it is returned.
-    fn make_room(&mut self, places: usize) -> Result<Option<Partial>, Refusal> {
-        if self.partials.len() < places {
+    fn evict_if_full(&mut self, max_partials: usize) -> Result<Option<Partial>, Refusal> {
+        if self.partials.len() < max_partials {
             return Ok(None);
         }
-        let left = |partial: &Partial| partial.owner.is_none() && partial.file.is_some();
-        let mut idle: Vec<_> = self.partials.iter().filter(|(_, p)| left(p)).collect();
-        idle.sort_by_key(|(_, partial)| partial.progress);
+        let is_abandoned = |partial: &Partial| partial.owner.is_none() && partial.file.is_some();
+        let mut idle: Vec<_> = self
+            .partials
+            .iter()
+            .filter(|(_, p)| is_abandoned(p))
+            .collect();
+        idle.sort_by_key(|(_, partial)| partial.last_progress);
         let oldest = *idle.first().ok_or(Refusal::Busy)?.0;
         Ok(self.partials.remove(&oldest))
     }
@@ -194,7 +198,7 @@ impl Table {
 /// What an offer finds in the table.
 enum Found {
     /// Its file, with so many bytes.
-    Begun(u64),
+    Existing(u64),
     /// A place, reserved; what was in its way is to be dropped without the lock.
     New(Option<Partial>),
 }
@@ -209,8 +213,8 @@ impl Incoming {
             (Frame::Offer(offer), Current::Nothing | Current::Refused) => {
                 Ok(self.on_offer(&offer, now))
             }
-            (Frame::Chunk { offset, bytes }, Current::Transfer(place)) => {
-                self.on_chunk(place, offset, &bytes, now)
+            (Frame::Chunk { offset, bytes }, Current::Transfer(key)) => {
+                self.on_chunk(key, offset, &bytes, now)
             }
             (Frame::Chunk { .. }, Current::Refused) => Ok(Answer::nothing()),
             (Frame::Chunk { .. }, Current::Nothing) => Err(Error::Malformed("a chunk of nothing")),
@@ -238,14 +242,14 @@ impl Incoming {
         frame: Frame,
         now: Duration,
     ) -> Result<(Vec<Frame>, Option<Envelope>), Error> {
-        let mut answer = self.on_frame(frame, now)?;
+        let mut response = self.on_frame(frame, now)?;
         let mut replies = Vec::new();
-        if answer.then == Then::Finish {
-            replies.extend(answer.reply);
-            answer = self.finish()?;
+        if response.then == Then::Finish {
+            replies.extend(response.reply);
+            response = self.finish()?;
         }
-        replies.extend(answer.reply);
-        let delivered = match answer.then {
+        replies.extend(response.reply);
+        let delivered = match response.then {
             Then::Deliver(envelope) => Some(envelope),
             Then::Wait | Then::Finish => None,
         };
@@ -253,24 +257,24 @@ impl Incoming {
     }
 
     fn on_offer(&mut self, offer: &Offer, now: Duration) -> Answer {
-        let place = (self.ends.from, offer.group);
-        match self.find(place, offer, now) {
+        let key = (self.ends.from, offer.group);
+        match self.find(key, offer, now) {
             Err(refusal) => self.refuse(refusal),
-            Ok(Found::Begun(written)) => self.resume(place, written, offer),
-            Ok(Found::New(in_the_way)) => {
-                drop(in_the_way);
+            Ok(Found::Existing(written)) => self.resume(key, written, offer),
+            Ok(Found::New(evicted)) => {
+                drop(evicted);
                 match self.receiver.begin(offer) {
                     Err(refusal) => {
-                        self.receiver.leave(place);
+                        self.receiver.release_slot(key);
                         self.refuse(refusal)
                     }
                     Ok(None) => {
-                        self.receiver.leave(place);
+                        self.receiver.release_slot(key);
                         self.delivered(offer)
                     }
                     Ok(Some(file)) => {
-                        self.receiver.put_back(place, file, now);
-                        self.resume(place, 0, offer)
+                        self.receiver.put_back(key, file, now);
+                        self.resume(key, 0, offer)
                     }
                 }
             }
@@ -278,14 +282,14 @@ impl Incoming {
     }
 
     /// Looks for the offered file in the table, or reserves a place for it.
-    fn find(&self, place: Place, offer: &Offer, now: Duration) -> Result<Found, Refusal> {
+    fn find(&self, key: SlotKey, offer: &Offer, now: Duration) -> Result<Found, Refusal> {
         let mut table = self.receiver.table.lock();
         if table.closed {
             return Err(Refusal::Busy);
         }
         let owner = Some(self.id);
-        let mut in_the_way = None;
-        if let Some(partial) = table.partials.get_mut(&place) {
+        let mut evicted = None;
+        if let Some(partial) = table.partials.get_mut(&key) {
             let Some(file) = &partial.file else {
                 return Err(Refusal::Busy);
             };
@@ -293,25 +297,25 @@ impl Incoming {
                 let written = file.written();
                 partial.offer.term = offer.term;
                 partial.owner = owner;
-                partial.progress = now;
-                return Ok(Found::Begun(written));
+                partial.last_progress = now;
+                return Ok(Found::Existing(written));
             }
-            in_the_way = table.partials.remove(&place);
-        } else if let Some(oldest) = table.make_room(self.receiver.places)? {
-            in_the_way = Some(oldest);
+            evicted = table.partials.remove(&key);
+        } else if let Some(oldest) = table.evict_if_full(self.receiver.max_partials)? {
+            evicted = Some(oldest);
         }
         let reserved = Partial {
             offer: offer.clone(),
             file: None,
             owner,
-            progress: now,
+            last_progress: now,
         };
-        table.partials.insert(place, reserved);
-        Ok(Found::New(in_the_way))
+        table.partials.insert(key, reserved);
+        Ok(Found::New(evicted))
     }
 
-    fn resume(&mut self, place: Place, offset: u64, offer: &Offer) -> Answer {
-        self.current = Current::Transfer(place);
+    fn resume(&mut self, key: SlotKey, offset: u64, offer: &Offer) -> Answer {
+        self.current = Current::Transfer(key);
         let then = if offset == offer.bytes {
             Then::Finish
         } else {
@@ -338,28 +342,28 @@ impl Incoming {
 
     fn on_chunk(
         &mut self,
-        place: Place,
+        key: SlotKey,
         offset: u64,
         bytes: &Bytes,
         now: Duration,
     ) -> Result<Answer, Error> {
         let (mut file, length) = {
             let mut table = self.receiver.table.lock();
-            let file = table.take(place, self.id);
+            let file = table.take(key, self.id);
             let file = file.ok_or(Error::Replaced(self.ends.from))?;
-            (file, table.partials[&place].offer.bytes)
+            (file, table.partials[&key].offer.bytes)
         };
         let written = file.written();
         if offset != written || bytes.is_empty() || bytes.len() as u64 > length - written {
-            self.receiver.put_back(place, file, now);
+            self.receiver.put_back(key, file, now);
             return Err(Error::Malformed("a chunk that does not follow"));
         }
         if let Err(error) = file.append(bytes) {
             drop(file);
-            return Ok(self.give_up(place, &error));
+            return Ok(self.abort(key, &error));
         }
         let offset = file.written();
-        self.receiver.put_back(place, file, now);
+        self.receiver.put_back(key, file, now);
         let then = if offset == length {
             Then::Finish
         } else {
@@ -373,36 +377,36 @@ impl Incoming {
     /// # Errors
     /// As [`Incoming::on_frame`].
     pub fn finish(&mut self) -> Result<Answer, Error> {
-        let Current::Transfer(place) = self.current else {
+        let Current::Transfer(key) = self.current else {
             return Err(Error::Malformed("nothing to finish"));
         };
         let (file, offer) = {
             let mut table = self.receiver.table.lock();
-            let file = table.take(place, self.id);
+            let file = table.take(key, self.id);
             let file = file.ok_or(Error::Replaced(self.ends.from))?;
-            (file, table.partials[&place].offer.clone())
+            (file, table.partials[&key].offer.clone())
         };
         if let Err(error) = file.finish() {
-            return Ok(self.give_up(place, &error));
+            return Ok(self.abort(key, &error));
         }
-        self.receiver.leave(place);
+        self.receiver.release_slot(key);
         Ok(self.delivered(&offer))
     }
 
-    fn give_up(&mut self, place: Place, error: &SnapshotError) -> Answer {
-        let (from, group) = place;
+    fn abort(&mut self, key: SlotKey, error: &SnapshotError) -> Answer {
+        let (from, group) = key;
         tracing::warn!(%from, %group, %error, "a snapshot on its way in is given up");
-        self.receiver.leave(place);
+        self.receiver.release_slot(key);
         self.refuse(refusal(error))
     }
 }
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        let Current::Transfer(place) = self.current else {
+        let Current::Transfer(key) = self.current else {
             return;
         };
-        if let Some(partial) = self.receiver.table.lock().partials.get_mut(&place) {
+        if let Some(partial) = self.receiver.table.lock().partials.get_mut(&key) {
             partial.owner.take_if(|owner| *owner == self.id);
         }
     }
@@ -437,11 +441,11 @@ impl Receiver {
     }
 
     /// A file goes back to its place; nobody could take the place meanwhile, but all may have ended.
-    fn put_back(&self, place: Place, file: Box<dyn IncomingSnapshot>, now: Duration) {
+    fn put_back(&self, key: SlotKey, file: Box<dyn IncomingSnapshot>, now: Duration) {
         let mut table = self.table.lock();
-        if let Some(partial) = table.partials.get_mut(&place) {
+        if let Some(partial) = table.partials.get_mut(&key) {
             partial.file = Some(file);
-            partial.progress = now;
+            partial.last_progress = now;
         } else {
             assert!(table.closed, "a place with a worker was given away");
             drop(table);
@@ -450,8 +454,8 @@ impl Receiver {
     }
 
     /// The worker of a place gives it up.
-    fn leave(&self, place: Place) {
-        self.table.lock().partials.remove(&place);
+    fn release_slot(&self, key: SlotKey) {
+        self.table.lock().partials.remove(&key);
     }
 }
 

@@ -37,7 +37,7 @@ pub struct SendingSnapshot {
     offer: Bytes,
     file: Arc<dyn SnapshotFile>,
     limits: SnapshotLimits,
-    link: Link,
+    phase: Phase,
     /// Bytes that the receiver has.
     acked: u64,
     /// One past the highest byte that ever left.
@@ -45,18 +45,18 @@ pub struct SendingSnapshot {
     restarts: u32,
     resent_chunks: u64,
     /// When the last acknowledgement came, or the beginning.
-    progress: Duration,
+    last_progress: Duration,
     /// The receiver has all bytes and checks the file; when it was last heard.
-    checking: Option<Duration>,
+    verifying_heard_at: Option<Duration>,
     /// The last thing the receiver said is that it takes no more at the moment.
-    is_refused_for_now: bool,
+    is_receiver_busy: bool,
     started: bool,
     ended: bool,
     events: Vec<SnapshotSending>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Link {
+enum Phase {
     Down,
     Offered,
     /// `next`: where the next chunk begins.
@@ -139,14 +139,14 @@ impl SendingSnapshot {
                 window_chunks: limits.window_chunks.max(1),
                 ..*limits
             },
-            link: Link::Down,
+            phase: Phase::Down,
             acked: 0,
             highest: 0,
             restarts: 0,
             resent_chunks: 0,
-            progress: now,
-            checking: None,
-            is_refused_for_now: false,
+            last_progress: now,
+            verifying_heard_at: None,
+            is_receiver_busy: false,
             started: false,
             ended: false,
             events: Vec::new(),
@@ -160,19 +160,19 @@ impl SendingSnapshot {
 
     /// A new connection is up: what to write first. Whatever was on an older one is lost.
     pub fn connect(&mut self) -> Bytes {
-        self.link = Link::Offered;
+        self.phase = Phase::Offered;
         self.offer.clone()
     }
 
     /// The connection broke; nothing that was on it will arrive.
     pub fn disconnected(&mut self) {
-        self.link = Link::Down;
+        self.phase = Phase::Down;
     }
 
     /// The piece of the file that should leave next, if the window has room for it. Asking again
     /// before [`SendingSnapshot::leave`] gives the same piece.
     pub fn next_chunk(&self) -> Option<ChunkRead> {
-        let Link::Sending { next } = self.link else {
+        let Phase::Sending { next } = self.phase else {
             return None;
         };
         let left = self.file.bytes() - next;
@@ -192,7 +192,7 @@ impl SendingSnapshot {
     /// A chunk is about to be written: what to write. `None`: it was read for a connection that is
     /// gone, or the transfer has ended.
     pub fn leave(&mut self, chunk: Chunk) -> Option<Bytes> {
-        let Link::Sending { next } = &mut self.link else {
+        let Phase::Sending { next } = &mut self.phase else {
             return None;
         };
         if self.ended || *next != chunk.offset {
@@ -232,24 +232,24 @@ impl SendingSnapshot {
         if self.ended {
             return Ok(());
         }
-        if let Some(heard) = &mut self.checking {
+        if let Some(heard) = &mut self.verifying_heard_at {
             *heard = now;
         }
         if frame != Frame::Alive {
-            self.is_refused_for_now = frame == Frame::Refuse(Refusal::Busy);
+            self.is_receiver_busy = frame == Frame::Refuse(Refusal::Busy);
         }
         let result = self.on_open_frame(frame, now);
         if result.is_err() {
-            self.link = Link::Down;
+            self.phase = Phase::Down;
         }
         result
     }
 
     fn on_open_frame(&mut self, frame: Frame, now: Duration) -> Result<(), Error> {
-        match (frame, self.link) {
+        match (frame, self.phase) {
             (Frame::Alive, _) => Ok(()),
-            (Frame::Resume { offset }, Link::Offered) => self.on_resume(offset, now),
-            (Frame::Ack { offset }, Link::Sending { next }) => {
+            (Frame::Resume { offset }, Phase::Offered) => self.on_resume(offset, now),
+            (Frame::Ack { offset }, Phase::Sending { next }) => {
                 if offset <= self.acked || offset > next {
                     return Err(Error::Malformed(
                         "an acknowledgement of what is not under way",
@@ -258,18 +258,18 @@ impl SendingSnapshot {
                 self.on_acked(offset, now);
                 Ok(())
             }
-            (Frame::Done, Link::Offered) => {
+            (Frame::Done, Phase::Offered) => {
                 self.complete();
                 Ok(())
             }
-            (Frame::Done, Link::Sending { .. }) if self.checking.is_some() => {
+            (Frame::Done, Phase::Sending { .. }) if self.verifying_heard_at.is_some() => {
                 self.complete();
                 Ok(())
             }
-            (Frame::Refuse(Refusal::Busy), Link::Offered | Link::Sending { .. }) => {
+            (Frame::Refuse(Refusal::Busy), Phase::Offered | Phase::Sending { .. }) => {
                 Err(Error::Busy)
             }
-            (Frame::Refuse(refusal), Link::Offered | Link::Sending { .. }) => {
+            (Frame::Refuse(refusal), Phase::Offered | Phase::Sending { .. }) => {
                 let Travelling { group, to, index } = self.travelling;
                 tracing::warn!(%group, %to, %index, %refusal, "a snapshot was refused");
                 self.end(if refusal == Refusal::Damaged {
@@ -279,7 +279,7 @@ impl SendingSnapshot {
                 });
                 Ok(())
             }
-            (Frame::Refuse(_), Link::Down)
+            (Frame::Refuse(_), Phase::Down)
             | (
                 Frame::Offer(_)
                 | Frame::Chunk { .. }
@@ -295,11 +295,11 @@ impl SendingSnapshot {
         if offset > self.file.bytes() {
             return Err(Error::Malformed("more than the whole file"));
         }
-        self.link = Link::Sending { next: offset };
+        self.phase = Phase::Sending { next: offset };
         if offset < self.acked {
             self.restarts += 1;
             self.acked = offset;
-            self.checking = None;
+            self.verifying_heard_at = None;
             if self.restarts > MAX_RESTARTS {
                 self.abort();
             }
@@ -311,21 +311,21 @@ impl SendingSnapshot {
 
     fn on_acked(&mut self, offset: u64, now: Duration) {
         if offset > self.acked {
-            self.progress = now;
+            self.last_progress = now;
         }
         self.acked = offset;
-        if offset == self.file.bytes() && self.checking.is_none() {
-            self.checking = Some(now);
+        if offset == self.file.bytes() && self.verifying_heard_at.is_none() {
+            self.verifying_heard_at = Some(now);
         }
     }
 
     /// When it is given up if nothing is acknowledged until then. While the receiver checks the file
     /// it has longer, as long as it shows that it is still there.
     pub fn deadline(&self) -> Duration {
-        match self.checking {
-            None => self.progress + self.limits.stall_timeout,
+        match self.verifying_heard_at {
+            None => self.last_progress + self.limits.stall_timeout,
             Some(heard) => {
-                let finish = self.progress + self.limits.finish_timeout;
+                let finish = self.last_progress + self.limits.finish_timeout;
                 finish.min(heard + self.limits.stall_timeout)
             }
         }
@@ -334,7 +334,7 @@ impl SendingSnapshot {
     /// Time passed: gives up if it is too late.
     pub fn tick(&mut self, now: Duration) {
         if now >= self.deadline() {
-            self.end(if self.is_refused_for_now {
+            self.end(if self.is_receiver_busy {
                 SnapshotSending::Postponed
             } else {
                 SnapshotSending::Aborted

@@ -189,7 +189,7 @@ pub fn decode(mut frame: Bytes) -> Result<Frame, Error> {
 fn check_header(header: &[u8; HEADER_BYTES]) -> Result<usize, Error> {
     let mut fields = Bytes::copy_from_slice(&header[4..]);
     let body_bytes = codec::u32(&mut fields)? as usize;
-    let (least, most) = match header[8] {
+    let (min, max) = match header[8] {
         OFFER => (12, MAX_OFFER_BYTES),
         CHUNK => (8 + 1, 8 + MAX_CHUNK_BYTES),
         RESUME | ACK => (8, 8),
@@ -200,7 +200,7 @@ fn check_header(header: &[u8; HEADER_BYTES]) -> Result<usize, Error> {
     if header[9..] != [0; 3] {
         return Err(Error::Malformed("reserved bytes that are not zero"));
     }
-    if (least..=most).contains(&body_bytes) {
+    if (min..=max).contains(&body_bytes) {
         Ok(body_bytes)
     } else {
         Err(Error::Malformed("a frame beyond the limits"))

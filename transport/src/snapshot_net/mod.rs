@@ -13,10 +13,10 @@
 //! Invariants: each send is told one end, also if it is refused at once or the transport ends; no
 //! file is touched on a thread of the runtime.
 
-mod line;
 mod receive;
 mod send;
 mod sends;
+mod wait_queue;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ use sends::Sends;
 
 /// Connections of senders that may be open for each place of a partial file: who finds no place
 /// learns that on a connection too.
-const CONNECTIONS_PER_PLACE: usize = 4;
+const CONNECTIONS_PER_PARTIAL: usize = 4;
 
 /// Both directions of a node's snapshots.
 pub struct Snapshots {
@@ -75,8 +75,13 @@ impl Snapshots {
     pub fn new(common: Arc<Common>, store: Arc<dyn SnapshotStore>, runtime: Handle) -> Self {
         let limits = &common.config.snapshots;
         let receiver = Receiver::new(Arc::clone(&store), limits);
-        let places = limits.parallel_receives;
-        let slots = || Slots::new(CONNECTIONS_PER_PLACE * places, (places / 2).max(2));
+        let max_partials = limits.parallel_receives;
+        let slots = || {
+            Slots::new(
+                CONNECTIONS_PER_PARTIAL * max_partials,
+                (max_partials / 2).max(2),
+            )
+        };
         let shared = Arc::new(Shared {
             common,
             store,

@@ -32,9 +32,9 @@ pub async fn serve(
     let writer = Mutex::new(writer);
     let result = tokio::select! {
         result = take_frames(shared, reader, &writer, incoming, ends) => result,
-        result = show_life(shared, &writer) => result,
+        result = send_keepalives(shared, &writer) => result,
         error = common.admission.revoked(&common.credentials, ends.from, &chain) => Err(error),
-        error = common.admission.contradicted(ends.from, ends.incarnation) => Err(error),
+        error = common.admission.incarnation_mismatch(ends.from, ends.incarnation) => Err(error),
     };
     result.err().unwrap_or(Error::Closed)
 }
@@ -45,13 +45,13 @@ pub async fn refuse(shared: &Shared, stream: Stream) -> Error {
     let Stream {
         mut reader, writer, ..
     } = stream;
-    let (mut buffer, patience) = (BytesMut::new(), shared.common.config.silence_timeout);
-    if let Err(error) = next_frame(shared, &mut reader, &mut buffer, patience).await {
+    let (mut buffer, timeout) = (BytesMut::new(), shared.common.config.silence_timeout);
+    if let Err(error) = next_frame(shared, &mut reader, &mut buffer, timeout).await {
         return error;
     }
     let busy = Frame::Refuse(Refusal::Busy);
-    let said = say(shared, &Mutex::new(writer), &busy).await;
-    said.err().unwrap_or(Error::Busy)
+    let sent = send_frame(shared, &Mutex::new(writer), &busy).await;
+    sent.err().unwrap_or(Error::Busy)
 }
 
 async fn take_frames(
@@ -65,12 +65,12 @@ async fn take_frames(
     let bytes_received = &shared.common.metrics.snapshots.bytes_received;
     let mut buffer = BytesMut::new();
     loop {
-        let patience = shared.common.config.snapshots.stall_timeout;
-        let frame = next_frame(shared, &mut reader, &mut buffer, patience).await?;
+        let timeout = shared.common.config.snapshots.stall_timeout;
+        let frame = next_frame(shared, &mut reader, &mut buffer, timeout).await?;
         if let Frame::Offer(offer) = &frame
             && !is_admitted(shared, offer.group, ends.from).await
         {
-            say(shared, writer, &Frame::Refuse(Refusal::Failed)).await?;
+            send_frame(shared, writer, &Frame::Refuse(Refusal::Failed)).await?;
             return Err(Error::Refused(
                 "no replica here knows the sender of this snapshot",
             ));
@@ -86,15 +86,15 @@ async fn take_frames(
         };
         let now = shared.now();
         let work = move |incoming: &mut Incoming| incoming.on_frame(frame, now);
-        let mut answer;
-        (incoming, answer) = on_blocking_thread(shared, incoming, work).await?;
+        let mut response;
+        (incoming, response) = on_blocking_thread(shared, incoming, work).await?;
         bytes_received.get_or_create(&label).inc_by(bytes);
-        while let Some(reply) = &answer.reply {
-            say(shared, writer, reply).await?;
-            if answer.then != Then::Finish {
+        while let Some(reply) = &response.reply {
+            send_frame(shared, writer, reply).await?;
+            if response.then != Then::Finish {
                 break;
             }
-            (incoming, answer) = on_blocking_thread(shared, incoming, Incoming::finish).await?;
+            (incoming, response) = on_blocking_thread(shared, incoming, Incoming::finish).await?;
         }
     }
 }
@@ -114,11 +114,11 @@ async fn on_blocking_thread(
 ) -> Result<(Incoming, Answer), Error> {
     let shared = Arc::clone(shared);
     let working = tokio::task::spawn_blocking(move || {
-        let answer = work(&mut incoming)?;
-        if let Then::Deliver(envelope) = &answer.then {
+        let response = work(&mut incoming)?;
+        if let Then::Deliver(envelope) = &response.then {
             deliver(&shared, envelope.clone());
         }
-        Ok((incoming, answer))
+        Ok((incoming, response))
     });
     working.await.map_err(std::io::Error::other)?
 }
@@ -131,7 +131,7 @@ fn deliver(shared: &Shared, envelope: Envelope) {
     }
 }
 
-async fn say(shared: &Shared, writer: &Mutex<Writer>, frame: &Frame) -> Result<(), Error> {
+async fn send_frame(shared: &Shared, writer: &Mutex<Writer>, frame: &Frame) -> Result<(), Error> {
     let bytes = wire::encode(frame);
     let mut writer = writer.lock().await;
     let writing = writer.send(&bytes);
@@ -140,9 +140,9 @@ async fn say(shared: &Shared, writer: &Mutex<Writer>, frame: &Frame) -> Result<(
 }
 
 /// Says something every ping period, so that the sender can tell a slow disk from a dead node.
-async fn show_life(shared: &Shared, writer: &Mutex<Writer>) -> Result<(), Error> {
+async fn send_keepalives(shared: &Shared, writer: &Mutex<Writer>) -> Result<(), Error> {
     loop {
         tokio::time::sleep(shared.common.config.ping_period).await;
-        say(shared, writer, &Frame::Alive).await?;
+        send_frame(shared, writer, &Frame::Alive).await?;
     }
 }

@@ -10,7 +10,7 @@ use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::sends::{Job, Ticket};
+use super::sends::{Job, Reporter};
 use super::{Shared, next_frame};
 use crate::error::Error;
 use crate::handshake;
@@ -25,11 +25,11 @@ struct Transfer {
     shared: Arc<Shared>,
     rate: Arc<Mutex<RateLimit>>,
     link: Arc<Link>,
-    ticket: Mutex<Ticket>,
+    reporter: Mutex<Reporter>,
     sender: Mutex<SendingSnapshot>,
     /// An acknowledgement came: the window may be open.
     window: Notify,
-    contact: Mutex<Contact>,
+    reachability: Mutex<Reachability>,
 }
 
 impl Drop for Transfer {
@@ -43,9 +43,9 @@ impl Drop for Transfer {
 
 /// Whether the peer can be reached, as far as the last attempt showed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Contact {
-    Made,
-    Lost,
+enum Reachability {
+    Reachable,
+    Unreachable,
 }
 
 /// A connection that is up; when it is dropped, watchers are told how it ended.
@@ -57,7 +57,7 @@ struct Connection<'a> {
 
 impl Drop for Connection<'_> {
     fn drop(&mut self) {
-        self.transfer.tell_connection(self.address, self.end);
+        self.transfer.notify_connection(self.address, self.end);
     }
 }
 
@@ -66,27 +66,27 @@ pub async fn run(shared: Arc<Shared>, rate: Arc<Mutex<RateLimit>>, job: Job) {
     let Job {
         envelope,
         link,
-        mut ticket,
+        mut reporter,
         ..
     } = job;
-    let sender = match begin(&shared, envelope, ticket.travelling()).await {
+    let sender = match begin(&shared, envelope, reporter.travelling()).await {
         Ok(sender) => sender,
-        Err(end) => return ticket.tell(end),
+        Err(end) => return reporter.notify(end),
     };
     let transfer = Transfer {
         shared,
         rate,
         link,
-        ticket: Mutex::new(ticket),
+        reporter: Mutex::new(reporter),
         sender: Mutex::new(sender),
         window: Notify::new(),
-        contact: Mutex::new(Contact::Lost),
+        reachability: Mutex::new(Reachability::Unreachable),
     };
     tokio::select! {
         () = transfer.keep_connecting() => {}
         () = transfer.wait_stalled() => transfer.on_stalled(),
     }
-    transfer.tell();
+    transfer.forward_events();
 }
 
 /// Opens the file, or tells how the transfer ends; a disk that hangs is given up like a peer that does.
@@ -139,7 +139,7 @@ impl Transfer {
                 Err(error) => {
                     failures = (failures + 1) % addresses.len();
                     self.on_failure(address, &error);
-                    self.tell_connection(address, ConnectionState::Failed);
+                    self.notify_connection(address, ConnectionState::Failed);
                 }
                 Ok(stream) => {
                     let result = self.use_connection(stream, address).await;
@@ -160,8 +160,8 @@ impl Transfer {
 
     /// Until the transfer ends, or the connection does: an error.
     async fn use_connection(&self, stream: Stream, address: &PeerAddress) -> Result<(), Error> {
-        *self.contact.lock() = Contact::Made;
-        self.tell_connection(address, ConnectionState::Established);
+        *self.reachability.lock() = Reachability::Reachable;
+        self.notify_connection(address, ConnectionState::Established);
         let mut connection = Connection {
             transfer: self,
             address,
@@ -177,7 +177,7 @@ impl Transfer {
         let offer = self.sender.lock().connect();
         writer.send(&offer).await?;
         let result = tokio::select! {
-            result = self.read_answers(reader) => result,
+            result = self.read_responses(reader) => result,
             result = self.write_chunks(writer) => result,
             error = common.admission.revoked(&common.credentials, self.link.node, &chain) => Err(error),
         };
@@ -187,7 +187,7 @@ impl Transfer {
         result
     }
 
-    async fn read_answers(&self, mut reader: Reader) -> Result<(), Error> {
+    async fn read_responses(&self, mut reader: Reader) -> Result<(), Error> {
         let silence = self.shared.common.config.silence_timeout;
         let mut buffer = BytesMut::new();
         loop {
@@ -225,8 +225,8 @@ impl Transfer {
                 }
             };
             let bytes = chunk.bytes();
-            let turn = self.rate.lock().reserve(bytes, self.shared.now());
-            tokio::time::sleep_until(self.shared.began + turn).await;
+            let send_at = self.rate.lock().reserve(bytes, self.shared.now());
+            tokio::time::sleep_until(self.shared.began + send_at).await;
             let (frame, resent) = {
                 let mut sender = self.sender.lock();
                 (sender.leave(chunk), sender.take_resent_chunks())
@@ -234,7 +234,7 @@ impl Transfer {
             let Some(frame) = frame else {
                 continue;
             };
-            self.tell();
+            self.forward_events();
             writer.send(&frame).await?;
             metrics
                 .bytes_sent
@@ -256,28 +256,28 @@ impl Transfer {
     }
 
     fn on_stalled(&self) {
-        let ticket = self.ticket.lock();
-        tracing::warn!(travelling = ?ticket.travelling(), "a snapshot made no progress and is given up");
-        if *self.contact.lock() == Contact::Lost {
-            ticket.on_unreachable();
+        let reporter = self.reporter.lock();
+        tracing::warn!(travelling = ?reporter.travelling(), "a snapshot made no progress and is given up");
+        if *self.reachability.lock() == Reachability::Unreachable {
+            reporter.on_unreachable();
         }
         self.sender.lock().tick(self.shared.now());
     }
 
     fn node(&self) -> NodeId {
-        self.ticket.lock().travelling().to
+        self.reporter.lock().travelling().to
     }
 
     /// Hands on what happened.
-    fn tell(&self) {
+    fn forward_events(&self) {
         let events = self.sender.lock().take_events();
-        let mut ticket = self.ticket.lock();
+        let mut reporter = self.reporter.lock();
         for event in events {
-            ticket.tell(event);
+            reporter.notify(event);
         }
     }
 
-    fn tell_connection(&self, address: &PeerAddress, state: ConnectionState) {
+    fn notify_connection(&self, address: &PeerAddress, state: ConnectionState) {
         if let Some(observer) = self.shared.common.observer() {
             observer.on_connection(self.node(), address, ConnectionKind::Snapshots, state);
         }
@@ -286,7 +286,7 @@ impl Transfer {
     fn on_failure(&self, address: &PeerAddress, error: &Error) {
         let node = self.node();
         tracing::debug!(%node, %address, %error, "no connection for a snapshot");
-        *self.contact.lock() = Contact::Lost;
+        *self.reachability.lock() = Reachability::Unreachable;
         let failures = &self.shared.common.metrics.failures;
         failures.get_or_create(&label(node)).inc();
     }

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::line::Line;
+use super::wait_queue::WaitQueue;
 use super::{Shared, send};
 use crate::link::Link;
 use crate::metrics::{SnapshotMetrics, label};
@@ -24,9 +24,9 @@ pub struct Sends {
     shared: Arc<Shared>,
     runtime: Handle,
     open: Mutex<Open>,
-    line: Mutex<Line<Job>>,
+    queue: Mutex<WaitQueue<Job>>,
     /// Something waits, or a place is free.
-    news: Notify,
+    queue_changed: Notify,
     rate: Arc<Mutex<RateLimit>>,
     /// When a peer was last given up because it could not be reached: what was queued for it before
     /// is given up too. Else 1. a peer dies for which a thousand snapshots wait; 2. every one of them
@@ -44,12 +44,12 @@ struct Open {
 pub struct Job {
     pub envelope: Envelope,
     pub link: Arc<Link>,
-    pub ticket: Ticket,
+    pub reporter: Reporter,
     queued: Duration,
 }
 
 /// A send's right to tell watchers; dropping it tells them that it was aborted.
-pub struct Ticket {
+pub struct Reporter {
     sends: Arc<Sends>,
     report: Arc<Report>,
     end: SnapshotSending,
@@ -61,14 +61,14 @@ struct Report {
     travelling: Travelling,
     observer: Arc<dyn TransportObserver>,
     metrics: SnapshotMetrics,
-    told: Mutex<Option<SnapshotSending>>,
+    last_event: Mutex<Option<SnapshotSending>>,
 }
 
 impl Report {
-    fn tell(&self, sending: SnapshotSending) {
-        let mut told = self.told.lock();
+    fn notify(&self, sending: SnapshotSending) {
+        let mut last_event = self.last_event.lock();
         let label = label(self.travelling.to);
-        let ended = match (*told, sending) {
+        let ended = match (*last_event, sending) {
             (None, SnapshotSending::Started) => None,
             (None | Some(SnapshotSending::Started), SnapshotSending::Completed) => {
                 Some(&self.metrics.sends_completed)
@@ -82,7 +82,7 @@ impl Report {
             }
             (Some(_), _) => return,
         };
-        *told = Some(sending);
+        *last_event = Some(sending);
         if let Some(counter) = ended {
             counter.get_or_create(&label).inc();
             self.metrics.sends_open.get_or_create(&label).dec();
@@ -91,12 +91,12 @@ impl Report {
     }
 }
 
-impl Ticket {
+impl Reporter {
     /// The first chunk is about to leave, or the end is near: told when the ticket is dropped, when
     /// the place of this send is free again.
-    pub fn tell(&mut self, sending: SnapshotSending) {
+    pub fn notify(&mut self, sending: SnapshotSending) {
         match sending {
-            SnapshotSending::Started => self.report.tell(sending),
+            SnapshotSending::Started => self.report.notify(sending),
             SnapshotSending::Completed
             | SnapshotSending::Aborted
             | SnapshotSending::Postponed
@@ -110,7 +110,7 @@ impl Ticket {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for Reporter {
     fn drop(&mut self) {
         let Travelling { group, to, .. } = self.report.travelling;
         let mut open = self.sends.open.lock();
@@ -119,21 +119,21 @@ impl Drop for Ticket {
             open.reports.remove(&(to, group));
         }
         drop(open);
-        self.report.tell(self.end);
+        self.report.notify(self.end);
     }
 }
 
 impl Sends {
     pub fn new(shared: Arc<Shared>, runtime: Handle) -> Arc<Self> {
         let limits = &shared.common.config.snapshots;
-        let line = Line::new(limits.parallel_sends, limits.queued_sends);
+        let queue = WaitQueue::new(limits.parallel_sends, limits.queued_sends);
         let rate = Arc::new(Mutex::new(RateLimit::new(limits.bytes_per_second)));
         Arc::new(Self {
             shared,
             runtime,
             open: Mutex::default(),
-            line: Mutex::new(line),
-            news: Notify::new(),
+            queue: Mutex::new(queue),
+            queue_changed: Notify::new(),
             rate,
             unreachable: Mutex::default(),
         })
@@ -154,37 +154,37 @@ impl Sends {
             to: envelope.to,
             index: snapshot.index,
         };
-        let (ticket, is_first) = self.ticket(travelling, observer);
+        let (reporter, is_first) = self.register(travelling, observer);
         let link = link.filter(|link| !link.addresses().is_empty());
         let refused = match link {
-            None => Some((ticket, SnapshotSending::Aborted)),
-            Some(_) if !is_first => Some((ticket, SnapshotSending::Postponed)),
+            None => Some((reporter, SnapshotSending::Aborted)),
+            Some(_) if !is_first => Some((reporter, SnapshotSending::Postponed)),
             Some(link) => {
                 let job = Job {
                     envelope,
                     link,
-                    ticket,
+                    reporter,
                     queued: self.shared.now(),
                 };
-                let full = self.line.lock().push(travelling.to, job).err();
-                self.news.notify_one();
-                full.map(|job| (job.ticket, SnapshotSending::Postponed))
+                let full = self.queue.lock().push(travelling.to, job).err();
+                self.queue_changed.notify_one();
+                full.map(|job| (job.reporter, SnapshotSending::Postponed))
             }
         };
-        if let Some((mut ticket, end)) = refused {
+        if let Some((mut reporter, end)) = refused {
             tracing::debug!(?travelling, ?end, "a snapshot is not sent");
-            ticket.tell(end);
+            reporter.notify(end);
             // Told on a thread of ours: the caller may hold what its observer needs.
-            self.runtime.spawn(async move { drop(ticket) });
+            self.runtime.spawn(async move { drop(reporter) });
         }
     }
 
     /// A ticket, and whether nothing else is open of this group to this peer.
-    fn ticket(
+    fn register(
         self: &Arc<Self>,
         travelling: Travelling,
         observer: Arc<dyn TransportObserver>,
-    ) -> (Ticket, bool) {
+    ) -> (Reporter, bool) {
         let metrics = self.shared.common.metrics.snapshots.clone();
         metrics
             .sends_open
@@ -194,46 +194,46 @@ impl Sends {
             travelling,
             observer,
             metrics,
-            told: Mutex::default(),
+            last_event: Mutex::default(),
         });
         let mut open = self.open.lock();
-        let place = (travelling.to, travelling.group);
-        let is_first = !open.closed && !open.reports.contains_key(&place);
+        let key = (travelling.to, travelling.group);
+        let is_first = !open.closed && !open.reports.contains_key(&key);
         if is_first {
-            open.reports.insert(place, Arc::clone(&report));
+            open.reports.insert(key, Arc::clone(&report));
         }
-        let ticket = Ticket {
+        let reporter = Reporter {
             sends: Arc::clone(self),
             report,
             end: SnapshotSending::Aborted,
         };
-        (ticket, is_first)
+        (reporter, is_first)
     }
 
     /// Runs a few at once; ends when dropped.
     pub async fn work(self: &Arc<Self>) {
         let mut running = JoinSet::new();
         loop {
-            let Some(job) = self.line.lock().next() else {
-                self.news.notified().await;
+            let Some(job) = self.queue.lock().next() else {
+                self.queue_changed.notified().await;
                 while running.try_join_next().is_some() {}
                 continue;
             };
-            let place = Place(Arc::clone(self), job.envelope.to);
+            let slot = SendSlot(Arc::clone(self), job.envelope.to);
             if self.was_unreachable_since(&job) {
                 continue;
             }
             let (shared, rate) = (Arc::clone(&self.shared), Arc::clone(&self.rate));
             running.spawn(async move {
                 send::run(shared, rate, job).await;
-                drop(place);
+                drop(slot);
             });
         }
     }
 
     fn was_unreachable_since(&self, job: &Job) -> bool {
-        let given_up = self.unreachable.lock().get(&job.envelope.to).copied();
-        given_up.is_some_and(|given_up| job.queued < given_up)
+        let aborted_at = self.unreachable.lock().get(&job.envelope.to).copied();
+        aborted_at.is_some_and(|aborted_at| job.queued < aborted_at)
     }
 
     /// Aborts all.
@@ -242,25 +242,25 @@ impl Sends {
         open.closed = true;
         let reports = std::mem::take(&mut open.reports);
         drop(open);
-        let waiting = self.line.lock().clear();
+        let waiting = self.queue.lock().clear();
         drop(waiting);
         for report in reports.into_values() {
-            report.tell(SnapshotSending::Aborted);
+            report.notify(SnapshotSending::Aborted);
         }
     }
 }
 
 /// Where a send to this peer runs.
-struct Place(Arc<Sends>, NodeId);
+struct SendSlot(Arc<Sends>, NodeId);
 
-impl Drop for Place {
+impl Drop for SendSlot {
     fn drop(&mut self) {
-        self.0.line.lock().end(self.1);
-        self.0.news.notify_one();
+        self.0.queue.lock().end(self.1);
+        self.0.queue_changed.notify_one();
     }
 }
 
-impl Ticket {
+impl Reporter {
     /// The peer cannot be reached: others that wait for it need not try.
     pub fn on_unreachable(&self) {
         let (sends, to) = (&self.sends, self.report.travelling.to);

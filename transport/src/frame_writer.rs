@@ -18,10 +18,10 @@ use crate::frame::FrameBuilder;
 use crate::stream::Writer;
 
 /// A smaller block is copied into its frame, which costs less than a piece of its own in the system call.
-const COPIED_BYTES: usize = 1 << 10;
+const COPY_BELOW_BYTES: usize = 1 << 10;
 
 /// See the module's documentation. Its holder takes the messages from the queue, so frames keep their order.
-pub(crate) struct Outlet {
+pub(crate) struct FrameWriter {
     writer: Writer,
     /// The messages for [`Self::put`].
     pub items: Vec<Item>,
@@ -36,7 +36,7 @@ pub(crate) struct Outlet {
     heartbeats_per_frame: Histogram,
 }
 
-impl Outlet {
+impl FrameWriter {
     pub fn new(
         writer: Writer,
         frames_sent: Counter,
@@ -57,7 +57,7 @@ impl Outlet {
     }
 
     /// Whether all earlier frames have left.
-    pub fn is_clear(&self) -> bool {
+    pub fn is_flushed(&self) -> bool {
         self.unwritten.is_empty() && self.failure.is_none()
     }
 
@@ -99,7 +99,7 @@ impl Outlet {
             self.heartbeats_per_frame.observe(heartbeats.into());
         }
         self.frames_sent.inc();
-        self.builder.drain(COPIED_BYTES, |piece| {
+        self.builder.drain(COPY_BELOW_BYTES, |piece| {
             self.bytes_sent.inc_by(piece.len() as u64);
             self.unwritten.push_back(piece);
         });

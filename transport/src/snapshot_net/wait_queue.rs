@@ -7,11 +7,11 @@ use multiraft_engine::types::NodeId;
 
 /// What waits for a place, by peer.
 #[derive(Debug)]
-pub struct Line<T> {
+pub struct WaitQueue<T> {
     /// How many run at once.
-    places: usize,
+    max_running: usize,
     /// How many may wait for one peer.
-    most: usize,
+    max_waiting: usize,
     waiting: BTreeMap<NodeId, VecDeque<T>>,
     /// The peer of each running job.
     running: Vec<NodeId>,
@@ -19,11 +19,11 @@ pub struct Line<T> {
     last: Option<NodeId>,
 }
 
-impl<T> Line<T> {
-    pub fn new(places: usize, most: usize) -> Self {
+impl<T> WaitQueue<T> {
+    pub fn new(max_running: usize, max_waiting: usize) -> Self {
         Self {
-            places,
-            most,
+            max_running,
+            max_waiting,
             waiting: BTreeMap::new(),
             running: Vec::new(),
             last: None,
@@ -33,7 +33,7 @@ impl<T> Line<T> {
     /// Gives it back where too many wait for this peer.
     pub fn push(&mut self, to: NodeId, job: T) -> Result<(), T> {
         let waiting = self.waiting.entry(to).or_default();
-        if waiting.len() >= self.most {
+        if waiting.len() >= self.max_waiting {
             return Err(job);
         }
         waiting.push_back(job);
@@ -42,10 +42,10 @@ impl<T> Line<T> {
 
     /// The next one, if there is a place for it: [`Line::end`] gives that back.
     pub fn next(&mut self) -> Option<T> {
-        if self.running.len() >= self.places {
+        if self.running.len() >= self.max_running {
             return None;
         }
-        let share = (self.places - 1).max(1); // one place is left for the others
+        let share = (self.max_running - 1).max(1); // one place is left for the others
         let count = |to: &NodeId| self.running.iter().filter(|peer| *peer == to).count();
         let may_go = |to: &&NodeId| count(to) < share;
         let peers = || self.waiting.keys().filter(may_go).copied();
@@ -84,34 +84,34 @@ mod tests {
 
     #[test]
     fn peers_take_turns_and_none_has_all_places() {
-        let mut line = Line::new(3, 4);
+        let mut queue = WaitQueue::new(3, 4);
         for job in 0..5 {
-            let pushed = line.push(id(2), (2, job));
+            let pushed = queue.push(id(2), (2, job));
             assert_eq!(pushed.is_err(), job == 4, "too many wait");
         }
-        assert_eq!([line.next(), line.next()], [Some((2, 0)), Some((2, 1))]);
-        assert_eq!(line.next(), None, "this place is for others");
+        assert_eq!([queue.next(), queue.next()], [Some((2, 0)), Some((2, 1))]);
+        assert_eq!(queue.next(), None, "this place is for others");
         for (to, job) in [(1, 0), (1, 1), (3, 0)] {
-            line.push(id(to), (to, job)).expect("few wait");
+            queue.push(id(to), (to, job)).expect("few wait");
         }
-        assert_eq!([line.next(), line.next()], [Some((3, 0)), None]);
+        assert_eq!([queue.next(), queue.next()], [Some((3, 0)), None]);
         for (ended, next) in [(2, Some((1, 0))), (3, Some((2, 2))), (1, Some((1, 1)))] {
-            line.end(id(ended));
-            assert_eq!(line.next(), next);
+            queue.end(id(ended));
+            assert_eq!(queue.next(), next);
         }
-        assert_eq!(line.clear().collect::<Vec<_>>(), [(2, 3)]);
+        assert_eq!(queue.clear().collect::<Vec<_>>(), [(2, 3)]);
     }
 
     #[test]
     fn one_place_serves_all_one_after_the_other() {
-        let mut line = Line::new(1, 9);
+        let mut queue = WaitQueue::new(1, 9);
         for to in [2, 2, 3] {
-            line.push(id(to), to).expect("few wait");
+            queue.push(id(to), to).expect("few wait");
         }
         for to in [2, 3, 2] {
-            assert_eq!([line.next(), line.next()], [Some(to), None]);
-            line.end(id(to));
+            assert_eq!([queue.next(), queue.next()], [Some(to), None]);
+            queue.end(id(to));
         }
-        assert_eq!(line.next(), None);
+        assert_eq!(queue.next(), None);
     }
 }

@@ -63,7 +63,7 @@ impl AddressBook {
     }
 
     /// An admitted node has responded at this address.
-    pub fn on_reached(&self, node: NodeId, address: &PeerAddress) {
+    pub fn on_connected(&self, node: NodeId, address: &PeerAddress) {
         if let Some(entry) = self.0.lock().get(&node) {
             entry.seen.send_if_modified(|seen| {
                 *seen = Some(address.clone());
@@ -92,15 +92,16 @@ impl AddressBook {
     pub async fn dial<T, F: Future<Output = Result<T, Error>>>(
         &self,
         node: NodeId,
-        given: &PeerAddress,
+        fallback: &PeerAddress,
         connect: impl Fn(PeerAddress) -> F,
     ) -> Result<T, Error> {
         let known = |entry: &Entry| (entry.seen.subscribe(), entry.best(), entry.recorded.clone());
         let known = self.0.lock().get(&node).map(known);
         let Some((mut seen, best, recorded)) = known else {
-            return connect(given.clone()).await;
+            return connect(fallback.clone()).await;
         };
-        let given = Some(given.clone()).filter(|given| *given != best && *given != recorded);
+        let fallback =
+            Some(fallback.clone()).filter(|fallback| *fallback != best && *fallback != recorded);
         let recorded = Some(recorded).filter(|recorded| *recorded != best);
         let connect = &connect;
         let attempt = |address: Option<PeerAddress>| async move {
@@ -113,7 +114,7 @@ impl AddressBook {
         };
         tokio::select! {
             biased;
-            result = staggered(HEAD_START, connect(best), staggered(HEAD_START, attempt(recorded), attempt(given))) => result,
+            result = staggered(HEAD_START, connect(best), staggered(HEAD_START, attempt(recorded), attempt(fallback))) => result,
             Ok(connection) = announced => Ok(connection),
         }
     }
