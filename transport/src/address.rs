@@ -1,12 +1,13 @@
-//! Where a peer can be reached, and who says so.
+//! The known addresses of one peer, and the order in which they are dialled.
 //!
 //! ```text
-//! named       by the groups of this node: their logs say it        stay until no group names them; tried in turn
-//! introduced  by the peer, or by one who claims to be it           tried first; one failure disproves it
+//! kind        source                                    order        removed
+//! named       the memberships of this node's groups     round robin  when no group names the address
+//! introduced  the peer, or a node that claims its id    first        after one failure
 //! ```
-//! Neither proves anything before the peer has answered there: a group may be begun with a wrong address,
-//! and anybody can introduce a node. So all are kept, the next one is tried after each failure, and a
-//! connection that works is left for none of them.
+//! An address is unverified until the peer has responded there: a group may be created with a wrong address, and any node can
+//! send an introduction. The list therefore keeps all addresses, and moves to the next one after each failure. A new address
+//! never ends a working connection.
 
 use multiraft_engine::traits::PeerAddress;
 
@@ -14,18 +15,18 @@ use multiraft_engine::traits::PeerAddress;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Addresses {
     named: Vec<PeerAddress>,
-    /// Which of `named` is next.
+    /// The index in `named` of the address to try next.
     next: usize,
     introduced: Option<PeerAddress>,
 }
 
 impl Addresses {
-    /// The one to try next.
+    /// Returns the address to try next.
     pub fn next(&self) -> Option<&PeerAddress> {
         self.introduced.as_ref().or(self.named.get(self.next))
     }
 
-    /// All of them, the next one first.
+    /// Returns all addresses, beginning with the one to try next.
     pub fn all(&self) -> impl Iterator<Item = &PeerAddress> {
         let (before, after) = self.named.split_at(self.next);
         self.introduced.iter().chain(after).chain(before)
@@ -41,7 +42,7 @@ impl Addresses {
         self.named.is_empty() && self.introduced.is_some()
     }
 
-    /// The groups of this node name these from now on. One that is new among them is tried next.
+    /// Replaces the addresses that this node's groups name. If one of them is new, it is tried before the others.
     pub fn name(&mut self, addresses: Vec<PeerAddress>) {
         let is_new = |address: &PeerAddress| !self.named.contains(address);
         let new = addresses.iter().position(is_new);
@@ -58,7 +59,7 @@ impl Addresses {
         }
     }
 
-    /// The peer introduces itself.
+    /// Records the address from an introduction, which is tried next.
     pub fn introduce(&mut self, address: PeerAddress) {
         // An address that a group names is not kept a second time.
         let position = self.named.iter().position(|named| *named == address);
@@ -66,7 +67,7 @@ impl Addresses {
         self.introduced = position.is_none().then_some(address);
     }
 
-    /// Nobody answered there, or another node.
+    /// Records that the peer did not respond at `address`, and moves to the next address.
     pub fn on_failure(&mut self, address: &PeerAddress) {
         if self.introduced.take_if(|known| known == address).is_none()
             && self.named.get(self.next) == Some(address)
@@ -75,7 +76,7 @@ impl Addresses {
         }
     }
 
-    /// The peer answered there: what was introduced meanwhile is forgotten.
+    /// Records that the peer responded at `address`. An address that was introduced during the dial is discarded.
     pub fn on_success(&mut self, address: &PeerAddress) {
         self.introduce(address.clone());
     }

@@ -1,11 +1,14 @@
-//! The addresses of enrolled nodes, by node id. Every kind of connection to such a node is dialled through this book.
+//! The address book: the addresses of enrolled nodes, by node id.
+//!
+//! An *enrolled* node is one that the cluster's directory has registered. Every kind of connection to such a node is dialled
+//! through this book, which knows up to three addresses:
 //!
 //! ```text
-//! 1 seen      the node has announced it, or has last responded there
-//! 2 recorded  the directory's record has it
-//! 3 given     the caller has it, usually from a group's membership
+//! 1 seen      the address that the node last announced, or at which it last responded
+//! 2 recorded  the address in the directory's record
+//! 3 fallback  the address that the caller passes, usually from a group's membership
 //! ```
-//! Any of them may be outdated, so a dial tries all in this order. The handshake rejects another node at an address.
+//! Any of them may be outdated, so a dial tries all in this order. If another node responds, the handshake rejects it.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -18,16 +21,16 @@ use tokio::sync::watch;
 
 use crate::error::Error;
 
-/// How long an address is tried alone. An abandoned address often drops packets instead of refusing them.
+/// How long an address is tried before the next one is tried too. An abandoned address often drops packets silently.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// See the module's documentation. It is empty on a node that is not enrolled.
+/// The addresses of all enrolled nodes. The book is empty on a node that is not enrolled.
 #[derive(Default)]
 pub(crate) struct AddressBook(Mutex<BTreeMap<NodeId, Entry>>);
 
 struct Entry {
     recorded: PeerAddress,
-    /// Only an announcement wakes its receivers.
+    /// The last seen address. Only an announcement wakes the receivers of this channel.
     seen: watch::Sender<Option<PeerAddress>>,
 }
 
@@ -55,14 +58,14 @@ impl AddressBook {
         }
     }
 
-    /// An admitted node has said where it is.
+    /// Records the address that an admitted node has announced, and wakes the dials that are in progress.
     pub fn on_announced(&self, node: NodeId, address: &PeerAddress) {
         if let Some(entry) = self.0.lock().get(&node) {
             entry.seen.send_replace(Some(address.clone()));
         }
     }
 
-    /// An admitted node has responded at this address.
+    /// Records the address at which an admitted node has responded.
     pub fn on_connected(&self, node: NodeId, address: &PeerAddress) {
         if let Some(entry) = self.0.lock().get(&node) {
             entry.seen.send_if_modified(|seen| {
@@ -72,12 +75,12 @@ impl AddressBook {
         }
     }
 
-    /// The address that is tried first.
+    /// Returns the address of a node that is tried first.
     pub fn best(&self, node: NodeId) -> Option<PeerAddress> {
         self.0.lock().get(&node).map(Entry::best)
     }
 
-    /// The same for all nodes.
+    /// Returns the first address of each node.
     pub fn all(&self) -> BTreeMap<NodeId, PeerAddress> {
         let entries = self.0.lock();
         entries
@@ -86,9 +89,9 @@ impl AddressBook {
             .collect()
     }
 
-    /// The first connection to one of a node's addresses, or else the error of the best address.
+    /// Returns the first successful connection to any address of a node. If all fail, returns the error of the best address.
     ///
-    /// An address that the node announces meanwhile is tried at once.
+    /// An address that the node announces during the dial is tried at once.
     pub async fn dial<T, F: Future<Output = Result<T, Error>>>(
         &self,
         node: NodeId,
@@ -120,7 +123,9 @@ impl AddressBook {
     }
 }
 
-/// The earlier success of two attempts, or the error of `first`. `second` begins when `first` fails or has had its head start.
+/// Races two attempts, and returns the earlier success, or the error of `first` if both fail.
+///
+/// `second` begins when `first` fails, or after `head_start`.
 pub(crate) async fn staggered<T>(
     head_start: Duration,
     first: impl Future<Output = Result<T, Error>>,

@@ -1,7 +1,11 @@
-//! Which nodes may connect, and stay connected.
+//! Decides which nodes may connect and stay connected.
 //!
-//! A handshake proves an identity at one moment. A peer can drag its handshake out, so the end of one verifies it again, and each
-//! connection then waits for [`Admission::revoked`]. An introduction does not need to: it ends with its handshake.
+//! A handshake proves an identity only at one moment. A peer can prolong its handshake, so the identity is verified again at
+//! the end, and each connection then watches [`Admission::revoked`]. An introduction needs no watch, because it ends with its
+//! handshake.
+//!
+//! A node is *enrolled* when the cluster's directory has bound its id to its incarnation (the random id of its disk). The
+//! *roster* lists these bindings. An enrolled node exchanges Raft traffic only with peers that its roster admits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,10 +29,10 @@ use crate::twin::Twin;
 
 /// How often the dates of a connection's certificates are checked. A timer for their expiry would miss a step of the clock.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The most peers whose address is remembered.
+/// The maximum number of peers whose IP address is remembered.
 const MAX_KNOWN_PEERS: usize = 1024;
 
-/// The nodes that are refused, and the addresses of those that were admitted.
+/// The admission state of a node: the refused nodes, the roster, and the addresses of admitted peers.
 pub struct Admission {
     refused: watch::Sender<BTreeSet<NodeId>>,
     known: Mutex<BTreeMap<NodeId, IpAddr>>,
@@ -40,7 +44,7 @@ pub struct Admission {
     pub(crate) twin: Twin,
     /// When this node last met an enrolled peer without being enrolled.
     pub(crate) met_enrolled_peer_at: Mutex<Option<Instant>>,
-    /// All nodes are refused.
+    /// While this is set, all nodes are refused.
     pub(crate) is_isolated: AtomicBool,
 }
 
@@ -64,7 +68,7 @@ impl Admission {
         self.roster.send_replace(Some(roster));
     }
 
-    /// The directory that has enrolled this node.
+    /// Returns the id of the directory that has enrolled this node.
     pub(crate) fn directory(&self) -> Option<NonZeroU64> {
         self.roster.borrow().as_ref().map(Roster::directory)
     }
@@ -74,7 +78,7 @@ impl Admission {
         self.directory().is_some() || !self.dialler.ports.listeners.is_empty()
     }
 
-    /// Whether Raft's messages and snapshots may be exchanged with a peer.
+    /// Checks that Raft messages and snapshots may be exchanged with a peer.
     pub(crate) fn check_enrolment(
         &self,
         node: NodeId,
@@ -93,7 +97,7 @@ impl Admission {
         self.directory().is_some() && self.check_enrolment(node, incarnation, None).is_ok()
     }
 
-    /// Waits until the id of a connected peer turns out to belong to another disk.
+    /// Waits until the roster binds the id of a connected peer to another incarnation, and returns that error.
     pub(crate) async fn incarnation_mismatch(&self, node: NodeId, incarnation: u64) -> Error {
         let is_other = |roster: &Roster| roster.contradicts(node, incarnation);
         let mut rosters = self.roster.subscribe();
@@ -114,7 +118,7 @@ impl Admission {
         self.twin.check()
     }
 
-    /// Whether `node` may be connected at this moment, with the `chain` that it has shown.
+    /// Checks that `node` may be connected at this moment, with the certificate `chain` that it presented.
     pub(crate) fn verify(
         &self,
         credentials: &Credentials,
@@ -129,12 +133,12 @@ impl Admission {
         self.check(node)
     }
 
-    /// Whether a connection belongs to a URL without TLS. Within TLS, each peer shows a certificate.
+    /// Whether a connection uses a peer URL without TLS. With TLS, the chain is never empty.
     fn is_plain(&self, chain: &[CertificateDer<'_>]) -> bool {
         chain.is_empty() && self.dialler.ports.has_plain()
     }
 
-    /// A handshake with `node` at this address has succeeded.
+    /// Records the IP address at which a handshake with `node` has succeeded.
     pub(crate) fn on_authenticated(&self, node: NodeId, address: IpAddr) {
         let mut known = self.known.lock();
         if known.len() < MAX_KNOWN_PEERS || known.contains_key(&node) {
@@ -142,7 +146,7 @@ impl Admission {
         }
     }
 
-    /// Whether the last handshake of some peer was at this address.
+    /// Whether any peer completed its last handshake from this address.
     pub(crate) fn is_known(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         self.known.lock().values().any(|known| *known == address)
@@ -180,8 +184,8 @@ async fn wait_until_invalid(credentials: &Credentials, chain: &[CertificateDer<'
     }
 }
 
-/// Returns when a certificate is outside its validity period. Nothing else changes a verdict between two renewals, and
-/// verifying the signatures of all connections at each check would take most of an idle node's CPU time.
+/// Returns when a certificate is outside its validity period. Between two reloads of the files, only the time can invalidate a
+/// chain. Verifying the signatures of all connections at each check would take most of an idle node's CPU time.
 async fn wait_until_expired(chain: &[CertificateDer<'_>]) {
     let is_current = |certificate: &CertificateDer<'_>| {
         X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.validity().is_valid())

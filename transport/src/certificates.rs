@@ -1,12 +1,11 @@
-//! Certificates in files, which are read again while they are in use: certificates end, and who replaces them need not
-//! start the process anew.
+//! Loads TLS certificates from files and reloads them, so that an expiring certificate can be replaced without a restart.
 //!
-//! ```text
-//! files ─ open ─▶ in use ─ every two seconds: have they changed? ─▶ they can be used: in use from the next handshake on
-//!                                                                ─▶ they cannot: logged, the old ones stay in use
-//! ```
-//! A new revocation list does not wait for a usable key, nor a new key for a usable list.
-//! A handshake waits for no file. The owner of a connection verifies it again after a renewal ([`Renewed::subscribe`]).
+//! The files are read every two seconds. Changed files that are valid are used from the next handshake on. Invalid files are
+//! logged, and the previous contents stay in use. The code calls such a reload a *renewal*.
+//!
+//! The files are also reloaded separately: an invalid key does not block a new revocation list, and an invalid list does not
+//! block a new key. A handshake never reads a file. The owner of a connection verifies the peer again after each reload
+//! ([`Renewed::subscribe`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -33,16 +32,16 @@ use crate::verifier::{Authorities, client_verifiers};
 /// How often the files are read.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(2);
 
-/// A file with certificates or a key, as PEM.
+/// A PEM file with certificates or a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PemFile {
-    /// What messages call it: the flag that names it.
+    /// The file's name in error messages, usually the command-line flag that sets it.
     pub name: &'static str,
-    /// Where it is.
+    /// The file's path.
     pub path: PathBuf,
 }
 
-/// A file that cannot be read, or has not what it should.
+/// The error for a file that cannot be read or has invalid contents.
 #[derive(Debug, thiserror::Error)]
 #[error("{name} {}: {source}", path.display())]
 pub struct CertificateError {
@@ -52,12 +51,12 @@ pub struct CertificateError {
 }
 
 impl PemFile {
-    /// Its bytes.
+    /// Reads the whole file.
     pub fn read(&self) -> Result<Vec<u8>, CertificateError> {
         std::fs::read(&self.path).map_err(|source| self.error(source))
     }
 
-    /// Its bytes without UTF-8 byte order marks. A mark would hide the section after it, also in concatenated files.
+    /// Reads the file and removes UTF-8 byte order marks. A mark would hide the next PEM section, also in concatenated files.
     pub fn read_pem(&self) -> Result<Vec<u8>, CertificateError> {
         let bytes = self.read()?;
         Ok(match str::from_utf8(&bytes) {
@@ -66,7 +65,7 @@ impl PemFile {
         })
     }
 
-    /// The file has not what it should.
+    /// Returns an error that reports invalid contents of this file.
     pub fn unusable(&self, reason: impl Into<Box<dyn Error + Send + Sync>>) -> CertificateError {
         self.error(io::Error::new(ErrorKind::InvalidData, reason))
     }
@@ -79,7 +78,7 @@ impl PemFile {
         }
     }
 
-    /// Its revocation lists: several as PEM, or one as DER.
+    /// Parses the file's revocation lists: any number in PEM form, or one in DER form.
     fn revocation_lists(
         &self,
         bytes: &[u8],
@@ -107,7 +106,7 @@ impl PemFile {
         Ok(lists)
     }
 
-    /// A missing or older list would take revocations back.
+    /// Rejects a new file that lacks a list in use or has an older one, because that would undo revocations.
     fn check_not_older(
         &self,
         new: &[u8],
@@ -133,7 +132,7 @@ impl PemFile {
         Ok(())
     }
 
-    /// The authorities in it; there must be one.
+    /// Reads the certificate authorities (CAs) in the file. Fails if there is none.
     pub fn authorities(&self) -> Result<Authorities, CertificateError> {
         self.parse_authorities(&self.read_pem()?)
     }
@@ -146,7 +145,7 @@ impl PemFile {
         Ok(authorities)
     }
 
-    /// All its certificates; there must be one.
+    /// Parses all certificates in `pem`. Fails if there is none.
     fn certificates(&self, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
         let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
         match found {
@@ -156,8 +155,12 @@ impl PemFile {
     }
 }
 
-/// A list is older by number or date, and newer by neither: an authority may begin to count anew, and a clock may be wrong.
-/// But only a higher number may leave a certificate out. Else a list that was made from a lost or stale file would pass by its date.
+/// Whether the revocation list `new` is older than `used`. That holds in two cases:
+///
+/// - Its number or its date is lower, and neither is higher. One lower value is not enough, because a CA may restart its
+///   numbering, and a clock may be wrong.
+/// - It omits a revoked certificate without having a higher number. Otherwise a list that was generated from a lost or stale
+///   file would be accepted because of its date.
 fn is_older<'a>(new: &RevocationList<'a>, used: &RevocationList<'a>) -> bool {
     let number = new.crl_number().cmp(&used.crl_number());
     let date = new.last_update().cmp(&used.last_update());
@@ -176,20 +179,20 @@ fn has_list_of(lists: &[CertificateRevocationListDer], authority: &TrustAnchor) 
     lists.any(|list| *CertRevocationList::from(list).issuer() == *authority.subject)
 }
 
-/// What one end of TLS needs.
+/// The files that one TLS endpoint needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateFiles {
-    /// The own certificate, and those between it and its authority.
+    /// This endpoint's certificate, followed by any intermediate certificates.
     pub certificate: PemFile,
-    /// Its key.
+    /// The certificate's private key.
     pub key: PemFile,
-    /// The authorities of the other ends, who must have a certificate then.
+    /// The certificate authorities (CAs) of remote endpoints. If this is set, a remote endpoint must present a certificate.
     pub authority: Option<PemFile>,
-    /// Certificate revocation lists of those authorities, at most one of each. A list still counts after its next update is due.
+    /// Certificate revocation lists, at most one for each CA. A list stays in force after its next update is due.
     pub crl: Option<PemFile>,
 }
 
-/// What the files say.
+/// The raw bytes of the files.
 #[derive(Clone, PartialEq, Eq)]
 struct Contents {
     certificate: Vec<u8>,
@@ -198,24 +201,24 @@ struct Contents {
     crl: Option<Vec<u8>>,
 }
 
-/// The same, understood.
+/// The parsed contents of [`CertificateFiles`].
 pub struct Certificates {
-    /// The own certificate first.
+    /// This endpoint's certificate chain, beginning with the leaf.
     pub chain: Vec<CertificateDer<'static>>,
-    /// Its key.
+    /// The leaf's private key.
     pub key: PrivateKeyDer<'static>,
-    /// The authorities of the other ends.
+    /// The CAs of remote endpoints.
     pub authorities: Option<Arc<RootCertStore>>,
-    /// Verifies the other ends against the authorities and their revocation lists.
+    /// Verifies remote endpoints against the CAs and their revocation lists.
     pub verifier: Option<Arc<dyn ClientCertVerifier>>,
-    /// The same, but an end without a certificate passes.
+    /// Verifies like `verifier`, but also accepts an endpoint that presents no certificate.
     pub optional_verifier: Option<Arc<dyn ClientCertVerifier>>,
-    /// The own certificate is the one in use, and no authority is new: these files can only take trust away.
+    /// Whether this reload can only reduce trust: the endpoint's certificate is unchanged, and no CA is new.
     pub only_restricts: bool,
 }
 
 impl CertificateFiles {
-    /// Those of a node, for which peers need certificates too.
+    /// Returns the files of a node that uses mutual TLS with its peers.
     pub fn new(
         certificate: impl Into<PathBuf>,
         key: impl Into<PathBuf>,
@@ -230,7 +233,7 @@ impl CertificateFiles {
         }
     }
 
-    /// The same with a file of certificate revocation lists.
+    /// Adds a file of certificate revocation lists.
     #[must_use]
     pub fn with_crl(self, path: impl Into<PathBuf>) -> Self {
         let (name, path) = ("the revocation list", path.into());
@@ -255,7 +258,7 @@ impl CertificateFiles {
         self.read_with(self.read_crl()?)
     }
 
-    /// The authorities' file, if it adds none to those in use. An end of trust waits for no other file.
+    /// Returns the contents of the CA file if it adds no CA to those in use. The removal of a CA must not wait for other files.
     fn fewer_authorities(&self, used: &Contents) -> Option<Vec<u8>> {
         let new = self.authority.as_ref()?.read_pem().ok()?;
         self.adds_no_authority(&new, used).then_some(new)
@@ -284,7 +287,7 @@ impl CertificateFiles {
         if let (Some(file), Some(pem)) = (&self.authority, &contents.authority) {
             let trusted = file.parse_authorities(pem)?;
             let roots = authorities.insert(Arc::clone(&trusted.roots));
-            // The list of another authority would take back every revocation.
+            // A file with only the lists of other CAs would undo every revocation.
             let is_ours = roots.roots.iter().any(|root| has_list_of(&lists, root));
             if let Some(crl) = self
                 .crl
@@ -312,19 +315,19 @@ impl CertificateFiles {
     }
 }
 
-/// Where a revocation list comes from.
+/// The origin of the revocation list in a reload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CrlSource {
     File,
-    /// It is in use already, and may outlive its authority.
+    /// The list is already in use. It may remain after its CA is removed.
     InUse,
 }
 
-/// Makes what is used out of what the files say.
+/// Builds a value, such as a TLS configuration, from the parsed files.
 type Build<T> =
     dyn Fn(&CertificateFiles, Certificates) -> Result<T, CertificateError> + Send + Sync;
 
-/// What is made of certificates in files: always of the newest that can be used.
+/// A value that is built from certificate files, and rebuilt ("renewed") whenever they change to valid contents.
 pub struct Renewed<T> {
     files: CertificateFiles,
     build: Box<Build<T>>,
@@ -333,20 +336,20 @@ pub struct Renewed<T> {
 }
 
 struct State<T> {
-    /// The files that were unusable at the last look: each is told once.
+    /// The names of the files that were unusable at the last reload. Each failure is logged once.
     unusable_files: BTreeSet<&'static str>,
-    /// Other contents are tried at each look: a certificate may not be valid yet.
+    /// The contents in use. Different contents are retried at each reload, because a certificate may not be valid yet.
     used: Contents,
     current: T,
-    /// The own certificate in `current`.
+    /// The leaf certificate in `current`, as DER.
     leaf: Vec<u8>,
 }
 
 impl<T: Clone> Renewed<T> {
-    /// Reads the files.
+    /// Reads the files and builds the first value.
     ///
     /// # Errors
-    /// At the start there are no older ones to go on with.
+    /// A file is unusable. At the start there are no earlier contents to fall back on.
     pub fn open(
         files: CertificateFiles,
         build: impl Fn(&CertificateFiles, Certificates) -> Result<T, CertificateError>
@@ -370,28 +373,31 @@ impl<T: Clone> Renewed<T> {
         }))
     }
 
-    /// What is in use now.
+    /// Returns the value in use.
     pub fn current(&self) -> T {
         self.state.lock().current.clone()
     }
 
-    /// Changes each time that [`Self::current`] does.
+    /// Returns a channel that signals each change of [`Self::current`].
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.renewals.subscribe()
     }
 
-    /// The own certificate that is in use now, as DER.
+    /// Returns the leaf certificate that this endpoint presents, as DER.
     pub fn shown(&self) -> Vec<u8> {
         self.state.lock().leaf.clone()
     }
 
-    /// The names of the files that were unusable at the last look.
+    /// Returns the names of the files that were unusable at the last reload.
     #[doc(hidden)]
     pub fn refused_files(&self) -> Vec<&'static str> {
         self.state.lock().unusable_files.iter().copied().collect()
     }
 
-    /// Looks at the files. Blocks for as long as their disk does.
+    /// Reloads the files. Blocks on disk I/O.
+    ///
+    /// If the files are not valid together, three partial updates are tried: the revocation list, a CA file that only removes
+    /// CAs, and the certificate with its key.
     pub fn renew(&self) {
         let (files, mut unusable_files) = (&self.files, BTreeMap::new());
         if let Err(error) = files
@@ -467,7 +473,7 @@ impl<T: Clone> Renewed<T> {
         Ok(())
     }
 
-    /// Looks at the files again and again, until it is dropped.
+    /// Reloads the files periodically, until the future is dropped.
     pub async fn renew_forever(self: Arc<Self>)
     where
         T: Send + 'static,
@@ -483,7 +489,7 @@ impl<T: Clone> Renewed<T> {
     }
 }
 
-/// The ciphers.
+/// Returns the cryptography provider for all TLS connections.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::clone(&crate::p521::PROVIDER)
 }

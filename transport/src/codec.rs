@@ -1,7 +1,8 @@
-//! Messages to bytes and back. Little endian; the only file that knows a message's bytes.
+//! Encodes and decodes Raft messages. All integers are little endian.
 //!
-//! Sender and receiver are not written: they are the ends of the connection. Blocks are written
-//! elsewhere in the frame, here only their count and lengths.
+//! The sender and the receiver are not encoded, because they are the two ends of the connection. A frame has two sections:
+//! `meta` holds the messages' fields, and `blocks` holds the encoded batches of log entries. For the blocks of an append,
+//! `meta` has only their count and lengths.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -45,26 +46,26 @@ const APPEND_NO_SPACE: u8 = 23;
 const QUIESCE: u8 = 24;
 const WANT_LEADERSHIP: u8 = 25;
 
-/// A message without its ends.
+/// A Raft message without its sender and receiver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Item {
-    /// Its group.
+    /// The Raft group that the message belongs to.
     pub group: GroupId,
-    /// Its sender's term.
+    /// The sender's term.
     pub term: Term,
-    /// What it says.
+    /// The message's kind and fields.
     pub message: Message,
 }
 
-/// From this minor version on a follower says that its disk is full.
+/// The first minor protocol version in which a follower reports a full disk.
 const NO_SPACE_SINCE_MINOR: u16 = 2;
-/// From this minor version on a group may rest. Older followers hear nothing, and may elect one of them.
+/// The first minor version in which a group may quiesce. An older follower then gets no heartbeats, and may start an election.
 const QUIESCE_SINCE_MINOR: u16 = 4;
-/// From this minor version on the preferred leader of a group asks for its place.
+/// The first minor version in which a group's preferred leader requests a leadership transfer.
 const WANT_LEADERSHIP_SINCE_MINOR: u16 = 5;
-/// From this minor version on a joiner is told that it needs an invitation. The request of an older one times out.
+/// The first minor version in which a joining node learns that it needs an invitation. An older node's request times out.
 const NOT_INVITED_SINCE_MINOR: u16 = 6;
-/// Blocks from this size on stay a slice of their frame, which has seldom more than four times as much.
+/// A block of at least this size is a slice of its frame instead of a copy. A frame is seldom more than four times as large.
 const MIN_SLICED_BYTES: usize = 256 << 10;
 
 impl From<Envelope> for Item {
@@ -77,8 +78,10 @@ impl From<Envelope> for Item {
     }
 }
 
-/// Whether a peer with this minor version of the protocol knows a message. An unknown one would end the
-/// connection of all groups; a leader that gets no answer asks again after a heartbeat.
+/// Whether a peer with this minor protocol version can decode a message.
+///
+/// An unknown message must not be sent, because the peer would close the connection that all groups share. Dropping it is
+/// safe: a leader that gets no response retries after a heartbeat.
 pub fn is_known(message: &Message, minor: u16) -> bool {
     let since = match message {
         Message::AppendEntriesResponse(AppendResponse::NoRoom { .. }) => NO_SPACE_SINCE_MINOR,
@@ -207,7 +210,7 @@ fn append_response(kind: u8, meta: &mut Bytes) -> Result<AppendResponse, Error> 
     })
 }
 
-/// Reads one message; its blocks come off the front of `blocks`.
+/// Decodes one message from the front of `meta`, and takes its blocks from the front of `blocks`.
 pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
     let group = GroupId(u32(meta)?);
     let mut term = Term(u64(meta)?);
@@ -308,7 +311,7 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
     })
 }
 
-/// Those about who belongs to a group.
+/// Decodes a message about group membership.
 fn membership_message(kind: u8, meta: &mut Bytes) -> Result<Message, Error> {
     Ok(match kind {
         AM_I_MEMBER => Message::AmIMember,
@@ -326,7 +329,7 @@ fn membership_message(kind: u8, meta: &mut Bytes) -> Result<Message, Error> {
     })
 }
 
-/// About how many bytes a message takes, blocks included: what queues count.
+/// Returns the approximate size of a message in bytes, including its blocks. The queue limits count this size.
 pub fn weight(message: &Message) -> usize {
     64 + message.payload_bytes()
 }
@@ -339,7 +342,7 @@ fn put_propose(meta: &mut BytesMut, first_request: u64, payloads: &[Bytes]) {
     }
 }
 
-/// Count and lengths; the bytes go elsewhere.
+/// Writes the count and the lengths of the blocks to `meta`, and appends the blocks themselves to `blocks`.
 fn put_blocks(meta: &mut BytesMut, sent: &[Block], blocks: &mut Vec<Bytes>) {
     meta.put_u32_le(length(sent.len()));
     for block in sent {
@@ -358,9 +361,10 @@ fn put_vote(meta: &mut BytesMut, kind: u8, request: VoteRequest) {
     put_numbers(meta, &numbers);
 }
 
-/// Why a leader took no proposals. A refusal belongs to no term, and stands in the term's place: version
-/// 2.0 of the protocol has no room for a reason, and does not look at the term of a refusal. Counted
-/// from the largest number down, where no term is.
+/// The reasons for which a leader refuses proposals, in the order of their codes.
+///
+/// Protocol 2.0 has no field for a reason, and ignores the term of a refusal. The code therefore travels in the term field.
+/// Codes count down from `u64::MAX`, which no real term reaches.
 const REASONS: [Refusal; 5] = [
     Refusal::NoLeader,
     Refusal::Busy,
@@ -374,14 +378,15 @@ fn encode_reason(reason: Refusal) -> u64 {
     u64::MAX - at.unwrap_or_default() as u64
 }
 
-/// Of an older peer, whose refusal has a term there, or of a newer one with another reason: propose again.
+/// Decodes the reason in a refusal's term field. An older peer sends a real term, and a newer one may send an unknown code.
+/// Both decode as `NoLeader`, which lets the proposer retry.
 fn decode_reason(term: Term) -> Refusal {
     let at = usize::try_from(u64::MAX - term.0).ok();
     let known = at.and_then(|at| REASONS.get(at)).copied();
     known.unwrap_or(Refusal::NoLeader)
 }
 
-/// The incarnation, then the one who joins as a membership of its own.
+/// Writes the incarnation, and then the joining node as a membership of one member.
 fn put_join(meta: &mut BytesMut, request: &JoinRequest) {
     put_kind(meta, JOIN, &[request.incarnation]);
     let joiner = [(request.node, request.member.clone())];
@@ -477,8 +482,8 @@ fn vote(meta: &mut Bytes) -> Result<VoteRequest, Error> {
     })
 }
 
-/// Blocks are copied out of their frame, but for large ones. A slice would keep the whole frame alive, and
-/// what was received with it, for as long as its group keeps the block: a MiB for 140 bytes.
+/// Decodes the blocks of an append. Small blocks are copied out of the frame. A slice would keep the whole receive buffer alive
+/// for as long as the group keeps the block, so that 140 bytes could pin 1 MiB.
 fn take_blocks(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Vec<Block>, Error> {
     let count = take_count(meta, 4)?;
     let mut taken = Vec::with_capacity(count);
@@ -514,7 +519,7 @@ fn take_payloads(meta: &mut Bytes) -> Result<Vec<Bytes>, Error> {
     Ok(payloads)
 }
 
-/// A count of things of at least `each` bytes: no more than could follow.
+/// Reads a count of items, and rejects it if the remaining bytes cannot hold that many items of `min_item_bytes` each.
 pub(crate) fn take_count(meta: &mut Bytes, min_item_bytes: usize) -> Result<usize, Error> {
     let count = u32(meta)? as usize;
     if count > meta.len() / min_item_bytes {

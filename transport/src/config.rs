@@ -1,4 +1,4 @@
-//! The transport's limits with their defaults.
+//! The transport's settings and limits, with their defaults.
 
 mod snapshots;
 
@@ -13,82 +13,80 @@ pub use self::snapshots::SnapshotLimits;
 use crate::credentials::Authentication;
 use crate::error::Error;
 
-/// How a node reaches its peers.
+/// The configuration of a node's transport.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Nodes of another cluster are refused.
+    /// The cluster's id. Nodes of another cluster are refused.
     pub cluster_id: u64,
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// Drawn when the node's data directory was made; peers are told it. Never 0.
+    /// The random id of the node's data directory, which peers receive in the handshake. Never 0.
     pub incarnation: u64,
-    /// Where to listen: host name or address.
+    /// The host name or IP address to listen on.
     pub host: String,
-    /// Where to listen: TCP port; 0 takes a free one.
+    /// The TCP port to listen on; 0 selects a free one.
     pub port: u16,
-    /// How peers have to show who they are; default not at all.
+    /// How peers must authenticate; default none.
     pub authentication: Authentication,
-    /// Whether this node may listen where other machines reach it though it has no certificates; default no. Then all who
-    /// reach it there are believed, or with a secret all who are on the way.
+    /// Whether this node may listen on a non-loopback address without certificates; default false. Any client that reaches
+    /// the port is then trusted. With a secret, an attacker on the network path can still take a connection over.
     pub is_exposed: bool,
-    /// Nodes with which there is no connection, whatever they show; default none. [`crate::TcpTransport::set_refused_nodes`]
-    /// replaces them.
+    /// Nodes that are refused even with valid credentials; default none. [`crate::TcpTransport::set_refused_nodes`]
+    /// replaces the list.
     pub refused_nodes: Vec<NodeId>,
-    /// Where peers can reach this node, as it tells them when it introduces itself
-    /// ([`crate::introduce`]). An empty host stands for the address that they see it come from.
+    /// The address that this node announces to its peers ([`crate::introduce`]). For an empty host, a peer uses the source IP
+    /// address of the connection.
     ///
-    /// Default `None`: `host` and the port that is listened on, or an empty host if that is every
-    /// address of the machine (`0.0.0.0` or `::`).
+    /// The default `None` announces `host` and the bound port. If `host` is a wildcard (`0.0.0.0` or `::`), the announced host
+    /// is empty.
     pub advertise: Option<PeerAddress>,
-    /// Where this node serves clients, as peers are told ([`crate::TcpTransport::client_addresses`]); an empty host as
-    /// in `advertise`. Default `None`: nowhere.
+    /// The address at which this node serves clients, which peers learn ([`crate::TcpTransport::client_addresses`]). An empty
+    /// host has the same meaning as in `advertise`. The default `None` announces no address.
     pub client_address: Option<PeerAddress>,
-    /// Bytes of appends and forwarded proposals that wait for one peer; default 64 MiB, more are dropped.
+    /// The maximum bytes of appends and forwarded proposals that are queued for one peer; default 64 MiB. More are dropped.
     pub queue_bytes: usize,
-    /// Bytes of all other messages that wait for one peer ([`crate::queue`]); default 8 MiB, more are
-    /// dropped, except for one wake-up call of each group.
+    /// The maximum bytes of all other messages that are queued for one peer ([`crate::queue`]); default 8 MiB. More are
+    /// dropped, except for one message per group that wakes a quiesced replica.
     pub control_queue_bytes: usize,
-    /// A frame is closed at this many bytes; one larger message still goes in a frame of its own, up to
-    /// the limits in [`crate::frame`].
+    /// The target size of a frame in bytes; default 1 MiB. A larger message gets a frame of its own, up to the limits in
+    /// [`crate::frame`].
     pub frame_bytes: usize,
-    /// Bytes of unfinished frames of all connections together; default 256 MiB. A connection that needs more is closed.
-    /// The first 256 KiB of each frame are free, so that heartbeats and votes always pass.
+    /// The memory budget for partly received frames of all connections; default 256 MiB. A connection that exceeds it is
+    /// closed. The first 256 KiB of each frame are not charged, so that heartbeats and votes always pass.
     pub receive_bytes: usize,
-    /// How long a peer may take to say who it is, and to be reached.
+    /// The timeout for connecting to a peer and completing the handshake; default 10 s.
     pub handshake_timeout: Duration,
-    /// A connection without other traffic carries an empty frame this often, and at least every 200 ms from protocol 2.8 on.
+    /// The interval of pings (empty frames) on an idle connection; default 1 s. From protocol 2.8 on, it is at most 200 ms.
     pub ping_period: Duration,
-    /// A connection on which nothing arrives for so long is given up; at least three pings.
+    /// A connection is closed when nothing has arrived for this long; default 3 s. It must be at least three ping periods.
     pub silence_timeout: Duration,
-    /// The first pause after a failed connection; doubles up to `backoff_max`, half of it drawn.
+    /// The first delay after a failed connection; default 20 ms. It doubles up to `backoff_max`, and half of it is random.
     pub backoff_min: Duration,
-    /// The longest pause.
+    /// The maximum delay between two connection attempts; default 2 s.
     pub backoff_max: Duration,
-    /// Connections that may be in their handshake at once; default 64. They are shared by address ([`crate::pending`]).
+    /// The maximum number of concurrent incoming handshakes; default 64. Source addresses share them ([`crate::pending`]).
     pub pending_handshakes: usize,
-    /// How long a node is without a connection to a peer with a lower id before it introduces itself;
-    /// default 200 ms.
+    /// How long a node waits for a peer with a lower id to dial, before it sends that peer an introduction; default 200 ms.
     ///
-    /// By itself the lower id dials after the first pauses of its back-off (20, 40 and 80 ms), so
-    /// that after a short break no introduction is needed; and nobody notices so short a wait of a
-    /// node that joins. One too many does no harm.
+    /// The default covers the peer's first retries (after 20, 40 and 80 ms), so a short interruption needs no introduction. It
+    /// is also too short to delay a joining node noticeably. An unnecessary introduction is harmless.
     pub introduce_after: Duration,
-    /// Peers that are known only from their introductions; default 1,024. More are refused, until one
-    /// of them is told with `set_peer`, or cannot be reached.
+    /// The maximum number of peers that are known only from an introduction; default 1,024. More are refused, until one of
+    /// them is passed to `set_peer` or turns out to be unreachable.
     pub introduced_peers: usize,
-    /// Connected peers that no group names; default 256. More are refused.
+    /// The maximum number of connected peers that no group names as a member; default 256. More are refused.
     pub unnamed_peers: usize,
-    /// How snapshots travel.
+    /// The limits of snapshot transfers.
     pub snapshots: SnapshotLimits,
 }
 
 impl Config {
-    /// The pauses between attempts to reach a peer.
+    /// Returns the backoff between attempts to reach a peer.
     pub(crate) fn backoff(&self) -> Backoff {
         Backoff::between(self.backoff_min, self.backoff_max)
     }
 
-    /// The defaults for a node that listens on a free port of the loopback interface.
+    /// Returns the default configuration, which listens on a free port of the loopback interface.
     pub fn new(cluster_id: u64, node: NodeId, incarnation: u64) -> Self {
         Self {
             cluster_id,
@@ -118,7 +116,7 @@ impl Config {
         }
     }
 
-    /// Refuses what could not work.
+    /// Checks that the settings are valid and consistent.
     pub fn validate(&self) -> Result<(), Error> {
         let problem =
             if self.queue_bytes == 0 || self.control_queue_bytes == 0 || self.frame_bytes == 0 {
@@ -154,7 +152,7 @@ impl Config {
         advertised.map(|own| &own.host).chain([&self.host])
     }
 
-    /// Where peers reach a node that listens on `local`; an empty host as in [`Config::advertise`].
+    /// Returns the address that a node announces if it listens on `local`. The host may be empty, as in [`Config::advertise`].
     pub(crate) fn own_address(&self, local: SocketAddr) -> PeerAddress {
         let listens_on = || PeerAddress {
             host: if local.ip().is_unspecified() {

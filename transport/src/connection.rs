@@ -1,4 +1,4 @@
-//! A connection for messages: frames both ways until one end fails, or a newer connection comes.
+//! Runs a connection for Raft messages: reads and writes frames until it fails, or until a newer connection replaces it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,15 +21,16 @@ use crate::link::{Common, Link};
 use crate::stream::{Reader, Stream, Writer};
 use crate::woken::when_woken;
 
-/// The size of the receive buffer. Small frames share one, and a read takes them as a whole.
+/// The size of the receive buffer. One read can fill it with several small frames.
 const READ_BYTES: usize = 64 << 10;
 /// The receive buffer grows by at most this much ahead of what has arrived.
 const READ_AHEAD_BYTES: usize = 256 << 10;
-/// A sender gives a frame up after this many silence timeouts, and a receiver after twice as many.
+/// The time limit for writing one frame, as a multiple of the silence timeout. The limit for reading one is twice as long.
 const FRAME_TIMEOUTS: u32 = 4;
 
-/// Carries messages both ways until the connection of this `generation` ends, and tells the link. It
-/// comes with what the peer's hello says.
+/// Exchanges messages until the connection of this `generation` ends, and then reports the end to the link.
+///
+/// `peer` holds the peer's data from the handshake.
 pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     let Stream {
         reader,
@@ -93,7 +94,7 @@ async fn write_frames(
         };
         drop(frame_writer);
         let deadline = link.deadline().map_or(ping_at, |due| due.min(ping_at));
-        timeout_at(deadline, filled.notified()).await.ok(); // either way the queue tells what is due
+        timeout_at(deadline, filled.notified()).await.ok(); // after either event, the queue decides what is due
     }
 }
 
@@ -129,7 +130,7 @@ async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Resul
     }
 }
 
-/// A frame names no sender and no receiver: those are the ends of the connection.
+/// Decodes a frame and passes its messages to the observer. Their sender and receiver are the two ends of the connection.
 fn deliver(link: &Link, incarnation: u64, header: frame::Header, body: Bytes) -> Result<(), Error> {
     let (from, to) = (link.node, link.common.config.node);
     let envelope = |item: Item| Envelope {
@@ -150,9 +151,10 @@ fn deliver(link: &Link, incarnation: u64, header: frame::Header, body: Bytes) ->
     Ok(())
 }
 
-/// Reads until the buffer has `bytes`, with no pause longer than `silence` between two of them.
-/// Memory grows with what arrives, not with what is announced, and is charged to `budget`. A reader does not wait for
-/// the budget: unfinished frames would wait for each other.
+/// Reads until the buffer holds at least `bytes` bytes. Fails if nothing arrives for the duration `silence`.
+///
+/// Memory grows with the received bytes rather than the announced length, and is charged to `budget`. The read fails when the
+/// budget is exhausted. Waiting instead could deadlock, because partly received frames would wait for each other.
 pub(crate) async fn fill(
     reader: &mut (impl AsyncRead + Unpin),
     buffer: &mut BytesMut,
@@ -166,7 +168,7 @@ pub(crate) async fn fill(
             charges.push(budget.take(READ_AHEAD_BYTES).ok_or(Error::Overloaded)?);
         }
         let missing = (bytes - buffer.len()).min(READ_AHEAD_BYTES);
-        // Not for the end of a long frame, which would be copied.
+        // Extra space for later frames is not reserved at the end of a long frame, because growing would copy that frame.
         let following = READ_BYTES.saturating_sub(buffer.len());
         if buffer.capacity() - buffer.len() < missing.max(following / 4) {
             buffer.reserve(missing.max(following));
@@ -190,7 +192,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// Bytes that have all arrived, and how often somebody has read.
+    /// A reader whose bytes are all available. The number counts the reads.
     struct Arrived(Vec<u8>, usize);
 
     impl AsyncRead for Arrived {

@@ -1,14 +1,14 @@
-//! How nodes know each other: by certificates, by a secret, or not at all.
+//! How nodes authenticate each other: with certificates, with a shared secret, or not at all.
 //!
-//! A peer's certificate has to be of the right authority, and *for the node that the peer says it is*: among its alternative
-//! names is the URI of [`node_uri`]. An authority alone is not enough, for it may have signed certificates of clients and of
-//! other clusters, and one node must not speak for another.
+//! A peer's certificate must be signed by a trusted certificate authority (CA), and it must name *the node that the peer claims
+//! to be*: its subject alternative names must include the URI from [`node_uri`] or [`seat_uri`]. The CA's signature alone is not
+//! enough. The CA may also sign certificates of clients and of other clusters, and one node must not impersonate another.
 //!
 //! ```text
-//! dialler    connects ─▶ TLS 1.3, both show certificates ─▶ is it for the node that is meant? ─▶ hello
-//! acceptor   accepts  ─▶ the same                        ─▶ hello ─▶ is the certificate for the node that it names?
+//! dialler    connects ─▶ mutual TLS 1.3 ─▶ checks that the certificate names the dialled node ─▶ hello
+//! acceptor   accepts  ─▶ mutual TLS 1.3 ─▶ hello ─▶ checks that the certificate names the node in the hello
 //! ```
-//! No session is resumed: that would let in whom the authorities of now do not know.
+//! TLS session resumption is disabled, because it would admit peers that the current CAs do not trust.
 
 use std::sync::Arc;
 
@@ -27,20 +27,20 @@ use crate::hosts::{AnyCertificate, PeerCheck};
 use crate::secret::Secret;
 use crate::verifier::ServerVerifier;
 
-/// How peers have to show who they are.
+/// How peers must authenticate.
 #[derive(Debug, Clone, Default)]
 pub enum Authentication {
-    /// Whoever reaches the port is believed.
+    /// Any client that reaches the port is trusted.
     #[default]
     None,
-    /// By a secret of the whole cluster: no stranger gets in. Who listens on the way can read everything, and who changes
-    /// what is on the way can take a connection over.
+    /// Peers prove that they know the cluster's shared secret. An attacker on the network path can still read all traffic, and
+    /// can take a connection over.
     Secret(Secret),
-    /// By certificates, with TLS 1.3. They need an authority.
+    /// Peers use mutual TLS 1.3. The files must include a CA.
     Certificates(CertificateFiles),
 }
 
-/// The same, ready for use.
+/// An [`Authentication`] whose files are loaded.
 #[derive(Clone)]
 pub enum Credentials {
     /// See [`Authentication::None`].
@@ -51,21 +51,21 @@ pub enum Credentials {
     Certificates(Arc<Renewed<Ends>>),
 }
 
-/// Both ends of TLS, as this node is one or the other.
+/// This node's TLS configurations for both ends of a connection: as server and as client.
 #[derive(Clone)]
 pub struct Ends {
-    /// For connections that it accepts.
+    /// The configuration for incoming connections.
     pub acceptor: TlsAcceptor,
-    /// For those that it dials.
+    /// The configuration for outgoing connections.
     pub connector: TlsConnector,
     verifier: Arc<dyn ClientCertVerifier>,
     pub(crate) check: Arc<PeerCheck>,
-    /// These take the place of `connector`.
+    /// Separate certificates for outgoing connections. If this is set, its connector replaces `connector`.
     pub(crate) dialling: Option<Arc<Renewed<Self>>>,
 }
 
 impl Ends {
-    /// Checks that a peer's chain is of a trusted authority, valid now, and not revoked.
+    /// Checks that a peer's chain leads to a trusted CA, is currently valid, and is not revoked.
     pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), TlsError> {
         let (own, others) = chain
             .split_first()
@@ -87,7 +87,7 @@ impl Credentials {
         Self::open_with(authentication, PeerCheck::Node, cluster_id, node)
     }
 
-    /// The same with another check of the peers' certificates.
+    /// Like [`Self::open`], but `check` selects how the peers' certificates are checked.
     pub fn open_with(
         authentication: &Authentication,
         check: PeerCheck,
@@ -119,7 +119,7 @@ impl Credentials {
         })
     }
 
-    /// The secret of the cluster, if peers have to know one.
+    /// Returns the cluster's secret, if peers authenticate with one.
     pub fn secret(&self) -> Option<&Secret> {
         match self {
             Self::Secret(secret) => Some(secret),
@@ -128,29 +128,32 @@ impl Credentials {
     }
 }
 
-/// What the certificate of a node has among its alternative names, such as `multiraft://1/node/3` for node 3 of cluster 1.
+/// Returns the URI that identifies a node in its certificate, such as `multiraft://1/node/3` for node 3 of cluster 1.
 pub fn node_uri(cluster_id: u64, node: NodeId) -> String {
     format!("multiraft://{cluster_id}/node/{node}")
 }
 
-/// The distance between the ids of one seat. Seat 3 has the ids 3, 10003, 20003 and so on, one for each of its disks.
+/// The distance between the node ids of one seat.
+///
+/// A *seat* is a machine's fixed number, under which each new disk gets a new node id. Seat 3 has the ids 3, 10003, 20003
+/// and so on.
 pub const SEAT_STRIDE: u32 = 10_000;
 
-/// What a certificate for all ids of a seat has among its alternative names, such as `multiraft://1/seat/3`.
+/// Returns the URI that makes a certificate valid for all node ids of a seat, such as `multiraft://1/seat/3`.
 pub fn seat_uri(cluster_id: u64, seat: u32) -> String {
     format!("multiraft://{cluster_id}/seat/{seat}")
 }
 
-/// The names that identify a node: its own, and that of its seat.
+/// Returns the URIs that identify a node: its own, and that of its seat.
 fn uris(cluster_id: u64, node: NodeId) -> [String; 2] {
     let seat = seat_uri(cluster_id, node.get() % SEAT_STRIDE);
     [node_uri(cluster_id, node), seat]
 }
 
-/// Whether a certificate is for this node; the signatures were checked before.
+/// Checks that a certificate names `node`. The caller must have verified its signatures.
 ///
 /// # Errors
-/// It is for others, who are told.
+/// The certificate does not name the node. The error lists the URIs that it has.
 pub fn check_identity(
     certificate: &CertificateDer<'_>,
     cluster_id: u64,
@@ -217,14 +220,15 @@ fn build_ends(
         .map_err(unusable)?;
     match verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
         Ok(_) => {}
-        // Else: 1. the keys of this node and of another are stolen, and both are revoked; 2. this node refuses the list; 3. the
-        // thief goes on feeding it as the other node.
+        // A reload that only reduces trust is accepted even if it invalidates this node's certificate. Otherwise: 1. the keys of
+        // this node and of another are stolen, and both are revoked; 2. this node rejects the revocation list; 3. the attacker
+        // keeps sending it messages as the other node.
         Err(error @ TlsError::InvalidCertificate(_)) if only_restricts => tracing::error!(
             certificate = %files.certificate.path.display(),
             %error,
             "the other nodes refuse this node's certificate: replace it"
         ),
-        // Else it would replace a good one, and cut the node off at its next connection.
+        // An invalid certificate must not replace a valid one, because the node's next connection would fail.
         Err(error) => {
             let reason = format!("the other nodes would refuse it: {error}");
             return Err(files.certificate.unusable(reason));

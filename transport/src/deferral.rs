@@ -1,11 +1,12 @@
-//! When deferred messages leave: those that no client waits for.
+//! Delays messages that no client waits for, so that they share a frame and the peer's fsync with other messages.
 //!
-//! | Deferred message | Leaves with |
+//! | Deferred message | Is sent with |
 //! |---|---|
-//! | An append with entries, and later appends of its group | An urgent message that makes the peer sync anyway, or one of the same group |
+//! | An append with entries, and its group's later appends | An urgent message of that group, or one that makes the peer sync |
 //! | Any other | The next frame |
 //!
-//! None waits longer than [`DELAY`]. The first one after a quiet period does not wait, because it would find no company.
+//! No message waits longer than [`DELAY`]. The first one after an idle period is sent at once, because another message is
+//! unlikely to follow in time.
 
 use std::time::Duration;
 
@@ -16,9 +17,9 @@ use crate::codec::{Item, weight};
 use crate::config::Config;
 use crate::queue::{Lane, LaneFull, Queue};
 
-/// The longest wait.
+/// The maximum delay of a deferred message.
 const DELAY: Duration = Duration::from_millis(10);
-/// More appends or bytes than these are worth an fsync of their own.
+/// The limits for held appends. A larger batch justifies its own fsync, and is sent at once.
 const MAX_APPENDS: usize = 32;
 const MAX_BYTES: usize = 32 << 10;
 
@@ -27,22 +28,22 @@ const MAX_BYTES: usize = 32 << 10;
 pub(crate) struct Deferral {
     appends: Vec<Item>,
     bytes: usize,
-    /// Since when the oldest of `appends` waits, and the oldest message in the queue.
+    /// When the oldest of `appends` was deferred, and when the oldest deferred message in the queue was.
     held_since: Option<Instant>,
     queued_since: Option<Instant>,
-    /// When the last deferred message came. While this is set, the connection's task has a timer.
+    /// When the last message was deferred. While this is set, the connection's task has a timer.
     newest: Option<Instant>,
     /// The queue has a message that cannot wait.
     is_due: bool,
 }
 
 impl Deferral {
-    /// Whether a frame has to leave now.
+    /// Whether a frame must be sent immediately.
     pub fn is_due(&self) -> bool {
         self.is_due
     }
 
-    /// When [`Self::on_time`] has to be called. A later message never makes that earlier.
+    /// Returns when [`Self::on_timer`] must be called. A later message never makes that time earlier.
     pub fn deadline(&self) -> Option<Instant> {
         let times = [self.held_since, self.queued_since, self.newest];
         times.into_iter().flatten().min().map(|since| since + DELAY)
@@ -116,7 +117,7 @@ impl Deferral {
     }
 }
 
-/// Whether the receiver writes to its log.
+/// Whether a message makes its receiver write and sync its log.
 fn needs_sync(message: &Message) -> bool {
     matches!(message, Message::Propose { .. })
         || matches!(message, Message::AppendEntries { blocks, .. } if !blocks.is_empty())

@@ -1,18 +1,21 @@
-//! How an enrolled node finds its peers after a start, when any of them may have a new address.
+//! Finds the peers of an enrolled node after a start, when any of them may have a new address.
 //!
-//! The node visits addresses, whoever listens there. A visit is an [inquiry](crate::inquiry) that the transport answers itself:
+//! An *enrolled* node is one that the cluster's directory has registered. Such a node *visits* each candidate address: it sends
+//! a request to whichever node listens there. A visit is an [inquiry](crate::inquiry) that the transport serves itself:
 //!
 //! ```text
-//! question  MARK | the visitor's address
-//! answer    MARK | the host's address | for each node in its book: u32 id | address
+//! request   TAG | the caller's address
+//! response  TAG | the responder's address | for each node in its address book: u32 id | address
 //! ```
-//! Addresses have the form of an [introduction](crate::introduce). Each end enters only the other's own address in its
-//! [book](crate::book). The address of a third node may be outdated, so it only leads to another visit.
+//! Addresses are encoded as in an [introduction](crate::introduce). Each end records only the other end's own address in its
+//! [address book](crate::address_book), and only if the roster lists that node with its incarnation. The address of a third node
+//! may be outdated, so it is only a candidate for another visit.
 //!
-//! No quorum is involved. Else: 1. all nodes move; 2. the new addresses wait for a log; 3. the log waits for a connection.
+//! Discovery needs no quorum. Otherwise it could deadlock: 1. all nodes move; 2. their new addresses must be committed to a Raft
+//! log; 3. the commit needs connections to those addresses.
 //!
-//! The visits repeat, with pauses that grow to 8 s, until the node has met each peer in its book. A peer's own address is
-//! entered only if that peer has its enrolled incarnation. `docs/internals/transport.md#addresses` says where the search begins.
+//! The visits repeat, at intervals that grow to 8 s, until the node has reached each peer in its address book.
+//! `docs/internals/transport.md#addresses` lists the first candidates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -31,21 +34,21 @@ use crate::handshake::{self, to_dialable};
 use crate::link::Common;
 use crate::{inquiry, introduce};
 
-/// No protobuf message begins with a zero, so a version without visits takes the question for an unknown one.
+/// The prefix of a visit. No protobuf message begins with a zero byte, so an older version treats the request as unknown.
 pub(crate) const TAG: &[u8] = b"\0addresses";
-/// The pause between two rounds of visits grows from the first to the second.
+/// The minimum and the maximum interval between two rounds of visits.
 const RETRY_INTERVALS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
-/// The most visits in one round. Each answer can name further addresses.
+/// The maximum number of visits in one round. Each response can name further addresses.
 const MAX_VISITS: usize = 1024;
 
 /// The result of a visit.
 struct Visit {
-    /// `None`: the roster does not list the host with its incarnation.
+    /// The responding node, or `None` if the roster does not list it with its incarnation.
     node: Option<NodeId>,
     others: BTreeMap<NodeId, PeerAddress>,
 }
 
-/// Visits addresses until each node in the book was met.
+/// Visits addresses until each node in the address book has been reached.
 pub(crate) async fn find_peers(common: Arc<Common>, mut seeds: Vec<PeerAddress>) {
     let (book, own) = (&common.admission.book, common.config.node);
     let mut unmet: BTreeSet<NodeId> = book.all().into_keys().filter(|node| *node != own).collect();
@@ -116,7 +119,7 @@ async fn visit(common: &Common, address: &PeerAddress) -> Result<Visit, Error> {
     })
 }
 
-/// The answer to a visitor. `question` has what follows the mark.
+/// Returns the response to a visit. `request` holds the bytes after the tag.
 pub(crate) async fn respond(
     common: &Common,
     (node, incarnation): (NodeId, u64),

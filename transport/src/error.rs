@@ -1,4 +1,4 @@
-//! Why a connection, or the transport itself, does not work.
+//! The errors of the transport and its connections.
 
 use std::net::SocketAddr;
 
@@ -8,12 +8,12 @@ use tokio_rustls::rustls::{AlertDescription, Error as TlsError, InvalidMessage};
 
 use crate::certificates::CertificateError;
 
-/// See the variants.
+/// The reason why the transport could not start, or why a connection failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum Error {
-    /// The caller's configuration.
+    /// The caller's configuration is invalid.
     #[error("transport: {0}")]
     Config(&'static str),
     /// Another process listens there, or the address is not this machine's.
@@ -25,38 +25,38 @@ pub enum Error {
     /// The connection broke.
     #[error("connection lost: {0}")]
     Io(#[source] std::io::Error),
-    /// Others could reach it there, and nobody would ask them who they are.
+    /// The port would be reachable from other machines without certificates; see [`crate::Config::is_exposed`].
     #[error(
         "at {0} the Raft port can be reached from other machines, and without certificates nobody knows who they are"
     )]
     Exposed(SocketAddr),
-    /// The node's own certificates.
+    /// One of this node's certificate files is unusable.
     #[error(transparent)]
     Certificates(#[from] CertificateError),
-    /// The ends do not come to terms, or one does not believe the other's certificate.
+    /// The TLS negotiation failed, or one end does not trust the other's certificate.
     #[error("TLS: {}{}", .0, advice(.0))]
     Tls(TlsError),
-    /// A certificate of the right authority.
+    /// The certificate has a trusted issuer, but does not name the expected node.
     #[error(
         "the certificate is for {found} and not for {expected}, which has to be among its alternative names as a URI"
     )]
     Identity { expected: String, found: String },
-    /// The same where peers are known by their hosts.
+    /// The certificate has a trusted issuer, but does not name the expected host or an allowed name.
     #[error("the certificate is for {found} and not for {expected}")]
     Host { expected: String, found: String },
-    /// One end does not know it.
+    /// The two ends do not have the same cluster secret.
     #[error("the cluster's secret: {0}")]
     Secret(&'static str),
-    /// Too many connections of one address were in their handshake.
+    /// The connection was evicted during its handshake, because too many handshakes were pending.
     #[error("newer connections took its place before it said who it is")]
     Displaced,
     /// The peer closed the connection.
     #[error("the peer closed the connection")]
     Closed,
-    /// Nothing came for too long.
+    /// The peer did not respond before a timeout.
     #[error("the peer was silent for too long")]
     Silent,
-    /// The peer's bytes are none of ours.
+    /// The peer's bytes do not follow the protocol.
     #[error("malformed frame: {0}")]
     Malformed(&'static str),
     /// A frame's header and messages do not match their checksum.
@@ -65,12 +65,12 @@ pub enum Error {
     /// A block's bytes are damaged.
     #[error("damaged block in a frame: {0}")]
     Block(#[from] BlockError),
-    /// The other end speaks no version of this protocol that we do.
+    /// The peer has another major protocol version.
     #[error(
         "the peer speaks protocol {theirs}, this node {ours}: upgrade the node with the lower version"
     )]
     Version { theirs: u16, ours: u16 },
-    /// Two clusters are wired together.
+    /// The peer belongs to another cluster.
     #[error(
         "the peer belongs to cluster {theirs}, this node to {ours}: check --cluster-id and addresses"
     )]
@@ -80,27 +80,28 @@ pub enum Error {
         "expected node {expected} at the other end, found {found}: check the members' addresses"
     )]
     Node { expected: u32, found: u32 },
-    /// The configuration keeps this node out.
+    /// The node is on the list of refused nodes.
     #[error("node {0} is among the refused nodes")]
     Banned(u32),
-    /// This node is enrolled, and the peer is not, or not with it.
+    /// This node is enrolled in a directory, and the peer is not enrolled in the same one under its incarnation.
     #[error(transparent)]
     NotAdmitted(#[from] multiraft_engine::enrolment::NotAdmitted),
-    /// After a power loss the former process counts as connected until its silence is noticed.
+    /// Another process is connected with this node id. After a power loss, the former process counts as connected until its
+    /// connection times out.
     #[error(
         "another process is connected as node {0}: if this lasts, its id or its data directory was copied; stop the copy"
     )]
     Duplicate(NodeId),
-    /// See [`crate::Config::receive_bytes`].
+    /// The memory budget for partly received frames is exhausted; see [`crate::Config::receive_bytes`].
     #[error("unfinished frames of peers take all the memory that is set aside for them")]
     Overloaded,
-    /// The peer refused us; its own log says why.
+    /// The connection was refused for the given reason. If the peer refused it, the peer's log has the details.
     #[error("the peer refused the handshake: {0}")]
     Refused(&'static str),
-    /// A receiver of snapshots has no place at the moment.
+    /// The receiver of a snapshot has no free slot at the moment.
     #[error("the peer is busy with other snapshots")]
     Busy,
-    /// A newer connection took this one's place.
+    /// A newer connection has replaced this one.
     #[error("replaced by a newer connection of node {0}")]
     Replaced(NodeId),
 }
@@ -115,7 +116,7 @@ impl From<std::io::Error> for Error {
     }
 }
 
-/// What to do about it, where the error alone does not say so.
+/// Returns a hint for the operator, for the TLS errors that do not explain themselves.
 fn advice(error: &TlsError) -> &'static str {
     match error {
         TlsError::InvalidMessage(InvalidMessage::InvalidContentType) => {
@@ -135,7 +136,7 @@ fn advice(error: &TlsError) -> &'static str {
 }
 
 impl Error {
-    /// Whether an operator has to act before it gets better.
+    /// Whether the error persists until an operator acts.
     pub(crate) fn needs_operator(&self) -> bool {
         matches!(
             self,
@@ -149,7 +150,7 @@ impl Error {
         )
     }
 
-    /// Whether the peer's process is surely gone or deaf, and not only some bytes wrong.
+    /// Whether the error shows that the peer is down or unreachable, as opposed to sending invalid bytes.
     pub(crate) fn means_down(&self) -> bool {
         matches!(self, Self::Io(_) | Self::Closed | Self::Silent)
     }

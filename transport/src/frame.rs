@@ -1,13 +1,13 @@
-//! Frames: many groups' messages under one header and one checksum.
+//! Builds and decodes frames. A frame carries the messages of many groups under one header and one checksum.
 //!
 //! ```text
 //! header: u32 meta bytes | u32 block bytes | u32 crc32 of the lengths and the meta | u32 version
 //! meta:   u32 heartbeats  × {u32 group, u64 term, u64 commit, u64 read round}     28 bytes each
 //!         u32 responses   × {u32 group, u64 term, u64 read round}                 20 bytes each
 //!         u32 messages    × see [`crate::codec`]
-//! blocks: back to back, verbatim; their own checksums cover them, so no byte is summed twice
+//! blocks: encoded log entries, back to back; each block has its own checksum, so the frame's checksum omits them
 //! ```
-//! A frame without anything is a ping.
+//! A frame without messages is a ping.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -21,40 +21,40 @@ use multiraft_engine::types::{GroupId, Index, Term};
 use crate::codec::{self, Item};
 use crate::error::Error;
 
-/// Bytes of a frame's header.
+/// The size of a frame's header in bytes.
 pub const HEADER_BYTES: usize = 16;
-/// The most bytes a frame's messages may have.
+/// The maximum size of a frame's meta section, which holds the messages.
 pub const MAX_META_BYTES: usize = 8 << 20;
-/// The most bytes a frame's blocks may have: one block of the largest kind, and a full frame.
+/// The maximum size of a frame's blocks. It allows one block of the largest size in addition to a full frame.
 pub const MAX_BLOCKS_BYTES: usize = MAX_BLOCK_BYTES + MAX_META_BYTES;
 const VERSION: u32 = 1;
-/// Bytes of the lengths of the three lists.
+/// The size of the three list lengths together.
 const COUNTS_BYTES: usize = 12;
-/// Bytes of a heartbeat in its list.
+/// The encoded size of a heartbeat.
 const HEARTBEAT_BYTES: usize = 28;
-/// Bytes of an answer to a heartbeat in its list.
+/// The encoded size of a heartbeat response.
 const RESPONSE_BYTES: usize = 20;
 
-/// A frame's length reserves room for at most this many messages.
+/// The decoder preallocates space for at most this many messages.
 const MAX_RESERVED_ITEMS: usize = 1024;
 
 /// A frame's lengths, checked against the limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// Bytes of the lists and messages.
+    /// The size of the meta section in bytes.
     pub meta_bytes: usize,
-    /// Bytes of the blocks after them.
+    /// The total size of the blocks in bytes.
     pub block_bytes: usize,
     crc: u32,
 }
 
-/// The message has no room in this frame: the receiver would close the connection of all groups. In an
-/// empty frame: no frame can carry it.
+/// The message would make the frame exceed its limits, at which the receiver closes the connection of all groups. If the
+/// frame is empty, the message is too large for any frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the message has no room in the frame")]
 pub struct FrameFull;
 
-/// Messages on their way into one frame, which is never larger than a receiver takes.
+/// Collects messages into one frame, which never exceeds the receiver's limits.
 #[derive(Debug, Default)]
 pub struct FrameBuilder {
     heartbeats: BytesMut,
@@ -63,18 +63,18 @@ pub struct FrameBuilder {
     message_count: usize,
     blocks: Vec<Bytes>,
     block_bytes: usize,
-    /// The memory of finished frames, which returns when they are sent.
+    /// The output buffer. Its memory is reused once the finished frames have been sent.
     frame: BytesMut,
 }
 
-/// Room that is reserved for a message, so that its fields do not grow the buffer one by one.
+/// The space that is reserved for each message, so that its fields do not grow the buffer one by one.
 const TYPICAL_MESSAGE_BYTES: usize = 128;
 
 impl FrameBuilder {
-    /// Adds one message: heartbeats and their answers to the lists, all else in order.
+    /// Adds one message. Heartbeats and their responses go to their own lists, and all other messages keep their order.
     ///
     /// # Errors
-    /// The frame is as it was.
+    /// The message does not fit. The frame is unchanged.
     pub fn push(&mut self, item: &Item) -> Result<(), FrameFull> {
         let (heartbeats, responses) = (self.heartbeats.len(), self.responses.len());
         let (messages, message_count) = (self.messages.len(), self.message_count);
@@ -117,7 +117,7 @@ impl FrameBuilder {
         }
     }
 
-    /// Whether there is nothing in it.
+    /// Whether the frame has no messages.
     pub fn is_empty(&self) -> bool {
         self.meta_bytes() == COUNTS_BYTES
     }
@@ -126,14 +126,15 @@ impl FrameBuilder {
         COUNTS_BYTES + self.heartbeats.len() + self.responses.len() + self.messages.len()
     }
 
-    /// The frame in the pieces to be written, in order: header and meta, then each block.
+    /// Returns the frame as the pieces to write, in order: the header with the meta section, then each block.
     pub fn finish(mut self) -> Vec<Bytes> {
         let mut pieces = Vec::new();
         self.drain(0, |piece| pieces.push(piece));
         pieces
     }
 
-    /// The same for a builder that is used again. A block below `copied_bytes` joins the piece before it.
+    /// Passes the frame's pieces to `on_piece`, and empties the builder for reuse. A block that is smaller than
+    /// `copy_below_bytes` is copied into the preceding piece.
     #[expect(
         clippy::indexing_slicing,
         clippy::expect_used,
@@ -183,7 +184,7 @@ impl FrameBuilder {
     }
 }
 
-/// Checks a header; nothing is allocated for lengths beyond the limits.
+/// Decodes a header and checks its lengths, so that the caller never allocates beyond the limits.
 pub fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<Header, Error> {
     let mut fields = bytes.as_slice();
     let meta_bytes = codec::u32(&mut fields)? as usize;
@@ -202,7 +203,7 @@ pub fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<Header, Error> {
     })
 }
 
-/// The messages of a frame's body: meta and blocks, as long as the header says.
+/// Verifies and decodes a frame's body. `body` must hold exactly the meta section and the blocks that the header announces.
 pub fn decode_body(header: Header, body: Bytes) -> Result<Vec<Item>, Error> {
     decode_body_as(header, body, |item| item)
 }

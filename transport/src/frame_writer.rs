@@ -1,7 +1,7 @@
-//! The writing half of a connection for messages.
+//! The write half of a connection for messages: encodes messages into frames, and writes them to the socket.
 //!
-//! A sender writes a small frame itself if the socket takes it at once. The connection's task writes all else: large
-//! frames, the rest of a partial write, deferred messages and pings.
+//! A sending thread writes a small frame itself if the socket accepts it without blocking. The connection's task writes
+//! everything else: large frames, the remainder of a partial write, deferred messages and pings.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -17,17 +17,17 @@ use crate::error::Error;
 use crate::frame::FrameBuilder;
 use crate::stream::Writer;
 
-/// A smaller block is copied into its frame, which costs less than a piece of its own in the system call.
+/// A smaller block is copied into its frame, which costs less than a separate buffer in the vectored write.
 const COPY_BELOW_BYTES: usize = 1 << 10;
 
-/// See the module's documentation. Its holder takes the messages from the queue, so frames keep their order.
+/// Encodes and writes frames. Only the holder of its lock takes messages from the queue, so frames keep their order.
 pub(crate) struct FrameWriter {
     writer: Writer,
     /// The messages for [`Self::put`].
     pub items: Vec<Item>,
     builder: FrameBuilder,
     unwritten: VecDeque<Bytes>,
-    /// The error of a sender's write, for the connection's task.
+    /// The error from a sending thread's write, which the connection's task will report.
     failure: Option<Error>,
     frames_sent: Counter,
     bytes_sent: Counter,
@@ -56,13 +56,13 @@ impl FrameWriter {
         }
     }
 
-    /// Whether all earlier frames have left.
+    /// Whether all earlier frames have been written without an error.
     pub fn is_flushed(&self) -> bool {
         self.unwritten.is_empty() && self.failure.is_none()
     }
 
-    /// Encodes messages for the next flush, almost always as one frame. No messages make a ping. A message that no frame
-    /// can carry is left out and reported.
+    /// Encodes `items` for the next flush, almost always as one frame. If there are no items, it encodes a ping. A message that
+    /// is too large for any frame is skipped and passed to `on_oversized`.
     pub fn put(&mut self, on_oversized: impl Fn(&Item)) {
         let mut items = std::mem::take(&mut self.items);
         if items.is_empty() {
@@ -86,7 +86,7 @@ impl FrameWriter {
         self.items = items;
     }
 
-    /// False: the frame has no room for it.
+    /// Adds a message to the current frame, and returns false if it does not fit.
     fn push(&mut self, item: &Item) -> bool {
         let fits = self.builder.push(item).is_ok();
         self.heartbeats += u32::from(fits && matches!(item.message, Message::Heartbeat { .. }));
@@ -105,7 +105,7 @@ impl FrameWriter {
         });
     }
 
-    /// Writes all frames. A dropped future loses nothing.
+    /// Writes all encoded frames. This is cancel-safe: dropping the future loses no bytes.
     pub async fn flush(&mut self) -> Result<(), Error> {
         match self.failure.take() {
             Some(error) => Err(error),
@@ -113,7 +113,7 @@ impl FrameWriter {
         }
     }
 
-    /// Writes what the socket takes at once. False: the connection's task has to flush.
+    /// Writes as much as the socket accepts without blocking. Returns false if the connection's task must finish the flush.
     pub fn flush_now(&mut self) -> bool {
         let flushed = pin!(self.flush()).poll(&mut Context::from_waker(Waker::noop()));
         let Poll::Ready(result) = flushed else {

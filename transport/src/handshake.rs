@@ -1,39 +1,40 @@
-//! Who is at the other end, and what the connection is for: said once for each, by both ends.
+//! The handshake that opens every connection. Each end sends a *hello* with its identity and the kind of connection.
 //!
 //! ```text
 //! hello: "MRFT" | u16 major | u16 minor | u64 cluster | u32 from | u32 to | u64 incarnation
 //!        | u32 kind: 1 messages, 2 snapshots, 3 introduction, 4 inquiry | u32 crc32
 //! ```
-//! The dialler says hello, the acceptor answers with its own, even when it refuses, so that both
-//! logs can say why. Another major version is refused, and the hello keeps its length within one; a
-//! newer minor version must understand ours.
+//! The dialler sends its hello first. The acceptor responds with its own even if it refuses the connection, so that both ends can
+//! log the reason. Another major version is refused. Within a major version the hello keeps its length, and a newer minor
+//! version must understand the older ones.
 //!
-//! Messages go both ways on one connection a pair, which the lower id dials. Snapshots go one way:
-//! who sends them dials, and may have several connections. An introduction is for a higher id that is
-//! not dialled: an address follows its hello, and then nothing more ([`crate::introduce`]). Minor
-//! version 0 knows no introductions.
+//! | Kind | Dialled by | Carries |
+//! |---|---|---|
+//! | Messages | The lower node id; one for each pair | Raft messages in both directions |
+//! | Snapshots | The sender, which may open several | A snapshot file |
+//! | Introduction | The higher node id, if it is not dialled | The dialler's address ([`crate::introduce`]) |
+//! | Inquiry | Either node | One request and its response ([`crate::inquiry`]) |
 //!
-//! From minor version 2 on the dialler of a connection for messages says where it is reached itself, in the
-//! form of an introduction: right behind the hellos, if both ends know that version. The other end may know
-//! it by nothing else than the port that it happens to dial from.
+//! Each minor version adds a feature, which is used only if both ends have that version:
 //!
-//! From minor version 3 on both ends of such a connection then say where they serve clients, in the same form, with
-//! port 0 if nowhere. The transport has no use for it: it is for whoever is asked for the members of a group.
+//! 1. Introductions.
+//! 2. The dialler of a connection for messages sends its own address after the hellos, encoded as in an introduction. The
+//!    acceptor might otherwise know only the connection's ephemeral source port.
+//! 3. Both ends of such a connection then send their client address in the same encoding, with port 0 for none. The transport
+//!    only stores it, for callers that list the members of a group.
+//! 4. A group may quiesce (`codec.rs`).
+//! 5. A group's preferred leader requests a leadership transfer (`codec.rs`).
+//! 6. Inquiries, and process ids. Each end sends a random u64 that identifies its process, the dialler first. It follows the
+//!    hellos and proofs, and precedes any address. The acceptor responds with 0 and closes if another process of that node is
+//!    connected. Otherwise: 1. a data directory is copied, and both copies run; 2. their connections replace each other;
+//!    3. both vote under one incarnation.
+//! 7. Each process id is followed by a u64 with the id of the directory that has enrolled (registered) the node, or 0 for none.
+//!    An enrolled node applies its [`Roster`](multiraft_engine::enrolment::Roster) to all connections except inquiries. An
+//!    inquiry may name node 0 as its receiver, which matches any node.
+//! 8. Each end of a connection for messages sends a frame at least every 200 ms.
 //!
-//! From minor version 4 on a group may rest, and from 5 on its preferred leader asks for its place (`codec.rs`).
-//!
-//! From minor version 6 on each end names its process by a random u64, the dialler first, behind the hellos and proofs and
-//! before any address. The acceptor answers 0 and closes if another process of that node is connected. Else: 1. a data
-//! directory is copied, and both copies run; 2. their connections replace each other; 3. both vote under one incarnation.
-//!
-//! From minor version 7 on the id of a directory follows each process, as a u64; 0 stands for none. An enrolled node then
-//! applies its [`Roster`](multiraft_engine::enrolment::Roster) to all connections but inquiries. An inquiry may name node 0
-//! as its receiver, which means whoever listens there.
-//!
-//! From minor version 8 on each end of a connection for messages sends a frame at least every 200 ms, if both know that version.
-//!
-//! Within TLS the certificate of each end has to be for the node that it says it is ([`crate::credentials`]). A node with a
-//! secret of its cluster sets the highest bit of the kind; then both ends prove that they know it, right behind the hellos
+//! With TLS, each end's certificate must name the node in its hello ([`crate::credentials`]). A node that has a cluster secret
+//! sets the highest bit of the kind. Both ends then prove that they know the secret, directly after the hellos
 //! ([`crate::secret`]).
 #![cfg_attr(
     not(test),
@@ -58,7 +59,7 @@ use crate::secret::{RANDOM_BYTES, prove_as_acceptor, prove_as_dialler};
 use crate::stream::Stream;
 
 const MAGIC: &[u8; 4] = b"MRFT";
-/// With these bytes every connection within TLS begins.
+/// The first bytes of every TLS connection.
 const TLS_HANDSHAKE: &[u8] = &[0x16, 0x03];
 const MAJOR: u16 = 2;
 const MINOR: u16 = 8;
@@ -66,23 +67,23 @@ const MESSAGES: u32 = 1;
 const SNAPSHOTS: u32 = 2;
 const INTRODUCTION: u32 = 3;
 const INQUIRY: u32 = 4;
-/// From this minor version on ([`crate::inquiry`]).
+/// The first minor version with inquiries ([`crate::inquiry`]).
 const INQUIRIES_SINCE_MINOR: u16 = 6;
-/// From this minor version on.
+/// The first minor version with introductions.
 const INTRODUCTIONS_SINCE_MINOR: u16 = 1;
-/// From this minor version on the dialler of a connection for messages says where it is reached.
+/// The first minor version in which the dialler of a connection for messages sends its own address.
 const ADDRESS_SINCE_MINOR: u16 = 2;
-/// From this minor version on both ends say where they serve clients.
+/// The first minor version in which both ends send their client address.
 const CLIENT_ADDRESS_SINCE_MINOR: u16 = 3;
-/// From this minor version on both ends name their process.
+/// The first minor version in which both ends send their process id.
 const PROCESS_SINCE_MINOR: u16 = 6;
-/// From this minor version on both ends name their directory.
+/// The first minor version in which both ends send the id of their directory.
 const DIRECTORY_SINCE_MINOR: u16 = 7;
-/// From this minor version on.
+/// The first minor version in which both ends send a frame at least every 200 ms.
 pub(crate) const FREQUENT_PINGS_SINCE_MINOR: u16 = 8;
-/// In a hello's kind: who says it has a secret to prove.
+/// The flag in a hello's kind that shows that its sender has a cluster secret.
 const HAS_SECRET: u32 = 1 << 31;
-/// Bytes of a hello.
+/// The size of a hello in bytes.
 pub const HELLO_BYTES: usize = 40;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,49 +109,49 @@ impl Hello {
     }
 }
 
-/// What a peer says of itself.
+/// The data that a peer sends about itself in the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Which life of its data speaks.
+    /// The random id of the peer's data directory.
     pub incarnation: u64,
-    /// The minor version of its protocol.
+    /// The peer's minor protocol version.
     pub minor: u16,
-    /// Where it serves clients, if it does and its version says so.
+    /// The address at which the peer serves clients, if it has one and its version sends it.
     pub client_address: Option<PeerAddress>,
-    /// What its process drew at its start, if its version says so.
+    /// The random id that the peer's process chose at its start, if its version sends it.
     pub process: Option<NonZeroU64>,
 }
 
-/// What an accepted connection is.
+/// The result of an incoming handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Accepted {
-    /// Who dialled.
+    /// The dialler's node id.
     pub node: NodeId,
-    /// What its hello says.
+    /// The dialler's data from the handshake.
     pub peer: Peer,
-    /// What it is for.
+    /// The kind of connection.
     pub purpose: Purpose,
 }
 
-/// What an accepted connection is for.
+/// The kind of an accepted connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Purpose {
-    /// It carries messages, both ways. Who dialled is reached there, if its version says so.
+    /// Raft messages in both directions. Holds the dialler's address, if its version sends it.
     Messages(Option<PeerAddress>),
-    /// It carries a snapshot from who dialled.
+    /// A snapshot from the dialler.
     Snapshots,
-    /// It has told where who dialled can be reached.
+    /// An introduction. Holds the dialler's address.
     Introduction(PeerAddress),
-    /// It carries a question and its answer.
+    /// One request and its response.
     Inquiry,
 }
 
-/// The version of this protocol.
+/// Returns this node's protocol version as `MAJOR.MINOR`.
 pub fn version() -> String {
     format!("{MAJOR}.{MINOR}")
 }
 
-/// Connects to a peer for messages; returns once the other end agreed.
+/// Opens a connection for messages, and returns when the handshake is complete.
 pub async fn connect_for_messages(
     common: &Common,
     peer: NodeId,
@@ -175,7 +176,7 @@ pub async fn connect_for_messages(
     result.unwrap_or(Err(Error::Silent))
 }
 
-/// Connects to a peer to send it a snapshot; returns once the other end agreed.
+/// Opens a connection for sending a snapshot, and returns when the handshake is complete.
 pub async fn connect_for_snapshot(
     common: &Common,
     peer: NodeId,
@@ -187,8 +188,7 @@ pub async fn connect_for_snapshot(
     Ok(stream)
 }
 
-/// Connects to a peer and says the hello of an introduction; returns once the other end agreed, and
-/// waits for the address. Takes as long as the peer likes.
+/// Opens a connection for an introduction. The caller must then send the address, and must apply a timeout.
 pub(crate) async fn connect_to_introduce(
     common: &Common,
     peer: NodeId,
@@ -201,7 +201,7 @@ pub(crate) async fn connect_to_introduce(
     Ok(stream)
 }
 
-/// Connects to a peer to ask it something. Takes as long as the peer likes.
+/// Opens a connection for an inquiry. The caller must apply a timeout.
 pub(crate) async fn connect_to_inquire(
     common: &Common,
     peer: NodeId,
@@ -213,7 +213,7 @@ pub(crate) async fn connect_to_inquire(
         .ok_or(Error::Refused("its version knows no inquiries"))
 }
 
-/// Connects to whoever listens at an address, to ask it something. Takes as long as the peer likes.
+/// Opens a connection for an inquiry to whichever node listens at `address`. The caller must apply a timeout.
 pub(crate) async fn connect_to_any(
     common: &Common,
     address: &PeerAddress,
@@ -221,7 +221,7 @@ pub(crate) async fn connect_to_any(
     dial_for(common, None, address, INQUIRY).await
 }
 
-/// Connects to a peer to offer it a [standby connection](crate::standby). Takes as long as the peer likes.
+/// Opens a connection to offer it as a [standby connection](crate::standby). The caller must apply a timeout.
 pub(crate) async fn connect_to_offer(
     common: &Common,
     peer: NodeId,
@@ -231,7 +231,8 @@ pub(crate) async fn connect_to_offer(
     Ok(dial_for(common, Some(peer), address, INQUIRY).await?.0)
 }
 
-/// The [book](crate::book) comes before `address` if the peer is enrolled.
+/// Connects to a peer. For an enrolled peer, the [address book](crate::address_book) takes precedence over `address`. If the dial
+/// fails or is slow, the peer's standby connection is tried.
 async fn dial(
     common: &Common,
     peer: NodeId,
@@ -282,7 +283,7 @@ async fn dial_for(
         .await
 }
 
-/// The dialler's part of the handshake.
+/// Runs the dialler's side of the handshake.
 async fn initiate(
     common: &Common,
     expected: Option<NodeId>,
@@ -349,7 +350,7 @@ async fn initiate(
     Ok((stream, peer, theirs))
 }
 
-/// Names this process, and its directory if the peer's version reads that.
+/// Sends this process's id, followed by the directory's id if the peer's version expects it.
 async fn send_process(stream: &mut Stream, common: &Common, peer: &Peer) -> Result<(), Error> {
     let mut bytes = common.process.get().to_le_bytes().to_vec();
     if peer.minor >= DIRECTORY_SINCE_MINOR {
@@ -365,8 +366,9 @@ async fn read_directory(stream: &mut Stream, peer: &Peer) -> Result<Option<NonZe
     Ok(NonZeroU64::new(stream.reader.read_u64_le().await?))
 }
 
-/// Accepts: learns who dials and what for; answers before it refuses. `connected` gives the process of a node that
-/// has a connection for messages.
+/// Runs the handshake on an incoming connection. The dialler gets a hello even if it is refused.
+///
+/// `connected` returns a node's process id, if that node already has a connection for messages.
 pub async fn accept(
     stream: TcpStream,
     common: &Common,
@@ -390,7 +392,7 @@ pub(crate) async fn receive(
     Ok((stream, theirs))
 }
 
-/// The acceptor's part of the handshake.
+/// Runs the acceptor's side of the handshake, after the dialler's hello has been read.
 pub(crate) async fn respond(
     (mut stream, theirs): (Stream, Hello),
     common: &Common,
@@ -414,7 +416,7 @@ pub(crate) async fn respond(
     }
     check(config, theirs)?;
     if (theirs.from, theirs.to, theirs.incarnation) == (ours.from, 0, ours.incarnation) {
-        return Err(Error::Closed); // this node asks who listens at an address
+        return Err(Error::Closed); // this node has dialled its own address
     }
     let node = check_dialler(config, theirs)?;
     common.admission.check(node)?;
@@ -465,7 +467,7 @@ pub(crate) async fn respond(
     Ok((stream, accepted))
 }
 
-/// Either both ends have a secret, or none.
+/// Checks that either both ends have a secret, or neither.
 fn check_secrets(ours: Hello, theirs: Hello) -> Result<(), Error> {
     match (ours.has_secret, theirs.has_secret) {
         (true, false) => Err(Error::Secret("the peer has none: give it to all nodes")),
@@ -476,7 +478,7 @@ fn check_secrets(ours: Hello, theirs: Hello) -> Result<(), Error> {
     }
 }
 
-/// Who dials, if it may for this kind of connection.
+/// Returns the dialler's node id, if that node may dial this kind of connection.
 fn check_dialler(config: &Config, theirs: Hello) -> Result<NodeId, Error> {
     let own = config.node.get();
     let may_dial = match theirs.kind {
@@ -503,7 +505,7 @@ async fn read_address(stream: &mut Stream) -> Result<Option<PeerAddress>, Error>
     ))
 }
 
-/// An address that can be dialled: that of the connection stands in for an empty host. `None`: port 0.
+/// Replaces an empty host with the connection's remote IP address. Returns `None` for port 0, which means no address.
 pub(crate) fn to_dialable(mut address: PeerAddress, remote: IpAddr) -> Option<PeerAddress> {
     if address.host.is_empty() {
         address.host = remote.to_canonical().to_string();
@@ -552,7 +554,7 @@ fn check(config: &Config, theirs: Hello) -> Result<(), Error> {
             ours: config.cluster_id,
         });
     }
-    // The engine takes 0 for a transport without incarnations, and would check none.
+    // The engine treats 0 as a transport without incarnations, and would skip its checks.
     if theirs.incarnation == 0 {
         return Err(Error::Malformed("a hello without an incarnation"));
     }

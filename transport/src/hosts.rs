@@ -1,11 +1,11 @@
-//! Peers that are known by their hosts, as etcd knows its peers, and not by a certificate for their node id.
+//! Checks peer certificates by host name, as etcd does, instead of by node id.
 //!
-//! | End | Check beyond the authority and its revocation list |
+//! | End | Check in addition to the CA and its revocation list |
 //! |---|---|
-//! | Dialler | The certificate is for the dialled host, and it has an allowed name. |
-//! | Acceptor | A certificate with alternative names has one for the dialler's address, and it has an allowed name. |
+//! | Dialler | The certificate is valid for the dialled host, and has an allowed name. |
+//! | Acceptor | The certificate has an allowed name. If it has alternative names, one matches the dialler's IP address. |
 //!
-//! Any peer that passes can speak for any node.
+//! These checks do not bind a certificate to a node id, so any peer that passes them can impersonate any node.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -27,28 +27,28 @@ use crate::certificates::CertificateFiles;
 use crate::error::Error;
 use crate::verifier::{algorithms, verify_signatures};
 
-/// What the certificates of peers must say.
+/// The identity that a peer's certificate must contain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PeerCheck {
-    /// The id of their node ([`crate::credentials`]).
+    /// The certificate must name the peer's node id ([`crate::credentials`]).
     #[default]
     Node,
-    /// Their host.
+    /// The certificate must name the peer's host.
     Host(HostCheck),
-    /// Nothing: TLS encrypts, and any certificate passes.
+    /// Any certificate is accepted, and TLS only encrypts.
     Nothing,
 }
 
-/// What a peer's certificate must say beside its host.
+/// The options for checking a peer's certificate by host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HostCheck {
-    /// The dialler's address need not be among the certificate's names.
+    /// Whether to skip the check that the certificate names the dialler's IP address.
     pub skips_address: bool,
-    /// If not empty: the common name must be one of these.
+    /// The allowed common names. An empty list allows all.
     pub common_names: Vec<String>,
-    /// If not empty: the certificate must be for one of these hosts.
+    /// The certificate must be valid for one of these hosts. An empty list allows all.
     pub hosts: Vec<String>,
     /// This node's files for the connections that it dials, if it has separate ones.
     #[doc(hidden)]
@@ -68,7 +68,7 @@ impl HostCheck {
         !self.filters() || self.check_names(certificate).is_ok()
     }
 
-    /// The names of a certificate, if they are allowed. One connection carries both directions, so both ends ask.
+    /// Returns a certificate's names if they are allowed. One connection carries both directions, so both ends run this check.
     fn check_names(&self, own: &CertificateDer<'_>) -> Result<Names, Error> {
         let names = Names::of(own).ok_or(Error::Refused("its certificate cannot be read"))?;
         if !self.common_names.is_empty() && !self.common_names.contains(&names.common) {
@@ -165,7 +165,8 @@ impl Names {
         Some(names)
     }
 
-    /// Whether an address is among the names, or a name resolves to it. A wildcard matches the address's reverse name.
+    /// Whether `address` is among the names, or a host name resolves to it. A wildcard name is matched by reverse DNS lookup.
+    /// A certificate without alternative names matches any address.
     async fn match_address(&self, address: IpAddr) -> bool {
         if self.addresses.contains(&address) || self.addresses.len() + self.hosts.len() == 0 {
             return true;

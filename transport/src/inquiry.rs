@@ -1,14 +1,14 @@
-//! One question to a peer and its answer, on a connection of their own. The transport answers only the
-//! questions of `discovery.rs` and `standby.rs` itself.
+//! Inquiries: one request to a peer and its response, on a connection of their own.
 //!
 //! ```text
-//! hello, kind 4 ─▶ ◀─ hello;   question ─▶ ◀─ answer, each as: u32 length | u32 crc32 | bytes
+//! hello, kind 4 ─▶ ◀─ hello;   request ─▶ ◀─ response, each as: u32 length | u32 crc32 | bytes
 //! ```
-//! Monitors use it, for which a node's identity among its peers is the only one that it has.
+//! The transport serves the requests of `discovery.rs` and `standby.rs` itself, and passes all others to the application.
+//! Monitoring uses inquiries, because a node's peer credentials are its only means to authenticate to another node.
 //!
-//! A new `multiraft etcd` member must ask its peers before it has a node id, so it calls itself node 2³² − 1 (`visit`). It may
-//! not know the peer's cluster id and node id either. The peer responds even to a hello that it rejects, so the member learns
-//! these ids from the response, and asks again.
+//! A new `multiraft etcd` member must query its peers before it has a node id, so it uses the id 2³² − 1 (`visit`). It may not
+//! know the peer's cluster id and node id either. The peer responds even to a hello that it rejects, so the member learns these
+//! ids from the response, and retries.
 
 #![deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)]
 
@@ -32,20 +32,20 @@ use crate::{discovery, standby, tunnel};
 
 const MAX_REQUEST_BYTES: u32 = 4 << 10;
 const MAX_RESPONSE_BYTES: u32 = 2 << 20;
-/// Inquiries that are served at a time, of all peers and of one.
+/// The maximum number of inquiries that are served concurrently, in total and for one peer.
 const MAX_OPEN: usize = 64;
 const MAX_OPEN_PER_PEER: usize = 8;
-/// How long one may take.
+/// The time limit for serving one inquiry.
 pub const INQUIRY_TIME: Duration = Duration::from_secs(70);
 
-/// A peer's question.
+/// A request from a peer.
 #[derive(Debug)]
 pub struct Inquiry {
-    /// The peer.
+    /// The peer that sent the request.
     pub from: NodeId,
-    /// What it asks.
+    /// The request's bytes.
     pub question: Vec<u8>,
-    /// Takes the answer. It is closed when the peer waits no longer.
+    /// The channel for the response. It is closed when the peer stops waiting.
     pub answer: oneshot::Sender<Vec<u8>>,
 }
 
@@ -68,7 +68,7 @@ impl Inquiries {
         receiver
     }
 
-    /// Returns the connection if the peer opens a tunnel with it.
+    /// Serves one inquiry. Returns the connection if the peer opens a tunnel on it instead.
     pub async fn serve(
         &self,
         common: &Common,
@@ -81,7 +81,7 @@ impl Inquiries {
             .ok_or(Error::Refused("too many inquiries"))?;
         let chain = stream.chain.clone();
         let serving = async {
-            // A path that loses a question loses the end of its connection too. Such inquiries must not keep their slots.
+            // A network that drops the request may drop the connection's close too. The timeout frees the slot in that case.
             let reading =
                 tokio::time::timeout(common.config.handshake_timeout, read_request(&mut stream));
             let Some(request) = reading.await.unwrap_or(Err(Error::Silent))? else {
@@ -145,9 +145,10 @@ pub(crate) async fn round_trip(
     Ok(started.elapsed())
 }
 
-/// Asks the node at an address before the caller has an id of its own. Returns that node's cluster id and its answer.
+/// Sends a request for a caller that has no node id yet. Returns the responding node's cluster id and its response.
 ///
-/// `guess` is the expected cluster and node. A node that refuses a hello still answers it, which corrects a wrong guess.
+/// `guess` holds the expected cluster id and node id. A node responds even to a hello that it refuses, so a wrong guess is
+/// corrected.
 pub async fn inquire_as_visitor(
     credentials: &Credentials,
     guess: (u64, NodeId),
@@ -163,7 +164,7 @@ pub async fn inquire_as_visitor(
     .await
 }
 
-/// The same for a caller that will listen on these ports.
+/// Like [`inquire_as_visitor`], for a caller that will listen on `ports`. The ports decide whether the dial may omit TLS.
 #[doc(hidden)]
 pub async fn visit(
     (credentials, ports): (&Credentials, &PeerPorts),
@@ -189,7 +190,7 @@ pub async fn visit(
     }
 }
 
-/// Asks whoever listens at an address, as the node of `config`, which needs no transport yet.
+/// Sends a request to whichever node listens at `address`. The caller identifies itself by `config`, and needs no transport.
 pub async fn inquire_at(
     config: Config,
     address: &PeerAddress,
@@ -213,7 +214,7 @@ async fn write(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {
     Ok(stream.writer.send(&message).await?)
 }
 
-/// `None`: the peer opens a tunnel.
+/// Reads a request. Returns `None` if the peer opens a tunnel instead.
 async fn read_request(stream: &mut Stream) -> Result<Option<Vec<u8>>, Error> {
     let header = read_header(stream).await?;
     if header == (tunnel::OPEN, 0) {

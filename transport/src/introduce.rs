@@ -1,11 +1,11 @@
-//! A node that nobody can dial says where it is.
+//! Introductions: a node sends its address to a peer that must dial it.
 //!
-//! Of a pair the lower id dials. If only the higher one knows where the other is, nobody does:
-//! 1. node 7 shall join the group of nodes 1 to 3, and is told their addresses; 2. they learn that of
-//!    node 7 with the change of the membership; 3. node 7's request for this change never arrives.
+//! In each pair of nodes, the lower id dials the connection for messages. That rule alone fails if only the higher id knows the
+//! other's address: 1. node 7 wants to join the group of nodes 1 to 3, and has their addresses; 2. they would learn its address
+//! from the membership change; 3. node 7's request for this change never arrives, because no node dials it.
 //!
-//! The same befalls a higher id that comes back on another address. So a node that has no connection
-//! for messages with a lower id dials it, says where it can itself be reached, and is dialled:
+//! A node with a higher id that restarts on a new address has the same problem. A node that has no connection for messages with
+//! a lower id therefore dials that peer, sends its own address, and waits to be dialled:
 //!
 //! ```text
 //! higher id                                lower id
@@ -14,14 +14,14 @@
 //!   u16 port | u16 host bytes
 //!   | host, UTF-8 | u32 crc32          ─▶  learns the address
 //!                                      ◀─  closes
-//!                                      ◀─  dials it: hello, kind 1
+//!                                      ◀─  dials the address: hello, kind 1
 //! ```
-//! The checksum is that of the bytes before it, from the port on. An empty host stands for the IP
-//! address that the introduction comes from. A peer that answers with minor version 0 is not sent the
-//! address: it would not understand it.
+//! The checksum covers the port, the length and the host. An empty host stands for the source IP address of the introduction.
+//! The address is not sent to a peer with minor version 0, which cannot decode it.
 //!
-//! Invariants: an introduction never ends a connection; an introduction that fails is nobody's
-//! failure, and is told to nobody: it comes again, ever less often, until the lower id has dialled.
+//! Invariants:
+//! - An introduction never ends a connection.
+//! - A failed introduction is not counted or reported as a failure. It is retried with backoff until the lower id has dialled.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -39,14 +39,16 @@ use crate::link::{Common, Link};
 const HEADER_BYTES: usize = 4;
 const CRC_BYTES: usize = 4;
 
-/// Introduces this node to a peer with a lower id whenever it has been without a connection for
-/// [`Config::introduce_after`], until it has one. Ends when there is no address to try any more.
+/// Introduces this node to a peer with a lower id whenever the link has been down for [`Config::introduce_after`], and repeats
+/// that until the link is up. Returns when the peer has no address left to try.
+///
+/// [`Config::introduce_after`]: crate::Config::introduce_after
 pub async fn introduce_forever(link: &Link) {
     let config = &link.common.config;
     loop {
         link.disconnected().await;
         let mut backoff = config.backoff();
-        // By itself the lower id dials again soon.
+        // The lower id usually dials again soon without an introduction.
         let mut is_connected =
             wait_for_connection(link, tokio::time::sleep(config.introduce_after)).await;
         while !is_connected {
@@ -72,7 +74,7 @@ async fn introduce_once(link: &Link, address: &PeerAddress) {
     }
 }
 
-/// Returns whether the link is connected.
+/// Waits until the link is connected or `pause` ends, and returns whether the link is connected.
 async fn wait_for_connection(link: &Link, pause: impl Future<Output = ()>) -> bool {
     tokio::select! {
         biased;
@@ -81,7 +83,7 @@ async fn wait_for_connection(link: &Link, pause: impl Future<Output = ()>) -> bo
     }
 }
 
-/// Returns when the peer has taken the address, or refused it: it closes in both cases.
+/// Sends this node's address, and waits until the peer closes the connection. The peer closes it even if it refuses the address.
 async fn introduce(common: &Common, peer: NodeId, address: &PeerAddress) -> Result<(), Error> {
     let mut stream = handshake::connect_to_introduce(common, peer, address).await?;
     stream.writer.send(&encode(&common.own)).await?;
@@ -91,7 +93,7 @@ async fn introduce(common: &Common, peer: NodeId, address: &PeerAddress) -> Resu
     }
 }
 
-/// What follows the hello of an introduction.
+/// Encodes an address as it follows the hello of an introduction.
 #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
 pub fn encode(address: &PeerAddress) -> Bytes {
     let host = address.host.as_bytes();

@@ -1,28 +1,30 @@
-//! Connections between nodes: one for each pair, for all groups, and others for snapshots.
+//! The network transport between nodes. One TCP connection for each pair of nodes carries the Raft messages of all groups.
 //!
 //! ```text
-//! Host ─ send(envelopes) ─▶ a bounded queue a peer ─▶ frames ─▶ one TCP connection ─▶ frames ─▶ observer
+//! Host ─ send(envelopes) ─▶ a bounded queue per peer ─▶ frames ─▶ one TCP connection ─▶ frames ─▶ observer
 //!
-//! frame:  | header 16 | meta: heartbeat lists, messages | blocks, as they lie in the log |
+//! frame:  | header 16 | meta: heartbeat lists, messages | blocks of entries, encoded as in the log |
 //!           lengths     checksummed with the header       each with its own checksum
 //! ```
-//! Of two nodes the one with the lower id dials, the other accepts; messages go both ways. A frame
-//! names no sender and no receiver: those are the ends of the connection, named once in the
-//! [`mod@handshake`], so a peer can speak for itself only. Who it is its certificate says, if the nodes have some
-//! ([`credentials`]). A higher id that is not dialled tells the lower where it is ([`mod@introduce`]).
+//! The node with the lower id dials, and messages flow in both directions. If the lower id does not dial, the higher id sends it
+//! its address ([`mod@introduce`]). The *observer* is the engine's callback for received messages and connection events.
 //!
-//! Files of snapshots travel on connections of their own, which the sender dials ([`snapshot`]), so
-//! that no heartbeat waits behind a chunk.
+//! A frame names no sender and no receiver. The [`mod@handshake`] identifies both ends once, so a peer can send messages only as
+//! itself. If the nodes have certificates, these prove the identities ([`credentials`]).
 //!
-//! Invariants: appends and forwarded proposals of one group to one peer keep their order, and so does all else, which
-//! overtakes them ([`queue`]); deferred appends and backlogs are overtaken by the data of other groups;
-//! what cannot be queued or sent is dropped and counted, never waited for; no
-//! frame is larger than its receiver takes; bytes from a peer are checked before they are believed, and
-//! lengths before anything is allocated.
+//! Snapshot files use separate connections, which the sender dials ([`snapshot`]), so that no heartbeat waits behind a chunk.
+//!
+//! Invariants:
+//! - The appends and forwarded proposals of one group to one peer keep their order. The data of other groups may overtake them
+//!   if they are large or deferred.
+//! - Control messages, such as heartbeats and votes, keep their order and overtake data ([`queue`]).
+//! - A message that cannot be queued or sent is dropped and counted. A sender never blocks.
+//! - No frame exceeds the receiver's limits.
+//! - Bytes from a peer are validated before use, and lengths are checked before memory is allocated.
 //!
 //! [`codec`] and [`snapshot`] use no socket and no TLS, because `tests/simulation/wire` compiles their files for the simulator.
 //!
-//! Read [`codec`], [`frame`], [`mod@handshake`], [`address`], [`queue`], [`link`],
+//! A good reading order is [`codec`], [`frame`], [`mod@handshake`], [`address`], [`queue`], [`link`],
 //! [`connection`], [`mod@introduce`], [`links`], [`tcp`]; then [`credentials`], [`certificates`], [`secret`], [`stream`],
 //! [`pending`], [`admission`]; then [`snapshot`], [`snapshot_net`].
 #![forbid(unsafe_code)]

@@ -1,16 +1,15 @@
-//! One peer: where it is reached, the connection that counts, and what waits for it, under one lock.
+//! A link holds the state for one peer under one lock: its addresses, its current connection, and its send queue.
 //!
 //! ```text
-//!            connect(address)                          a newer connect: the older one is closed
+//!            connect(address)                          another connect closes the older connection
 //!   down ─────────────────────▶ up, generation n ─────────────────────▶ up, generation n + 1
 //!    ▲                               │
-//!    └──── disconnect(generation n) ─┘     of an older generation: nothing happens
+//!    └──── disconnect(generation n) ─┘     a disconnect of an older generation is ignored
 //! ```
-//! All changes of a link are one step, and watchers are told within it: a connection that ends cannot
-//! close the queue of the one that took its place, and nobody is told of the two in the wrong order.
+//! Each transition is atomic, and the observer is notified under the same lock. An ending connection therefore cannot close the
+//! queue of its successor, and the observer sees the events of the two in order.
 //!
-//! A link is there as long as an address is known or a connection is up; who makes one ends it, see
-//! [`crate::links`].
+//! A link exists while an address is known or a connection is up. [`crate::links`] creates and removes links.
 
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,34 +41,34 @@ use crate::metrics::{Metrics, PeerLabel, label};
 use crate::queue::Queue;
 use crate::traffic::Traffic;
 
-/// A sender leaves a longer queue to the connection's task.
+/// A sending thread writes to the socket itself only if the queue holds at most this many bytes.
 const MAX_DIRECT_BYTES: usize = 64 << 10;
 
-/// Who is told, if anybody is.
+/// Holds the observer, which receives incoming messages and connection events.
 pub type ObserverSlot = Arc<Mutex<Option<Arc<dyn TransportObserver>>>>;
 
-/// What all parts of a transport use.
+/// The state that all parts of a transport share.
 pub struct Common {
-    /// The transport's limits.
+    /// The transport's configuration.
     pub config: Config,
-    /// What peers are shown, and what they have to show.
+    /// The credentials with which this node and its peers authenticate.
     pub credentials: Credentials,
-    /// Where peers reach this node; an empty host as in [`Config::advertise`].
+    /// The address that this node announces to its peers. The host may be empty, as in [`Config::advertise`].
     pub own: PeerAddress,
-    /// Its figures.
+    /// The transport's metrics.
     pub metrics: Metrics,
-    /// `None` before the start and after the end: nothing is delivered then.
+    /// The observer. It is `None` before the start and after the shutdown, when nothing is delivered.
     pub observer: ObserverSlot,
-    /// Which nodes may connect.
+    /// Decides which nodes may connect.
     pub admission: Admission,
-    /// Drawn at each start: it tells two processes apart that run on copies of one data directory.
+    /// A random id of this process. It distinguishes two processes that run on copies of one data directory.
     pub process: NonZeroU64,
-    /// See [`Config::receive_bytes`].
+    /// The memory budget for partly received frames; see [`Config::receive_bytes`].
     pub receiving: Arc<Budget>,
 }
 
 impl Common {
-    /// For a node that is reached at `own`, still without an observer.
+    /// Creates the shared state of a node with the address `own`. The observer is set later.
     pub fn new(config: Config, credentials: Credentials, own: PeerAddress) -> Self {
         Self {
             admission: Admission::new(&config.refused_nodes),
@@ -83,47 +82,47 @@ impl Common {
         }
     }
 
-    /// Who is told, if anybody is.
+    /// Returns the observer, if one is set.
     pub fn observer(&self) -> Option<Arc<dyn TransportObserver>> {
         self.observer.lock().clone()
     }
 }
 
-/// A peer node, connected or not.
+/// The state for one peer node, whether or not it is connected.
 pub struct Link {
-    /// Its id.
+    /// The peer's node id.
     pub node: NodeId,
-    /// What all links share.
+    /// The state that all links share.
     pub common: Arc<Common>,
-    /// For its figures.
+    /// The peer's label in metrics.
     pub label: PeerLabel,
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) heartbeats_per_frame: Histogram,
     pub(crate) received_frames: AtomicU64,
     state: Mutex<State>,
-    /// Wakes all who wait for a state.
+    /// Wakes all tasks that wait for a change of `state`.
     changed: Notify,
 }
 
 #[derive(Default)]
 struct State {
     addresses: Addresses,
-    /// Of the newest connection; rises with each.
+    /// The number of the newest connection. It rises with each connection.
     generation: u64,
-    /// `None`: none is up.
+    /// The current connection, if one is up.
     connection: Option<Connection>,
-    /// A task looks after the link.
+    /// Whether a task is dialling the peer or sending it introductions.
     has_dial_task: bool,
-    /// That the peer is down was told since the last connection.
+    /// Whether the observer has been notified that the peer is down, since the last connection came up.
     has_reported_down: bool,
-    /// That certificates or secrets do not fit was logged since the last connection.
+    /// Whether an error that needs an operator, such as a wrong certificate, has been logged since the last connection came up.
     has_warned: bool,
 }
 
-/// The connection that is up.
+/// The state of an established connection.
 struct Connection {
     address: PeerAddress,
-    /// What its hello says.
+    /// The peer's data from the handshake.
     peer: Peer,
     queue: Queue,
     deferral: Deferral,
@@ -144,7 +143,8 @@ impl Connection {
             .take(&mut self.queue, items, config.frame_bytes);
     }
 
-    /// The outlet, if the sender should write the next frame itself.
+    /// Locks the frame writer if the sending thread should write the next frame itself: a small frame is due, and the writer
+    /// is idle.
     fn try_lock_writer(&self) -> Option<OwnedMutexGuard<FrameWriter>> {
         if !self.deferral.is_due() || self.queue.bytes() > MAX_DIRECT_BYTES {
             return None;
@@ -162,26 +162,26 @@ impl State {
     }
 }
 
-/// Whether a task has to begin that looks for the peer.
+/// Whether the caller must start the *dial task*, which dials the peer or sends it introductions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "without the task nobody dials"]
 pub enum Seek {
-    /// It has to.
+    /// The caller must start the task.
     Begin,
-    /// One is at it already, or there is no address.
+    /// The task is already running, or there is no address to dial.
     Nothing,
 }
 
-/// What waits for a connection.
+/// The next step for a connection's writer.
 pub enum Next {
-    /// To be sent, in this order.
+    /// Send these messages, in this order.
     Items(Vec<Item>),
-    /// Nothing: to be awakened.
+    /// No message is due: wait for this notification.
     Wait(Arc<Notify>),
 }
 
 impl Link {
-    /// A peer of which nothing is known.
+    /// Creates a link without addresses and without a connection.
     pub fn new(node: NodeId, common: Arc<Common>) -> Self {
         Self {
             node,
@@ -195,18 +195,18 @@ impl Link {
         }
     }
 
-    /// The groups of this node name these addresses, and no others, from now on.
+    /// Replaces the addresses that the memberships of this node's groups name for the peer.
     pub fn name(&self, addresses: Vec<PeerAddress>) -> Seek {
         self.update_addresses(|state| state.addresses.name(addresses))
     }
 
-    /// No group of this node names the peer any more.
+    /// Removes the named addresses, because the peer has left all groups of this node.
     pub fn forget(&self) {
         self.state.lock().addresses.name(Vec::new());
     }
 
-    /// Somebody says that the peer is reached there; ignored while it is connected, for then the peer has
-    /// no reason to say so, and somebody else might.
+    /// Records the address from an introduction. It is ignored while the peer is connected: a connected peer has no reason to
+    /// introduce itself, so the sender may be an impostor.
     pub fn introduce(&self, address: PeerAddress) -> Seek {
         self.update_addresses(|state| {
             if state.connection.is_none() {
@@ -240,12 +240,12 @@ impl Link {
         self.state.lock().addresses.next().is_none()
     }
 
-    /// The peer's process, if it is connected and its version names it.
+    /// Returns the peer's process id, if it is connected and its version sends one.
     pub fn process(&self) -> Option<NonZeroU64> {
         self.state.lock().connection.as_ref()?.peer.process
     }
 
-    /// Where to dial next. `None`: nowhere, and the task that asks has to end.
+    /// Returns the address to dial next. If there is none, the calling dial task must end.
     pub fn next_address(&self) -> Option<PeerAddress> {
         let mut state = self.state.lock();
         let address = state.addresses.next().cloned();
@@ -253,7 +253,7 @@ impl Link {
         address
     }
 
-    /// Where a connection of another kind may find the peer: where it is connected now, then all others.
+    /// Returns the addresses for another kind of connection, such as a snapshot's. The current connection's address is first.
     pub fn addresses(&self) -> Vec<PeerAddress> {
         let state = self.state.lock();
         let current = state.connection.iter().map(|up| &up.address);
@@ -267,26 +267,26 @@ impl Link {
         all
     }
 
-    /// Whether nothing is known of the peer any more, and nobody looks after the link.
+    /// Whether the link can be removed: it has no address, no connection and no dial task.
     pub fn is_idle(&self) -> bool {
         let state = self.state.lock();
         !state.has_dial_task && state.connection.is_none() && state.addresses.next().is_none()
     }
 
-    /// Where the peer serves clients, if it is connected and has said so.
+    /// Returns the address at which the peer serves clients, if it is connected and has sent one.
     pub fn client_address(&self) -> Option<PeerAddress> {
         let state = self.state.lock();
         state.connection.as_ref()?.peer.client_address.clone()
     }
 
-    /// The frames received so far, if the peer is connected and its version has a pulse.
+    /// Returns the number of received frames, if the peer is connected and its version sends a frame at least every 200 ms.
     pub(crate) fn liveness_counter(&self) -> Option<u64> {
         let pings_frequently =
             self.state.lock().connection.as_ref()?.peer.minor >= FREQUENT_PINGS_SINCE_MINOR;
         pings_frequently.then(|| self.received_frames.load(Ordering::Relaxed))
     }
 
-    /// A connection for messages is up, and the peer has said this: returns its generation. An older one is closed.
+    /// Registers a new connection for messages, closes any older one, and returns the new generation.
     pub fn connect(&self, reached: Reached, peer: Peer) -> u64 {
         let mut state = self.state.lock();
         let address = match reached {
@@ -327,7 +327,7 @@ impl Link {
         generation
     }
 
-    /// The connection of this generation has ended; if it was the newest, there is none now.
+    /// Records that the connection of this generation has ended. An older generation is ignored.
     pub fn disconnect(&self, generation: u64, error: &Error) {
         let mut state = self.state.lock();
         if state.generation != generation {
@@ -338,18 +338,17 @@ impl Link {
         };
         self.update_gauges(&state);
         self.on_failure(&mut state, &ended.address, ConnectionState::Broken, error);
-        self.notify_down(&mut state); // whatever the error: no later one may come
+        self.notify_down(&mut state); // for any error, because no later failure may follow
         drop(state);
         self.changed.notify_waiters();
     }
 
-    /// An introduction of this node did not reach the peer there: nobody's failure, the next address is
-    /// tried next.
+    /// Records that an introduction to `address` has failed, and moves to the next address. No failure is counted or reported.
     pub fn on_not_introduced(&self, address: &PeerAddress) {
         self.state.lock().addresses.on_failure(address);
     }
 
-    /// No connection could be made to this address.
+    /// Records and reports that a dial of `address` has failed.
     pub fn on_unreachable(&self, address: &PeerAddress, error: &Error) {
         let mut state = self.state.lock();
         state.addresses.on_failure(address);
@@ -377,7 +376,7 @@ impl Link {
         }
     }
 
-    /// Tells the groups once: they have nothing new to learn from each failed call.
+    /// Notifies the observer that the peer is down. It does so once per outage, not for each failed dial.
     fn notify_down(&self, state: &mut State) {
         if !std::mem::replace(&mut state.has_reported_down, true)
             && let Some(observer) = self.common.observer()
@@ -386,7 +385,7 @@ impl Link {
         }
     }
 
-    /// Under the state's lock, so that the order is right.
+    /// Notifies the observer of a connection event. The caller holds the state's lock, so that events stay in order.
     fn notify_connection(&self, address: &PeerAddress, state: ConnectionState) {
         if let Some(observer) = self.common.observer() {
             observer.on_connection(self.node, address, ConnectionKind::Messages, state);
@@ -409,13 +408,16 @@ impl Link {
             .set(bytes.try_into().unwrap_or(i64::MAX));
     }
 
-    /// Queues messages; those beyond the limits, without a connection, or unknown to the peer's version are dropped: Raft
-    /// resends, and what waited through a long break would only be stale. Returns those whose senders have to know.
+    /// Queues messages for the peer, and returns the dropped ones that their senders must learn about.
+    ///
+    /// A message is dropped if its lane is full, if the peer's version cannot decode it, or if there is no connection. Raft
+    /// resends lost messages, and a message that waited through a long outage would be stale.
     pub fn push(&self, mut envelopes: Vec<Envelope>) -> Vec<Unsent> {
         self.push_deferring(envelopes.drain(..), None)
     }
 
-    /// With `may_defer`, the load is light, and the caller writes a small frame itself.
+    /// Like [`Self::push`]. The caller passes `may_defer` under a light load: the messages that it selects may be delayed, and
+    /// the calling thread writes a small frame itself.
     pub(crate) fn push_deferring(
         &self,
         mut envelopes: std::vec::Drain<'_, Envelope>,
@@ -484,17 +486,17 @@ impl Link {
         unsent
     }
 
-    /// About one frame of what waits for the connection of this generation.
+    /// Takes about one frame of queued messages for the connection of this generation.
     ///
     /// # Errors
-    /// There is a newer one, or none: it is to be ended.
+    /// That connection has been replaced or closed, and the caller must end it.
     pub fn next_items(&self, generation: u64) -> Result<Next, Error> {
         let mut items = Vec::new();
         let filled = self.take_items(generation, &mut items)?;
         Ok(filled.map_or(Next::Items(items), Next::Wait))
     }
 
-    /// The same into an empty buffer. Returns what to wait for if it stays empty.
+    /// Like [`Self::next_items`], but fills the empty buffer `items`. If no message is due, returns the notification to wait for.
     pub(crate) fn take_items(
         &self,
         generation: u64,
@@ -512,7 +514,7 @@ impl Link {
         Ok(None)
     }
 
-    /// Lets senders write to the connection of this generation.
+    /// Lets sending threads write directly to the connection of this generation.
     pub(crate) fn set_frame_writer(
         &self,
         generation: u64,
@@ -523,20 +525,20 @@ impl Link {
         }
     }
 
-    /// When deferred messages may be due.
+    /// Returns the next time at which deferred messages may be due.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.state.lock().connection.as_ref()?.deferral.deadline()
     }
 
-    /// The connection's task has sent nothing for a whole ping period.
+    /// Frees the queue's spare memory. The connection's task calls this when it has sent nothing for a whole ping period.
     pub fn on_idle(&self) {
         if let Some(up) = &mut self.state.lock().connection {
             up.queue.shrink_to_fit();
         }
     }
 
-    /// No frame can carry this message. A frame that its receiver refuses would end the connection of all
-    /// groups; and the message would be sent again on the next one.
+    /// Counts and logs a message that is dropped because it is too large for any frame. Sending it would make the receiver close
+    /// the connection of all groups, and the same message would then be sent on the next connection.
     pub fn on_oversized(&self, item: &Item) {
         let oversized = &self.common.metrics.oversized;
         oversized.get_or_create(&self.label).inc();
@@ -544,7 +546,7 @@ impl Link {
         tracing::error!(%node, %group, bytes, "a message is too large for any frame: dropped");
     }
 
-    /// Waits until the connection of this generation is not the newest any more.
+    /// Waits until the connection of this generation is replaced, or the link is closed.
     pub async fn replaced(&self, generation: u64) {
         self.wait_until(|state| state.generation != generation)
             .await;
@@ -564,7 +566,7 @@ impl Link {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
-            changed.as_mut().enable(); // what changes after the look below is not missed
+            changed.as_mut().enable(); // so that a change after the check below is not missed
             if holds(&self.state.lock()) {
                 return;
             }
@@ -572,7 +574,7 @@ impl Link {
         }
     }
 
-    /// The end: the connection counts no more, and nobody is told.
+    /// Closes the connection at shutdown, without notifying the observer.
     pub fn close(&self) {
         let mut state = self.state.lock();
         state.generation += 1;
@@ -583,13 +585,13 @@ impl Link {
     }
 }
 
-/// How a peer came to be connected, and where it is reached.
+/// The address of a newly connected peer, and how this node learned it.
 pub enum Reached {
-    /// It answered there.
+    /// This node dialled the address, and the peer responded.
     Dialled(PeerAddress),
-    /// It is reached there by its own word, or by the address book.
+    /// The peer announced the address, or the address book has it.
     Told(PeerAddress),
-    /// It dialled from there, and its version does not say where it is reached.
+    /// The source address of the peer's connection. The peer's version does not announce the address that it listens on.
     Unknown(PeerAddress),
 }
 

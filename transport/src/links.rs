@@ -1,9 +1,11 @@
-//! All peers of a node, and the tasks that look for them.
+//! The links to all peers of a node, and the tasks that connect them.
 //!
-//! A peer with a higher id is dialled, one with a lower id is told where this node is and dials
-//! ([`mod@crate::introduce`]). Both go on as long as there is an address to try: one that a group names, or
-//! that was introduced and has not failed yet. A peer that no group names any more is not looked for; a
-//! connection with it stays until it ends, for it may still have to learn that it was removed.
+//! This node dials each peer with a higher id. It sends its address to each peer with a lower id, which then dials back
+//! ([`mod@crate::introduce`]). Either task runs while there is an address to try: one that a group's membership names, or one
+//! from an introduction that has not failed yet.
+//!
+//! A peer that has left all groups is not dialled again. An existing connection stays until it ends, because the peer may still
+//! have to learn that it was removed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -26,23 +28,23 @@ use crate::stream::Stream;
 use crate::traffic::Traffic;
 use crate::{connection, discovery};
 
-/// See the module's documentation.
+/// The links to all known peers, and the transport's background tasks.
 pub struct Links {
     common: Arc<Common>,
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) heartbeats_per_frame: Histogram,
-    /// Held while a link gets an address or a connection, so that it is not removed meanwhile.
+    /// The lock is held while a link gets an address or a connection, so that the link is not removed meanwhile.
     known: Mutex<BTreeMap<NodeId, Arc<Link>>>,
     runtime: Handle,
-    /// No peer is looked for before this is set: 1. a restarting node names its peers while it loads its groups; 2. a
+    /// Dial tasks wait until this is set. Otherwise: 1. a restarting node registers its peers while it loads its groups; 2. a
     /// connection comes up before there is an observer; 3. the node counts that peer as down while the connection lasts.
     started: SetOnce<()>,
-    /// `None` after the end: nothing is begun then.
+    /// The background tasks. This is `None` after the shutdown, when no task is started.
     tasks: Mutex<Option<JoinSet<()>>>,
 }
 
 impl Links {
-    /// Without peers.
+    /// Creates an empty set of links.
     pub fn new(common: Arc<Common>, runtime: Handle) -> Arc<Self> {
         Arc::new(Self {
             common,
@@ -55,12 +57,12 @@ impl Links {
         })
     }
 
-    /// Lets the tasks look for their peers. The transport has an observer now.
+    /// Lets the dial tasks begin. The caller must have set the observer.
     pub fn start(&self) {
         self.started.set(()).ok(); // a second observer changes nothing
     }
 
-    /// Runs a task until the end of the transport.
+    /// Spawns a task that is aborted at the transport's shutdown.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(tasks) = &mut *self.tasks.lock() {
             while tasks.try_join_next().is_some() {}
@@ -68,7 +70,7 @@ impl Links {
         }
     }
 
-    /// The link to a peer, if anything is known of it.
+    /// Returns the link to a peer, if there is one.
     pub fn get(&self, node: NodeId) -> Option<Arc<Link>> {
         self.known.lock().get(&node).cloned()
     }
@@ -96,14 +98,14 @@ impl Links {
         unsent
     }
 
-    /// The groups of this node name a peer at these addresses.
+    /// Sets the addresses that this node's groups name for a peer, and starts its dial task if necessary.
     pub fn name(self: &Arc<Self>, node: NodeId, addresses: Vec<PeerAddress>) {
         if node != self.common.config.node {
             self.change(self.known.lock(), node, |link| link.name(addresses));
         }
     }
 
-    /// No group of this node names a peer any more.
+    /// Removes the named addresses of a peer that has left all groups of this node.
     pub fn forget(&self, node: NodeId) {
         if let Some(link) = self.known.lock().get(&node) {
             link.forget();
@@ -111,10 +113,10 @@ impl Links {
         self.remove_idle(node);
     }
 
-    /// Somebody says where a peer is.
+    /// Records the address from a peer's introduction.
     ///
     /// # Errors
-    /// Too many are known only so.
+    /// Too many peers are known only from introductions.
     pub fn introduce(self: &Arc<Self>, node: NodeId, address: PeerAddress) -> Result<(), Error> {
         tracing::debug!(%node, %address, "introduced");
         let links = self.known.lock();
@@ -150,7 +152,7 @@ impl Links {
         Arc::clone(links.entry(node).or_insert_with(new))
     }
 
-    /// Looks for a peer as long as there is an address to try.
+    /// Dials a peer or sends it introductions, while there is an address to try.
     async fn run_dial_task(self: Arc<Self>, link: Arc<Link>) {
         self.started.wait().await;
         if link.node > self.common.config.node {
@@ -166,7 +168,7 @@ impl Links {
         discovery::find_peers(Arc::clone(&self.common), seeds).await;
     }
 
-    /// Where each connected peer serves clients, if it has said so.
+    /// Returns the client address of each connected peer that has sent one.
     pub fn client_addresses(&self) -> BTreeMap<NodeId, PeerAddress> {
         let links = self.known.lock();
         let advertised = links
@@ -185,7 +187,7 @@ impl Links {
         liveness_counters.collect()
     }
 
-    /// The peers that groups name, each with its first address.
+    /// Returns the peers that this node's groups name, each with its first address.
     pub fn named(&self) -> BTreeMap<NodeId, PeerAddress> {
         let links = self.known.lock();
         let named = links.iter().filter(|(_, link)| link.is_named());
@@ -194,10 +196,10 @@ impl Links {
             .collect()
     }
 
-    /// Serves a connection for messages that a peer has dialled, to its end.
+    /// Serves an incoming connection for messages until it ends.
     ///
     /// # Errors
-    /// Too many peers are connected that no group names.
+    /// Too many connected peers belong to no group of this node.
     pub async fn serve(
         &self,
         node: NodeId,
@@ -221,7 +223,7 @@ impl Links {
         Ok(())
     }
 
-    /// Whoever can make peers up must not fill memory: of one that is gone nothing stays, no figure either.
+    /// Removes an idle link and its metrics, so that an attacker cannot fill the memory by inventing node ids.
     fn remove_idle(&self, node: NodeId) {
         let mut links = self.known.lock();
         if links.get(&node).is_some_and(|link| link.is_idle()) {
@@ -240,7 +242,7 @@ impl Links {
     }
 }
 
-/// Keeps a connection to a peer with a higher id; pauses longer after each failure in a row.
+/// Keeps a connection to a peer with a higher id, and reconnects with exponential backoff.
 async fn dial_forever(link: &Link) {
     let common = &link.common;
     let mut backoff = common.config.backoff();

@@ -1,4 +1,4 @@
-//! What the transport counts, by peer.
+//! The transport's Prometheus metrics, most of them labelled by peer.
 
 use multiraft_engine::types::NodeId;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -7,19 +7,19 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// The peer that a figure belongs to.
+/// The label that identifies a peer in metrics.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct PeerLabel {
-    /// Its node id.
+    /// The peer's node id.
     pub peer: u32,
 }
 
-/// Figures of one transport.
+/// The metrics of one transport.
 #[derive(Debug, Default, Clone)]
 pub struct Metrics {
     /// 1 while connected.
     pub connected: Family<PeerLabel, Gauge>,
-    /// Bytes of messages that wait.
+    /// Bytes of queued messages.
     pub queue_bytes: Family<PeerLabel, Gauge>,
     /// Messages dropped at a full queue or without a connection.
     pub dropped: Family<PeerLabel, Counter>,
@@ -33,32 +33,32 @@ pub struct Metrics {
     pub bytes_received: Family<PeerLabel, Counter>,
     /// Connections that failed or broke.
     pub failures: Family<PeerLabel, Counter>,
-    /// Handshakes refused, of anybody.
+    /// Refused incoming handshakes, from any source.
     pub refused: Counter,
-    /// Those of them that came from a second process of a connected node.
+    /// Handshakes that were refused because they came from a second process of a connected node.
     pub duplicates: Counter,
-    /// Of snapshots.
+    /// The metrics of snapshot transfers.
     pub snapshots: SnapshotMetrics,
 }
 
-/// Figures of the snapshots between nodes.
+/// The metrics of snapshot transfers between nodes.
 #[derive(Debug, Default, Clone)]
 pub struct SnapshotMetrics {
-    /// Bytes of files sent, those sent again included.
+    /// Bytes of files sent, including retransmissions.
     pub bytes_sent: Family<PeerLabel, Counter>,
     /// Bytes of files received.
     pub bytes_received: Family<PeerLabel, Counter>,
-    /// Transfers that wait or are under way.
+    /// Transfers that are queued or in progress.
     pub sends_open: Family<PeerLabel, Gauge>,
     /// Transfers that the peer has confirmed.
     pub sends_completed: Family<PeerLabel, Counter>,
-    /// Transfers that were given up.
+    /// Transfers that were aborted.
     pub sends_aborted: Family<PeerLabel, Counter>,
-    /// Transfers for which there was no place, here or at the peer.
+    /// Transfers that were postponed, because this node or the peer had no free slot.
     pub sends_postponed: Family<PeerLabel, Counter>,
-    /// Chunks that left once more, because they were lost with their connection.
+    /// Chunks that were sent again, because they were lost with their connection.
     pub chunks_resent: Family<PeerLabel, Counter>,
-    /// Snapshots that arrived, whole and durable.
+    /// Snapshots that were received completely and made durable.
     pub received: Family<PeerLabel, Counter>,
 }
 
@@ -83,7 +83,7 @@ impl SnapshotMetrics {
 }
 
 impl Metrics {
-    /// Drops the figures of a peer's messages: whoever can make peers up must not fill memory.
+    /// Removes a peer's message metrics, so that an attacker cannot fill the memory by inventing node ids.
     pub(crate) fn forget(&self, node: NodeId) {
         let label = label(node);
         for gauges in [&self.connected, &self.queue_bytes] {
@@ -102,7 +102,7 @@ impl Metrics {
         }
     }
 
-    /// Names the figures in a registry.
+    /// Registers all metrics, with the prefix `transport`.
     pub fn register(&self, registry: &mut Registry) {
         let registry = registry.sub_registry_with_prefix("transport");
         registry.register("connected", "1 while connected", self.connected.clone());
@@ -136,7 +136,7 @@ impl Metrics {
     }
 }
 
-/// The label of a node.
+/// Returns the metrics label of a node.
 pub fn label(node: NodeId) -> PeerLabel {
     PeerLabel { peer: node.get() }
 }

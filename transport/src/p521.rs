@@ -17,7 +17,7 @@ use tokio_rustls::rustls::sign::{Signer, SigningKey, public_key_to_spki};
 use tokio_rustls::rustls::{Error as TlsError, SignatureAlgorithm, SignatureScheme};
 
 const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
-/// The first one is that of [`SCHEME`]. An authority may sign with any of them.
+/// The P-521 verification algorithms. The first belongs to [`SCHEME`], but a CA may sign with any of them.
 static ALGORITHMS: [&dyn SignatureVerificationAlgorithm; 3] =
     [&WithHash::Sha512, &WithHash::Sha384, &WithHash::Sha256];
 
@@ -86,7 +86,7 @@ impl SignatureVerificationAlgorithm for WithHash {
     }
 }
 
-/// Loads the keys of another provider, and those of P-521.
+/// A key provider that tries the wrapped provider first, and then loads P-521 keys itself.
 #[derive(Debug)]
 struct Keys(&'static dyn KeyProvider);
 

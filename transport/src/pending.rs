@@ -1,12 +1,12 @@
-//! Connections that have not said yet who they are: addresses share the places.
+//! Limits the incoming connections that are still in their handshake. Each one holds a slot, of the type [`Place`].
 //!
-//! Nobody waits for a place. Where one connection too many comes, the address that has most gives its oldest up. Else: 1. a
-//! stranger opens thousands of connections and says nothing; 2. they hold all places until their time is out; 3. a peer that
-//! comes back waits behind them, and the groups without it.
+//! A new connection never waits for a slot. If all slots are taken, the source address with the most connections loses its
+//! oldest one. Otherwise: 1. an attacker opens thousands of connections and sends nothing; 2. they hold all slots until they
+//! time out; 3. a restarted peer waits behind them, and its groups lack a member.
 //!
-//! A peer says hello within a few round trips. So it loses its place only to a stranger of its own address, who opens as many
-//! connections in that time as there are places, or to one with as many addresses. Against the latter, the address of a known
-//! peer keeps a few places that strangers cannot take.
+//! A real peer completes its handshake within a few round trips. To evict it, an attacker must open as many connections in that
+//! time as there are slots, either from the peer's own address or from that many different addresses. Against the second
+//! attack, the address of a known peer has a few protected slots.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -16,10 +16,10 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-/// Places that the address of a known peer keeps: its messages, an introduction and its snapshots need fewer.
+/// The protected slots of a known peer's address. Its messages, an introduction and its snapshots together need fewer.
 const PROTECTED_SLOTS: usize = 8;
 
-/// Who has a place.
+/// The table of pending handshakes.
 pub struct Pending {
     capacity: usize,
     state: Mutex<State>,
@@ -27,16 +27,16 @@ pub struct Pending {
 
 #[derive(Default)]
 struct State {
-    /// Of the next one: the oldest has the lowest number.
+    /// The sequence number of the next connection. The oldest connection has the lowest number.
     next: u64,
     count: usize,
-    /// By address, the oldest first.
+    /// The pending connections of each source address, oldest first. Dropping a sender evicts its connection.
     waiting: BTreeMap<IpAddr, VecDeque<(u64, oneshot::Sender<()>)>>,
-    /// Those of these addresses that belong to known peers.
+    /// The addresses in `waiting` that belong to known peers.
     known: BTreeSet<IpAddr>,
 }
 
-/// The place of one connection, given back when it is dropped.
+/// The slot of one pending connection. Dropping it frees the slot.
 pub struct Place {
     pending: Arc<Pending>,
     address: IpAddr,
@@ -45,7 +45,7 @@ pub struct Place {
 }
 
 impl Pending {
-    /// With so many places.
+    /// Creates a table with `capacity` slots.
     pub fn new(capacity: usize) -> Arc<Self> {
         Arc::new(Self {
             capacity,
@@ -53,12 +53,13 @@ impl Pending {
         })
     }
 
-    /// A place for a connection from there, at once; another may lose its own.
+    /// Returns a slot for a connection from this address. If the table is full, this evicts a connection.
     pub fn admit(self: &Arc<Self>, from: IpAddr) -> Place {
         self.enter(self.state.lock(), holder(from))
     }
 
-    /// The same for an address at which a peer has authenticated before. It shares nothing with its network, where strangers may be.
+    /// Like [`Self::admit`], for an address from which a peer has authenticated before. The address is counted separately from
+    /// its IPv6 network, which an attacker may share.
     pub fn admit_known(self: &Arc<Self>, from: IpAddr) -> Place {
         let mut state = self.state.lock();
         state.known.insert(from.to_canonical());
@@ -89,7 +90,7 @@ impl Pending {
 }
 
 impl State {
-    /// The oldest connection of the address with most of them loses its place; protected addresses come last.
+    /// Evicts the oldest connection of the address that has the most. Protected addresses are chosen last.
     fn evict(&mut self) {
         let waiting = self.waiting.iter();
         let oldest = waiting.filter_map(|(&address, waiting)| {
@@ -118,9 +119,9 @@ impl State {
 }
 
 impl Place {
-    /// Waits until the place is another's.
+    /// Waits until the connection is evicted from its slot.
     pub async fn lost(&mut self) {
-        drop((&mut self.evicted).await); // an error: its sender is gone, and that is the word
+        drop((&mut self.evicted).await); // eviction drops the sender, so the error is the signal
     }
 }
 
@@ -130,7 +131,7 @@ impl Drop for Place {
     }
 }
 
-/// Whoever has one address of IPv6 has all of its network.
+/// Returns the address under which a connection is counted. For IPv6 it is the /64 network, which usually has a single owner.
 pub fn holder(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
@@ -164,7 +165,7 @@ mod tests {
             .iter_mut()
             .filter_map(|place| (!is_lost(place)).then_some(place.number));
         assert_eq!(kept.collect::<Vec<_>>(), [102, 103], "the newest");
-        // One that is given back is there for the next.
+        // A freed slot is available to the next connection.
         drop(stranger.pop());
         let mut next = pending.admit(from("10.0.0.9"));
         assert!(!is_lost(&mut peer) && !is_lost(&mut next));

@@ -1,4 +1,4 @@
-//! The peer URLs of a node that stands in for an etcd member: several listeners, each with or without TLS.
+//! The peer URLs of a node that replaces an etcd member. Such a node may have several listeners, each with or without TLS.
 //!
 //! A membership stores no scheme. A node therefore dials with the scheme of its own listeners first, and then with the other.
 //! It dials without TLS only where it also listens without TLS, so an attacker gains nothing by making TLS fail.
@@ -14,17 +14,17 @@ use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::socket::{is_local, unix_path};
 
-/// The most peers whose scheme is remembered.
+/// The maximum number of peers whose scheme is remembered.
 const MAX_PEERS: usize = 256;
 
-/// See the module's documentation. The default stands for the one listener of a [`Config`](crate::Config).
+/// The listeners for a node's peer URLs. The default has none, and the node then listens as its [`Config`](crate::Config) says.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerPorts {
-    /// Each address, and whether it has TLS. Only the first one must be available.
+    /// Each listening address, and whether it uses TLS. Only a failure to bind the first one is fatal.
     pub listeners: Vec<(PeerAddress, bool)>,
-    /// Each list has addresses of one peer.
+    /// Each inner list holds alternative addresses of one peer.
     pub aliases: Vec<Vec<PeerAddress>>,
-    /// No peer is admitted before [`end_isolation`](crate::TcpTransport::end_isolation).
+    /// If this is set, no peer is admitted before [`end_isolation`](crate::TcpTransport::end_isolation).
     pub starts_isolated: bool,
 }
 
@@ -71,7 +71,7 @@ impl Dialler {
         credentials: &Credentials,
         connect: impl Fn(Credentials) -> F,
     ) -> Result<T, Error> {
-        // Any peer can name an address, and must not reach the sockets of other programs with it.
+        // Any peer can announce an address, and must not use that to reach the Unix sockets of other programs.
         let is_unix = |address: &PeerAddress| unix_path(&address.host).is_some();
         if is_unix(address) && !self.ports.listeners.iter().any(|(own, _)| is_unix(own)) {
             return Err(Error::Config(

@@ -1,22 +1,23 @@
-//! What waits for one peer, in two lanes, so that no heartbeat waits behind data.
+//! The send queue for one peer. It has two *lanes* (priorities), so that no heartbeat waits behind data.
 //!
 //! ```text
-//! control  heartbeats, votes, acknowledgements, reads, membership: small   leaves first
-//! data     appends, snapshots for witnesses, forwarded proposals           fills the rest of a frame
+//! control  heartbeats, votes, acknowledgements, reads, membership   small, and sent first
+//! data     appends, snapshots for witnesses, forwarded proposals    fills the rest of a frame
 //! ```
-//! The control lane keeps its order, and overtakes the other. A writer takes about one frame at
-//! a time, so that a slow link delays a heartbeat by one frame. Else: 1. eight groups catch up, and
-//! 64 MiB of appends wait; 2. a link of 100 Mbit/s needs 5 s for them; 3. the heartbeats behind them come
-//! too late, and every group that this node leads elects another leader.
+//! The control lane keeps its order, and overtakes the data lane. The writer takes about one frame at a time, so a slow link
+//! delays a heartbeat by at most one frame. Otherwise: 1. eight groups catch up, and 64 MiB of appends are queued; 2. a link of
+//! 100 Mbit/s needs 5 s for them; 3. the heartbeats behind them arrive too late, and every group that this node leads elects
+//! another leader.
 //!
-//! A full control lane still takes one wake-up call of each group, because no sender repeats it. Otherwise: 1. a leader quiesces
-//! its followers; 2. it steps down while a lane is full; 3. that follower stays quiesced under a leader that no longer leads.
+//! A full control lane still accepts one *wake-up call* of each group. That message ends a replica's quiescence, and is sent only
+//! once. Otherwise: 1. a leader quiesces its followers; 2. it steps down while the lane to one of them is full; 3. that follower
+//! stays quiesced, although the group has no leader.
 //!
-//! The core takes any order, as it takes any loss. The appends of a group keep theirs all the same: one
-//! that overtakes another is rejected, and the leader sends both again.
+//! Raft tolerates reordered messages as it tolerates lost ones. The appends of a group still keep their order, because a follower
+//! rejects an append that overtakes another, and the leader then resends both.
 //!
-//! A group with a large message forms a **backlog** of its own. Backlogs take turns behind the data of all other groups, so a small
-//! append waits for one large message at most.
+//! A group with a large message gets a separate queue, its *backlog*. Backlogs are served round robin after the data of all other
+//! groups, so a small append waits for at most one large message.
 
 mod lane;
 
@@ -29,43 +30,44 @@ pub use self::lane::Lane;
 use crate::codec::{Item, weight};
 use crate::config::Config;
 
-/// A message of this weight begins a backlog.
+/// A message of at least this size starts a backlog for its group.
 const LARGE_BYTES: usize = 64 << 10;
-/// A frame takes no further message from the backlogs once it has so much of them.
+/// A frame takes no further message from the backlogs once it holds this many bytes from them.
 const BACKLOG_FRAME_BYTES: usize = 256 << 10;
 
-/// The messages that wait for one peer.
+/// The queued messages for one peer.
 #[derive(Debug, Default)]
 pub struct Queue {
     control: Fifo,
     data: Fifo,
     backlogs: Backlogs,
-    /// The groups with a wake-up call beyond the control lane's limit. Only such calls have entered the lane since.
+    /// The groups whose wake-up call was accepted beyond the control lane's limit. The set is cleared when a message fits again.
     wake_up_groups: BTreeSet<GroupId>,
 }
 
-/// A lane has no room for a message.
+/// The message's lane is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too many bytes wait for the peer")]
 pub struct LaneFull;
 
-/// One lane.
+/// A first-in, first-out queue of messages, with their total size.
 #[derive(Debug, Default)]
 struct Fifo {
     items: VecDeque<Item>,
     bytes: usize,
-    /// How many items have left.
+    /// The number of items that have been popped so far.
     taken: u64,
 }
 
-/// The data of groups from their first large message on.
+/// The backlog of each group that has one: its first large message and all its later data messages.
 #[derive(Debug, Default)]
 struct Backlogs {
     by_group: BTreeMap<GroupId, Fifo>,
-    /// A backlog begins when so many small messages have left, because they include the earlier ones of its group.
+    /// The round-robin order of the groups. A backlog may start only when the data lane's `taken` has reached the stored
+    /// number, because the group's earlier small messages must be sent first.
     turns: VecDeque<(GroupId, u64)>,
     bytes: usize,
-    /// The last frame has left without them.
+    /// Whether the last frame skipped the backlogs in favour of small appends.
     skipped_last_frame: bool,
 }
 
@@ -111,10 +113,10 @@ impl Fifo {
 }
 
 impl Queue {
-    /// Puts a message at the end of its lane.
+    /// Appends a message to its lane.
     ///
     /// # Errors
-    /// The message is dropped: Raft resends it.
+    /// The lane is full, and the message is dropped. Raft resends it.
     pub fn push(&mut self, item: Item, config: &Config) -> Result<(), LaneFull> {
         let bytes = weight(&item.message);
         match Lane::of(&item.message) {
@@ -135,7 +137,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Appends a data message that is admitted.
+    /// Appends a data message without checking the lane's limit.
     pub(crate) fn push_data(&mut self, item: Item) {
         let bytes = weight(&item.message);
         if bytes >= LARGE_BYTES || self.backlogs.by_group.contains_key(&item.group) {
@@ -146,8 +148,8 @@ impl Queue {
         }
     }
 
-    /// Takes about one frame: control messages up to its size, then data as far as there is room. The
-    /// first data message is always among them: however many control messages come, data moves.
+    /// Takes about one frame of messages: control messages up to `frame_bytes`, and then as much data as fits. At least one data
+    /// message is included if any is queued, so control messages cannot starve data.
     pub fn take(&mut self, frame_bytes: usize) -> Vec<Item> {
         let mut taken = Vec::new();
         self.take_into(&mut taken, frame_bytes);
@@ -169,7 +171,8 @@ impl Queue {
             let next = self.data.items.front();
             fits = next.is_some_and(|next| total + weight(&next.message) <= frame_bytes);
         }
-        // A frame is delivered only when it is whole, so the backlogs leave each second one to small appends.
+        // A frame is delivered only when it has arrived completely. While small appends flow, every second frame therefore skips
+        // the backlogs.
         let backlogs = &mut self.backlogs;
         backlogs.skipped_last_frame =
             backlogs.bytes > 0 && self.data.taken > before && !backlogs.skipped_last_frame;
@@ -183,13 +186,13 @@ impl Queue {
         }
     }
 
-    /// Gives back the room that a burst has taken.
+    /// Frees the memory that a burst has left unused.
     pub fn shrink_to_fit(&mut self) {
         self.control.items.shrink_to_fit();
         self.data.items.shrink_to_fit();
     }
 
-    /// Bytes that wait, about.
+    /// Returns the approximate size of all queued messages in bytes.
     pub fn bytes(&self) -> usize {
         self.control.bytes + self.data.bytes + self.backlogs.bytes
     }

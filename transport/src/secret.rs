@@ -1,17 +1,17 @@
-//! The secret of a cluster: both ends prove that they know it, and neither says it.
+//! Authentication with the cluster's shared secret. Both ends prove that they know the secret, and neither sends it.
 //!
 //! ```text
 //! dialler                                   acceptor
 //!   hello                                ─▶
 //!                                        ◀─   hello | 32 random bytes
-//!   32 random bytes | proof of 32 bytes  ─▶   checked, before anything else is said or believed
-//!   checked                              ◀─   proof of 32 bytes
+//!   32 random bytes | proof of 32 bytes  ─▶   verifies the proof before it sends or accepts anything else
+//!   verifies the proof                   ◀─   proof of 32 bytes
 //! ```
-//! A proof is HMAC-SHA-256, with the secret as its key, of: which end proves, both hellos, both ends' random bytes. So a
-//! proof is worth nothing on another connection, at the other end or for another node. The dialler proves first: a stranger
-//! who dials gets nothing by which he could try secrets at home.
+//! A proof is an HMAC-SHA-256, keyed with the secret, of the prover's role, both hellos and both ends' random bytes. It therefore
+//! cannot be replayed on another connection, in the other direction or for another node. The dialler sends its proof first, so an
+//! attacker that dials obtains nothing for an offline guessing attack.
 //!
-//! What follows is neither hidden nor signed. Against those who are on the way there are certificates.
+//! Later traffic is neither encrypted nor authenticated. Only certificates protect against an attacker on the network path.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,13 +24,13 @@ use crate::error::Error;
 use crate::handshake::HELLO_BYTES;
 use crate::stream::Stream;
 
-/// Shorter ones could be found by trying.
+/// The minimum length of a secret. A shorter one could be found by brute force.
 const MIN_BYTES: usize = 16;
-/// What each end draws anew for each connection.
+/// The length of the nonce that each end generates for each connection.
 pub const RANDOM_BYTES: usize = 32;
 const PROOF_BYTES: usize = 32;
 
-/// What all nodes of a cluster know, and nobody else.
+/// The secret that all nodes of a cluster share.
 #[derive(Clone)]
 pub struct Secret(Arc<[u8]>);
 
@@ -41,8 +41,10 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
+    /// Creates a secret from its bytes.
+    ///
     /// # Errors
-    /// It is too short.
+    /// The secret is shorter than 16 bytes.
     pub fn new(secret: &[u8]) -> Result<Self, Error> {
         if secret.len() < MIN_BYTES {
             return Err(Error::Config(
@@ -75,13 +77,13 @@ enum Prover {
     Acceptor,
 }
 
-/// What both ends have said, the dialler first.
+/// The handshake bytes that a proof covers. In each pair, the dialler's bytes are first.
 struct Transcript {
     hellos: [[u8; HELLO_BYTES]; 2],
     random: [[u8; RANDOM_BYTES]; 2],
 }
 
-/// After both hellos, the dialler's first: proves that this node knows the secret, and asks the acceptor for the same.
+/// Sends the dialler's proof, and verifies the acceptor's. `hellos` holds both hellos, the dialler's first.
 pub async fn prove_as_dialler(
     stream: &mut Stream,
     secret: &Secret,
@@ -99,7 +101,7 @@ pub async fn prove_as_dialler(
     check(&secret.proof(Prover::Acceptor, &transcript), &theirs)
 }
 
-/// The other end of [`prove_as_dialler`]. `ours` has followed this node's hello.
+/// Verifies the dialler's proof, and sends the acceptor's. `ours` is the nonce that this node sent after its hello.
 pub async fn prove_as_acceptor(
     stream: &mut Stream,
     secret: &Secret,
@@ -122,7 +124,7 @@ async fn read<const BYTES: usize>(stream: &mut Stream) -> Result<[u8; BYTES], Er
     Ok(bytes)
 }
 
-/// Takes as long for a nearly right proof as for any other.
+/// Compares a proof with the expected one in constant time.
 fn check(expected: &Hmac<Sha256>, proof: &[u8; PROOF_BYTES]) -> Result<(), Error> {
     let verified = expected.clone().verify_slice(proof);
     verified.map_err(|_| Error::Secret("the peer has another one: give all nodes the same"))

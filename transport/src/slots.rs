@@ -1,4 +1,4 @@
-//! Bounds one kind of connections, of all peers together, and of each one.
+//! Limits the number of concurrent connections of one kind, in total and for each peer.
 
 use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;
@@ -10,7 +10,7 @@ pub struct Slots {
     taken: Mutex<Vec<NodeId>>,
 }
 
-/// Given back when it is dropped.
+/// The permit for one connection. Dropping it frees the slot.
 pub struct Slot<'a>(&'a Slots, NodeId);
 
 impl Slots {

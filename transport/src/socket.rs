@@ -1,7 +1,7 @@
 //! Listening and connecting on TCP addresses and Unix sockets.
 //!
-//! A Unix socket's address has the host `unix:PATH`. Its connections have the type of TCP's, because reads and writes are the
-//! same system calls. Their remote end counts as the loopback address.
+//! The address of a Unix socket has the host `unix:PATH`. Its connections are wrapped in `TcpStream`, which works because reads
+//! and writes use the same system calls. Their remote end counts as the loopback address.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,11 +14,11 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 
 const UNIX_PREFIX: &str = "unix:";
-/// Both ends of a Unix socket.
+/// The placeholder address for both ends of a Unix socket.
 const UNIX_END: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 const BACKLOG: u32 = 1024;
 
-/// The address in a `unix` or `unixs` URL, and whether it has TLS. All text after the scheme is the path.
+/// Returns the address in a `unix` or `unixs` URL, and whether it uses TLS. All text after the scheme is the path.
 pub fn parse_unix_url(url: &str) -> Option<(PeerAddress, bool)> {
     let (scheme, path) = url.trim().split_once(':')?;
     let path = path.strip_prefix("//").unwrap_or(path);
@@ -28,19 +28,19 @@ pub fn parse_unix_url(url: &str) -> Option<(PeerAddress, bool)> {
         .then_some((PeerAddress { host, port: 1 }, has_tls))
 }
 
-/// The path, if the host stands for a Unix socket.
+/// Returns the path, if the host stands for a Unix socket.
 pub fn unix_path(host: &str) -> Option<&str> {
     host.strip_prefix(UNIX_PREFIX)
 }
 
-/// The name that a certificate for this host must have. etcd calls its sockets `HOST:PORT`.
+/// Returns the name that a certificate for this host must have. etcd names its Unix socket files `HOST:PORT`.
 pub fn certified_name(host: &str) -> &str {
     unix_path(host).map_or(host, |path| {
         path.split_once(':').map_or("localhost", |(name, _)| name)
     })
 }
 
-/// An address as etcd writes it.
+/// Formats an address as a URL, as etcd does.
 pub fn url(address: &PeerAddress, has_tls: bool) -> String {
     let secure = if has_tls { "s" } else { "" };
     match unix_path(&address.host) {
@@ -54,7 +54,7 @@ pub fn is_wildcard(host: &str) -> bool {
     host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
 }
 
-/// Whether only this machine reaches the host.
+/// Whether the host is reachable only from this machine.
 pub fn is_local(host: &str) -> bool {
     host == "localhost"
         || unix_path(host).is_some()
@@ -75,7 +75,7 @@ impl From<TcpListener> for Bound {
 }
 
 impl Bound {
-    /// Listens as etcd does: each wildcard covers IPv4 and IPv6, and a Unix socket replaces that of an earlier process.
+    /// Listens as etcd does: each wildcard covers IPv4 and IPv6, and a Unix socket replaces an earlier process's socket file.
     pub async fn open(host: &str, port: u16) -> io::Result<Self> {
         if let Some(path) = unix_path(host) {
             if std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket()) {
@@ -101,7 +101,7 @@ impl Bound {
         }
     }
 
-    /// The next connection and its remote end. Dropping the future loses none.
+    /// Returns the next connection and its remote address. This is cancel-safe: dropping the future loses no connection.
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         match self {
             Self::Tcp(listener) => {
@@ -144,7 +144,7 @@ pub(crate) fn tune(
     }
 }
 
-/// Sends small writes at once, and lets the kernel probe a client after so much silence.
+/// Disables Nagle's algorithm on a client's connection, and enables TCP keepalive probes after `idle_time`.
 pub fn tune_for_client(stream: &TcpStream, idle_time: Duration) -> io::Result<()> {
     let tuned = tune(stream, |stream| {
         stream.set_nodelay(true)?;

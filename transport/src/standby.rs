@@ -1,14 +1,17 @@
-//! Connections to a node that can dial but cannot be dialled, as behind a host firewall.
+//! Standby connections reach a node that can dial but cannot be dialled, for example behind a host firewall.
+//!
+//! The node opens an idle connection to its peer in advance. If the peer's own dial fails, the peer runs its handshake on that
+//! connection instead, in the role of the dialler:
 //!
 //! ```text
 //! node                                  peer
-//!   inquiry: MARK                  ─▶
-//!                                  ◀─   MARK; keeps the connection
+//!   inquiry: TAG                   ─▶
+//!                                  ◀─   TAG; keeps the connection
 //!                                  ◀─   a hello of any kind, when its own dial has failed
 //!   accepts, and offers another
 //! ```
-//! A node that is enrolled, or has [`PeerPorts`](crate::ports::PeerPorts), keeps one such connection at each peer. An older
-//! version gives another answer, and keeps none.
+//! A node keeps one such connection at each peer if it is enrolled in a directory, or has [`PeerPorts`](crate::ports::PeerPorts).
+//! A peer with an older version sends another response, and does not keep the connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,10 +33,10 @@ use crate::stream::Stream;
 pub(crate) const TAG: &[u8] = b"\0standby";
 /// An unused connection is replaced after this time, because a firewall may have dropped it silently.
 const LIFETIME: Duration = Duration::from_secs(10);
-/// How long a dial runs alone, and the same if the previous one has failed.
+/// How long a direct dial runs before the standby connection is tried. The short time applies if the last dial needed one.
 const HEAD_START: Duration = Duration::from_secs(1);
 const SHORT_HEAD_START: Duration = Duration::from_millis(50);
-/// The limit for getting a standby connection and greeting on it.
+/// The timeout for obtaining a standby connection and completing the handshake on it.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_PEERS: usize = 64;
@@ -48,7 +51,7 @@ pub(crate) struct Standbys {
 struct Offer {
     stream: Option<Stream>,
     at: Instant,
-    /// The last connection to the peer was a standby.
+    /// Whether the last connection to the peer used a standby connection.
     is_needed: bool,
 }
 
@@ -85,7 +88,7 @@ impl Standbys {
         }
     }
 
-    /// The result of `direct`, or else that of `greet` on the peer's standby connection.
+    /// Returns the result of the `direct` dial. If that fails or is slow, also runs `initiate` on the peer's standby connection.
     pub async fn dial_with_fallback<T, F: Future<Output = Result<T, Error>>>(
         &self,
         (peer, address): (NodeId, &PeerAddress),
@@ -122,7 +125,7 @@ impl Standbys {
     }
 }
 
-/// Keeps a standby connection at a peer while a group names it. `accept` gets each one that the peer uses.
+/// Keeps a standby connection at a peer while a group names that peer. Each connection that the peer uses is passed to `accept`.
 pub(crate) async fn offer_forever(link: Arc<Link>, accept: impl Fn(Stream, Hello)) {
     let (common, peer) = (&link.common, link.node);
     let (mut backoff, mut warned) = (common.config.backoff(), None::<Instant>);
@@ -150,7 +153,7 @@ pub(crate) async fn offer_forever(link: Arc<Link>, accept: impl Fn(Stream, Hello
                 backoff.reset();
             };
             if matches!(error, Error::Cluster { .. }) && may_warn() {
-                // Scripts look for this field of etcd's.
+                // Scripts search the log for this error text, which is the same as in etcd.
                 tracing::warn!(%peer, %address, error = "cluster ID mismatch", "the peer belongs to another cluster");
             }
             tracing::debug!(%peer, %address, %error, "no standby connection");
@@ -159,7 +162,7 @@ pub(crate) async fn offer_forever(link: Arc<Link>, accept: impl Fn(Stream, Hello
     }
 }
 
-/// `None`: the peer has not used the connection.
+/// Offers one standby connection, and waits for the peer's hello on it. Returns `None` if the peer did not use it in time.
 async fn offer(
     common: &Common,
     peer: NodeId,

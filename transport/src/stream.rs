@@ -1,7 +1,9 @@
-//! A connection's bytes: as they are, or within TLS.
+//! The byte stream of a connection, either plaintext or TLS.
 //!
-//! Invariants: whatever is written is on its way when the call returns; a connection that ends without a goodbye ends like any
-//! other, for each frame says its own length.
+//! Invariants:
+//! - All written bytes have been passed to the socket when a write returns.
+//! - A TLS connection that ends without `close_notify` is treated as a normal end of stream. Truncation is still detected,
+//!   because each frame carries its length.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSlice};
@@ -25,43 +27,43 @@ use crate::error::Error;
 use crate::hosts::PeerCheck;
 use crate::socket;
 
-/// Bytes of a connection that the kernel holds unsent: a heartbeat waits behind them, whatever lane it has.
-/// By itself the kernel takes up to 4 MiB, 3 s on a link of 10 Mbit/s.
+/// The limit for unsent bytes in the kernel's socket buffer. A heartbeat waits behind them regardless of its priority. By
+/// default the kernel buffers up to 4 MiB, which takes 3 s on a link of 10 Mbit/s.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES: u32 = 256 << 10;
-/// What is read at once for TLS, which by itself takes 4 KiB with each system call.
+/// The size of the read buffer below TLS. Without it, TLS reads only 4 KiB with each system call.
 const READ_BYTES: usize = 64 << 10;
 
-/// The socket below TLS.
+/// A TLS stream over a buffered socket.
 type Socket = TlsStream<BufReader<TcpStream>>;
 
-/// A connection with a peer, which has shown its certificate if it needs one.
+/// A connection with a peer. If TLS is used, the TLS handshake is complete.
 pub struct Stream {
-    /// What comes.
+    /// The read half.
     pub reader: Reader,
-    /// What goes.
+    /// The write half.
     pub writer: Writer,
-    /// Where the other end is.
+    /// The peer's IP address.
     pub remote: IpAddr,
-    /// The certificates that it has shown, its own first.
+    /// The certificate chain that the peer presented, beginning with the leaf.
     pub(crate) chain: Vec<CertificateDer<'static>>,
-    /// Its certificate must be for its node.
+    /// Whether the peer's certificate must name its node id.
     names_node: bool,
 }
 
-/// What comes.
+/// The read half of a connection.
 pub enum Reader {
-    /// As it is.
+    /// Plaintext TCP.
     Plain(OwnedReadHalf),
-    /// Within TLS.
+    /// TLS.
     Tls(ReadHalf<Socket>),
 }
 
-/// What goes.
+/// The write half of a connection.
 pub enum Writer {
-    /// As it is.
+    /// Plaintext TCP.
     Plain(OwnedWriteHalf),
-    /// Within TLS.
+    /// TLS.
     Tls(WriteHalf<Socket>),
 }
 
@@ -73,7 +75,7 @@ impl Stream {
         let Credentials::Certificates(certificates) = credentials else {
             return Ok(Self::plain(stream, remote));
         };
-        // Nobody sees or checks this name: a certificate is for a node, wherever it is.
+        // This placeholder name is neither sent nor checked. The peer's identity is checked after the TLS handshake.
         let name = ServerName::try_from("multiraft").expect("a name");
         let ends = certificates.current();
         let stream = BufReader::with_capacity(READ_BYTES, stream);
@@ -87,7 +89,7 @@ impl Stream {
         Ok(stream)
     }
 
-    /// Takes a connection that somebody else has made.
+    /// Wraps an incoming connection, and runs the TLS handshake if the credentials are certificates.
     pub async fn accept(stream: TcpStream, credentials: &Credentials) -> Result<Self, Error> {
         let remote = socket::tune(&stream, set_low_latency)?;
         let Credentials::Certificates(certificates) = credentials else {
@@ -125,10 +127,10 @@ impl Stream {
         }
     }
 
-    /// Whether the other end may be this node.
+    /// Checks that the peer's certificate names `node`, if certificates identify nodes.
     ///
     /// # Errors
-    /// Its certificate is for another.
+    /// The certificate is missing, or names another node.
     pub fn check_identity(&self, cluster_id: u64, node: NodeId) -> Result<(), Error> {
         match self.chain.first() {
             _ if !self.names_node => Ok(()),
@@ -138,7 +140,7 @@ impl Stream {
     }
 }
 
-/// Nothing waits in the kernel for more to come, and only a little for its turn.
+/// Disables Nagle's algorithm, and limits the unsent bytes in the kernel.
 fn set_low_latency(stream: &TcpStream) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES)?;
@@ -162,24 +164,24 @@ impl AsyncRead for Reader {
 }
 
 impl Writer {
-    /// Sends some bytes.
+    /// Writes and flushes all bytes.
     pub async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {
             Self::Plain(writer) => writer.write_all(bytes).await,
             Self::Tls(writer) => {
                 writer.write_all(bytes).await?;
-                writer.flush().await // TLS keeps what the socket does not take at once
+                writer.flush().await // TLS buffers the bytes that the socket does not accept at once
             }
         }
     }
 
-    /// Sends all pieces with as few system calls as the kernel allows. In the clear none is copied; within TLS they share its
+    /// Writes all pieces with as few system calls as possible. Plaintext is written without copying. With TLS, pieces share
     /// records.
     pub async fn send_pieces(&mut self, pieces: Vec<Bytes>) -> Result<(), Error> {
         self.drain(&mut pieces.into()).await
     }
 
-    /// The same. A dropped future leaves the unsent bytes in `pieces`.
+    /// Like [`Self::send_pieces`], but cancel-safe: a dropped future leaves the unsent bytes in `pieces`.
     pub(crate) async fn drain(&mut self, pieces: &mut VecDeque<Bytes>) -> Result<(), Error> {
         match self {
             Self::Plain(writer) => write_pieces(writer, pieces).await,
@@ -191,7 +193,7 @@ impl Writer {
     }
 }
 
-/// The pieces of one system call.
+/// The maximum number of buffers in one vectored write.
 const MAX_PIECES: usize = 64;
 
 async fn write_pieces(

@@ -1,4 +1,4 @@
-//! The transport: listens, and hands connections and messages to whom they are for.
+//! [`TcpTransport`], the crate's entry point. It listens for peers, and dispatches each connection by its kind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -37,10 +37,10 @@ use crate::traffic::Traffic;
 use crate::tunnel::{self, Tunnel, Tunnels};
 use crate::twin;
 
-/// The way to the other nodes, over TCP.
+/// The TCP implementation of the engine's [`Transport`].
 pub struct TcpTransport {
     shared: Arc<Shared>,
-    /// Each listener, with what its peers must show.
+    /// The bound listeners with their credentials. They move to the accepting tasks when the observer is set.
     listeners: Mutex<Vec<(Bound, Credentials)>>,
     local: SocketAddr,
 }
@@ -55,8 +55,8 @@ struct Shared {
 }
 
 impl TcpTransport {
-    /// Takes the port; accepts and dials from [`Transport::set_observer`] on. Files of snapshots are
-    /// read from and written to `snapshots`.
+    /// Binds the port. The transport begins to accept and dial at [`Transport::set_observer`]. It reads and writes snapshot
+    /// files in the store `snapshots`.
     pub async fn bind(
         config: Config,
         snapshots: Arc<dyn SnapshotStore>,
@@ -65,7 +65,7 @@ impl TcpTransport {
         Self::bind_with(config, PeerCheck::Node, snapshots, runtime).await
     }
 
-    /// The same with another check of the peers' certificates.
+    /// Like [`Self::bind`], but `check` selects how the peers' certificates are checked.
     pub async fn bind_with(
         config: Config,
         check: PeerCheck,
@@ -75,7 +75,7 @@ impl TcpTransport {
         Self::bind_ports(config, check, PeerPorts::default(), snapshots, runtime).await
     }
 
-    /// The same on these ports.
+    /// Like [`Self::bind_with`], but listens on `ports` if that has any listeners.
     #[doc(hidden)]
     pub async fn bind_ports(
         config: Config,
@@ -113,7 +113,7 @@ impl TcpTransport {
         }))
     }
 
-    /// See [`PeerPorts::starts_isolated`].
+    /// Begins to admit peers; see [`PeerPorts::starts_isolated`].
     #[doc(hidden)]
     pub fn end_isolation(&self) {
         self.shared
@@ -123,7 +123,8 @@ impl TcpTransport {
             .store(false, Ordering::Relaxed);
     }
 
-    /// Whether peers have refused this process in the last seconds: for another one with its id, or because only they are enrolled.
+    /// Whether peers have refused this process in the last few seconds, either because another process has its node id, or
+    /// because they are enrolled in a directory and this node is not.
     #[doc(hidden)]
     pub fn is_shut_out(&self) -> bool {
         let common = &self.shared.common;
@@ -131,17 +132,17 @@ impl TcpTransport {
             || twin::is_recent(common, *common.admission.met_enrolled_peer_at.lock())
     }
 
-    /// Where it listens.
+    /// Returns the address that the transport listens on.
     pub fn local_addr(&self) -> SocketAddr {
         self.local
     }
 
-    /// Where each connected peer serves clients, if it has said so ([`Config::client_address`]).
+    /// Returns the client address of each connected peer that has sent one ([`Config::client_address`]).
     pub fn client_addresses(&self) -> BTreeMap<NodeId, PeerAddress> {
         self.shared.links.client_addresses()
     }
 
-    /// The certificate that this node shows its peers, as DER.
+    /// Returns the certificate that this node presents to its peers, as DER.
     pub fn certificate(&self) -> Option<Vec<u8>> {
         match &self.shared.common.credentials {
             Credentials::Certificates(certificates) => Some(certificates.shown()),
@@ -149,7 +150,7 @@ impl TcpTransport {
         }
     }
 
-    /// The names of the certificate files whose present contents are unusable.
+    /// Returns the names of the certificate files whose current contents are unusable.
     #[doc(hidden)]
     pub fn refused_files(&self) -> Vec<&'static str> {
         match &self.shared.common.credentials {
@@ -164,12 +165,13 @@ impl TcpTransport {
         admission.set_refused(nodes.into_iter().collect());
     }
 
-    /// Enrols this node: from now on it exchanges messages and snapshots only with peers that the roster admits.
+    /// Sets the roster, which lists the nodes that the cluster's directory has enrolled (registered). This node then exchanges
+    /// messages and snapshots only with peers that the roster admits.
     pub fn set_roster(&self, roster: multiraft_engine::enrolment::Roster) {
         self.shared.common.admission.set_roster(roster);
     }
 
-    /// Sets the recorded addresses of the nodes in the roster. These nodes are dialled by id from now on: an address from a
+    /// Sets the directory's addresses for the nodes in the roster. These nodes are then dialled by id, and an address from a
     /// membership or a caller is only the last resort.
     #[doc(hidden)]
     pub fn set_addresses(&self, mut addresses: BTreeMap<NodeId, PeerAddress>) {
@@ -177,19 +179,20 @@ impl TcpTransport {
         self.shared.common.admission.book.record(addresses);
     }
 
-    /// Looks for each of those nodes in the background, also through `seeds`, and tells it this node's address.
+    /// Starts a background search for the nodes in the roster, which also announces this node's address to them. `seeds` are
+    /// additional addresses to try.
     #[doc(hidden)]
     pub fn find_peers(&self, seeds: Vec<PeerAddress>) {
         let links = Arc::clone(&self.shared.links);
         self.shared.links.spawn(links.find_peers(seeds));
     }
 
-    /// What it was bound with.
+    /// Returns the transport's configuration.
     pub fn config(&self) -> &Config {
         &self.shared.common.config
     }
 
-    /// The id of the node that listens at an address.
+    /// Returns the id of the node that listens at an address.
     pub async fn identify(&self, address: &PeerAddress) -> Result<NodeId, Error> {
         let common = &self.shared.common;
         let dialling = handshake::connect_to_any(common, address);
@@ -197,17 +200,17 @@ impl TcpTransport {
         Ok(dialled.unwrap_or(Err(Error::Silent))?.1)
     }
 
-    /// The other members of this node's groups, and where they are reached.
+    /// Returns the other members of this node's groups, with their addresses.
     pub fn peers(&self) -> BTreeMap<NodeId, PeerAddress> {
         self.shared.links.named()
     }
 
-    /// The snapshots on their way from here: the bytes that each receiver has, and all.
+    /// Returns the acknowledged bytes and the total bytes of each active outgoing snapshot transfer.
     pub fn transfers(&self) -> BTreeMap<Travelling, (u64, u64)> {
         self.shared.snapshots.transfers()
     }
 
-    /// Asks a node of the cluster something, and waits so long for its answer.
+    /// Sends a request to a node of the cluster, and waits up to `timeout` for its response.
     pub async fn inquire(
         &self,
         peer: NodeId,
@@ -221,7 +224,7 @@ impl TcpTransport {
             .unwrap_or(Err(Error::Silent))
     }
 
-    /// The time from a question to its answer, on a connection that is set up already.
+    /// Measures the time from a request to its response, without the time for connecting.
     pub async fn round_trip(
         &self,
         peer: NodeId,
@@ -234,17 +237,17 @@ impl TcpTransport {
         outcome.unwrap_or(Err(Error::Silent))
     }
 
-    /// The messages of single groups.
+    /// Returns the traffic counters of individual groups.
     pub fn traffic(&self) -> &Traffic {
         &self.shared.links.traffic
     }
 
-    /// The questions of other nodes from now on. Without a call of this they are refused.
+    /// Returns a channel of the requests that other nodes send. Until this is called, their requests are refused.
     pub fn inquiries(&self) -> mpsc::Receiver<Inquiry> {
         self.shared.inquiries.listen()
     }
 
-    /// Opens a byte stream to a node of the cluster, and waits so long for it to accept.
+    /// Opens a byte stream to a node of the cluster, and waits up to `timeout` for the node to accept it.
     pub async fn tunnel(
         &self,
         peer: NodeId,
@@ -260,18 +263,18 @@ impl TcpTransport {
         Ok(stream)
     }
 
-    /// The tunnels that other nodes open from now on. Without a call of this they are refused.
+    /// Returns a channel of the tunnels that other nodes open. Until this is called, their tunnels are refused.
     pub fn tunnels(&self) -> mpsc::Receiver<Tunnel> {
         self.shared.tunnels.listen()
     }
 
-    /// The number of heartbeats in each sent frame that has any.
+    /// Returns a histogram of the number of heartbeats in each sent frame that has any.
     #[doc(hidden)]
     pub fn heartbeats_per_frame(&self) -> Histogram {
         self.shared.links.heartbeats_per_frame.clone()
     }
 
-    /// Its figures.
+    /// Returns the transport's metrics.
     pub fn metrics(&self) -> &Metrics {
         &self.shared.common.metrics
     }
@@ -358,7 +361,7 @@ impl Transport for TcpTransport {
     }
 }
 
-/// Returns at least one listener.
+/// Binds the configured listeners, and returns at least one.
 async fn listen(
     config: &Config,
     ports: &PeerPorts,
@@ -401,7 +404,7 @@ async fn listen(
 }
 
 impl Shared {
-    /// Serves a connection from its hello to its end. The handshake ends early if it is `displaced`.
+    /// Serves an incoming connection from its hello to its end. The handshake is cancelled if `displaced` completes first.
     async fn serve(
         &self,
         hello: impl Future<Output = Result<(Stream, Hello), Error>>,
@@ -424,7 +427,7 @@ impl Shared {
             return;
         };
         if matches!(error, Error::Io(_) | Error::Closed) {
-            // A probe, or a peer that was killed meanwhile.
+            // The other end was a port probe, or a peer that was killed during the handshake.
             tracing::debug!(%from, %error, "a connection has ended early");
         } else if let Some(refused) = self.warnings.pass() {
             tracing::warn!(%from, %error, refused, "refused a connection");
@@ -432,7 +435,7 @@ impl Shared {
         self.common.metrics.refused.inc();
     }
 
-    /// Does what an accepted connection is for, until its end; an error if it is refused after all.
+    /// Dispatches an authenticated connection by its kind, and serves it until it ends. Fails if the connection is still refused.
     async fn on_accepted(
         &self,
         (stream, accepted): (Stream, Accepted),
@@ -465,8 +468,7 @@ impl Shared {
     }
 }
 
-/// Takes connections of peers with lower ids, introductions of those with higher ones, and snapshots
-/// of all.
+/// Accepts connections on one listener, and serves each one in its own task.
 async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Credentials) {
     let config = &shared.common.config;
     let pending = Pending::new(config.pending_handshakes);
@@ -497,7 +499,7 @@ async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Crede
     }
 }
 
-/// Runs one task of [`standby::offer_forever`] for each named peer.
+/// Runs one task of [`standby::offer_forever`] for each peer that a group names.
 async fn offer_standbys(shared: Arc<Shared>) {
     let (mut tasks, mut served) = (tokio::task::JoinSet::new(), BTreeSet::new());
     loop {

@@ -1,4 +1,4 @@
-//! Messages that strangers can cause are logged once a second at most.
+//! Limits a log message to once per second, so that unauthenticated clients cannot flood the log.
 
 use std::time::{Duration, Instant};
 
@@ -6,12 +6,12 @@ use parking_lot::Mutex;
 
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// When a message was last logged, and how often it was due since.
+/// Holds the time at which a message was last logged, and the number of its occurrences since.
 #[derive(Debug, Default)]
 pub struct Throttle(Mutex<(Option<Instant>, u64)>);
 
 impl Throttle {
-    /// A message is due. If it is to be logged, returns how many it stands for.
+    /// Counts one occurrence. If the message should be logged, returns the number of occurrences since it was last logged.
     pub fn pass(&self) -> Option<u64> {
         self.pass_at(Instant::now())
     }

@@ -1,4 +1,4 @@
-//! The messages of single groups, counted by peer. Only the groups that somebody has asked for cost anything.
+//! Counts the traffic of individual groups by peer. A group is counted only after a caller has requested its counters.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::codec::weight;
 
-/// See the module's documentation.
+/// The traffic counters of all requested groups.
 #[derive(Debug, Default)]
 pub struct Traffic {
     is_used: AtomicBool,
@@ -36,7 +36,8 @@ pub struct PeerTraffic {
 }
 
 impl Traffic {
-    /// A group's traffic with these peers, since the first call that named each of them.
+    /// Returns a group's traffic with these peers. Counting begins at the first call that names a peer, and stops at a call that
+    /// omits it.
     pub fn of(&self, group: GroupId, peers: &[NodeId]) -> BTreeMap<NodeId, PeerTraffic> {
         self.is_used.store(true, Ordering::Relaxed);
         let mut groups = self.groups.lock();
@@ -46,7 +47,7 @@ impl Traffic {
         known.clone()
     }
 
-    /// A group's heartbeats for which there was no connection, since its first [`Self::of`].
+    /// Returns how many of a group's heartbeats were dropped for lack of a connection, since its first [`Self::of`].
     #[doc(hidden)]
     pub fn unsent_heartbeats(&self, group: GroupId) -> u64 {
         self.groups
@@ -55,7 +56,7 @@ impl Traffic {
             .map_or(0, |group| group.unsent_heartbeats)
     }
 
-    /// These messages have found no connection.
+    /// Counts the heartbeats among messages that were dropped for lack of a connection.
     pub(crate) fn on_unsent(&self, envelopes: &[Envelope]) {
         let mut groups = self.groups.lock();
         for envelope in envelopes {
@@ -69,7 +70,7 @@ impl Traffic {
         }
     }
 
-    /// Stops counting for all other groups.
+    /// Stops counting for the groups for which `is_kept` returns false.
     pub fn retain(&self, is_kept: impl Fn(GroupId) -> bool) {
         let counted: Vec<GroupId> = self.groups.lock().keys().copied().collect();
         for gone in counted.into_iter().filter(|group| !is_kept(*group)) {

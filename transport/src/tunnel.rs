@@ -1,9 +1,9 @@
-//! A byte stream to a peer, on a connection of its own. The transport does not look into it.
+//! Tunnels: an opaque byte stream to a peer, on a connection of its own. Nodes use them to forward gRPC calls.
 //!
 //! ```text
 //! hello, kind 4 ─▶ ◀─ hello;   u32 0xffffffff | u32 0 ─▶ ◀─ u8 1;   then bytes in both directions
 //! ```
-//! A tunnel opens as an [inquiry](crate::inquiry) with a reserved length and no checksum, which a version without tunnels refuses.
+//! A tunnel opens as an [inquiry](crate::inquiry) with a reserved length and no checksum. A version without tunnels refuses it.
 //! Both ends are authenticated as for any other connection. A tunnel ends when its peer is refused or revoked.
 
 use std::net::SocketAddr;
@@ -20,12 +20,12 @@ use crate::link::Common;
 use crate::slots::Slots;
 use crate::stream::Stream;
 
-/// Sent in place of the length of an inquiry's question.
+/// The reserved length that opens a tunnel. It is sent in place of the length of an inquiry's request.
 pub(crate) const OPEN: u32 = u32::MAX;
 const ACCEPTED: u8 = 1;
 /// Bytes that are buffered in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
-/// Accepted tunnels, of all peers and of one.
+/// The maximum number of incoming tunnels, in total and from one peer.
 const MAX_OPEN: usize = 4096;
 const MAX_OPEN_PER_PEER: usize = 8;
 
@@ -35,7 +35,7 @@ const MAX_OPEN_PER_PEER: usize = 8;
 pub struct Tunnel {
     /// The address of the peer's connection.
     pub from: SocketAddr,
-    /// The bytes. Dropping it closes the tunnel.
+    /// The byte stream. Dropping it closes the tunnel.
     pub stream: DuplexStream,
 }
 
@@ -58,7 +58,7 @@ impl Tunnels {
         receiver
     }
 
-    /// Hands a tunnel to the listener, and carries its bytes until it ends.
+    /// Passes an incoming tunnel to the application, and relays its bytes until it ends.
     pub async fn serve(
         &self,
         common: &Common,
@@ -78,7 +78,7 @@ impl Tunnels {
     }
 }
 
-/// Returns when the peer has accepted the tunnel.
+/// Opens a tunnel's connection, and returns when the peer has accepted the tunnel.
 pub(crate) async fn dial(
     common: &Common,
     peer: NodeId,
@@ -95,7 +95,7 @@ pub(crate) async fn dial(
     }
 }
 
-/// The two ends of a tunnel within this process: one for [`carry`], one for its user.
+/// Returns the two ends of an in-memory stream: one for [`relay`], and one for the tunnel's user.
 pub(crate) fn stream_pair() -> (DuplexStream, DuplexStream) {
     duplex(BUFFER_BYTES)
 }

@@ -1,11 +1,15 @@
-//! Evidence that another process runs under this node's id.
+//! Detects a *twin*: another process that runs under this node's id.
 //!
-//! A peer keeps the first process that connects. That alone does not protect a live member: 1. a second process starts with its
-//! id and an empty disk; 2. the leader restarts, and the second process connects first; 3. it replaces the member. A process
-//! therefore dials a member's recorded address before it asks to replace that member. After any evidence, the dial must
-//! reach the process itself: a silent address may be that of a member that restarts.
+//! A peer accepts only the first process that connects with an id. That rule alone does not protect a live member: 1. a second
+//! process starts with the member's id and an empty disk; 2. the leader restarts, and the second process connects first; 3. the
+//! second process replaces the member.
 //!
-//! A process that meets the member there also gives up its connections. It would otherwise lock the member out after a restart.
+//! A process therefore dials a member's recorded address before it asks to replace that member. If the process has ever detected
+//! a twin, this dial must reach the process itself, because a silent address may belong to a member that is restarting. An
+//! explicit Join request lifts that requirement.
+//!
+//! A process that reaches the real member at that address *yields*: it closes and refuses all connections for a while. It would
+//! otherwise lock the member out after the member's next restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,19 +27,19 @@ use crate::link::Common;
 use crate::links::Links;
 use crate::throttle::Throttle;
 
-/// How long evidence counts, in longest pauses between two dials.
+/// How long a detection or a dial's result stays recent, as a multiple of the maximum backoff.
 const LIFETIME_BACKOFFS: u32 = 2;
-/// A process yields for this many lifetimes of evidence, within which it dials again.
+/// How long a process yields, as a multiple of that lifetime. The process dials again within this time.
 const YIELD_LIFETIMES: u32 = 3;
 
-/// See the module's documentation.
+/// This process's evidence of a twin.
 #[derive(Default)]
 pub(crate) struct Twin {
-    /// When a peer last refused this process as a duplicate, or a dial met the other process.
+    /// When a peer last refused this process as a duplicate, or a dial last reached the twin.
     detected_at: Mutex<Option<Instant>>,
-    /// The dials that have met the other process.
+    /// The number of dials that have reached the twin.
     times_reached: AtomicU64,
-    /// This node, and the time until which it leaves all connections to the member.
+    /// This node's id, and the time until which this process yields to the real member.
     yields: watch::Sender<Option<(NodeId, Instant)>>,
     dials: Mutex<BTreeMap<PeerAddress, Dial>>,
     warnings: Throttle,
@@ -43,7 +47,8 @@ pub(crate) struct Twin {
 
 enum Dial {
     Running,
-    /// The result ages from its first use, because a long election timeout makes requests rare.
+    /// Holds the result and the time of its first use. The result expires relative to that time, because a long election
+    /// timeout makes the caller's requests rare.
     Ended(Listener, Option<Instant>),
 }
 
@@ -63,13 +68,13 @@ impl Twin {
         }
     }
 
-    /// A dial has reached the other process.
+    /// Records that a dial has reached the twin.
     pub(crate) fn on_duplicate_reached(&self) {
         self.times_reached.fetch_add(1, Ordering::Relaxed);
         self.on_duplicate_detected();
     }
 
-    /// Fails while this process leaves the connections to the member.
+    /// Fails while this process yields to the real member.
     pub(crate) fn check(&self) -> Result<(), Error> {
         match *self.yields.borrow() {
             Some((node, until)) if Instant::now() < until => Err(Error::Duplicate(node)),
@@ -97,12 +102,12 @@ pub(crate) fn is_recent(common: &Common, evidence: Option<Instant>) -> bool {
     evidence.is_some_and(|at| at.elapsed() < lifetime(common))
 }
 
-/// Whether there is recent evidence.
+/// Whether a twin has been detected recently.
 pub(crate) fn has_recent_evidence(common: &Common) -> bool {
     is_recent(common, *common.admission.twin.detected_at.lock())
 }
 
-/// Whether there is no evidence after a recent dial of `address`. Starts a dial if none is recent.
+/// Whether a recent dial of `address` has ruled out a twin. If there is no recent result, starts a dial and returns false.
 pub(crate) fn is_duplicate_ruled_out(
     common: &Arc<Common>,
     links: &Links,

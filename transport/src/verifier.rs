@@ -83,10 +83,10 @@ pub struct Authorities {
     details: Vec<Details>,
 }
 
-/// What a trust anchor lacks of its certificate.
+/// The fields of a CA's certificate that `TrustAnchor` does not keep.
 #[derive(Debug, Clone, Default)]
 struct Details {
-    /// The most intermediate certificates below it. `None`: any number.
+    /// The maximum number of intermediate certificates below the CA, or `None` for no limit.
     path_limit: Option<usize>,
     issuer: Vec<u8>,
     serial: Vec<u8>,
@@ -128,8 +128,8 @@ impl Authorities {
         self.roots.roots.iter().zip(&self.details)
     }
 
-    /// Marks the intermediate authorities that a list revokes, and those below them. Else: 1. the file has a root and its
-    /// intermediate; 2. the root revokes the intermediate; 3. a path ends at the intermediate, and never meets the root's list.
+    /// Marks each intermediate CA that a list revokes, and the CAs below it. Otherwise: 1. the CA file has a root and its
+    /// intermediate; 2. the root revokes the intermediate; 3. a path ends at the intermediate, and bypasses the root's list.
     fn with_revocations(mut self, lists: &[CertRevocationList<'_>]) -> Self {
         while let Some(revoked) = self.next_revoked(lists) {
             self.details[revoked].is_revoked = true;
@@ -166,7 +166,7 @@ impl Authorities {
     }
 }
 
-/// Two verifiers of clients: the first requires a certificate, the second does not.
+/// Returns two verifiers of clients: the first requires a certificate, and the second does not.
 pub(crate) fn client_verifiers(
     authorities: &Authorities,
     lists: Vec<CertificateRevocationListDer<'static>>,
@@ -270,7 +270,7 @@ enum Identity {
 }
 
 impl ServerVerifier {
-    /// Accepts the certificates of these authorities for the host that was dialled.
+    /// Returns a verifier that accepts a certificate from these CAs if it is valid for the dialled host.
     pub fn of_hosts(authorities: Authorities) -> Self {
         Self {
             authorities,
@@ -324,26 +324,26 @@ impl ServerCertVerifier for ServerVerifier {
     verify_signatures!();
 }
 
-/// A certificate with the same key, in a form that `webpki` parses.
+/// Returns a certificate with the same key, in a form that `webpki` can parse.
 fn readable<'a>(leaf: &CertificateDer<'a>) -> CertificateDer<'a> {
     Normalised::of(leaf).map_or_else(|| leaf.clone(), |leaf| leaf.certificate)
 }
 
-/// A leaf of version 3 that is no authority, in place of one that differs in either respect.
+/// A leaf certificate in the form that `webpki` accepts: X.509 version 3, and without `CA:TRUE`.
 #[derive(Debug)]
 struct Normalised {
     certificate: CertificateDer<'static>,
-    /// Its `tbsCertificate`, which nobody has signed. Empty if the leaf is unchanged.
+    /// The modified `tbsCertificate`, which the signature does not cover. Empty if the leaf is unchanged.
     body: Vec<u8>,
     /// The `tbsCertificate` of the original.
     signed_body: Vec<u8>,
 }
 
 impl Normalised {
-    /// Runs the library's verifier on a leaf that it understands, and returns what remains for [`Self::verify`].
+    /// Runs the library's verifier if it can parse the leaf. Returns the leaf if [`Self::verify`] must still check it.
     ///
-    /// A chain with intermediate certificates always remains, because the library does not limit its length. So does
-    /// each chain while an authority is revoked.
+    /// That check is needed for a leaf that was normalised. It is also needed for a chain with intermediate certificates,
+    /// because the library does not limit the chain's length, and for every chain while a CA is revoked.
     fn after(
         standard: impl FnOnce() -> Result<(), TlsError>,
         leaf: &CertificateDer<'_>,
@@ -362,7 +362,7 @@ impl Normalised {
         }))
     }
 
-    /// `None`: the leaf needs no change, or is malformed.
+    /// Normalises a leaf. Returns `None` if it needs no change or is malformed.
     fn of(leaf: &[u8]) -> Option<Self> {
         let ([], parsed) = X509Certificate::from_der(leaf).ok()? else {
             return None;
@@ -432,7 +432,7 @@ impl Normalised {
 
 /// An algorithm that verifies the signature of a normalised leaf over its original bytes.
 ///
-/// The normalised body is no authority, so it cannot pass as an intermediate certificate.
+/// The normalised body is not a CA, so it cannot pass as an intermediate certificate.
 #[derive(Debug)]
 struct OverOriginal<'a>(&'static dyn SignatureVerificationAlgorithm, &'a Normalised);
 
@@ -458,13 +458,13 @@ impl SignatureVerificationAlgorithm for OverOriginal<'_> {
     }
 }
 
-/// A DER value without its tag and length.
+/// Returns a DER value without its tag and length.
 fn contents(value: &[u8]) -> Option<&[u8]> {
     let length_bytes = value.get(1)?.saturating_sub(0x80);
     value.get(2 + usize::from(length_bytes)..)
 }
 
-/// A DER sequence of these parts.
+/// Encodes these parts as a DER sequence.
 fn sequence(parts: &[&[u8]]) -> Vec<u8> {
     let contents = parts.concat();
     let length = contents.len().to_be_bytes();

@@ -1,9 +1,9 @@
-//! A rare branch of a busy task.
+//! Avoids polling a rarely ready future each time that its busy task is woken.
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
-/// Polls `rare` only after its own wake-ups. A plain `select!` polls every branch whenever its task is woken.
+/// Wraps `rare` so that it is polled only after its own waker has fired. A plain `select!` polls every branch at each wake-up.
 pub fn when_woken<F: Future>(rare: F) -> impl Future<Output = F::Output> + Unpin {
     let alone = FuturesUnordered::from_iter([rare]).into_future();
     alone.map(|(output, _)| output.expect("the set has one future"))

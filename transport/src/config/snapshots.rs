@@ -4,38 +4,37 @@ use std::time::Duration;
 
 use crate::snapshot::wire::MAX_CHUNK_BYTES;
 
-/// The most chunks that a transfer may have under way.
+/// The upper bound for `window_chunks`.
 const MAX_WINDOW_CHUNKS: usize = 1024;
 
-/// How snapshots travel between nodes, each on a connection of its own.
+/// The limits of snapshot transfers between nodes. Each transfer has its own connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotLimits {
-    /// Bytes of a file in one chunk, which is acknowledged as a whole; default 1 MiB, at most
-    /// [`MAX_CHUNK_BYTES`].
+    /// The size of a chunk in bytes; default 1 MiB, at most [`MAX_CHUNK_BYTES`]. The receiver acknowledges whole chunks.
     pub chunk_bytes: usize,
-    /// Chunks of one transfer that may be under way without acknowledgement; default 4.
+    /// The maximum number of unacknowledged chunks in one transfer; default 4.
     pub window_chunks: usize,
-    /// Transfers from here at once; default 4. More wait: peers take turns, and none has all places.
+    /// The maximum number of concurrent outgoing transfers; default 4. Further transfers are queued, and peers are served round
+    /// robin. If the limit is above 1, no peer gets all slots.
     pub parallel_sends: usize,
-    /// Transfers that may wait for one peer; default 1,024. One more is postponed at once.
+    /// The maximum number of queued transfers for one peer; default 1,024. A further one is postponed at once.
     pub queued_sends: usize,
-    /// Partial files here at once; default 16. Further senders are told to come again, unless there
-    /// is a file whose sender has gone: that is deleted in favour of the new one. One peer is served on half as many
-    /// connections, at least two.
+    /// The maximum number of partly received files; default 16. At the limit, a file whose sender has disconnected is deleted
+    /// in favour of a new one. If there is no such file, the new sender must retry later. One peer may use half this number of
+    /// connections, and at least two.
     pub parallel_receives: usize,
-    /// A partial file that did not grow for so long is deleted; default 2 minutes, and not less than
-    /// `stall_timeout`, so that a sender that still tries finds it.
+    /// A partial file is deleted when it has not grown for this long; default 2 minutes. It must be at least `stall_timeout`,
+    /// so that a sender that is still retrying can resume.
     pub partial_retention: Duration,
-    /// Bytes a second of all transfers from here together; default 0, no limit.
+    /// The rate limit for all outgoing transfers together, in bytes per second; default 0, which means no limit.
     ///
-    /// So slow that a transfer's chunk could not pass within half of `stall_timeout` when all others
-    /// send too is refused: each would be given up for the limit's sake.
+    /// A rate below [`Self::min_bytes_per_second`] is rejected, because the limit itself would make transfers time out.
     pub bytes_per_second: u64,
-    /// A transfer is given up when nothing was acknowledged for so long, over all connections that it
-    /// tried; default 30 s. There is no limit for the whole.
+    /// A transfer is aborted when nothing has been acknowledged for this long, even across reconnections; default 30 s. The
+    /// total duration has no limit.
     pub stall_timeout: Duration,
-    /// When a receiver has all bytes it checks and syncs the file; that may take so long, as long as
-    /// it shows that it is alive; default 10 minutes.
+    /// How long a receiver may take to verify and sync the complete file; default 10 minutes. The receiver must keep sending
+    /// keepalives during that time.
     pub finish_timeout: Duration,
 }
 
@@ -56,7 +55,7 @@ impl Default for SnapshotLimits {
 }
 
 impl SnapshotLimits {
-    /// What could not work.
+    /// Returns a description of the first invalid setting.
     pub(super) fn find_problem(&self) -> Option<&'static str> {
         if self.chunk_bytes == 0 || self.chunk_bytes > MAX_CHUNK_BYTES {
             Some("snapshots.chunk_bytes must be at least 1 and at most 8 MiB")
@@ -86,8 +85,8 @@ impl SnapshotLimits {
         self.bytes_per_second != 0 && self.bytes_per_second < self.min_bytes_per_second()
     }
 
-    /// The lowest limit of the rate with which every transfer's chunk passes in half a
-    /// [`Self::stall_timeout`] when all send; bytes a second.
+    /// Returns the lowest valid rate limit, in bytes per second. At this rate, each of the concurrent transfers sends one chunk
+    /// within half of [`Self::stall_timeout`].
     pub fn min_bytes_per_second(&self) -> u64 {
         let round = self.chunk_bytes as u128 * self.parallel_sends as u128;
         let needed = (2000 * round).div_ceil(self.stall_timeout.as_millis().max(1));

@@ -1,18 +1,18 @@
-//! The lane of each message. `tests/simulation/wire` compiles this file too.
+//! Assigns each message to a lane (a priority) of the send queue. `tests/simulation/wire` compiles this file too.
 
 use multiraft_engine::raft::message::Message;
 
-/// Which messages keep their order among each other.
+/// A priority class of messages. Control messages overtake data messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
-    /// Small, and elections depend on it.
+    /// Small messages, such as heartbeats and votes, whose delay can cause an election.
     Control,
-    /// May be large, or must stay behind what may be.
+    /// Messages that may be large, or that must stay in order with large ones.
     Data,
 }
 
 impl Lane {
-    /// The lane of a message.
+    /// Returns the lane of a message.
     pub fn of(message: &Message) -> Self {
         match message {
             Message::AppendEntries { .. }

@@ -1,4 +1,4 @@
-//! A sender that breaks every rule, made of arbitrary bytes: for fuzzing.
+//! A fuzzing harness: turns arbitrary bytes into the actions of a snapshot sender that violates the protocol.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use super::wire::{self, Frame, Offer, Refusal, Taken};
 use crate::config::SnapshotLimits;
 use crate::error::Error;
 
-/// Partial files that the receiver under attack keeps.
+/// The maximum number of partial files of the receiver under test.
 const MAX_PARTIALS: usize = 2;
-/// A sender's connections at once.
+/// The number of the sender's concurrent connections.
 const CONNECTIONS: usize = 3;
 
-/// Plays `data` to a receiver with this store: offers, chunks, raw bytes, broken connections and
-/// passing time. Returns what was delivered.
+/// Interprets `data` as a sequence of steps against a receiver with this store: offers, chunks, raw bytes, broken connections and
+/// clock advances. Returns the messages that the receiver delivered.
 ///
 /// # Panics
 /// As [`Hostile::step`].
@@ -34,16 +34,16 @@ pub fn play(mut data: &[u8], store: &Arc<dyn SnapshotStore>) -> Vec<Envelope> {
     delivered
 }
 
-/// A file as an honest sender would offer it.
+/// A valid snapshot file with its correct offer.
 #[derive(Debug, Clone)]
 pub struct Genuine {
-    /// What it says of the file.
+    /// The offer that describes the file.
     pub offer: Offer,
-    /// All bytes of it.
+    /// The file's contents.
     pub file: Bytes,
 }
 
-/// The sender, its connections, and the receiver under attack.
+/// The misbehaving sender, its connections, and the receiver under test.
 pub struct Hostile {
     store: Arc<dyn SnapshotStore>,
     receiver: Arc<Receiver>,
@@ -54,8 +54,7 @@ pub struct Hostile {
 }
 
 impl Hostile {
-    /// Against a new receiver with this store. The sender has these files: to send them, or something
-    /// like them.
+    /// Creates a sender and a new receiver with this store. The sender can send `files`, intact or corrupted.
     pub fn new(store: &Arc<dyn SnapshotStore>, files: Vec<Genuine>) -> Self {
         let limits = SnapshotLimits {
             parallel_receives: MAX_PARTIALS,
@@ -74,34 +73,33 @@ impl Hostile {
         }
     }
 
-    /// The receiver, for others that send to it too.
+    /// Returns the receiver, so that other senders can use it too.
     pub fn receiver(&self) -> &Arc<Receiver> {
         &self.receiver
     }
 
-    /// The time that the receiver is told.
+    /// Returns the simulated time.
     pub fn now(&self) -> Duration {
         self.now
     }
 
-    /// All connections break.
+    /// Breaks all connections, and opens new ones.
     pub fn hang_up(&mut self) {
         let connections = self.connections.iter_mut();
         connections.for_each(|connection| *connection = Connection::new(&self.receiver));
     }
 
-    /// So much time passes that no partial file of before is left.
+    /// Advances the time until all existing partial files have expired.
     pub fn wait(&mut self) {
         self.now += self.retention;
         self.receiver.expire(self.now);
     }
 
-    /// Takes the bytes of one step off `data`, of which there is at least one, and does it. Returns
-    /// what was delivered.
+    /// Decodes one step from the front of `data`, which must not be empty, and runs it. Returns the delivered messages.
     ///
     /// # Panics
-    /// A promise of the receiver is broken: more partial files than its limit, a message without its
-    /// file, an answer that does not decode.
+    /// The receiver violates an invariant: it exceeds its limit of partial files, delivers a message without its file, or sends
+    /// a response that does not decode.
     pub fn step(&mut self, data: &mut &[u8]) -> Vec<Envelope> {
         let step = data.get_u8();
         let connection = &mut self.connections[usize::from(step >> 4) % CONNECTIONS];
@@ -153,11 +151,11 @@ fn check_delivered(store: &dyn SnapshotStore, envelope: &Envelope) {
     );
 }
 
-/// One connection, seen from its hostile end.
+/// The sender's end of one connection.
 struct Connection {
     incoming: Incoming,
     bytes: BytesMut,
-    /// The file of the last offer that is not absurd, and how much of it was acknowledged.
+    /// The file of the last offer that had one. `acked` counts its acknowledged bytes.
     file: Bytes,
     acked: u64,
 }
@@ -182,7 +180,7 @@ impl Connection {
         self.bytes.extend_from_slice(&wire::encode(frame));
     }
 
-    /// An honest offer of bytes that are no snapshot, unless the store takes any.
+    /// Sends a correct offer for arbitrary bytes. They are not a valid snapshot, unless the store accepts any contents.
     fn offer_arbitrary_bytes(&mut self, data: &mut &[u8]) {
         self.file = take(data);
         let checksum = crc32fast::hash(&self.file);
@@ -197,7 +195,7 @@ impl Connection {
         }
     }
 
-    /// An offer of a genuine file in which one thing is not true of it.
+    /// Sends an offer for a valid file, with one field falsified.
     fn offer_with_wrong_field(&mut self, files: &[Genuine], data: &mut &[u8]) {
         let Some(genuine) = choose(files, data) else {
             return;
@@ -218,7 +216,7 @@ impl Connection {
         self.send(&Frame::Offer(offer));
     }
 
-    /// The bytes that follow: half of what is left, or a few.
+    /// Sends the next chunk: half of the remaining bytes, and at least 64 if that many remain.
     fn send_next_chunk(&mut self) {
         if let Some(bytes) = self.next_bytes() {
             let offset = self.acked;
@@ -226,7 +224,7 @@ impl Connection {
         }
     }
 
-    /// The same with one bit changed, in a frame whose checksum is right.
+    /// Sends the next chunk with one bit flipped, in a frame whose checksum is correct.
     fn send_damaged(&mut self, position: u8) {
         if let Some(bytes) = self.next_bytes() {
             let (offset, mut bytes) = (self.acked, bytes.to_vec());
@@ -244,7 +242,7 @@ impl Connection {
         (count > 0).then(|| self.file.slice(first..first + count))
     }
 
-    /// What the receiver makes of all that was said; `None`: it ends the connection.
+    /// Feeds all sent bytes to the receiver. Returns the delivered messages, or `None` if the receiver closes the connection.
     fn drain(&mut self, now: Duration) -> Option<Vec<Envelope>> {
         let mut arrived = Vec::new();
         let mut take_all = || -> Result<(), Error> {
@@ -286,14 +284,14 @@ fn offer(data: &mut &[u8], bytes: u64, checksum: u32) -> Offer {
     }
 }
 
-/// An offer of a length and a checksum that have nothing to do with each other.
+/// Returns an offer whose length and checksum are unrelated.
 fn arbitrary_offer(data: &mut &[u8]) -> Offer {
     let bytes = length(data);
     let checksum = number(data).into();
     offer(data, bytes, checksum)
 }
 
-/// Any length: a few bytes, or a power of two.
+/// Returns an arbitrary length: a small number, a power of two, or the maximum.
 fn length(data: &mut &[u8]) -> u64 {
     match number(data) {
         few @ 0..=63 => few.into(),
@@ -302,7 +300,7 @@ fn length(data: &mut &[u8]) -> u64 {
     }
 }
 
-/// The header of a long frame of which nothing else comes.
+/// Returns the header of a long frame whose body is never sent.
 fn truncated_frame(data: &mut &[u8]) -> [u8; wire::HEADER_BYTES] {
     let mut header = [0; wire::HEADER_BYTES];
     (header[6], header[8]) = (number(data), number(data) % 3);
@@ -324,7 +322,7 @@ fn number(data: &mut &[u8]) -> u8 {
     data.try_get_u8().unwrap_or(0)
 }
 
-/// A length and so many bytes, or what is left.
+/// Takes a length byte and then that many bytes, or all that remain.
 fn take(data: &mut &[u8]) -> Bytes {
     let length = usize::from(number(data)).min(data.len());
     data.copy_to_bytes(length)

@@ -1,4 +1,4 @@
-//! Snapshots between two nodes: the protocol, without sockets, threads and clocks.
+//! The protocol that transfers a snapshot between two nodes, as state machines without sockets, threads or clocks.
 //!
 //! ```text
 //! leader's node                                                    follower's node
@@ -8,15 +8,14 @@
 //!                 ◀──────────────────── Ack(1 MiB) Ack(2 MiB) ──
 //!        the connection breaks; Chunk(2 MiB) is lost
 //!                 ── Offer, on a new connection ─────────────────▶
-//!                 ◀───────────────────────────── Resume(2 MiB) ──  nothing acknowledged is sent again
-//!                 ── Chunk(2 MiB) … ─────────────────────────────▶ append … finish: checked, durable
-//!                 ◀────────────────────────────────────── Done ──  and the message is delivered
+//!                 ◀───────────────────────────── Resume(2 MiB) ──  acknowledged bytes are not sent again
+//!                 ── Chunk(2 MiB) … ─────────────────────────────▶ append … finish: verify and sync
+//!                 ◀────────────────────────────────────── Done ──  InstallSnapshot is delivered
 //! ```
-//! A connection carries one transfer at a time, and is reliable until it breaks: frames are lost only
-//! with all that came after them. [`crate::snapshot_net`] gives both ends sockets and timers; the
-//! simulator calls them directly.
+//! A connection carries one transfer at a time, and is reliable until it breaks: if a frame is lost, all later ones are lost too.
+//! [`crate::snapshot_net`] adds sockets and timers to both ends. The simulator calls the state machines directly.
 //!
-//! Read [`wire`], [`sender`], [`receiver`], [`rate`].
+//! A good reading order is [`wire`], [`sender`], [`receiver`], [`rate`].
 
 pub mod hostile;
 pub mod rate;

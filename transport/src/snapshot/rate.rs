@@ -1,21 +1,20 @@
-//! How fast all snapshots together may leave.
+//! The rate limit that all outgoing snapshots share.
 
 use std::time::Duration;
 
-/// A token bucket that holds one chunk, told the time by its caller.
+/// A token bucket with a burst of one chunk. The caller supplies the time.
 ///
-/// Who wants to send reserves, and is told when its turn is. Turns are given in the order of asking,
-/// so no transfer starves another. In any `t` seconds no more leaves than `t` times the rate and one
-/// chunk.
+/// A transfer reserves bytes, and gets the time at which it may send them. Reservations are served in order, so no transfer
+/// starves another. In any `t` seconds, at most `t` times the rate plus one chunk is sent.
 #[derive(Debug)]
 pub struct RateLimit {
     bytes_per_second: u64,
-    /// When all that was reserved so far has passed at the rate.
+    /// The time at which all earlier reservations have been sent at the configured rate.
     next_free: Duration,
 }
 
 impl RateLimit {
-    /// Of so many bytes a second; 0 = no limit.
+    /// Creates a limit in bytes per second; 0 means no limit.
     pub fn new(bytes_per_second: u64) -> Self {
         Self {
             bytes_per_second,
@@ -23,7 +22,7 @@ impl RateLimit {
         }
     }
 
-    /// Reserves `bytes`, and tells from what time on they may leave: `now`, or later.
+    /// Reserves `bytes`, and returns the earliest time at which they may be sent: `now` or later.
     pub fn reserve(&mut self, bytes: usize, now: Duration) -> Duration {
         if self.bytes_per_second == 0 {
             return now;

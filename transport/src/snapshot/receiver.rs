@@ -1,19 +1,20 @@
-//! Snapshots on their way in: what one connection says, and the partial files of all of them.
+//! The receiving side of snapshot transfers: the state of each connection, and the table of partial files that they share.
 //!
 //! ```text
-//! Incoming (one a connection)  ─ Offer ─▶ a place in the table ─ Resume(n), or Done, or Refuse
-//!                              ─ Chunk ─▶ append ─ Ack ─ … ─ all bytes ─▶ finish ─ Done, message
-//! connection breaks            the file stays in the table, and the next offer of it goes on
-//! no progress for a while      [`Receiver::expire`] deletes it
+//! Incoming (one per connection)  ─ Offer ─▶ a slot in the table ─ Resume(n), Done or Refuse
+//!                                ─ Chunk ─▶ append ─ Ack ─ … ─ last byte ─▶ finish ─ Done, and the message is delivered
+//! the connection breaks          the file stays in the table, and the next offer of the same file resumes it
+//! no progress for a while        Receiver::expire deletes the file
 //! ```
-//! Calls of [`Incoming`] use the disk and may block for long; none holds the table's lock meanwhile:
-//! who works on a file has taken it out of its place, and an offer that finds the place empty is
-//! answered *busy*. So a place has one worker at most, and a hanging disk holds no second thread.
+//! The methods of [`Incoming`] use the disk and may block for a long time, but never while they hold the table's lock. A thread
+//! takes a file out of its slot to work on it, and an offer that finds the slot empty is refused as *busy*. A slot therefore has
+//! at most one worker, and a hung disk blocks no second thread for it.
 //!
-//! Invariants: no more places than the limit; one place for each (sender, group), a newer offer of
-//! another snapshot takes it over; a chunk is taken only right behind the last byte, so that what is
-//! acknowledged is written once and in order; the message is delivered only when the store has
-//! said that the whole file is durable.
+//! Invariants:
+//! - The number of slots stays within the limit.
+//! - Each pair of sender and group has at most one slot. An offer of another snapshot takes that slot over.
+//! - A chunk is accepted only at the end of the file, so acknowledged bytes are written once and in order.
+//! - The `InstallSnapshot` message is delivered only after the store has made the whole file durable.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ use super::wire::{Frame, Offer, Refusal};
 use crate::config::SnapshotLimits;
 use crate::error::Error;
 
-/// All partial files of a node.
+/// The partly received snapshot files of a node.
 pub struct Receiver {
     store: Arc<dyn SnapshotStore>,
     max_partials: usize,
@@ -44,31 +45,31 @@ struct Table {
     partials: BTreeMap<SlotKey, Partial>,
 }
 
-/// Who sends it, and whose it is.
+/// Identifies a slot by the sender and the group.
 type SlotKey = (NodeId, GroupId);
 
 struct Partial {
     offer: Offer,
     /// `None` while a thread works on it.
     file: Option<Box<dyn IncomingSnapshot>>,
-    /// The connection that may add to it; `None` when that broke.
+    /// The id of the connection that may append to the file, or `None` if that connection broke.
     owner: Option<u64>,
-    /// When it last grew, or was offered.
+    /// When the file last grew or was offered.
     last_progress: Duration,
 }
 
-/// The ends of a connection.
+/// The two ends of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ends {
-    /// Who sends.
+    /// The sending node.
     pub from: NodeId,
-    /// The incarnation in its hello.
+    /// The sender's incarnation, from the handshake.
     pub incarnation: u64,
     /// This node.
     pub to: NodeId,
 }
 
-/// One connection's side of the table.
+/// The receiver's state for one connection.
 pub struct Incoming {
     receiver: Arc<Receiver>,
     ends: Ends,
@@ -76,33 +77,33 @@ pub struct Incoming {
     current: Current,
 }
 
-/// What a connection is about.
+/// The transfer state of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Current {
-    /// Nothing, until there is an offer.
+    /// The connection waits for an offer.
     Nothing,
-    /// The file of this place.
+    /// The connection receives the file in this slot.
     Transfer(SlotKey),
-    /// As `Nothing`; but the sender may not know yet that we gave up, and its chunks are skipped. To
-    /// close the connection in their face could lose the word that says so (TCP resets it).
+    /// The connection waits for an offer after a refusal. The sender may not have seen the refusal yet, so its chunks are
+    /// skipped. Closing the connection with unread chunks would cause a TCP reset, which could discard the refusal.
     Refused,
 }
 
-/// What to do about a frame.
+/// The receiver's response to a frame, and the caller's next step.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// Say this, if anything.
+    /// The frame to send back, if any.
     pub reply: Option<Frame>,
-    /// And then?
+    /// The step after the reply.
     pub then: Then,
 }
 
-/// What follows a reply.
+/// The caller's next step after it has sent a reply.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Then {
     /// Wait for the next frame.
     Wait,
-    /// Call [`Incoming::finish`] when the reply is on its way: all bytes are here.
+    /// All bytes have arrived: send the reply, and then call [`Incoming::finish`].
     Finish,
     /// The snapshot has arrived: deliver its message.
     Deliver(Envelope),
@@ -121,7 +122,7 @@ impl Answer {
 }
 
 impl Receiver {
-    /// Without partial files: the store deletes those of an earlier run.
+    /// Creates a receiver without partial files. The store deletes those of an earlier run.
     pub fn new(store: Arc<dyn SnapshotStore>, limits: &SnapshotLimits) -> Arc<Self> {
         Arc::new(Self {
             store,
@@ -131,7 +132,7 @@ impl Receiver {
         })
     }
 
-    /// A new connection. Dropping it leaves its partial file for the next one.
+    /// Registers a new connection. If the result is dropped, its partial file remains for a later connection.
     pub fn connection(self: &Arc<Self>, ends: Ends) -> Incoming {
         let mut table = self.table.lock();
         table.connections += 1;
@@ -143,7 +144,7 @@ impl Receiver {
         }
     }
 
-    /// Deletes the files that did not grow for too long, and returns their number. Blocks.
+    /// Deletes the files that have not grown within the retention time, and returns their number. Blocks on disk I/O.
     pub fn expire(&self, now: Duration) -> usize {
         let mut table = self.table.lock();
         let is_old = |partial: &Partial| partial.last_progress + self.retention <= now;
@@ -156,7 +157,7 @@ impl Receiver {
         expired.len()
     }
 
-    /// Deletes all partial files and takes no more: the end. Blocks.
+    /// Deletes all partial files and refuses further offers, for the shutdown. Blocks on disk I/O.
     pub fn close(&self) {
         let mut table = self.table.lock();
         table.closed = true;
@@ -165,20 +166,20 @@ impl Receiver {
         drop(partials);
     }
 
-    /// Partial files at the moment.
+    /// Returns the current number of partial files.
     pub fn partials(&self) -> usize {
         self.table.lock().partials.len()
     }
 }
 
 impl Table {
-    /// Takes the file of a place out, if it is this connection's.
+    /// Takes the file out of a slot, if the connection `owner` owns it.
     fn take(&mut self, key: SlotKey, owner: u64) -> Option<Box<dyn IncomingSnapshot>> {
         let partial = self.partials.get_mut(&key)?;
         partial.file.take_if(|_| partial.owner == Some(owner))
     }
 
-    /// Makes room for one more; the file that had to go for it is returned.
+    /// If the table is full, evicts and returns the oldest file that has no connection. Fails if there is no such file.
     fn evict_if_full(&mut self, max_partials: usize) -> Result<Option<Partial>, Refusal> {
         if self.partials.len() < max_partials {
             return Ok(None);
@@ -195,19 +196,19 @@ impl Table {
     }
 }
 
-/// What an offer finds in the table.
+/// The result of looking up an offer in the table.
 enum Found {
-    /// Its file, with so many bytes.
+    /// The file exists, and has this many bytes.
     Existing(u64),
-    /// A place, reserved; what was in its way is to be dropped without the lock.
+    /// A new slot is reserved. The caller must drop the evicted file, if any, without holding the lock.
     New(Option<Partial>),
 }
 
 impl Incoming {
-    /// The sender said something. Blocks.
+    /// Handles a frame from the sender. Blocks on disk I/O.
     ///
     /// # Errors
-    /// The connection is to be ended; what was taken so far stays for the next one.
+    /// The caller must close the connection. The bytes received so far remain for a later connection.
     pub fn on_frame(&mut self, frame: Frame, now: Duration) -> Result<Answer, Error> {
         match (frame, self.current) {
             (Frame::Offer(offer), Current::Nothing | Current::Refused) => {
@@ -232,8 +233,8 @@ impl Incoming {
         }
     }
 
-    /// [`Incoming::on_frame`] and, if it is due, [`Incoming::finish`]: all replies, in order, and
-    /// the message to deliver.
+    /// Calls [`Incoming::on_frame`], and then [`Incoming::finish`] if the file is complete. Returns all replies in order, and the
+    /// message to deliver.
     ///
     /// # Errors
     /// As [`Incoming::on_frame`].
@@ -281,7 +282,7 @@ impl Incoming {
         }
     }
 
-    /// Looks for the offered file in the table, or reserves a place for it.
+    /// Looks for the offered file in the table, or reserves a slot for it.
     fn find(&self, key: SlotKey, offer: &Offer, now: Duration) -> Result<Found, Refusal> {
         let mut table = self.receiver.table.lock();
         if table.closed {
@@ -372,7 +373,7 @@ impl Incoming {
         Ok(Answer::new(Frame::Ack { offset }, then))
     }
 
-    /// All bytes are here: checks them, makes them durable. Blocks for as long as that takes.
+    /// Verifies the complete file and makes it durable. Blocks on disk I/O.
     ///
     /// # Errors
     /// As [`Incoming::on_frame`].
@@ -413,9 +414,10 @@ impl Drop for Incoming {
 }
 
 impl Receiver {
-    /// A file for what was offered; `None`: the store has that snapshot. One that it knows by another
-    /// description is refused: the message that is delivered must describe the file that is here, and
-    /// the log restarts by what the message says before anybody reads the file.
+    /// Creates the file for an offer, or returns `None` if the store already has that snapshot.
+    ///
+    /// The offer is refused if the store has a snapshot with the same index but other metadata. The delivered message must
+    /// describe the stored file, because the replica resets its log from the message before it reads the file.
     fn begin(&self, offer: &Offer) -> Result<Option<Box<dyn IncomingSnapshot>>, Refusal> {
         let Offer {
             group,
@@ -440,7 +442,7 @@ impl Receiver {
         file.map(Some).map_err(|error| refusal(&error))
     }
 
-    /// A file goes back to its place; nobody could take the place meanwhile, but all may have ended.
+    /// Returns a file to its slot. No other thread can have taken the slot, but the receiver may have been closed meanwhile.
     fn put_back(&self, key: SlotKey, file: Box<dyn IncomingSnapshot>, now: Duration) {
         let mut table = self.table.lock();
         if let Some(partial) = table.partials.get_mut(&key) {
@@ -453,7 +455,7 @@ impl Receiver {
         }
     }
 
-    /// The worker of a place gives it up.
+    /// Frees a slot. Only the thread that has taken the slot's file may call this.
     fn release_slot(&self, key: SlotKey) {
         self.table.lock().partials.remove(&key);
     }
@@ -463,6 +465,6 @@ fn refusal(error: &SnapshotError) -> Refusal {
     match error {
         SnapshotError::NoRoom { .. } => Refusal::NoRoom,
         SnapshotError::Damaged { .. } => Refusal::Damaged,
-        _ => Refusal::Failed, // `NotFound` is no answer to a write; `Io`; and what is yet to come
+        _ => Refusal::Failed, // `Io` and future variants; a write never returns `NotFound`
     }
 }

@@ -1,19 +1,22 @@
-//! One snapshot on its way to one peer, over as many connections as it takes.
+//! The sending side of one snapshot transfer to one peer. A transfer resumes across any number of connections.
 //!
 //! ```text
 //!            connect: Offer          Resume(n)             all acknowledged        Done
 //!  Down ───────────────▶ Offered ──────────────▶ Sending ────────────▶ Sending ──────────▶ Completed
 //!   ▲                       │                       │    Ack(n) ▲ │ Chunk  │
 //!   └──── disconnected ─────┴───────────────────────┴───────────┴─┴────────┘
-//!  anywhere: nothing acknowledged for the stall time-out, or a refusal ──▶ Aborted
-//!            the receiver was busy all that time ─────────────────────────▶ Postponed
-//!            the file cannot be read, or arrived damaged ─────────────────▶ Suspect
+//!  any state: no acknowledgement within the stall timeout, or a refusal ──▶ Aborted
+//!             the receiver was still busy at the stall timeout ───────────▶ Postponed
+//!             the file cannot be read, or arrived damaged ────────────────▶ Suspect
 //! ```
-//! It does no input or output but reading the file, knows no clock but `now` (time since a moment of
-//! the caller's choosing), and starts nothing: the caller has the sockets, the threads and the timers.
+//! The state machine performs no I/O except reading the file. The caller owns the sockets, threads and timers, and passes the
+//! time as `now`, measured from any fixed origin.
 //!
-//! Invariants: one end is told, once, and last; `Completed` never without `Started`; at most a window
-//! of chunks is unacknowledged; no acknowledged byte is sent again, unless the receiver lost it.
+//! Invariants:
+//! - Exactly one final event is reported, and no event follows it.
+//! - `Started` always precedes `Completed`.
+//! - At most one window of chunks is unacknowledged.
+//! - An acknowledged byte is not sent again, unless the receiver has lost it.
 
 use std::io;
 use std::sync::Arc;
@@ -27,8 +30,8 @@ use super::wire::{self, Frame, MAX_CHUNK_BYTES, MAX_OFFER_BYTES, Offer, Refusal}
 use crate::config::SnapshotLimits;
 use crate::error::Error;
 
-/// How often a receiver may lose what it had acknowledged before the transfer is given up. Each time
-/// the acknowledgements begin anew, so the stall time-out alone would let that go on for ever.
+/// How often a receiver may lose acknowledged bytes before the transfer is aborted. Each restart brings new acknowledgements, so
+/// the stall timeout alone would never end such a loop.
 pub const MAX_RESTARTS: u32 = 3;
 
 /// A snapshot that is being sent.
@@ -38,17 +41,17 @@ pub struct SendingSnapshot {
     file: Arc<dyn SnapshotFile>,
     limits: SnapshotLimits,
     phase: Phase,
-    /// Bytes that the receiver has.
+    /// The number of bytes that the receiver has acknowledged.
     acked: u64,
-    /// One past the highest byte that ever left.
+    /// One past the highest offset that has ever been sent.
     highest: u64,
     restarts: u32,
     resent_chunks: u64,
-    /// When the last acknowledgement came, or the beginning.
+    /// When the last acknowledgement arrived, or when the transfer began.
     last_progress: Duration,
-    /// The receiver has all bytes and checks the file; when it was last heard.
+    /// When the receiver last sent a frame. This is set only while it verifies the complete file.
     verifying_heard_at: Option<Duration>,
-    /// The last thing the receiver said is that it takes no more at the moment.
+    /// Whether the receiver's last response was `Busy`.
     is_receiver_busy: bool,
     started: bool,
     ended: bool,
@@ -59,20 +62,20 @@ pub struct SendingSnapshot {
 enum Phase {
     Down,
     Offered,
-    /// `next`: where the next chunk begins.
+    /// The receiver has accepted the offer. `next` is the offset of the next chunk.
     Sending {
         next: u64,
     },
 }
 
-/// A piece of the file that is to be read.
+/// A pending read of one chunk from the file.
 pub struct ChunkRead {
     file: Arc<dyn SnapshotFile>,
     offset: u64,
     bytes: usize,
 }
 
-/// A chunk that was read and may leave.
+/// A chunk that has been read and is ready to send.
 pub struct Chunk {
     offset: u64,
     bytes: usize,
@@ -80,10 +83,10 @@ pub struct Chunk {
 }
 
 impl ChunkRead {
-    /// Reads it. Blocks.
+    /// Reads the chunk. Blocks on disk I/O.
     ///
     /// # Errors
-    /// What the disk says.
+    /// The file could not be read.
     pub fn run(self) -> io::Result<Chunk> {
         let read = |buffer: &mut [u8]| self.file.read_exact_at(buffer, self.offset);
         Ok(Chunk {
@@ -95,7 +98,7 @@ impl ChunkRead {
 }
 
 impl Chunk {
-    /// Its bytes of the file, what the rate limit counts.
+    /// Returns the number of file bytes in the chunk, which the rate limit counts.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -105,7 +108,7 @@ impl SendingSnapshot {
     /// Begins to send the file of the snapshot that `envelope` names.
     ///
     /// # Errors
-    /// It is no [`Message::InstallSnapshot`], or its membership is beyond the limit of an offer.
+    /// The message is not a [`Message::InstallSnapshot`], or its membership exceeds the size limit of an offer.
     pub fn new(
         envelope: Envelope,
         file: Box<dyn SnapshotFile>,
@@ -153,24 +156,24 @@ impl SendingSnapshot {
         })
     }
 
-    /// What travels, and to whom.
+    /// Returns the transfer's identity: its group, receiver and snapshot index.
     pub fn travelling(&self) -> Travelling {
         self.travelling
     }
 
-    /// A new connection is up: what to write first. Whatever was on an older one is lost.
+    /// Starts a new connection, and returns the offer to write first. Frames in flight on an older connection count as lost.
     pub fn connect(&mut self) -> Bytes {
         self.phase = Phase::Offered;
         self.offer.clone()
     }
 
-    /// The connection broke; nothing that was on it will arrive.
+    /// Records that the connection broke. Its frames in flight count as lost.
     pub fn disconnected(&mut self) {
         self.phase = Phase::Down;
     }
 
-    /// The piece of the file that should leave next, if the window has room for it. Asking again
-    /// before [`SendingSnapshot::leave`] gives the same piece.
+    /// Returns the read for the next chunk, if the window allows one. Repeated calls return the same chunk until it is passed to
+    /// [`SendingSnapshot::leave`].
     pub fn next_chunk(&self) -> Option<ChunkRead> {
         let Phase::Sending { next } = self.phase else {
             return None;
@@ -189,8 +192,8 @@ impl SendingSnapshot {
         })
     }
 
-    /// A chunk is about to be written: what to write. `None`: it was read for a connection that is
-    /// gone, or the transfer has ended.
+    /// Marks a chunk as sent, and returns the frame to write. Returns `None` if the chunk was read for a connection that has
+    /// broken since, or if the transfer has ended.
     pub fn leave(&mut self, chunk: Chunk) -> Option<Bytes> {
         let Phase::Sending { next } = &mut self.phase else {
             return None;
@@ -205,8 +208,8 @@ impl SendingSnapshot {
         Some(chunk.frame)
     }
 
-    /// [`SendingSnapshot::next_chunk`], its reading and [`SendingSnapshot::leave`] in one, for callers
-    /// that may block.
+    /// Reads the next chunk, marks it as sent and returns its frame. This combines [`SendingSnapshot::next_chunk`], the read and
+    /// [`SendingSnapshot::leave`] for callers that may block.
     pub fn next_frame(&mut self) -> Option<Bytes> {
         match self.next_chunk()?.run() {
             Ok(chunk) => self.leave(chunk),
@@ -217,17 +220,17 @@ impl SendingSnapshot {
         }
     }
 
-    /// The file could not be read: given up, for another try would read the same.
+    /// Ends the transfer because the file could not be read. A retry would fail in the same way.
     pub fn on_unreadable(&mut self, error: &io::Error) {
         let Travelling { group, to, index } = self.travelling;
         tracing::warn!(%group, %to, %index, %error, "cannot read a snapshot to send it");
         self.end(SnapshotSending::Suspect);
     }
 
-    /// The receiver said something.
+    /// Handles a frame from the receiver.
     ///
     /// # Errors
-    /// The connection is of no use any more: it counts as broken, and a new one may go on.
+    /// The connection counts as broken. The transfer may resume on a new one.
     pub fn on_frame(&mut self, frame: Frame, now: Duration) -> Result<(), Error> {
         if self.ended {
             return Ok(());
@@ -319,8 +322,8 @@ impl SendingSnapshot {
         }
     }
 
-    /// When it is given up if nothing is acknowledged until then. While the receiver checks the file
-    /// it has longer, as long as it shows that it is still there.
+    /// Returns the time at which the transfer ends unless more bytes are acknowledged. While the receiver verifies the file, the
+    /// longer finish timeout applies, provided that the receiver keeps sending keepalives.
     pub fn deadline(&self) -> Duration {
         match self.verifying_heard_at {
             None => self.last_progress + self.limits.stall_timeout,
@@ -331,7 +334,7 @@ impl SendingSnapshot {
         }
     }
 
-    /// Time passed: gives up if it is too late.
+    /// Ends the transfer if its deadline has passed.
     pub fn tick(&mut self, now: Duration) {
         if now >= self.deadline() {
             self.end(if self.is_receiver_busy {
@@ -342,38 +345,38 @@ impl SendingSnapshot {
         }
     }
 
-    /// Gives up; no effect after the end.
+    /// Aborts the transfer, unless it has already ended.
     pub fn abort(&mut self) {
         self.end(SnapshotSending::Aborted);
     }
 
-    /// Whether its end is among the events, or was.
+    /// Whether the transfer has ended, so that its final event has been recorded.
     pub fn has_ended(&self) -> bool {
         self.ended
     }
 
-    /// Bytes of the file that the receiver has.
+    /// Returns the number of bytes that the receiver has acknowledged.
     pub fn acked(&self) -> u64 {
         self.acked
     }
 
-    /// Bytes of the file.
+    /// Returns the file's size in bytes.
     pub fn bytes(&self) -> u64 {
         self.file.bytes()
     }
 
-    /// What happened since the last call, for watchers.
+    /// Takes the events since the last call, for the observer.
     pub fn take_events(&mut self) -> Vec<SnapshotSending> {
         std::mem::take(&mut self.events)
     }
 
-    /// Chunks that left again since the last call: lost with their connection, or by the receiver.
+    /// Takes the number of chunks that were resent since the last call, because a connection or the receiver lost them.
     pub fn take_resent_chunks(&mut self) -> u64 {
         std::mem::take(&mut self.resent_chunks)
     }
 
     fn complete(&mut self) {
-        self.start(); // the receiver may have had all of it without a chunk
+        self.start(); // no chunk is sent if the receiver already has the file
         self.end(SnapshotSending::Completed);
     }
 

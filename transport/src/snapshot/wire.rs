@@ -1,17 +1,17 @@
-//! The frames on a connection for snapshots; the only file that knows their bytes.
+//! Encodes and decodes the frames of a snapshot connection.
 //!
 //! ```text
 //! frame:   u32 crc32 of all that follows | u32 body bytes | u8 kind | 3 zero bytes | body
 //!
 //! sender   1 Offer    u64 file bytes | u32 file checksum | the message, see [`crate::codec`]
 //!          2 Chunk    u64 offset | bytes of the file
-//! receiver 3 Resume   u64 offset             go on from there
-//!          4 Ack      u64 offset             all before it is taken
-//!          5 Done     -                      the file is whole and durable
-//!          6 Refuse   u8 reason              the end, or "come again"
-//!          7 Alive    -                      nothing new: a disk is at work
+//! receiver 3 Resume   u64 offset             send from this offset
+//!          4 Ack      u64 offset             all bytes before this offset are written
+//!          5 Done     -                      the file is complete and durable
+//!          6 Refuse   u8 reason              the transfer has failed, or must be retried later
+//!          7 Alive    -                      a keepalive, also sent while the disk is busy
 //! ```
-//! Little endian. A chunk's checksum is that of its frame: it covers the offset too.
+//! All integers are little endian. A chunk is protected by its frame's checksum, which also covers the offset.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -25,13 +25,13 @@ use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 use crate::codec::{self, Item};
 use crate::error::Error;
 
-/// Bytes of a frame's header.
+/// The size of a frame's header in bytes.
 pub const HEADER_BYTES: usize = 12;
-/// The most bytes of the file in one chunk, whatever the sender's configuration says.
+/// The maximum number of file bytes in one chunk, regardless of the sender's configuration.
 pub const MAX_CHUNK_BYTES: usize = 8 << 20;
-/// The most bytes of an offer: all names of the largest membership fit many times.
+/// The maximum size of an offer in bytes. It is many times the size of the largest membership.
 pub const MAX_OFFER_BYTES: usize = 1 << 20;
-/// Bytes before those of the file in a chunk's frame.
+/// The size of a chunk's frame without the file bytes: the header and the offset.
 const CHUNK_HEAD_BYTES: usize = HEADER_BYTES + 8;
 
 const OFFER: u8 = 1;
@@ -42,44 +42,44 @@ const DONE: u8 = 5;
 const REFUSE: u8 = 6;
 const ALIVE: u8 = 7;
 
-/// What the two ends of a transfer say.
+/// A message of the snapshot protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// Sender: will you have this?
+    /// The sender proposes a snapshot.
     Offer(Offer),
-    /// Sender: the bytes that follow.
+    /// The sender transmits the next part of the file.
     Chunk {
-        /// Where in the file they belong: right behind the last ones.
+        /// The position in the file. It must directly follow the previous chunk.
         offset: u64,
-        /// At least one.
+        /// The file bytes; never empty.
         bytes: Bytes,
     },
-    /// Receiver, to an offer: send from here on.
+    /// The receiver accepts an offer, and names the offset at which the sender must continue.
     Resume {
-        /// Bytes that are here already.
+        /// The number of bytes that the receiver already has.
         offset: u64,
     },
-    /// Receiver: a chunk is taken.
+    /// The receiver acknowledges a chunk.
     Ack {
-        /// Bytes that are here.
+        /// The number of bytes that the receiver has, including this chunk.
         offset: u64,
     },
-    /// Receiver: the file is whole, checked and durable, now or since long ago.
+    /// The receiver has the complete file, verified and durable. It may have had the file before this transfer.
     Done,
-    /// Receiver: not this one, or not now.
+    /// The receiver refuses the snapshot, permanently or for the moment.
     Refuse(Refusal),
-    /// Receiver: still there, nothing else to say.
+    /// The receiver's keepalive.
     Alive,
 }
 
-/// A snapshot, its file, and the message that arrives with it.
+/// Describes a snapshot and its file. The receiver builds the `InstallSnapshot` message from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Offer {
-    /// Whose.
+    /// The group that the snapshot belongs to.
     pub group: GroupId,
     /// The leader's term.
     pub term: Term,
-    /// What it stands for.
+    /// The snapshot's last index, last term and membership.
     pub snapshot: Snapshot,
     /// Length of the file.
     pub bytes: u64,
@@ -87,25 +87,25 @@ pub struct Offer {
     pub checksum: u32,
 }
 
-/// Why a receiver does not take a snapshot.
+/// The reason why a receiver refuses a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// Come again: too many at once, or this one is being worked on for an earlier connection.
+    /// The sender should retry later. The receiver has too many transfers, or still works on this file for an earlier connection.
     #[error("busy")]
     Busy,
-    /// Its disk is full.
+    /// The receiver's disk is full.
     #[error("no room for the file")]
     NoRoom,
-    /// The whole file is not what was offered; nothing is kept of it.
+    /// The complete file does not match the offer, and has been discarded.
     #[error("the file is damaged")]
     Damaged,
-    /// Its disk fails, or it has no replica that knows the sender.
+    /// The receiver's disk has failed, or none of its replicas knows the sender.
     #[error("the file cannot be written there, or no replica there knows this node")]
     Failed,
 }
 
 impl Offer {
-    /// The message, as it is delivered at node `to`.
+    /// Returns the `InstallSnapshot` message that is delivered at node `to`.
     pub fn envelope(&self, from: NodeId, to: NodeId, incarnation: u64) -> Envelope {
         Envelope {
             group: self.group,
@@ -119,7 +119,7 @@ impl Offer {
         }
     }
 
-    /// Whether both are of the same file, in whatever term they were sent.
+    /// Whether both offers describe the same file, regardless of the leader's term.
     pub fn is_same_file(&self, other: &Self) -> bool {
         self.group == other.group
             && self.snapshot == other.snapshot
@@ -128,16 +128,16 @@ impl Offer {
     }
 }
 
-/// What can be made of the bytes that have come so far.
+/// The result of decoding the bytes that have arrived so far.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Taken {
-    /// A frame; its bytes are gone from the buffer.
+    /// A complete frame, whose bytes have been removed from the buffer.
     Frame(Frame),
-    /// Nothing yet: there must be so many bytes, which is within the limits.
+    /// The frame is incomplete: the buffer must hold this many bytes. The number is within the protocol's limits.
     Needs(usize),
 }
 
-/// Takes one frame off the front of a stream. The length is checked before the rest is waited for.
+/// Takes one frame from the front of `buffer`. The frame's length is validated before more bytes are requested.
 pub fn take(buffer: &mut BytesMut) -> Result<Taken, Error> {
     let Some(header) = buffer.first_chunk::<HEADER_BYTES>() else {
         return Ok(Taken::Needs(HEADER_BYTES));
@@ -149,7 +149,7 @@ pub fn take(buffer: &mut BytesMut) -> Result<Taken, Error> {
     decode(buffer.split_to(whole).freeze()).map(Taken::Frame)
 }
 
-/// Reads a frame that is here as a whole.
+/// Verifies and decodes one complete frame.
 pub fn decode(mut frame: Bytes) -> Result<Frame, Error> {
     let header = frame.first_chunk::<HEADER_BYTES>();
     let header = header.ok_or(Error::Malformed("cut short"))?;
@@ -185,7 +185,7 @@ pub fn decode(mut frame: Bytes) -> Result<Frame, Error> {
     }
 }
 
-/// The length of the body, if a frame of this kind may have it.
+/// Returns the body's length, if it is valid for this kind of frame.
 fn check_header(header: &[u8; HEADER_BYTES]) -> Result<usize, Error> {
     let mut fields = Bytes::copy_from_slice(&header[4..]);
     let body_bytes = codec::u32(&mut fields)? as usize;
@@ -207,7 +207,7 @@ fn check_header(header: &[u8; HEADER_BYTES]) -> Result<usize, Error> {
     }
 }
 
-/// The bytes of a frame. An offer longer than [`MAX_OFFER_BYTES`] would not be taken.
+/// Encodes a frame. A receiver rejects an offer that is longer than [`MAX_OFFER_BYTES`].
 pub fn encode(frame: &Frame) -> Bytes {
     let mut out = BytesMut::zeroed(HEADER_BYTES);
     let kind = match frame {
@@ -243,10 +243,10 @@ pub fn encode(frame: &Frame) -> Bytes {
     seal(out, kind)
 }
 
-/// A chunk's frame whose `bytes` bytes are filled in place: no copy between file and socket.
+/// Encodes a chunk of `bytes` bytes. `fill` writes them directly into the frame, which avoids a copy between file and socket.
 ///
 /// # Errors
-/// What `fill` said.
+/// Returns the error of `fill`.
 #[expect(clippy::indexing_slicing, reason = "it encodes this node's own data")]
 pub fn encode_chunk(
     offset: u64,

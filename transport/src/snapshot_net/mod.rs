@@ -1,17 +1,18 @@
-//! Sockets, threads and timers around [`crate::snapshot`].
+//! Runs the snapshot protocol of [`crate::snapshot`] with real sockets, threads and timers.
 //!
 //! ```text
-//! send_snapshot ─▶ Sends: bounded queues, peers take turns ─▶ a few transfers at once
+//! send_snapshot ─▶ Sends: bounded queues, served round robin ─▶ a few concurrent transfers
 //!                    each: dial, hello, Offer …  read on a blocking thread ─▶ rate limit ─▶ socket
-//! accepted, hello of this kind ─▶ receive: socket ─▶ append on a blocking thread ─▶ Ack ─▶ socket
-//!                    all bytes here: finish on a blocking thread ─▶ observer, Done
+//! incoming connection ─▶ receive: socket ─▶ append on a blocking thread ─▶ Ack ─▶ socket
+//!                    after the last byte: finish on a blocking thread ─▶ observer, Done
 //! ```
-//! One connection for each transfer under way, dialled by its sender, closed when it has ended. The
-//! receiver says something every ping period, also while its disk works; a sender that hears nothing
-//! for the silence time-out dials again. Nothing of this shares a socket or a queue with messages.
+//! Each active transfer has its own connection, which the sender dials and closes. The receiver sends a keepalive every ping
+//! period, even while its disk is busy. A sender that receives nothing within the silence timeout reconnects. Snapshots share no
+//! socket and no queue with Raft messages.
 //!
-//! Invariants: each send is told one end, also if it is refused at once or the transport ends; no
-//! file is touched on a thread of the runtime.
+//! Invariants:
+//! - Each send reports exactly one final event, even if it is refused at once or the transport shuts down.
+//! - Transfers read and write files on blocking threads, never on the async runtime's workers.
 
 mod receive;
 mod send;
@@ -40,38 +41,38 @@ use crate::snapshot::{Ends, Receiver};
 use crate::stream::{Reader, Stream};
 use sends::Sends;
 
-/// Connections of senders that may be open for each place of a partial file: who finds no place
-/// learns that on a connection too.
+/// The number of incoming connections that are allowed for each partial file. It is above 1 because a sender also needs a
+/// connection to learn that the receiver is busy.
 const CONNECTIONS_PER_PARTIAL: usize = 4;
 
-/// Both directions of a node's snapshots.
+/// The outgoing and incoming snapshot transfers of a node.
 pub struct Snapshots {
     shared: Arc<Shared>,
     sends: Arc<Sends>,
     receiver: Arc<Receiver>,
     served: Slots,
-    /// Connections that are told to come again. Any further one is closed at once.
+    /// The slots for connections that only get a `Busy` response. Any further connection is closed at once.
     postponed: Slots,
 }
 
-/// What all transfers of a node use.
+/// The state that all transfers of a node share.
 struct Shared {
     common: Arc<Common>,
     store: Arc<dyn SnapshotStore>,
     began: Instant,
-    /// Of each transfer under way: the bytes that its receiver has, and all.
+    /// The acknowledged bytes and the total bytes of each active outgoing transfer.
     progress: Mutex<BTreeMap<Travelling, (u64, u64)>>,
 }
 
 impl Shared {
-    /// The time that the protocol is told.
+    /// Returns the current time for the protocol's state machines.
     fn now(&self) -> Duration {
         self.began.elapsed()
     }
 }
 
 impl Snapshots {
-    /// Idle until [`Snapshots::work`] is polled.
+    /// Creates the snapshot service. It sends nothing until [`Snapshots::work`] is polled.
     pub fn new(common: Arc<Common>, store: Arc<dyn SnapshotStore>, runtime: Handle) -> Self {
         let limits = &common.config.snapshots;
         let receiver = Receiver::new(Arc::clone(&store), limits);
@@ -97,7 +98,7 @@ impl Snapshots {
         }
     }
 
-    /// Queues a snapshot for a peer; without an address for it, it is aborted.
+    /// Queues a snapshot for a peer. The send is aborted if the peer has no known address.
     pub fn send(&self, envelope: Envelope, link: Option<Arc<Link>>) {
         self.sends.send(envelope, link);
     }
@@ -107,7 +108,7 @@ impl Snapshots {
         self.shared.progress.lock().clone()
     }
 
-    /// Sends what is queued, and deletes partial files that nobody goes on with; ends when dropped.
+    /// Sends the queued snapshots and deletes abandoned partial files, until the future is dropped.
     pub async fn work(&self) {
         tokio::join!(self.sends.work(), self.expire_forever());
     }
@@ -125,7 +126,7 @@ impl Snapshots {
         }
     }
 
-    /// Serves a sender's connection to its end.
+    /// Serves an incoming snapshot connection until it ends.
     pub async fn receive(&self, stream: Stream, (node, incarnation): (NodeId, u64)) {
         let ends = Ends {
             from: node,
@@ -146,14 +147,14 @@ impl Snapshots {
         }
     }
 
-    /// Aborts all sends, and deletes all partial files. Blocks for the latter.
+    /// Aborts all sends, and deletes all partial files. Blocks on disk I/O.
     pub fn shut_down(&self) {
         self.sends.shut_down();
         self.receiver.close();
     }
 }
 
-/// The next frame, if it is here as a whole in time.
+/// Reads the next frame, which must arrive completely in the time `within`.
 async fn next_frame(
     shared: &Shared,
     reader: &mut Reader,

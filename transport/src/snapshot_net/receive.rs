@@ -1,4 +1,4 @@
-//! One sender's connection: frames to [`Incoming`], and its answers back.
+//! Serves one incoming snapshot connection: passes its frames to [`Incoming`], and sends the responses back.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::snapshot::wire::{self, Frame, Refusal};
 use crate::snapshot::{Answer, Ends, Incoming, Receiver, Then};
 use crate::stream::{Reader, Stream, Writer};
 
-/// Serves it until it ends; says why.
+/// Serves a connection until it ends, and returns the reason.
 pub async fn serve(
     shared: &Arc<Shared>,
     receiver: &Arc<Receiver>,
@@ -39,8 +39,8 @@ pub async fn serve(
     result.err().unwrap_or(Error::Closed)
 }
 
-/// Too many connections are open: the sender shall come again. Its offer is read first, for a
-/// connection that is closed with bytes unread is reset, and the answer may be lost with it.
+/// Responds with `Busy`, because too many connections are open. The offer is read first: closing a connection with unread bytes
+/// causes a TCP reset, which could discard the response.
 pub async fn refuse(shared: &Shared, stream: Stream) -> Error {
     let Stream {
         mut reader, writer, ..
@@ -105,8 +105,8 @@ async fn is_admitted(shared: &Shared, group: GroupId, from: NodeId) -> bool {
     tokio::task::spawn_blocking(ask).await.unwrap_or(false)
 }
 
-/// The disk's part. A message is delivered right there: the connection may break meanwhile, and the
-/// snapshot has arrived all the same.
+/// Runs `work` on a blocking thread, because it uses the disk. A completed snapshot is delivered on that thread, so that it is
+/// delivered even if the connection breaks meanwhile.
 async fn on_blocking_thread(
     shared: &Arc<Shared>,
     mut incoming: Incoming,
@@ -139,7 +139,7 @@ async fn send_frame(shared: &Shared, writer: &Mutex<Writer>, frame: &Frame) -> R
     Ok(result.map_err(|_| Error::Silent)??)
 }
 
-/// Says something every ping period, so that the sender can tell a slow disk from a dead node.
+/// Sends a keepalive every ping period, so that the sender can distinguish a slow disk from a dead node.
 async fn send_keepalives(shared: &Shared, writer: &Mutex<Writer>) -> Result<(), Error> {
     loop {
         tokio::time::sleep(shared.common.config.ping_period).await;

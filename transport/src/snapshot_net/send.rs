@@ -1,4 +1,4 @@
-//! One transfer to a peer: dial, offer, chunks; and again until it has ended.
+//! Runs one outgoing snapshot transfer: dials, sends the offer and the chunks, and reconnects until the transfer has ended.
 
 use std::sync::Arc;
 
@@ -20,14 +20,14 @@ use crate::snapshot::SendingSnapshot;
 use crate::snapshot::rate::RateLimit;
 use crate::stream::{Reader, Stream, Writer};
 
-/// A transfer under way. Its parts are polled in turn by one task.
+/// An active transfer. One task polls all its futures.
 struct Transfer {
     shared: Arc<Shared>,
     rate: Arc<Mutex<RateLimit>>,
     link: Arc<Link>,
     reporter: Mutex<Reporter>,
     sender: Mutex<SendingSnapshot>,
-    /// An acknowledgement came: the window may be open.
+    /// Wakes the chunk writer after an acknowledgement, which may have opened the window.
     window: Notify,
     reachability: Mutex<Reachability>,
 }
@@ -41,14 +41,14 @@ impl Drop for Transfer {
     }
 }
 
-/// Whether the peer can be reached, as far as the last attempt showed.
+/// Whether the peer was reachable at the last attempt.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reachability {
     Reachable,
     Unreachable,
 }
 
-/// A connection that is up; when it is dropped, watchers are told how it ended.
+/// The guard of an established connection. Dropping it notifies the observer of how the connection ended.
 struct Connection<'a> {
     transfer: &'a Transfer,
     address: &'a PeerAddress,
@@ -61,7 +61,7 @@ impl Drop for Connection<'_> {
     }
 }
 
-/// Sends a snapshot, or gives it up; the ticket tells it when it is dropped.
+/// Runs a transfer to its end. The job's reporter notifies the observer of the outcome when it is dropped.
 pub async fn run(shared: Arc<Shared>, rate: Arc<Mutex<RateLimit>>, job: Job) {
     let Job {
         envelope,
@@ -89,7 +89,7 @@ pub async fn run(shared: Arc<Shared>, rate: Arc<Mutex<RateLimit>>, job: Job) {
     transfer.forward_events();
 }
 
-/// Opens the file, or tells how the transfer ends; a disk that hangs is given up like a peer that does.
+/// Opens the snapshot's file, or returns the outcome of the failed transfer. The stall timeout also applies to a hung disk.
 async fn begin(
     shared: &Arc<Shared>,
     envelope: Envelope,
@@ -99,7 +99,7 @@ async fn begin(
     let opened = tokio::time::timeout(limits.stall_timeout, open(shared, travelling)).await;
     let result = match opened {
         Ok(Ok(file)) => SendingSnapshot::new(envelope, file, limits, shared.now()),
-        // The log may pass a snapshot that waits in the queue, which deletes its file.
+        // The log may advance beyond a queued snapshot, whose file is then deleted.
         Ok(Err(SnapshotError::NotFound { .. })) => return Err(SnapshotSending::Suspect),
         Ok(Err(error)) => {
             tracing::warn!(?travelling, %error, "no snapshot to send");
@@ -124,8 +124,8 @@ async fn open(
 }
 
 impl Transfer {
-    /// Tries until the transfer has ended, with longer pauses after each try that brought nothing, and at
-    /// the peer's next address after each at which it was not reached.
+    /// Reconnects until the transfer has ended. The backoff grows after each attempt without progress, and a failed dial moves
+    /// on to the peer's next address.
     async fn keep_connecting(&self) {
         let mut backoff = self.shared.common.config.backoff();
         let mut failures = 0;
@@ -146,7 +146,7 @@ impl Transfer {
                     self.sender.lock().disconnected();
                     match result {
                         Ok(()) => return,
-                        Err(Error::Busy) => {} // no broken one: tried again, and nobody is alarmed
+                        Err(Error::Busy) => {} // retried, and not counted as a failure
                         Err(error) => self.on_failure(address, &error),
                     }
                 }
@@ -158,7 +158,7 @@ impl Transfer {
         }
     }
 
-    /// Until the transfer ends, or the connection does: an error.
+    /// Sends on one connection. Returns `Ok` when the transfer ends, or an error when the connection fails.
     async fn use_connection(&self, stream: Stream, address: &PeerAddress) -> Result<(), Error> {
         *self.reachability.lock() = Reachability::Reachable;
         self.notify_connection(address, ConnectionState::Established);
@@ -244,7 +244,7 @@ impl Transfer {
         }
     }
 
-    /// Until nothing was acknowledged for too long.
+    /// Waits until the transfer's deadline has passed without progress.
     async fn wait_stalled(&self) {
         loop {
             let deadline = self.sender.lock().deadline();
@@ -268,7 +268,7 @@ impl Transfer {
         self.reporter.lock().travelling().to
     }
 
-    /// Hands on what happened.
+    /// Passes the state machine's new events to the reporter.
     fn forward_events(&self) {
         let events = self.sender.lock().take_events();
         let mut reporter = self.reporter.lock();

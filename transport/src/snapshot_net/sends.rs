@@ -1,4 +1,4 @@
-//! The snapshots that are to be sent: who waits, who is under way, and what watchers are told.
+//! Schedules a node's outgoing snapshots, and reports the start and the outcome of each one to the transport's observer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,18 +19,18 @@ use crate::link::Link;
 use crate::metrics::{SnapshotMetrics, label};
 use crate::snapshot::rate::RateLimit;
 
-/// All sends of a node.
+/// All queued and active snapshot sends of a node.
 pub struct Sends {
     shared: Arc<Shared>,
     runtime: Handle,
     open: Mutex<Open>,
     queue: Mutex<WaitQueue<Job>>,
-    /// Something waits, or a place is free.
+    /// Wakes the scheduler when a job is queued or a slot is freed.
     queue_changed: Notify,
     rate: Arc<Mutex<RateLimit>>,
-    /// When a peer was last given up because it could not be reached: what was queued for it before
-    /// is given up too. Else 1. a peer dies for which a thousand snapshots wait; 2. every one of them
-    /// takes a place for a whole stall time-out; 3. the snapshots for all others wait for hours.
+    /// For each peer, when a send was last aborted because the peer was unreachable. Sends that were queued before that time are
+    /// aborted too. Otherwise: 1. a peer dies while a thousand snapshots are queued for it; 2. each of them holds a slot for a
+    /// whole stall timeout; 3. the snapshots for other peers wait for hours.
     unreachable: Mutex<BTreeMap<NodeId, Duration>>,
 }
 
@@ -40,7 +40,7 @@ struct Open {
     reports: BTreeMap<(NodeId, GroupId), Arc<Report>>,
 }
 
-/// A send that waits for its turn.
+/// A queued send.
 pub struct Job {
     pub envelope: Envelope,
     pub link: Arc<Link>,
@@ -48,15 +48,15 @@ pub struct Job {
     queued: Duration,
 }
 
-/// A send's right to tell watchers; dropping it tells them that it was aborted.
+/// Reports a send's events. Dropping it reports the outcome, which is `Aborted` unless another one was recorded.
 pub struct Reporter {
     sends: Arc<Sends>,
     report: Arc<Report>,
     end: SnapshotSending,
 }
 
-/// What watchers know of a send. The lock is held while they are told, so that the order is right
-/// also when the transport ends at the same time.
+/// The reporting state of one send. The lock of `last_event` is held while the observer is notified, so that events stay in order
+/// even during a concurrent shutdown.
 struct Report {
     travelling: Travelling,
     observer: Arc<dyn TransportObserver>,
@@ -92,8 +92,8 @@ impl Report {
 }
 
 impl Reporter {
-    /// The first chunk is about to leave, or the end is near: told when the ticket is dropped, when
-    /// the place of this send is free again.
+    /// Reports `Started` at once. An outcome is only recorded, and is reported when the reporter is dropped. The group can then
+    /// queue its next snapshot for the peer.
     pub fn notify(&mut self, sending: SnapshotSending) {
         match sending {
             SnapshotSending::Started => self.report.notify(sending),
@@ -104,7 +104,7 @@ impl Reporter {
         }
     }
 
-    /// What travels.
+    /// Returns the transfer's identity: its group, receiver and snapshot index.
     pub fn travelling(&self) -> Travelling {
         self.report.travelling
     }
@@ -139,15 +139,16 @@ impl Sends {
         })
     }
 
-    /// Queues a send. One without an address is aborted; one beyond the queue's limit, or of a group of
-    /// which a snapshot is still on its way to the same peer, is postponed. The last for this reason: two
-    /// transfers would take the receiver's place from each other for ever.
+    /// Queues a send. It is aborted if the peer has no address, and postponed if the peer's queue is full.
+    ///
+    /// A send is also postponed while the same group has another send to the same peer. The receiver has one slot for both, and
+    /// the two transfers would evict each other forever.
     pub fn send(self: &Arc<Self>, envelope: Envelope, link: Option<Arc<Link>>) {
         let Message::InstallSnapshot { snapshot } = &envelope.message else {
             panic!("send_snapshot is for InstallSnapshot alone");
         };
         let Some(observer) = self.shared.common.observer() else {
-            return; // nobody to tell, before the start and after the end
+            return; // the transport has not started, or has shut down
         };
         let travelling = Travelling {
             group: envelope.group,
@@ -174,12 +175,12 @@ impl Sends {
         if let Some((mut reporter, end)) = refused {
             tracing::debug!(?travelling, ?end, "a snapshot is not sent");
             reporter.notify(end);
-            // Told on a thread of ours: the caller may hold what its observer needs.
+            // The outcome is reported from another task, because the caller may hold a lock that the observer needs.
             self.runtime.spawn(async move { drop(reporter) });
         }
     }
 
-    /// A ticket, and whether nothing else is open of this group to this peer.
+    /// Registers a send. Returns its reporter, and whether it is the group's only open send to this peer.
     fn register(
         self: &Arc<Self>,
         travelling: Travelling,
@@ -210,7 +211,7 @@ impl Sends {
         (reporter, is_first)
     }
 
-    /// Runs a few at once; ends when dropped.
+    /// Starts queued sends whenever a slot is free, until the future is dropped.
     pub async fn work(self: &Arc<Self>) {
         let mut running = JoinSet::new();
         loop {
@@ -236,7 +237,7 @@ impl Sends {
         aborted_at.is_some_and(|aborted_at| job.queued < aborted_at)
     }
 
-    /// Aborts all.
+    /// Aborts all queued and active sends.
     pub fn shut_down(&self) {
         let mut open = self.open.lock();
         open.closed = true;
@@ -250,7 +251,7 @@ impl Sends {
     }
 }
 
-/// Where a send to this peer runs.
+/// The slot of a running send to a peer. Dropping it frees the slot.
 struct SendSlot(Arc<Sends>, NodeId);
 
 impl Drop for SendSlot {
@@ -261,7 +262,7 @@ impl Drop for SendSlot {
 }
 
 impl Reporter {
-    /// The peer cannot be reached: others that wait for it need not try.
+    /// Records that the peer is unreachable, so that the sends already queued for it are aborted without an attempt.
     pub fn on_unreachable(&self) {
         let (sends, to) = (&self.sends, self.report.travelling.to);
         sends.unreachable.lock().insert(to, sends.shared.now());

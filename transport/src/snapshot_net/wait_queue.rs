@@ -1,21 +1,23 @@
-//! Whose snapshot goes next: peers take turns, and none has all places. Else: 1. a node comes back without its disk behind a
-//! slow link, and thousands of groups have a snapshot for it; 2. the others' wait behind them, for hours.
+//! A fair queue for outgoing snapshots. Peers are served round robin, and no peer gets all slots if there are several.
+//!
+//! Otherwise: 1. a node behind a slow link returns with an empty disk; 2. thousands of groups queue a snapshot for it; 3. the
+//! snapshots for other peers wait behind them for hours.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use multiraft_engine::types::NodeId;
 
-/// What waits for a place, by peer.
+/// The jobs that wait for a slot, by peer.
 #[derive(Debug)]
 pub struct WaitQueue<T> {
-    /// How many run at once.
+    /// The number of slots: the maximum number of jobs that run concurrently.
     max_running: usize,
-    /// How many may wait for one peer.
+    /// The maximum number of waiting jobs for one peer.
     max_waiting: usize,
     waiting: BTreeMap<NodeId, VecDeque<T>>,
     /// The peer of each running job.
     running: Vec<NodeId>,
-    /// Who had the last turn.
+    /// The peer whose job was started last.
     last: Option<NodeId>,
 }
 
@@ -30,7 +32,7 @@ impl<T> WaitQueue<T> {
         }
     }
 
-    /// Gives it back where too many wait for this peer.
+    /// Queues a job, or returns it as the error if the peer's queue is full.
     pub fn push(&mut self, to: NodeId, job: T) -> Result<(), T> {
         let waiting = self.waiting.entry(to).or_default();
         if waiting.len() >= self.max_waiting {
@@ -40,12 +42,12 @@ impl<T> WaitQueue<T> {
         Ok(())
     }
 
-    /// The next one, if there is a place for it: [`Line::end`] gives that back.
+    /// Takes the next job if a slot is free for it. The caller must free the slot with [`WaitQueue::end`].
     pub fn next(&mut self) -> Option<T> {
         if self.running.len() >= self.max_running {
             return None;
         }
-        let share = (self.max_running - 1).max(1); // one place is left for the others
+        let share = (self.max_running - 1).max(1); // one slot stays free for other peers
         let count = |to: &NodeId| self.running.iter().filter(|peer| *peer == to).count();
         let may_go = |to: &&NodeId| count(to) < share;
         let peers = || self.waiting.keys().filter(may_go).copied();
@@ -61,14 +63,14 @@ impl<T> WaitQueue<T> {
         job
     }
 
-    /// One that ran to this peer has ended.
+    /// Frees the slot of a finished job for this peer.
     pub fn end(&mut self, to: NodeId) {
         if let Some(at) = self.running.iter().position(|peer| *peer == to) {
             self.running.swap_remove(at);
         }
     }
 
-    /// Nobody waits any more.
+    /// Removes and returns all waiting jobs.
     pub fn clear(&mut self) -> impl Iterator<Item = T> + use<T> {
         std::mem::take(&mut self.waiting).into_values().flatten()
     }

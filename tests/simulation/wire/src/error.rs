@@ -16,10 +16,10 @@ pub enum Error {
     /// A block's bytes are damaged.
     #[error("damaged block in a frame: {0}")]
     Block(#[from] BlockError),
-    /// A receiver of snapshots has no place at the moment.
+    /// The receiver of a snapshot has no free slot at the moment.
     #[error("the peer is busy with other snapshots")]
     Busy,
-    /// A newer connection took this one's place.
+    /// A newer connection has replaced this one.
     #[error("replaced by a newer connection of node {0}")]
     Replaced(NodeId),
 }
