@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::compact::Compactor;
-use crate::reserve::Stock;
+use crate::reserve::PoolStatus;
 use crate::writer::Shared;
 
 /// How long the thread waits before it asks a full disk again, or one on which it keeps optional spares.
@@ -27,7 +27,7 @@ const SLOW_SEGMENT: Duration = Duration::from_secs(2);
 pub(crate) struct Background {
     shared: Arc<Shared>,
     pub(crate) compactor: Compactor,
-    stock: Stock,
+    pool_status: PoolStatus,
 }
 
 impl Background {
@@ -36,7 +36,7 @@ impl Background {
         Self {
             shared,
             compactor,
-            stock: Stock::Complete,
+            pool_status: PoolStatus::Complete,
         }
     }
 
@@ -44,34 +44,34 @@ impl Background {
     /// files ahead of need, hence without room; it is tried again at the next round.
     pub(crate) fn turn(&mut self) -> io::Result<bool> {
         let has_compacted = self.compactor.turn();
-        self.stock = self.shared.reserve.turn()?;
-        if self.stock == Stock::Lacking && !has_compacted {
+        self.pool_status = self.shared.reserve.turn()?;
+        if self.pool_status == PoolStatus::NoSpace && !has_compacted {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        Ok(has_compacted || self.stock == Stock::Growing)
+        Ok(has_compacted || self.pool_status == PoolStatus::Growing)
     }
 
     /// The thread: works until the log is closed.
     pub(crate) fn run(&mut self) {
         let reserve = &Arc::clone(&self.shared).reserve;
-        let mut is_short = false;
-        let (mut known, mut since, mut is_slow) = (None, Instant::now(), false);
+        let mut has_warned = false;
+        let (mut last_active, mut since, mut is_slow) = (None, Instant::now(), false);
         while !reserve.is_stopping() {
             let active = self.shared.state.lock().table.active().id;
-            if known.replace(active) != Some(active) {
+            if last_active.replace(active) != Some(active) {
                 (is_slow, since) = (since.elapsed() > SLOW_SEGMENT, Instant::now());
             }
-            self.compactor.has_time = is_slow && reserve.has_room();
+            self.compactor.may_throttle = is_slow && reserve.has_space();
             let turn = self.turn();
             if let Err(error) = &turn
-                && !is_short
+                && !has_warned
             {
                 tracing::warn!(%error, "no file for a later log segment; no new entries without free space");
             }
-            is_short = turn.is_err() || (is_short && self.stock == Stock::Lacking);
+            has_warned = turn.is_err() || (has_warned && self.pool_status == PoolStatus::NoSpace);
             match turn {
                 Ok(true) => {}
-                Ok(false) if self.stock == Stock::Complete => reserve.wait(None),
+                Ok(false) if self.pool_status == PoolStatus::Complete => reserve.wait(None),
                 Ok(false) | Err(_) => reserve.wait(Some(RETRY)),
             }
         }

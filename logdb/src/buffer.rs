@@ -60,8 +60,8 @@ impl PageBuffer {
         if bytes <= self.capacity() {
             return;
         }
-        let room = bytes.next_power_of_two().max(ALIGN);
-        let mut memory: Vec<u8> = Vec::with_capacity(room + ALIGN);
+        let capacity = bytes.next_power_of_two().max(ALIGN);
+        let mut memory: Vec<u8> = Vec::with_capacity(capacity + ALIGN);
         let start = memory.as_ptr().align_offset(ALIGN);
         assert!(start < ALIGN, "memory of bytes can be aligned");
         memory.resize(start, 0);

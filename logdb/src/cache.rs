@@ -50,7 +50,7 @@ impl AsRef<[u8]> for Part {
 impl BatchCache {
     /// A buffer for a new batch. It has room for a batch like the newest, since growing would copy its content.
     pub(crate) fn take_buffer(&mut self) -> PageBuffer {
-        if suits(&self.spare, self.newest_bytes) {
+        if has_suitable_capacity(&self.spare, self.newest_bytes) {
             return std::mem::take(&mut self.spare);
         }
         PageBuffer::with_capacity(self.newest_bytes)
@@ -63,7 +63,7 @@ impl BatchCache {
         }
         let next = self.first + self.batches.len() as u64;
         assert!(sequence == next, "batch {sequence} does not follow {next}");
-        if !suits(&batch, batch.len()) {
+        if !has_suitable_capacity(&batch, batch.len()) {
             let oversized = std::mem::take(&mut batch);
             batch.extend_from_slice(&oversized);
         }
@@ -91,7 +91,9 @@ impl BatchCache {
             };
             self.first += 1;
             self.bytes -= batch.len() as u64;
-            if let Some(free) = Arc::into_inner(batch).filter(|b| suits(b, self.newest_bytes)) {
+            if let Some(free) =
+                Arc::into_inner(batch).filter(|b| has_suitable_capacity(b, self.newest_bytes))
+            {
                 self.spare = free;
             }
         }
@@ -105,7 +107,7 @@ impl BatchCache {
 }
 
 /// Whether a buffer has room for `bytes`, and not much more.
-fn suits(buffer: &PageBuffer, bytes: usize) -> bool {
+fn has_suitable_capacity(buffer: &PageBuffer, bytes: usize) -> bool {
     (bytes..=MAX_SLACK * bytes).contains(&buffer.capacity())
 }
 

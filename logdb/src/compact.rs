@@ -38,7 +38,7 @@ use crate::format::Item;
 use crate::pack::Packed;
 use crate::reserve::Reuse;
 use crate::segment::SegmentId;
-use crate::state::{Found, State};
+use crate::state::{BlockRead, State};
 use crate::writer::Shared;
 
 /// The log is at most this many times its live bytes, plus [`SPACE_SEGMENTS`] segments: each byte that is written
@@ -47,14 +47,14 @@ pub const SPACE_FACTOR: u64 = 2;
 /// Segments that a small log may use without being compacted.
 pub const SPACE_SEGMENTS: u64 = 2;
 /// Groups looked at in one turn.
-const GROUPS_A_TURN: usize = 256;
+const GROUPS_PER_TURN: usize = 256;
 /// Bytes of blocks moved in one turn, about.
-const BYTES_A_TURN: u64 = 1 << 20;
+const BYTES_PER_TURN: u64 = 1 << 20;
 /// The same while there is time. Appends wait for the lock while a turn's blocks are copied.
-const GENTLE_BYTES: u64 = 64 << 10;
-const GENTLE_BLOCKS: usize = 128;
+const THROTTLED_BYTES: u64 = 64 << 10;
+const THROTTLED_BLOCKS: usize = 128;
 /// A pause follows each small turn, and so much reading: one group's blocks lie all over a segment.
-const GENTLE_READING: Duration = Duration::from_micros(400);
+const THROTTLED_READ_TIME: Duration = Duration::from_micros(400);
 const PAUSE: Duration = Duration::from_millis(8);
 
 /// Where a search for live items begins.
@@ -63,7 +63,7 @@ const START: (GroupId, Index) = (GroupId(0), Index(0));
 /// A block to move.
 struct Move {
     group: GroupId,
-    found: Found,
+    read: BlockRead,
 }
 
 /// What a turn moves.
@@ -95,9 +95,9 @@ pub(crate) struct Compactor {
     /// The batch with what was moved last.
     moved_in: u64,
     /// The log grows slowly, so turns may be small.
-    pub(crate) has_time: bool,
+    pub(crate) may_throttle: bool,
     /// This turn is a small one.
-    is_gentle: bool,
+    is_throttled: bool,
 }
 
 /// Where making a log smaller stands that is larger than it should be. Blocks that do not fill segments may keep
@@ -109,22 +109,25 @@ enum Round {
     /// All segments up to this one are cleared, once each.
     Clearing { last: SegmentId },
     /// They are, and it is too large still: another try when more than this segment is full, or less than this is alive.
-    Resting { active: SegmentId, least: u64 },
+    Suspended {
+        active: SegmentId,
+        min_live_bytes: u64,
+    },
 }
 
 impl Round {
     fn next(self, oldest: SegmentId, active: SegmentId, live: u64, segment_bytes: u64) -> Self {
         match self {
             Self::Done => Self::Clearing { last: active },
-            Self::Clearing { last } if oldest > last => Self::Resting {
+            Self::Clearing { last } if oldest > last => Self::Suspended {
                 active,
-                least: live.saturating_sub(segment_bytes),
+                min_live_bytes: live.saturating_sub(segment_bytes),
             },
-            Self::Resting {
-                active: rested,
-                least,
-            } if active > rested || live < least => Self::Clearing { last: active },
-            Self::Clearing { .. } | Self::Resting { .. } => self,
+            Self::Suspended {
+                active: suspended_at,
+                min_live_bytes,
+            } if active > suspended_at || live < min_live_bytes => Self::Clearing { last: active },
+            Self::Clearing { .. } | Self::Suspended { .. } => self,
         }
     }
 }
@@ -137,8 +140,8 @@ impl Compactor {
             unreadable: None,
             round: Round::Done,
             moved_in: 0,
-            has_time: false,
-            is_gentle: false,
+            may_throttle: false,
+            is_throttled: false,
         }
     }
 
@@ -146,11 +149,11 @@ impl Compactor {
     /// one is durable, so that moves never crowd out appends. Tells whether it did something.
     pub(crate) fn turn(&mut self) -> bool {
         let shared = Arc::clone(&self.shared);
-        self.is_gentle = false;
+        self.is_throttled = false;
         {
             let mut state = shared.state.lock();
-            let is_over = state.closing || state.fenced.is_some();
-            if is_over || !state.is_compaction_due || state.durable < self.moved_in {
+            let is_stopped = state.closing || state.fenced.is_some();
+            if is_stopped || !state.is_compaction_due || state.durable < self.moved_in {
                 return false;
             }
             state.is_compaction_due = false;
@@ -167,8 +170,8 @@ impl Compactor {
             self.cursor != START
         });
         let put = shared.state.put(|state| {
-            let is_told = state.table.oldest_needed(state.durable) <= state.agreed;
-            if state.pending.is_empty() && !is_told && !state.closing {
+            let is_confirmed = state.table.oldest_needed(state.durable) <= state.oldest_confirmed;
+            if state.pending.is_empty() && !is_confirmed && !state.closing {
                 // Without other traffic empty batches tell that segments are no longer needed.
                 state.make_pending(0, u64::MAX);
             }
@@ -177,7 +180,7 @@ impl Compactor {
             }
             Ok(())
         });
-        if self.is_gentle {
+        if self.is_throttled {
             std::thread::sleep(PAUSE);
         }
         put.is_ok() || is_sweeping
@@ -187,9 +190,9 @@ impl Compactor {
         let mut retired = Vec::new(); // unmapping takes milliseconds, so they outlive the lock
         let reclaimed = {
             let mut state = self.shared.state.lock();
-            let agreed = state.agreed;
-            while let Some(segment) = state.table.pop_older_than(agreed) {
-                let reuse = if segment.is_read() {
+            let oldest_confirmed = state.oldest_confirmed;
+            while let Some(segment) = state.table.pop_older_than(oldest_confirmed) {
+                let reuse = if segment.has_readers() {
                     Reuse::Forbidden
                 } else {
                     Reuse::Allowed
@@ -240,7 +243,7 @@ impl Compactor {
         };
         let is_due = matches!(self.round, Round::Clearing { .. });
         let is_far_behind = used > live * SPACE_FACTOR + (SPACE_SEGMENTS + 1) * segment_bytes;
-        self.is_gentle = is_due && self.has_time && !is_far_behind;
+        self.is_throttled = is_due && self.may_throttle && !is_far_behind;
         is_due.then(|| victim.last_sequence())
     }
 
@@ -250,14 +253,14 @@ impl Compactor {
             ..Plan::default()
         };
         let mut bytes = 0;
-        let (most_bytes, most_blocks) = if self.is_gentle {
-            (GENTLE_BYTES, GENTLE_BLOCKS)
+        let (max_bytes, max_blocks) = if self.is_throttled {
+            (THROTTLED_BYTES, THROTTLED_BLOCKS)
         } else {
-            (BYTES_A_TURN, usize::MAX)
+            (BYTES_PER_TURN, usize::MAX)
         };
         let (start, first) = std::mem::replace(&mut self.cursor, START);
         for (nth, (id, group)) in state.index.groups_from(start).enumerate() {
-            if nth == GROUPS_A_TURN || bytes > most_bytes {
+            if nth == GROUPS_PER_TURN || bytes > max_bytes {
                 self.cursor = (id, Index(0));
                 break;
             }
@@ -267,13 +270,13 @@ impl Compactor {
             }
             let spans = group.spans_from(first);
             for span in spans.filter(|s| s.at.sequence <= through) {
-                if bytes > most_bytes || plan.moves.len() == most_blocks {
+                if bytes > max_bytes || plan.moves.len() == max_blocks {
                     self.cursor = (id, span.first);
                     return plan;
                 }
-                let found = state.found(span, span.first, span.last);
+                let read = state.block_read(span, span.first, span.last);
                 bytes += u64::from(span.at.block_bytes);
-                plan.moves.push(Move { group: id, found });
+                plan.moves.push(Move { group: id, read });
             }
         }
         plan
@@ -282,15 +285,15 @@ impl Compactor {
     fn execute(&mut self, plan: &Plan) {
         let mut blocks = Vec::new();
         let mut unreadable = Vec::new();
-        let mut rested = self.is_gentle.then(Instant::now);
+        let mut resumed_at = self.is_throttled.then(Instant::now);
         for from in &plan.moves {
-            if rested.is_some_and(|at| at.elapsed() > GENTLE_READING)
+            if resumed_at.is_some_and(|at| at.elapsed() > THROTTLED_READ_TIME)
                 && self.shared.reserve.may_pause()
             {
                 std::thread::sleep(PAUSE);
-                rested = Some(Instant::now());
+                resumed_at = Some(Instant::now());
             }
-            match from.found.load(from.group) {
+            match from.read.load(from.group) {
                 Ok(block) => {
                     let packed = Packed::new(&block, self.shared.options.compression);
                     blocks.push((from, packed));
@@ -301,12 +304,12 @@ impl Compactor {
                 }
                 Err(error) => {
                     tracing::error!(%error, "a live block cannot be moved: its group is to give it up");
-                    unreadable.push((from.group, from.found.last));
+                    unreadable.push((from.group, from.read.last));
                 }
             }
         }
         let has_unreadable = !unreadable.is_empty();
-        self.tell_unreadable(unreadable);
+        self.report_unreadable(unreadable);
         let mut state = self.shared.state.lock();
         if state.closing || state.fenced.is_some() {
             return; // nobody writes any more
@@ -336,7 +339,7 @@ impl Compactor {
         state.is_compaction_due |= self.cursor != START || plan.found_something();
     }
 
-    fn tell_unreadable(&self, blocks: Vec<(GroupId, Index)>) {
+    fn report_unreadable(&self, blocks: Vec<(GroupId, Index)>) {
         let observer = self.shared.observer.lock().clone();
         for (group, last) in blocks {
             if let Some(observer) = &observer {
@@ -349,10 +352,10 @@ impl Compactor {
         let group = state.index.group(from.group);
         let mut spans = group
             .into_iter()
-            .flat_map(|g| g.spans_from(from.found.first));
+            .flat_map(|g| g.spans_from(from.read.first));
         // It may have been cut, compacted or removed meanwhile: then the next turn looks again.
         let unchanged = spans.next().is_some_and(|s| {
-            (s.at, s.first, s.last) == (from.found.at, from.found.first, from.found.last)
+            (s.at, s.first, s.last) == (from.read.at, from.read.first, from.read.last)
         });
         drop(spans);
         if unchanged {

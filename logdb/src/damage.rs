@@ -16,13 +16,13 @@ use multiraft_engine::types::GroupId;
 
 use crate::error::Error;
 use crate::format::{Damage, Header, Item};
-use crate::loaded::{Found, Loaded};
 use crate::recover::Scanner;
-use crate::repairs::{Hole, Loss, Repairs};
+use crate::repair_file::{Hole, Loss, Repairs};
 use crate::segment::SegmentId;
+use crate::segment_reader::{Region, SegmentReader};
 
 /// A damaged place that was not given up before.
-pub(crate) struct Place {
+pub(crate) struct DamagedRegion {
     pub(crate) hole: Hole,
     pub(crate) damage: Damage,
 }
@@ -36,7 +36,7 @@ pub(crate) struct Evidence {
 
 /// A header that verifies, and where.
 #[derive(Clone, Copy)]
-struct Seen {
+struct FoundHeader {
     segment: SegmentId,
     offset: u64,
     header: Header,
@@ -49,9 +49,9 @@ pub(crate) struct Walk<'a> {
     /// The segments that are needed, in order.
     ids: Vec<SegmentId>,
     /// Every header that verifies, in order.
-    headers: Vec<Seen>,
+    headers: Vec<FoundHeader>,
     /// All batches up to this one were promised.
-    promised: u64,
+    proven_through: u64,
     /// The last batch so far.
     last: Option<u64>,
     findings: Findings,
@@ -63,7 +63,7 @@ pub(crate) struct Findings {
     pub(crate) oldest: SegmentId,
     /// The last batch; 0 without batches.
     pub(crate) end: u64,
-    pub(crate) places: Vec<Place>,
+    pub(crate) regions: Vec<DamagedRegion>,
     pub(crate) evidence: BTreeMap<GroupId, Evidence>,
     /// Of the batches with damaged blocks, by segment and offset.
     pub(crate) sequences: BTreeMap<(u64, u64), u64>,
@@ -74,9 +74,9 @@ impl<'a> Walk<'a> {
         let all = scanner.segment_ids()?;
         let mut headers = Vec::new();
         for &id in &all {
-            let loaded = scanner.load(id)?;
-            headers.append(&mut headers_of(&loaded));
-            loaded.check_read()?;
+            let reader = scanner.load(id)?;
+            headers.append(&mut headers_of(&reader));
+            reader.check_read()?;
         }
         let oldest = headers.iter().map(|seen| seen.header.oldest);
         let oldest = oldest.max().unwrap_or_default().max(known.oldest());
@@ -87,15 +87,15 @@ impl<'a> Walk<'a> {
                 return Err(Error::MissingSegment { segment });
             }
         }
-        let promised = headers.iter().map(|seen| seen.header.synced_through);
-        let promised = promised.max().unwrap_or(0).max(known.through());
+        let proven_through = headers.iter().map(|seen| seen.header.synced_through);
+        let proven_through = proven_through.max().unwrap_or(0).max(known.through());
         headers.retain(|seen| seen.segment >= oldest);
         Ok(Self {
             scanner,
             known,
             ids,
             headers,
-            promised,
+            proven_through,
             last: None,
             findings: Findings {
                 oldest,
@@ -107,11 +107,11 @@ impl<'a> Walk<'a> {
     /// Goes it.
     pub(crate) fn run(mut self) -> Result<Findings, Error> {
         for id in self.ids.clone() {
-            let loaded = self.scanner.load(id)?;
+            let reader = self.scanner.load(id)?;
             let mut offset = 0;
-            while offset < loaded.len() {
-                let next = self.step(&loaded, offset);
-                loaded.check_read()?;
+            while offset < reader.len() {
+                let next = self.step(&reader, offset);
+                reader.check_read()?;
                 let Some(next) = next? else {
                     break;
                 };
@@ -123,12 +123,12 @@ impl<'a> Walk<'a> {
     }
 
     /// What is at a place, and where to go on in this segment; `None`: the segment ends here.
-    fn step(&mut self, loaded: &Loaded, offset: u64) -> Result<Option<u64>, Error> {
-        let segment = loaded.generation.segment;
-        let found = loaded.find_at(offset, self.known);
+    fn step(&mut self, reader: &SegmentReader, offset: u64) -> Result<Option<u64>, Error> {
+        let segment = reader.generation.segment;
+        let found = reader.find_at(offset, self.known);
         let is_next = |sequence| self.last.is_none_or(|last| sequence == last + 1);
         let damage = match found {
-            Ok(Found::Batch(batch)) if is_next(batch.header.sequence) => {
+            Ok(Region::Batch(batch)) if is_next(batch.header.sequence) => {
                 let sequence = batch.header.sequence;
                 for record in &batch.records {
                     let seen = self.findings.evidence.entry(record.group).or_default();
@@ -146,7 +146,7 @@ impl<'a> Walk<'a> {
                 self.last = Some(sequence);
                 return Ok(Some(offset + batch.header.padded_bytes()));
             }
-            Ok(Found::Hole { first, next, end }) if is_next(first) => {
+            Ok(Region::Hole { first, next, end }) if is_next(first) => {
                 self.last = Some(next - 1);
                 return Ok(Some(end));
             }
@@ -164,10 +164,10 @@ impl<'a> Walk<'a> {
             let is_here = (seen.segment, seen.offset) == here;
             Some(seen.header.sequence - u64::from(!is_here))
         });
-        if first_lost.is_none_or(|first| first > self.promised) {
+        if first_lost.is_none_or(|first| first > self.proven_through) {
             return Ok(None); // the end of the log, perhaps torn
         }
-        let Some((loss, end)) = self.loss(loaded, offset, &damage, next)? else {
+        let Some((loss, end)) = self.loss(reader, offset, &damage, next)? else {
             return Ok(None);
         };
         self.last = match (&loss, next) {
@@ -186,7 +186,7 @@ impl<'a> Walk<'a> {
             offset,
             loss,
         };
-        self.findings.places.push(Place { hole, damage });
+        self.findings.regions.push(DamagedRegion { hole, damage });
         Ok(Some(end))
     }
 
@@ -194,14 +194,14 @@ impl<'a> Walk<'a> {
     /// in the next segment. `next` is the next header.
     fn loss(
         &self,
-        loaded: &Loaded,
+        reader: &SegmentReader,
         offset: u64,
         damage: &Damage,
-        next: Option<Seen>,
+        next: Option<FoundHeader>,
     ) -> Result<Option<(Loss, u64)>, Error> {
-        let segment = loaded.generation.segment;
-        let length = loaded.len();
-        let Some(Seen {
+        let segment = reader.generation.segment;
+        let length = reader.len();
+        let Some(FoundHeader {
             segment: next_segment,
             offset: next_offset,
             header,
@@ -212,7 +212,7 @@ impl<'a> Walk<'a> {
             let loss = Loss::Bytes {
                 end: length,
                 first_sequence,
-                next_sequence: self.promised + 1,
+                next_sequence: self.proven_through + 1,
             };
             return Ok(Some((loss, length)));
         };
@@ -262,10 +262,10 @@ impl<'a> Walk<'a> {
     }
 }
 
-fn headers_of(loaded: &Loaded) -> Vec<Seen> {
-    let segment = loaded.generation.segment;
-    let headers = loaded.headers();
-    let seen = headers.map(|(offset, header)| Seen {
+fn headers_of(reader: &SegmentReader) -> Vec<FoundHeader> {
+    let segment = reader.generation.segment;
+    let headers = reader.headers();
+    let seen = headers.map(|(offset, header)| FoundHeader {
         segment,
         offset,
         header,

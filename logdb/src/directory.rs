@@ -82,25 +82,34 @@ struct FormatOnly {
 
 /// When an incarnation was drawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Drawn {
-    AtThisStart,
-    Before,
+pub(crate) enum IncarnationOrigin {
+    Generated,
+    Stored,
 }
 
 /// Creates the directory if need be, takes the lock, and checks or creates the identity. Returns
 /// the lock and the incarnation; one that was drawn before is [renewed](renew) if the log turns out to be empty.
-pub(crate) fn open(dir: &Path, identity: Identity) -> Result<(DirectoryLock, u64, Drawn), Error> {
+pub(crate) fn open(
+    dir: &Path,
+    identity: Identity,
+) -> Result<(DirectoryLock, u64, IncarnationOrigin), Error> {
     create_private_dir(dir)?;
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
     let path = dir.join(LOCK);
     let file = options.mode(0o600).open(&path);
     let lock = lock(file.map_err(Error::io("opening LOCK"))?, dir)?;
-    let (incarnation, drawn) = match read_identity(dir)? {
-        Some(found) => (check_identity(dir, &found, identity)?, Drawn::Before),
-        None => (create_identity(dir, identity)?, Drawn::AtThisStart),
+    let (incarnation, origin) = match read_identity(dir)? {
+        Some(found) => (
+            check_identity(dir, &found, identity)?,
+            IncarnationOrigin::Stored,
+        ),
+        None => (
+            create_identity(dir, identity)?,
+            IncarnationOrigin::Generated,
+        ),
     };
-    Ok((lock, incarnation, drawn))
+    Ok((lock, incarnation, origin))
 }
 
 /// Takes the lock of a stopped node's directory, changing nothing; returns who it belongs to.

@@ -473,7 +473,7 @@ impl Batch {
     pub(crate) fn decode_without(
         bytes: &Bytes,
         generation: Generation,
-        given_up: &[u32],
+        skipped_offsets: &[u32],
     ) -> Result<Self, Damage> {
         let header = Header::decode(bytes, generation).ok_or(Damage::new("no batch header"))?;
         let whole = usize::try_from(header.unpadded_bytes()).ok();
@@ -491,7 +491,8 @@ impl Batch {
             });
         }
         let records = records.ok_or(Damage::new("items malformed"))?;
-        let is_damaged = |r: &&Record| !given_up.contains(&r.offset) && !is_body_intact(r, bytes);
+        let is_damaged =
+            |r: &&Record| !skipped_offsets.contains(&r.offset) && !is_body_intact(r, bytes);
         let damaged: Vec<&Record> = records.iter().filter(is_damaged).collect();
         if !damaged.is_empty() {
             return Err(Damage {

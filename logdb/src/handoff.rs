@@ -18,14 +18,14 @@
 
 use std::time::Duration;
 
-use super::sync::{Condvar, Guard, Mutex, lock, rest, wait};
+use super::sync::{Condvar, Guard, Mutex, lock, wait, wait_timeout};
 use super::waiting::{DurableSignal, Fenced};
 
 /// How long the thread waits before it asks a full disk for a segment again.
 const FULL_DISK_RETRY: Duration = Duration::from_millis(100);
 
 /// How long nothing is written before the thread proves the newest batch.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a turn did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,9 +41,9 @@ pub enum Turn {
 }
 
 /// What callers and the writer share.
-pub(crate) trait Desk {
+pub(crate) trait WriteQueue {
     /// The mark of a leader.
-    fn leader(&mut self) -> &mut bool;
+    fn writer_claimed(&mut self) -> &mut bool;
     /// Whether there is something for a turn.
     fn has_work(&self) -> bool;
     /// Whether nothing is put in any more.
@@ -53,7 +53,7 @@ pub(crate) trait Desk {
     /// The newest durable batch, if no later one proves that it was.
     fn unproven(&self) -> Option<u64>;
     /// The mark of a thread that looks again after [`IDLE`] by itself.
-    fn watched(&mut self) -> &mut bool;
+    fn idle_timer_armed(&mut self) -> &mut bool;
 }
 
 /// The work of who leads.
@@ -68,31 +68,31 @@ pub(crate) trait Turns {
 
 /// See the module's documentation.
 pub(crate) struct Handoff<D> {
-    desk: Mutex<D>,
+    queue: Mutex<D>,
     wake: Condvar,
     durable: DurableSignal,
 }
 
-impl<D: Desk> Handoff<D> {
+impl<D: WriteQueue> Handoff<D> {
     /// Of a log whose newest durable batch is this one.
-    pub(crate) fn new(desk: D, durable: u64) -> Self {
+    pub(crate) fn new(queue: D, durable: u64) -> Self {
         Self {
-            desk: Mutex::new(desk),
+            queue: Mutex::new(queue),
             wake: Condvar::new(),
             durable: DurableSignal::new(durable),
         }
     }
 
     pub(crate) fn lock(&self) -> Guard<'_, D> {
-        lock(&self.desk)
+        lock(&self.queue)
     }
 
     /// Puts something in for which nobody waits.
     pub(crate) fn put<E>(&self, put: impl FnOnce(&mut D) -> Result<(), E>) -> Result<(), E> {
-        let mut desk = self.lock();
-        put(&mut desk)?;
-        let is_idle = !*desk.leader();
-        drop(desk);
+        let mut queue = self.lock();
+        put(&mut queue)?;
+        let is_idle = !*queue.writer_claimed();
+        drop(queue);
         if is_idle {
             self.wake.notify_one();
         }
@@ -107,35 +107,35 @@ impl<D: Desk> Handoff<D> {
         put: impl FnOnce(&mut D) -> Result<u64, E>,
     ) -> Result<Result<(), Fenced>, E> {
         let (sequence, writer) = {
-            let mut desk = self.lock();
-            let sequence = put(&mut desk)?;
-            let leader = desk.leader();
-            let writer = writer.filter(|_| !*leader);
-            *leader |= writer.is_some();
+            let mut queue = self.lock();
+            let sequence = put(&mut queue)?;
+            let writer_claimed = queue.writer_claimed();
+            let writer = writer.filter(|_| !*writer_claimed);
+            *writer_claimed |= writer.is_some();
             (sequence, writer)
         };
         if let Some(writer) = writer {
-            self.lead(&mut *lock(writer), sequence);
+            self.write_until_durable(&mut *lock(writer), sequence);
         }
         Ok(self.durable.wait(sequence))
     }
 
     /// A caller's turns, until its own batch is durable. The rest is left to the thread.
-    fn lead(&self, writer: &mut impl Turns, sequence: u64) {
+    fn write_until_durable(&self, writer: &mut impl Turns, sequence: u64) {
         while writer.turn() == Turn::Worked {
             if self.lock().is_durable(sequence) {
                 break;
             }
         }
-        self.give_up_lead();
+        self.release_writer();
     }
 
     /// Who took the writer's turns takes no more; the thread goes on if there is more to do.
-    fn give_up_lead(&self) {
-        let mut desk = self.lock();
-        *desk.leader() = false;
-        let is_unwatched = desk.unproven().is_some() && !*desk.watched();
-        if desk.has_work() || desk.is_closing() || is_unwatched {
+    fn release_writer(&self) {
+        let mut queue = self.lock();
+        *queue.writer_claimed() = false;
+        let needs_idle_timer = queue.unproven().is_some() && !*queue.idle_timer_armed();
+        if queue.has_work() || queue.is_closing() || needs_idle_timer {
             self.wake.notify_one();
         }
     }
@@ -143,22 +143,22 @@ impl<D: Desk> Handoff<D> {
     /// The thread sleeps until there is something to do. Tells whether that is only a proof: nothing was written for
     /// some time.
     fn sleep(&self) -> (Guard<'_, D>, bool) {
-        let mut desk = self.lock();
+        let mut queue = self.lock();
         loop {
-            if !*desk.leader() && (desk.has_work() || desk.is_closing()) {
-                return (desk, false);
+            if !*queue.writer_claimed() && (queue.has_work() || queue.is_closing()) {
+                return (queue, false);
             }
-            let Some(unproven) = desk.unproven() else {
-                desk = wait(&self.wake, desk);
+            let Some(unproven) = queue.unproven() else {
+                queue = wait(&self.wake, queue);
                 continue;
             };
-            *desk.watched() = true;
-            let (woken, is_over) = rest(&self.wake, &self.desk, desk, IDLE);
-            desk = woken;
-            *desk.watched() = false;
-            let is_idle = !*desk.leader() && !desk.has_work() && !desk.is_closing();
-            if is_over && is_idle && desk.unproven() == Some(unproven) {
-                return (desk, true);
+            *queue.idle_timer_armed() = true;
+            let (woken, timed_out) = wait_timeout(&self.wake, &self.queue, queue, IDLE_TIMEOUT);
+            queue = woken;
+            *queue.idle_timer_armed() = false;
+            let is_idle = !*queue.writer_claimed() && !queue.has_work() && !queue.is_closing();
+            if timed_out && is_idle && queue.unproven() == Some(unproven) {
+                return (queue, true);
             }
         }
     }
@@ -168,9 +168,9 @@ impl<D: Desk> Handoff<D> {
         loop {
             // Known before the turns: then nothing was put in after them.
             let (is_closing, is_idle) = {
-                let (mut desk, is_idle) = self.sleep();
-                *desk.leader() = true;
-                (desk.is_closing(), is_idle)
+                let (mut queue, is_idle) = self.sleep();
+                *queue.writer_claimed() = true;
+                (queue.is_closing(), is_idle)
             };
             if is_idle {
                 lock(writer).prove();
@@ -178,19 +178,19 @@ impl<D: Desk> Handoff<D> {
             let turn = {
                 let mut writer = lock(writer);
                 let turns = std::iter::repeat_with(|| writer.turn());
-                let mut rest = turns.skip_while(|turn| *turn == Turn::Worked);
-                rest.next().expect("it goes on for ever")
+                let mut remaining = turns.skip_while(|turn| *turn == Turn::Worked);
+                remaining.next().expect("it goes on for ever")
             };
             match turn {
                 Turn::Fenced => return,
                 Turn::Full if is_closing => return self.durable.fence(), // what is pending is refused
                 Turn::Idle if is_closing => return lock(writer).finish(),
-                Turn::Worked | Turn::Idle => self.give_up_lead(),
+                Turn::Worked | Turn::Idle => self.release_writer(),
                 Turn::Full => {
                     // The lead is kept, so that no append wakes the thread: else each one would ask the disk.
-                    let (desk, time) = (self.lock(), FULL_DISK_RETRY);
-                    let (mut desk, _) = rest(&self.wake, &self.desk, desk, time);
-                    *desk.leader() = false;
+                    let (queue, timeout) = (self.lock(), FULL_DISK_RETRY);
+                    let (mut queue, _) = wait_timeout(&self.wake, &self.queue, queue, timeout);
+                    *queue.writer_claimed() = false;
                 }
             }
         }

@@ -50,17 +50,17 @@ pub(crate) struct Span {
 
 /// The batch of a small item that counts, if there is one. It stores the sequence plus one, to fit a word.
 #[derive(Debug, Clone, Copy, Default)]
-struct Held(Option<NonZeroU64>);
+struct LiveItem(Option<NonZeroU64>);
 
-impl Held {
+impl LiveItem {
     fn sequence(self) -> Option<u64> {
         self.0.map(|stored| stored.get() - 1)
     }
 
     /// The item, of `bytes`, no longer counts.
-    fn release(&mut self, bytes: u64, killer: u64, table: &mut SegmentTable) {
+    fn release(&mut self, bytes: u64, superseded_by: u64, table: &mut SegmentTable) {
         if let Some(sequence) = std::mem::take(self).sequence() {
-            table.remove_live(sequence, bytes, killer);
+            table.remove_live(sequence, bytes, superseded_by);
         }
     }
 
@@ -76,9 +76,9 @@ impl Held {
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     pub(crate) state: Checkpoint,
-    meta_at: Held,
-    hard_state_at: Held,
-    compacted_at: Held,
+    meta_at: LiveItem,
+    hard_state_at: LiveItem,
+    compacted_at: LiveItem,
     spans: VecDeque<Span>,
     /// The sum over the spans.
     entry_bytes: u64,
@@ -129,15 +129,16 @@ impl Group {
 
     /// Whether its small state lies in a batch up to `sequence`.
     pub(crate) fn has_small_state_through(&self, sequence: u64) -> bool {
-        let held = [self.meta_at, self.hard_state_at, self.compacted_at];
-        held.into_iter()
-            .filter_map(Held::sequence)
+        let items = [self.meta_at, self.hard_state_at, self.compacted_at];
+        items
+            .into_iter()
+            .filter_map(LiveItem::sequence)
             .any(|at| at <= sequence)
     }
 
     /// Whether all that it has was written after batch `sequence`.
     pub(crate) fn is_newer_than(&self, sequence: u64) -> bool {
-        let is_newer = |held: Held| held.sequence().is_some_and(|at| at > sequence);
+        let is_newer = |item: LiveItem| item.sequence().is_some_and(|at| at > sequence);
         let is_begun_newer = is_newer(self.compacted_at) || self.compacted_at.sequence().is_none();
         let has_newer_state = is_newer(self.meta_at) && is_newer(self.hard_state_at);
         let mut spans = self.spans.iter();
@@ -157,7 +158,7 @@ impl Group {
     }
 
     /// Sequence of the batch and bytes of each item that counts.
-    pub(crate) fn held(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+    pub(crate) fn live_items(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         let small = [
             (self.meta_at, self.meta_bytes()),
             (self.hard_state_at, ITEM_BYTES),
@@ -165,7 +166,7 @@ impl Group {
         ];
         let small = small
             .into_iter()
-            .filter_map(|(held, bytes)| Some((held.sequence()?, bytes)));
+            .filter_map(|(item, bytes)| Some((item.sequence()?, bytes)));
         let spans = self.spans.iter().map(|s| (s.at.sequence, span_bytes(s)));
         small.chain(spans)
     }
@@ -173,7 +174,7 @@ impl Group {
     /// Bytes of all entries, and all bytes that count in batches up to this sequence.
     pub(crate) fn needed_bytes(&self, through: Option<u64>) -> (u64, u64) {
         let is_old = |sequence: u64| through.is_some_and(|through| sequence <= through);
-        let old = self.held().filter(|(sequence, _)| is_old(*sequence));
+        let old = self.live_items().filter(|(sequence, _)| is_old(*sequence));
         (self.entry_bytes, old.map(|(_, bytes)| bytes).sum())
     }
 
@@ -187,13 +188,19 @@ impl Group {
         self.meta_at.replace(self.meta_bytes(), sequence, table);
     }
 
-    fn compact_to(&mut self, index: LogIndex, term: Term, killer: u64, table: &mut SegmentTable) {
+    fn compact_to(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        superseded_by: u64,
+        table: &mut SegmentTable,
+    ) {
         if index > self.state.compacted.0 {
             self.state.compacted = (index, term);
         }
         while self.spans.front().is_some_and(|s| s.last <= index) {
             let span = self.spans.pop_front().expect("there is a front");
-            self.release(&span, killer, table);
+            self.release(&span, superseded_by, table);
             self.dead_to = span.last;
         }
         if self.spans.len() < self.spans.capacity() / 4 {
@@ -206,16 +213,16 @@ impl Group {
         }
     }
 
-    fn release(&mut self, span: &Span, killer: u64, table: &mut SegmentTable) {
+    fn release(&mut self, span: &Span, superseded_by: u64, table: &mut SegmentTable) {
         self.died_in = self.died_in.max(span.at.sequence);
         self.entry_bytes -= span_bytes(span);
-        table.remove_live(span.at.sequence, span_bytes(span), killer);
+        table.remove_live(span.at.sequence, span_bytes(span), superseded_by);
     }
 
-    fn truncate_from(&mut self, index: LogIndex, killer: u64, table: &mut SegmentTable) {
+    fn truncate_from(&mut self, index: LogIndex, superseded_by: u64, table: &mut SegmentTable) {
         while self.spans.back().is_some_and(|s| s.first >= index) {
             let span = self.spans.pop_back().expect("there is a back");
-            self.release(&span, killer, table);
+            self.release(&span, superseded_by, table);
         }
         if let Some(back) = self.spans.back_mut() {
             back.last = back.last.min(index.prev());
@@ -223,7 +230,7 @@ impl Group {
     }
 
     /// Puts a span into its place in index order, and takes out what lay there.
-    fn insert(&mut self, span: Span, killer: u64, table: &mut SegmentTable) {
+    fn insert(&mut self, span: Span, superseded_by: u64, table: &mut SegmentTable) {
         self.entry_bytes += span_bytes(&span);
         if self.last() < span.first {
             table.add_live(span.at.sequence, span_bytes(&span));
@@ -235,17 +242,18 @@ impl Group {
         let start = self.spans.partition_point(|s| s.last < span.first);
         while self.spans.get(start).is_some_and(|s| s.first <= span.last) {
             let old = self.spans.remove(start).expect("it is there");
-            self.release(&old, killer, table);
+            self.release(&old, superseded_by, table);
         }
         table.add_live(span.at.sequence, span_bytes(&span));
         self.spans.insert(start, span);
     }
 
-    fn release_all(&mut self, killer: u64, table: &mut SegmentTable) {
-        self.truncate_from(LogIndex::ZERO, killer, table);
-        self.meta_at.release(self.meta_bytes(), killer, table);
-        self.hard_state_at.release(ITEM_BYTES, killer, table);
-        self.compacted_at.release(ITEM_BYTES, killer, table);
+    fn release_all(&mut self, superseded_by: u64, table: &mut SegmentTable) {
+        self.truncate_from(LogIndex::ZERO, superseded_by, table);
+        self.meta_at
+            .release(self.meta_bytes(), superseded_by, table);
+        self.hard_state_at.release(ITEM_BYTES, superseded_by, table);
+        self.compacted_at.release(ITEM_BYTES, superseded_by, table);
     }
 }
 

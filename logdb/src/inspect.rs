@@ -12,11 +12,11 @@ use crate::disk::{Access, Disk, FsDisk};
 use crate::error::Error;
 use crate::format::{PAGE_BYTES, Record};
 use crate::index::Group;
-use crate::loaded::Loaded;
-use crate::recover::{Outlines, Scanner};
-use crate::repairs::Repairs;
+use crate::recover::{IndexFileUse, Scanner};
+use crate::repair_file::Repairs;
 use crate::reserve::spare_number;
 use crate::segment::{Segment, SegmentId};
+use crate::segment_reader::SegmentReader;
 
 /// What a log holds.
 #[derive(Debug, Clone, Serialize)]
@@ -179,7 +179,7 @@ fn segment_report(segment: &Segment) -> SegmentReport {
 /// Bytes that a group needs of each segment, which is named by its place.
 fn needs(group: &Group, last_sequences: &[u64]) -> BTreeMap<usize, u64> {
     let mut needs = BTreeMap::new();
-    for (sequence, bytes) in group.held() {
+    for (sequence, bytes) in group.live_items() {
         let at = last_sequences.partition_point(|last| *last < sequence);
         *needs.entry(at).or_default() += bytes;
     }
@@ -188,7 +188,10 @@ fn needs(group: &Group, last_sequences: &[u64]) -> BTreeMap<usize, u64> {
 
 fn pin(segment: &mut SegmentReport, group: GroupId, bytes: u64) {
     segment.groups += 1;
-    if segment.pinned_by.is_none_or(|most| most.bytes < bytes) {
+    if segment
+        .pinned_by
+        .is_none_or(|largest| largest.bytes < bytes)
+    {
         let group = group.0;
         segment.pinned_by = Some(Pin { group, bytes });
     }
@@ -222,9 +225,9 @@ pub fn verify(dir: &Path) -> Result<VerifyReport, Error> {
     let mut check = Check::default();
     for id in scanner.segment_ids()? {
         match scanner.load(id) {
-            Ok(loaded) => {
-                check.segment(&loaded);
-                loaded.check_read()?;
+            Ok(reader) => {
+                check.segment(&reader);
+                reader.check_read()?;
             }
             Err(error @ Error::WrongLength { bytes, .. }) => check.wrong_length(id, bytes, &error),
             Err(error) => return Err(error),
@@ -232,8 +235,8 @@ pub fn verify(dir: &Path) -> Result<VerifyReport, Error> {
     }
     let mut report = check.finish();
     let repairs = Repairs::load(&disk, incarnation)?;
-    let is_given_up = |p: &mut Problem| repairs.explains(p.segment, p.offset);
-    report.given_up = report.problems.extract_if(.., is_given_up).collect();
+    let is_repaired = |p: &mut Problem| repairs.covers(p.segment, p.offset);
+    report.given_up = report.problems.extract_if(.., is_repaired).collect();
     // What only shows in the whole: missing files, entries that do not add up.
     if report.problems.is_empty() {
         match scanner.scan() {
@@ -255,7 +258,7 @@ pub(crate) fn scanner(disk: &FsDisk, incarnation: u64) -> Scanner<'_> {
         disk,
         incarnation,
         access: Access::ReadOnly,
-        outlines: Outlines::Ignored,
+        index_files: IndexFileUse::Ignored,
     }
 }
 
@@ -263,7 +266,7 @@ pub(crate) fn scanner(disk: &FsDisk, incarnation: u64) -> Scanner<'_> {
 struct Check {
     report: VerifyReport,
     /// The highest sequence that a header says was synced.
-    promised: u64,
+    proven_through: u64,
     /// The last batch that verified.
     last_sequence: Option<u64>,
     /// Places with a batch's header that do not verify, with the batch's sequence.
@@ -271,11 +274,11 @@ struct Check {
 }
 
 impl Check {
-    fn segment(&mut self, loaded: &Loaded) {
+    fn segment(&mut self, reader: &SegmentReader) {
         self.report.segments += 1;
         let mut offset = 0;
-        while offset < loaded.len() {
-            offset += self.page(loaded, offset);
+        while offset < reader.len() {
+            offset += self.page(reader, offset);
         }
     }
 
@@ -291,19 +294,19 @@ impl Check {
     }
 
     /// Checks what begins at a page; returns the bytes to skip.
-    fn page(&mut self, loaded: &Loaded, offset: u64) -> u64 {
-        let Some(header) = loaded.header_at(offset) else {
-            self.report.unused_bytes += PAGE_BYTES.min(loaded.len() - offset);
+    fn page(&mut self, reader: &SegmentReader, offset: u64) -> u64 {
+        let Some(header) = reader.header_at(offset) else {
+            self.report.unused_bytes += PAGE_BYTES.min(reader.len() - offset);
             return PAGE_BYTES;
         };
-        self.promised = self.promised.max(header.synced_through);
+        self.proven_through = self.proven_through.max(header.synced_through);
         let problem = |what: &str, groups: Vec<u32>| Problem {
-            segment: loaded.generation.segment,
+            segment: reader.generation.segment,
             offset,
             what: what.to_owned(),
             groups,
         };
-        let batch = match loaded.batch_at(offset) {
+        let batch = match reader.batch_at(offset) {
             Ok(batch) => batch,
             Err(damage) => {
                 let groups = damage.groups.iter().map(|g| g.0).collect();
@@ -321,7 +324,7 @@ impl Check {
             self.report.problems.push(problem);
         }
         if !is_padding_zero(
-            loaded,
+            reader,
             offset,
             header.unpadded_bytes(),
             header.padded_bytes(),
@@ -339,7 +342,7 @@ impl Check {
 
     fn finish(mut self) -> VerifyReport {
         for (sequence, problem) in self.suspects {
-            if sequence <= self.promised {
+            if sequence <= self.proven_through {
                 self.report.problems.push(problem);
             } else {
                 self.report.torn_tail = Some(problem);
@@ -353,9 +356,9 @@ fn is_block(record: &Record) -> bool {
     record.item.block().is_some()
 }
 
-fn is_padding_zero(loaded: &Loaded, offset: u64, unpadded: u64, padded: u64) -> bool {
-    let place = |at: u64| usize::try_from(at).expect("it is in memory");
-    let batch = loaded.view(offset, padded);
-    let padding = batch.get(place(unpadded)..place(padded));
+fn is_padding_zero(reader: &SegmentReader, offset: u64, unpadded: u64, padded: u64) -> bool {
+    let to_usize = |at: u64| usize::try_from(at).expect("it is in memory");
+    let batch = reader.view(offset, padded);
+    let padding = batch.get(to_usize(unpadded)..to_usize(padded));
     padding.is_none_or(|padding| padding.iter().all(|byte| *byte == 0))
 }

@@ -42,21 +42,21 @@ mod error;
 mod format;
 mod handoff;
 mod index;
+mod index_file;
 mod inspect;
-mod loaded;
 mod map;
 mod metrics;
-mod opened;
+mod open_segments;
 mod options;
-mod outline;
 mod pack;
 mod reclaim;
 mod recover;
 mod repair;
-mod repairs;
+mod repair_file;
 mod reserve;
 mod scrub;
 mod segment;
+mod segment_reader;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 mod snapshots;
@@ -95,7 +95,7 @@ pub use inspect::{
 };
 pub use map::Map;
 pub use metrics::Metrics;
-pub use opened::raise_open_files;
+pub use open_segments::raise_open_files;
 pub use options::{DEFAULT_SPARES, Identity, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, Options};
 pub use pack::Compression;
 pub use repair::{Describe, RepairPlan, plan_repair, repair};
@@ -108,11 +108,11 @@ pub use space::LogSpace;
 pub use writer::Writer;
 
 use background::Background;
-use directory::{DirectoryLock, Drawn};
+use directory::{DirectoryLock, IncarnationOrigin};
 use handoff::Handoff;
-use outline::{Ending, Outline};
-use recover::{Outlined, Outlines, Scan, Scanner};
-use reserve::{Left, Prepared, Reserve, Reuse};
+use index_file::{Ending, IndexFile};
+use recover::{IndexFileUse, IndexedSegment, Scan, Scanner};
+use reserve::{ExistingFiles, Prepared, Reserve, Reuse};
 use segment::Segment;
 use state::State;
 use waiting::Fenced;
@@ -150,11 +150,11 @@ impl LogDb {
     /// As [`LogDb::open`].
     pub fn open_with(disk: Arc<dyn Disk>, options: Options) -> Result<Arc<Self>, Error> {
         options.validate()?;
-        let (lock, incarnation, drawn) = directory::open(&options.dir, options.identity)?;
+        let (lock, incarnation, origin) = directory::open(&options.dir, options.identity)?;
         let (dir, identity) = (options.dir.clone(), options.identity);
-        let renew = |incarnation| match drawn {
-            Drawn::AtThisStart => Ok(incarnation),
-            Drawn::Before => directory::renew(&dir, identity),
+        let renew = |incarnation| match origin {
+            IncarnationOrigin::Generated => Ok(incarnation),
+            IncarnationOrigin::Stored => directory::renew(&dir, identity),
         };
         let (mut log, writer) = Self::recover(disk, incarnation, renew, options)?;
         let lock = Arc::new(lock);
@@ -218,7 +218,7 @@ impl LogDb {
             disk: &*disk,
             incarnation,
             access: Access::ReadWrite,
-            outlines: Outlines::Used,
+            index_files: IndexFileUse::Used,
         };
         let scan = scanner.scan()?;
         let is_empty = scan.last_sequence == 0 && scan.repairs.list.is_empty();
@@ -227,10 +227,10 @@ impl LogDb {
         } else {
             incarnation
         };
-        let Ready {
+        let Recovered {
             state,
             reserve,
-            outline,
+            index_file,
             unread,
         } = prepare(scan, disk, incarnation, &options)?;
         let durable = state.durable;
@@ -245,7 +245,7 @@ impl LogDb {
             large_batch_micros: Counter::default(),
             is_behind: AtomicBool::new(false),
         });
-        shared.reserve.refresh_room();
+        shared.reserve.refresh_space();
         let log = Self {
             shared: Arc::clone(&shared),
             writer: None,
@@ -254,7 +254,7 @@ impl LogDb {
             lock: Mutex::new(None),
             unread,
         };
-        Ok((log, Writer::new(shared, outline)))
+        Ok((log, Writer::new(shared, index_file)))
     }
 
     /// Appends and waits until it is on stable storage, with all that was appended before. What several threads
@@ -275,7 +275,7 @@ impl LogDb {
             state.check_open()?;
             Ok::<_, LogError>(state.append_waiting(writes, packed, batch_bytes))
         })?;
-        waited.map_err(|Fenced| state.lock().refusal())
+        waited.map_err(|Fenced| state.lock().closed_error())
     }
 
     /// The random number this directory got when it was made: a wiped node that comes back under
@@ -352,7 +352,7 @@ impl LogDb {
                 tracing::error!("a thread of the log panicked");
             }
         }
-        self.shared.state.lock().table.give_up_maps();
+        self.shared.state.lock().table.release_maps();
         self.lock.lock().take();
     }
 }
@@ -364,11 +364,11 @@ impl Drop for LogDb {
 }
 
 /// A log that may be written to.
-struct Ready {
+struct Recovered {
     state: State,
     reserve: Reserve,
     /// Of the active segment.
-    outline: Option<Outline>,
+    index_file: Option<IndexFile>,
     /// Segments whose entries nobody has looked at since the crash.
     unread: Vec<SegmentId>,
 }
@@ -380,7 +380,7 @@ fn prepare(
     disk: Arc<dyn Disk>,
     incarnation: u64,
     options: &Options,
-) -> Result<Ready, Error> {
+) -> Result<Recovered, Error> {
     let spares = clean_up(&disk, options)?;
     let mut dead = Vec::new();
     for id in scan.dead {
@@ -393,32 +393,32 @@ fn prepare(
     let is_new = active.is_none();
     let is_empty = active.is_none_or(|active| active.batches() == 0);
     let wanted = active.map_or(scan.oldest, |active| active.id.next());
-    let mut left = Left {
+    let mut existing = ExistingFiles {
         spares,
         ready: None,
-        outlined: keep_outlines(&scan.outlines, &*disk)?,
+        indexed: prune_index_files(&scan.index_files, &*disk)?,
     };
-    scan.repairs.forget_if_old(&*disk, scan.oldest)?;
+    scan.repairs.delete_if_obsolete(&*disk, scan.oldest)?;
     if let Some(active) = active {
         if !scan.is_closed {
             let file = scan.table.active_file();
-            recover::scrub(file.as_ref(), active.end, active.file_bytes)?;
+            recover::zero_range(file.as_ref(), active.end, active.file_bytes)?;
         }
         let file = disk.open_durable(&active.id.file_name());
         let file = file.map_err(Error::io("opening a segment"))?;
         scan.table.reopen_active(file);
-        left.ready = take_prepared(&scan.empty, &disk)?;
+        existing.ready = take_prepared(&scan.empty, &disk)?;
         // Names that an earlier process did not sync are synced before they are relied on; and the active
         // segment's outline is gone for good before the segment is written to.
         disk.sync_dir()
             .map_err(Error::io("syncing the log directory"))?;
     }
-    let reserve = Reserve::new(disk, incarnation, options, left, wanted);
-    let active = scan.outlines.pop();
+    let reserve = Reserve::new(disk, incarnation, options, existing, wanted);
+    let active = scan.index_files.pop();
     // A full segment is the active one again if nothing came of the next.
     let is_active_unread = active.as_ref().is_some_and(|a| a.is_stored) && !scan.is_closed;
-    let outline = active.map(|active| active.outline);
-    let outline = outline.or(is_empty.then(Outline::default));
+    let index_file = active.map(|active| active.index_file);
+    let index_file = index_file.or(is_empty.then(IndexFile::default));
     if is_new {
         let first = reserve
             .take_next(0)
@@ -427,11 +427,11 @@ fn prepare(
         scan.table.push(segment);
     }
     let mut unread = Vec::new();
-    for sealed in scan.outlines {
+    for sealed in scan.index_files {
         let file_bytes = scan.table.file_bytes(sealed.segment);
         match (sealed.is_stored, file_bytes) {
             (false, Some(bytes)) => {
-                reserve.put_outline(sealed.segment, bytes, sealed.outline, Ending::Sealed);
+                reserve.queue_index_file(sealed.segment, bytes, sealed.index_file, Ending::Sealed);
             }
             (true, _) if !scan.is_closed => unread.push(sealed.segment),
             _ => {}
@@ -445,21 +445,24 @@ fn prepare(
     }
     let mut state = State::new(scan.index, scan.table, scan.last_sequence, scan.oldest);
     state.is_tail_unproven = scan.is_tail_unproven;
-    Ok(Ready {
+    Ok(Recovered {
         state,
         reserve,
-        outline,
+        index_file,
         unread,
     })
 }
 
 /// Deletes all outlines but those that were used, and that of the active segment too.
-fn keep_outlines(known: &[Outlined], disk: &dyn Disk) -> Result<BTreeSet<SegmentId>, Error> {
+fn prune_index_files(
+    known: &[IndexedSegment],
+    disk: &dyn Disk,
+) -> Result<BTreeSet<SegmentId>, Error> {
     let sealed = known.iter().rev().skip(1);
     let kept: BTreeSet<_> = sealed.filter(|o| o.is_stored).map(|o| o.segment).collect();
     let names = disk.list().map_err(Error::io("listing segments"))?;
     for name in names {
-        if outline::segment_of(&name).is_some_and(|id| !kept.contains(&id)) {
+        if index_file::segment_of(&name).is_some_and(|id| !kept.contains(&id)) {
             disk.remove(&name)
                 .map_err(Error::io("removing an outline"))?;
         }
@@ -489,7 +492,7 @@ fn take_prepared(empty: &[SegmentId], disk: &Arc<dyn Disk>) -> Result<Option<Pre
         .open_durable(&id.file_name())
         .map_err(Error::io("opening a segment"))?;
     let bytes = file.len().map_err(Error::io("opening a segment"))?;
-    recover::scrub(file.as_ref(), 0, PAGE_BYTES.min(bytes))?;
+    recover::zero_range(file.as_ref(), 0, PAGE_BYTES.min(bytes))?;
     Ok(Some(Prepared::new(id, file, bytes)))
 }
 
@@ -553,7 +556,7 @@ impl Log for LogDb {
     }
 
     fn room(&self) -> Room {
-        if !self.shared.reserve.has_room() {
+        if !self.shared.reserve.has_space() {
             Room::Full
         } else if self.shared.is_behind.load(Ordering::Relaxed) {
             Room::Busy
@@ -563,11 +566,11 @@ impl Log for LogDb {
     }
 
     fn has_reserve(&self) -> bool {
-        self.shared.reserve.takes(Priority::Control)
+        self.shared.reserve.has_space_for(Priority::Control)
     }
 
     fn has_reserve_for(&self, group: GroupId) -> bool {
-        self.account().is_needed_by(group) && self.shared.reserve.takes(Priority::Freeing)
+        self.account().is_needed_by(group) && self.shared.reserve.has_space_for(Priority::Freeing)
     }
 
     fn set_observer(&self, observer: Arc<dyn LogObserver>) {

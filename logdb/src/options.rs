@@ -77,9 +77,9 @@ impl Options {
 
     /// Limits the segments on a small volume. A power of two keeps their size when the volume's size varies a little.
     pub(crate) fn fit_to(&mut self, volume: Volume) {
-        let most = volume.limit(self.segment_bytes, DEFAULT_SEGMENT_BYTES);
-        if most < self.segment_bytes {
-            self.segment_bytes = 1 << most.max(MIN_SEGMENT_BYTES).ilog2();
+        let max_bytes = volume.limit(self.segment_bytes, DEFAULT_SEGMENT_BYTES);
+        if max_bytes < self.segment_bytes {
+            self.segment_bytes = 1 << max_bytes.max(MIN_SEGMENT_BYTES).ilog2();
         }
     }
 

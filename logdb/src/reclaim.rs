@@ -17,7 +17,7 @@ struct Waiting {
     /// The newest batch with anything of them.
     batch: u64,
     /// The batch that compacts them.
-    killer: u64,
+    superseded_by: u64,
     /// The last of them.
     last: Index,
 }
@@ -33,12 +33,12 @@ pub(crate) struct Reclaiming {
 impl Reclaiming {
     /// A group's entries up to `last` were compacted by batch `killer`; nothing of them lies in a batch after
     /// `batch`. All rise from call to call.
-    pub(crate) fn add(&mut self, group: GroupId, last: Index, batch: u64, killer: u64) {
+    pub(crate) fn add(&mut self, group: GroupId, last: Index, batch: u64, superseded_by: u64) {
         let waiting = self.groups.entry(group).or_default();
         let is_full = waiting.len() == MAX_WAITING;
         let new = Waiting {
             batch,
-            killer,
+            superseded_by,
             last,
         };
         match waiting.back_mut().filter(|w| is_full || w.batch == batch) {
@@ -58,7 +58,7 @@ impl Reclaiming {
         let mut reclaimed = Vec::new();
         let mut is_early = false;
         self.groups.retain(|&group, waiting| {
-            let is_due = |w: &&Waiting| w.batch < first && w.killer <= durable;
+            let is_due = |w: &&Waiting| w.batch < first && w.superseded_by <= durable;
             let gone = waiting.iter().take_while(is_due).count();
             is_early |= waiting.get(gone).is_some_and(|w| w.batch < first);
             if let Some(newest) = waiting.drain(..gone).next_back() {

@@ -35,10 +35,10 @@ use crate::disk::{Access, Disk, DiskFile};
 use crate::error::Error;
 use crate::format::{Batch, Damage, Generation, Header, PAGE_BYTES};
 use crate::index::Index;
-use crate::loaded::{Found, Loaded};
-use crate::outline::{Ending, Outline, Stored};
-use crate::repairs::Repairs;
+use crate::index_file::{Ending, IndexFile, Stored};
+use crate::repair_file::Repairs;
 use crate::segment::{Segment, SegmentId, SegmentTable};
+use crate::segment_reader::{Region, SegmentReader};
 
 /// What the files of a directory say.
 pub(crate) struct Scan {
@@ -55,37 +55,41 @@ pub(crate) struct Scan {
     pub(crate) empty: Vec<SegmentId>,
     /// What was given up before, and how much of it was met.
     pub(crate) repairs: Repairs,
-    repairs_met: usize,
+    repairs_applied: usize,
     /// The log was shut down: nothing is torn at its end.
     pub(crate) is_closed: bool,
     /// Of each segment in use, oldest first; empty if some of their bytes were given up.
-    pub(crate) outlines: Vec<Outlined>,
-    makes_outlines: bool,
+    pub(crate) index_files: Vec<IndexedSegment>,
+    builds_index_files: bool,
 }
 
 /// What is known of a segment in use.
-pub(crate) struct Outlined {
+pub(crate) struct IndexedSegment {
     pub(crate) segment: SegmentId,
-    pub(crate) outline: Outline,
+    pub(crate) index_file: IndexFile,
     /// It was found as an outline, and the segment was not read.
     pub(crate) is_stored: bool,
 }
 
 /// Outlines of segments that were read which are kept to be written; others of them are read again at the next start.
-const MOST_OUTLINES: usize = 8;
+const MAX_UNWRITTEN_INDEX_FILES: usize = 8;
 
 impl Scan {
     /// The next segment. Of the one before the outline is not needed, if there is one on the disk.
-    fn begin(&mut self, next: Outlined) {
-        if let Some(last) = self.outlines.last_mut()
+    fn begin(&mut self, next: IndexedSegment) {
+        if let Some(last) = self.index_files.last_mut()
             && last.is_stored
         {
-            last.outline = Outline::default();
+            last.index_file = IndexFile::default();
         }
-        if let Some(too_many) = self.outlines.len().checked_sub(MOST_OUTLINES) {
-            self.outlines[too_many].outline = Outline::default();
+        if let Some(too_many) = self
+            .index_files
+            .len()
+            .checked_sub(MAX_UNWRITTEN_INDEX_FILES)
+        {
+            self.index_files[too_many].index_file = IndexFile::default();
         }
-        self.outlines.push(next);
+        self.index_files.push(next);
     }
 }
 
@@ -95,12 +99,12 @@ pub(crate) struct Scanner<'a> {
     pub(crate) incarnation: u64,
     pub(crate) access: Access,
     /// Whether outlines are read in place of their segments. Who checks every byte does without.
-    pub(crate) outlines: Outlines,
+    pub(crate) index_files: IndexFileUse,
 }
 
 /// See [`Scanner::outlines`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outlines {
+pub(crate) enum IndexFileUse {
     Used,
     Ignored,
 }
@@ -112,7 +116,7 @@ struct End {
     damage: Damage,
 }
 
-fn place(offset: u64) -> usize {
+fn to_usize(offset: u64) -> usize {
     usize::try_from(offset).expect("it is within a file that is in memory")
 }
 
@@ -126,7 +130,7 @@ impl Scanner<'_> {
         Ok(ids)
     }
 
-    pub(crate) fn load(&self, id: SegmentId) -> Result<Loaded, Error> {
+    pub(crate) fn load(&self, id: SegmentId) -> Result<SegmentReader, Error> {
         let file = self.disk.open(&id.file_name());
         let file = file.map_err(Error::io("opening a segment"))?;
         if self.access == Access::ReadWrite {
@@ -134,9 +138,10 @@ impl Scanner<'_> {
             file.drop_cache().map_err(Error::io("reading a segment"))?;
         }
         let generation = self.generation(id);
-        let loaded = Loaded::new(file, generation).map_err(Error::io("reading a segment"))?;
-        loaded.check_length()?;
-        Ok(loaded)
+        let reader =
+            SegmentReader::new(file, generation).map_err(Error::io("reading a segment"))?;
+        reader.check_length()?;
+        Ok(reader)
     }
 
     /// Whether a batch begins where the segment does, as far as its header says. Reads one page of it.
@@ -145,7 +150,7 @@ impl Scanner<'_> {
     }
 
     fn has_header_at(&self, id: SegmentId, offset: u64) -> Result<bool, Error> {
-        let mut page = vec![0; place(PAGE_BYTES)];
+        let mut page = vec![0; to_usize(PAGE_BYTES)];
         let read = self.disk.open(&id.file_name()).and_then(|file| {
             let is_there = file.len()? >= offset + PAGE_BYTES;
             if is_there {
@@ -173,9 +178,9 @@ impl Scanner<'_> {
             oldest = oldest.max(self.oldest_of_all_headers(&ids)?);
             newest = None;
         }
-        let makes_outlines = self.outlines == Outlines::Used && repairs.list.is_empty();
+        let builds_index_files = self.index_files == IndexFileUse::Used && repairs.list.is_empty();
         let mut scan = Scan {
-            makes_outlines,
+            builds_index_files,
             index: Index::default(),
             table: SegmentTable::default(),
             last_sequence: 0,
@@ -184,9 +189,9 @@ impl Scanner<'_> {
             dead: Vec::new(),
             empty: Vec::new(),
             repairs,
-            repairs_met: 0,
+            repairs_applied: 0,
             is_closed: false,
-            outlines: Vec::new(),
+            index_files: Vec::new(),
         };
         let mut end: Option<End> = None;
         let mut expected_id = scan.oldest;
@@ -209,17 +214,17 @@ impl Scanner<'_> {
                 scan.is_closed = false; // the log went on, whoever let the outline say otherwise
             }
             let is_first = end.is_none();
-            if let Some(stored) = self.outline(id, &scan.repairs)
+            if let Some(stored) = self.index_file(id, &scan.repairs)
                 && scan.empty.is_empty()
-                && is_next(&scan, stored.outline.first_sequence(), is_first)
-                && !self.has_header_at(id, stored.outline.end())?
+                && is_next(&scan, stored.index_file.first_sequence(), is_first)
+                && !self.has_header_at(id, stored.index_file.end())?
             {
-                end = Some(self.apply_outline(&mut scan, id, stored)?);
+                end = Some(self.apply_index_file(&mut scan, id, stored)?);
                 continue;
             }
             let newest = newest.take_if(|newest| newest.generation.segment == id);
-            let loaded = newest.map_or_else(|| self.load(id), Ok)?;
-            match self.scan_segment(&mut scan, &loaded, end)? {
+            let reader = newest.map_or_else(|| self.load(id), Ok)?;
+            match self.scan_segment(&mut scan, &reader, end)? {
                 (next_end, true) => end = Some(next_end),
                 (last_end, false) if is_first && oldest.is_some() => {
                     return Err(corrupt(last_end)); // it is needed, and nothing in it verifies
@@ -238,15 +243,15 @@ impl Scanner<'_> {
             return Err(corrupt(end)); // it was all there when it was repaired
         }
         if !scan.repairs.list.is_empty() {
-            scan.outlines.clear();
+            scan.index_files.clear();
         }
         Ok(scan)
     }
 
     /// The outline of a segment, if it is to be used and nothing was given up.
-    fn outline(&self, id: SegmentId, repairs: &Repairs) -> Option<Stored> {
-        let is_used = self.outlines == Outlines::Used && repairs.list.is_empty();
-        is_used.then(|| Outline::load(self.disk, self.generation(id)))?
+    fn index_file(&self, id: SegmentId, repairs: &Repairs) -> Option<Stored> {
+        let is_used = self.index_files == IndexFileUse::Used && repairs.list.is_empty();
+        is_used.then(|| IndexFile::load(self.disk, self.generation(id)))?
     }
 
     fn generation(&self, segment: SegmentId) -> Generation {
@@ -257,7 +262,12 @@ impl Scanner<'_> {
     }
 
     /// Takes what an outline tells into account; tells where its batches end.
-    fn apply_outline(&self, scan: &mut Scan, id: SegmentId, stored: Stored) -> Result<End, Error> {
+    fn apply_index_file(
+        &self,
+        scan: &mut Scan,
+        id: SegmentId,
+        stored: Stored,
+    ) -> Result<End, Error> {
         let file = self.disk.open(&id.file_name());
         let file = file.map_err(Error::io("opening a segment"))?;
         let bytes = file.len().map_err(Error::io("reading a segment"))?;
@@ -268,16 +278,16 @@ impl Scanner<'_> {
                 expected: Some(stored.file_bytes),
             });
         }
-        let first = stored.outline.first_sequence();
+        let first = stored.index_file.first_sequence();
         scan.table.push(Segment::new(id, file, bytes, first));
         for batch in &stored.batches {
             apply_batch(scan, batch);
         }
         scan.is_closed = stored.ending == Ending::Closed;
-        let offset = stored.outline.end();
-        scan.begin(Outlined {
+        let offset = stored.index_file.end();
+        scan.begin(IndexedSegment {
             segment: id,
-            outline: stored.outline,
+            index_file: stored.index_file,
             is_stored: true,
         });
         Ok(End {
@@ -293,32 +303,32 @@ impl Scanner<'_> {
         &self,
         ids: &[SegmentId],
         repairs: &Repairs,
-    ) -> Result<(Option<SegmentId>, Option<Loaded>), Error> {
+    ) -> Result<(Option<SegmentId>, Option<SegmentReader>), Error> {
         for id in ids.iter().rev() {
-            if let Some(stored) = self.outline(*id, repairs) {
-                return Ok((Some(stored.outline.oldest()), None));
+            if let Some(stored) = self.index_file(*id, repairs) {
+                return Ok((Some(stored.index_file.oldest()), None));
             }
-            let is_lost = repairs.loss_at(*id, 0).is_some();
-            if !is_lost && !self.begins_with_header(*id)? {
+            let starts_with_hole = repairs.loss_at(*id, 0).is_some();
+            if !starts_with_hole && !self.begins_with_header(*id)? {
                 continue; // nothing in it can be read
             }
-            let loaded = self.load(*id)?;
+            let reader = self.load(*id)?;
             let mut offset = 0;
             let mut oldest = None;
-            while offset < loaded.len()
-                && let Ok(found) = loaded.find_at(offset, repairs)
+            while offset < reader.len()
+                && let Ok(found) = reader.find_at(offset, repairs)
             {
                 offset = match found {
-                    Found::Batch(batch) => {
+                    Region::Batch(batch) => {
                         oldest = Some(batch.header.oldest);
                         offset + batch.header.padded_bytes()
                     }
-                    Found::Hole { end, .. } => end,
+                    Region::Hole { end, .. } => end,
                 };
             }
-            loaded.check_read()?;
+            reader.check_read()?;
             if let Some(oldest) = oldest {
-                return Ok((Some(oldest.max(repairs.oldest())), Some(loaded)));
+                return Ok((Some(oldest.max(repairs.oldest())), Some(reader)));
             }
         }
         let is_known = !repairs.list.is_empty();
@@ -329,10 +339,10 @@ impl Scanner<'_> {
     fn oldest_of_all_headers(&self, ids: &[SegmentId]) -> Result<Option<SegmentId>, Error> {
         let mut oldest = None;
         for id in ids {
-            let loaded = self.load(*id)?;
-            let headers = loaded.headers().map(|(_, header)| header.oldest);
+            let reader = self.load(*id)?;
+            let headers = reader.headers().map(|(_, header)| header.oldest);
             oldest = oldest.max(headers.max());
-            loaded.check_read()?;
+            reader.check_read()?;
         }
         Ok(oldest)
     }
@@ -341,17 +351,17 @@ impl Scanner<'_> {
     fn scan_segment(
         &self,
         scan: &mut Scan,
-        loaded: &Loaded,
+        reader: &SegmentReader,
         before: Option<End>,
     ) -> Result<(End, bool), Error> {
-        assert_eq!(loaded.generation.incarnation, self.incarnation);
-        let id = loaded.generation.segment;
+        assert_eq!(reader.generation.incarnation, self.incarnation);
+        let id = reader.generation.segment;
         let mut offset = 0;
         let damage = loop {
-            if offset >= loaded.len() {
+            if offset >= reader.len() {
                 break Damage::new("the segment is full");
             }
-            let found = match loaded.find_at(offset, &scan.repairs) {
+            let found = match reader.find_at(offset, &scan.repairs) {
                 Ok(found) => found,
                 Err(damage) => break damage,
             };
@@ -366,27 +376,27 @@ impl Scanner<'_> {
                 let first = found.first_sequence();
                 let list = scan.repairs.list.iter();
                 // The segments of these are given back, and newer batches say what counts.
-                scan.repairs_met = list.take_while(|repair| repair.through < first).count();
+                scan.repairs_applied = list.take_while(|repair| repair.through < first).count();
             }
-            offset = apply(scan, loaded, &found, offset);
-            give_up(scan);
+            offset = apply(scan, reader, &found, offset);
+            apply_repairs(scan);
         };
         let here = End {
             segment: id,
             offset,
             damage,
         };
-        let is_promised = loaded.promises(scan.last_sequence + 1, offset);
-        loaded.check_read()?;
+        let is_proven_durable = reader.proves_durable(scan.last_sequence + 1, offset);
+        reader.check_read()?;
         match (before, offset) {
-            (Some(before), 0) if is_promised => Err(corrupt(before)),
-            (_, _) if is_promised => Err(corrupt(here)),
+            (Some(before), 0) if is_proven_durable => Err(corrupt(before)),
+            (_, _) if is_proven_durable => Err(corrupt(here)),
             (Some(before), 0) => {
                 scan.empty.push(id);
                 Ok((before, true))
             }
             (None, 0) => {
-                scan.table.push(new_segment(loaded, 1));
+                scan.table.push(new_segment(reader, 1));
                 Ok((here, false))
             }
             (_, _) => Ok((here, true)),
@@ -407,35 +417,35 @@ fn is_next(scan: &Scan, sequence: u64, is_first: bool) -> bool {
     is_first || sequence == scan.last_sequence + 1
 }
 
-fn new_segment(loaded: &Loaded, first_sequence: u64) -> Segment {
-    let file = Arc::clone(&loaded.file);
-    let id = loaded.generation.segment;
-    Segment::new(id, file, loaded.len(), first_sequence)
+fn new_segment(reader: &SegmentReader, first_sequence: u64) -> Segment {
+    let file = Arc::clone(&reader.file);
+    let id = reader.generation.segment;
+    Segment::new(id, file, reader.len(), first_sequence)
 }
 
 /// Takes what lies at `offset` into account; returns where the next batch begins.
-fn apply(scan: &mut Scan, loaded: &Loaded, found: &Found, offset: u64) -> u64 {
+fn apply(scan: &mut Scan, reader: &SegmentReader, found: &Region, offset: u64) -> u64 {
     if offset == 0 {
-        let segment = new_segment(loaded, found.first_sequence());
-        scan.begin(Outlined {
+        let segment = new_segment(reader, found.first_sequence());
+        scan.begin(IndexedSegment {
             segment: segment.id,
-            outline: Outline::default(),
+            index_file: IndexFile::default(),
             is_stored: false,
         });
         scan.table.push(segment);
     }
     let batch = match found {
-        Found::Batch(batch) => batch,
-        &Found::Hole { first, next, end } => {
+        Region::Batch(batch) => batch,
+        &Region::Hole { first, next, end } => {
             scan.table.skip(first..next, end);
             scan.last_sequence = next - 1;
             return end;
         }
     };
     apply_batch(scan, batch);
-    if scan.makes_outlines {
-        let outlined = scan.outlines.last_mut().expect("the segment has begun");
-        outlined.outline.push(&batch.header, &batch.items);
+    if scan.builds_index_files {
+        let indexed = scan.index_files.last_mut().expect("the segment has begun");
+        indexed.index_file.push(&batch.header, &batch.items);
     }
     offset + batch.header.padded_bytes()
 }
@@ -444,25 +454,26 @@ fn apply_batch(scan: &mut Scan, batch: &Batch) {
     let header = &batch.header;
     scan.table.place(header.sequence, header.padded_bytes());
     for record in &batch.records {
-        let place = (header.sequence, record.offset);
+        let position = (header.sequence, record.offset);
         let table = &mut scan.table;
-        scan.index.apply(record.group, &record.item, place, table);
+        scan.index
+            .apply(record.group, &record.item, position, table);
     }
     scan.last_sequence = header.sequence;
     scan.is_tail_unproven = header.item_count > 0;
 }
 
 /// Applies the repairs that were made when the log ended here.
-fn give_up(scan: &mut Scan) {
-    while let Some(repair) = scan.repairs.list.get(scan.repairs_met)
+fn apply_repairs(scan: &mut Scan) {
+    while let Some(repair) = scan.repairs.list.get(scan.repairs_applied)
         && repair.through <= scan.last_sequence
     {
-        scan.repairs_met += 1;
-        for given_up in &repair.groups {
-            let group = GroupId(given_up.group);
-            for item in given_up.items() {
-                let place = (repair.through, 0);
-                scan.index.apply(group, &item, place, &mut scan.table);
+        scan.repairs_applied += 1;
+        for quarantined in &repair.groups {
+            let group = GroupId(quarantined.group);
+            for item in quarantined.items() {
+                let position = (repair.through, 0);
+                scan.index.apply(group, &item, position, &mut scan.table);
             }
         }
     }
@@ -470,14 +481,14 @@ fn give_up(scan: &mut Scan) {
 
 /// Overwrites what is left of a torn tail, and syncs. Dead batches of an earlier use of the file
 /// go with it.
-pub(crate) fn scrub(file: &dyn DiskFile, from: u64, to: u64) -> Result<(), Error> {
+pub(crate) fn zero_range(file: &dyn DiskFile, from: u64, to: u64) -> Result<(), Error> {
     const CHUNK_BYTES: u64 = 256 << 10;
     let failed = "clearing the end of the log";
     let mut at = from;
-    let mut chunk = vec![0; place(CHUNK_BYTES)];
+    let mut chunk = vec![0; to_usize(CHUNK_BYTES)];
     while at < to {
         let count = CHUNK_BYTES.min(to - at);
-        let part = &mut chunk[..place(count)];
+        let part = &mut chunk[..to_usize(count)];
         file.read_exact_at(part, at).map_err(Error::io(failed))?;
         if part.iter().any(|byte| *byte != 0) {
             part.fill(0);

@@ -23,14 +23,14 @@ use bytes::Bytes;
 use multiraft_engine::types::GroupId;
 use serde::Serialize;
 
-use crate::damage::{Evidence, Place, Walk};
+use crate::damage::{DamagedRegion, Evidence, Walk};
 use crate::directory;
 use crate::disk::{Access, Disk, FsDisk};
 use crate::error::Error;
 use crate::index::{Index, Span};
 use crate::inspect::Problem;
-use crate::recover::{Outlines, Scanner};
-use crate::repairs::{GivenUp, Loss, Repair, Repairs};
+use crate::recover::{IndexFileUse, Scanner};
+use crate::repair_file::{Loss, QuarantinedGroup, Repair, Repairs};
 use crate::segment::SegmentId;
 
 /// Bytes copied at a time.
@@ -97,9 +97,9 @@ pub fn repair(
 pub(crate) struct Survey<'a> {
     scanner: Scanner<'a>,
     known: Repairs,
-    holes: Vec<Place>,
-    hurt: BTreeSet<GroupId>,
-    whole: BTreeSet<GroupId>,
+    holes: Vec<DamagedRegion>,
+    affected: BTreeSet<GroupId>,
+    intact: BTreeSet<GroupId>,
     index: Index,
     /// The last batch, and the segment that it lies in.
     end: (u64, SegmentId),
@@ -112,7 +112,7 @@ impl<'a> Survey<'a> {
             disk,
             incarnation,
             access,
-            outlines: Outlines::Ignored,
+            index_files: IndexFileUse::Ignored,
         };
         let known = Repairs::load(disk, incarnation)?;
         let walk = Walk::new(&scanner, &known)?.run()?;
@@ -121,10 +121,14 @@ impl<'a> Survey<'a> {
             through: walk.end,
             segment: 0,
             oldest: walk.oldest.0,
-            holes: walk.places.iter().map(|place| place.hole.clone()).collect(),
+            holes: walk
+                .regions
+                .iter()
+                .map(|region| region.hole.clone())
+                .collect(),
             groups: Vec::new(),
         };
-        if !walk.places.is_empty() {
+        if !walk.regions.is_empty() {
             all.list.push(repair);
         }
         let scan = scanner.scan_with(all)?;
@@ -132,30 +136,33 @@ impl<'a> Survey<'a> {
         let mut survey = Self {
             scanner,
             known,
-            holes: walk.places,
-            hurt: BTreeSet::new(),
-            whole: BTreeSet::new(),
+            holes: walk.regions,
+            affected: BTreeSet::new(),
+            intact: BTreeSet::new(),
             index: scan.index,
             end: (scan.last_sequence, last_segment),
             oldest: scan.oldest,
         };
-        survey.judge(&walk.evidence, &walk.sequences);
+        survey.classify_groups(&walk.evidence, &walk.sequences);
         Ok(survey)
     }
 
     /// Sorts the groups; `sequences` are those of the batches with damaged blocks, by place.
-    fn judge(
+    fn classify_groups(
         &mut self,
         evidence: &BTreeMap<GroupId, Evidence>,
         sequences: &BTreeMap<(u64, u64), u64>,
     ) {
-        let lost = self.holes.iter().filter_map(|place| match place.hole.loss {
-            Loss::Bytes { next_sequence, .. } => Some(next_sequence - 1),
-            Loss::Blocks { .. } => None,
-        });
+        let lost = self
+            .holes
+            .iter()
+            .filter_map(|region| match region.hole.loss {
+                Loss::Bytes { next_sequence, .. } => Some(next_sequence - 1),
+                Loss::Blocks { .. } => None,
+            });
         let last_lost = lost.max();
         let mut blocks = BTreeSet::new();
-        for Place { hole, .. } in &self.holes {
+        for DamagedRegion { hole, .. } in &self.holes {
             if let Loss::Blocks { offsets } = &hole.loss {
                 let sequence = sequences[&(hole.segment, hole.offset)];
                 blocks.extend(offsets.iter().map(|&offset| (sequence, offset)));
@@ -168,52 +175,55 @@ impl<'a> Survey<'a> {
                 let at = (s.at.sequence, s.at.offset);
                 blocks.contains(&at)
             };
-            let is_whole = last_lost.is_none_or(is_past)
+            let is_intact = last_lost.is_none_or(is_past)
                 && !group.spans().any(needs_damaged)
                 && group.gap().is_none()
                 && !group.state.meta.is_empty();
-            let set = if is_whole {
-                &mut self.whole
+            let set = if is_intact {
+                &mut self.intact
             } else {
-                &mut self.hurt
+                &mut self.affected
             };
             set.insert(id);
         }
         let named = self
             .holes
             .iter()
-            .filter(|place| place.damage.blocks.is_empty());
-        for id in named.flat_map(|place| &place.damage.groups) {
+            .filter(|region| region.damage.blocks.is_empty());
+        for id in named.flat_map(|region| &region.damage.groups) {
             let removed_in = evidence.get(id).map_or(0, |seen| seen.removed_in);
             let is_gone = last_lost.is_some_and(|lost| lost < removed_in);
             if self.index.group(*id).is_none() && !is_gone {
-                self.hurt.insert(*id);
+                self.affected.insert(*id);
             }
         }
     }
 
     fn may_hide_groups(&self) -> bool {
-        let is_bytes = |place: &Place| matches!(place.hole.loss, Loss::Bytes { .. });
+        let is_bytes = |region: &DamagedRegion| matches!(region.hole.loss, Loss::Bytes { .. });
         self.holes.iter().any(is_bytes)
     }
 
     fn segments(&self) -> BTreeSet<SegmentId> {
-        let segments = self.holes.iter().map(|place| SegmentId(place.hole.segment));
+        let segments = self
+            .holes
+            .iter()
+            .map(|region| SegmentId(region.hole.segment));
         segments.collect()
     }
 
     pub(crate) fn plan(&self) -> RepairPlan {
-        let problem = |place: &Place| Problem {
-            segment: SegmentId(place.hole.segment),
-            offset: place.hole.offset,
-            what: place.damage.what.to_owned(),
-            groups: place.damage.groups.iter().map(|group| group.0).collect(),
+        let problem = |region: &DamagedRegion| Problem {
+            segment: SegmentId(region.hole.segment),
+            offset: region.hole.offset,
+            what: region.damage.what.to_owned(),
+            groups: region.damage.groups.iter().map(|group| group.0).collect(),
         };
         let ids = |groups: &BTreeSet<GroupId>| groups.iter().map(|group| group.0).collect();
         RepairPlan {
             problems: self.holes.iter().map(problem).collect(),
-            hurt: ids(&self.hurt),
-            whole: ids(&self.whole),
+            hurt: ids(&self.affected),
+            whole: ids(&self.intact),
             may_hide_groups: self.may_hide_groups(),
             segments: self.segments().into_iter().collect(),
         }
@@ -221,12 +231,12 @@ impl<'a> Survey<'a> {
 
     /// Whether these are the groups to give up.
     pub(crate) fn check(&self, groups: &BTreeSet<GroupId>) -> Result<(), Error> {
-        let missing: Vec<_> = self.hurt.difference(groups).copied().collect();
+        let missing: Vec<_> = self.affected.difference(groups).copied().collect();
         if !missing.is_empty() {
             return Err(Error::NotNamed { groups: missing });
         }
         let is_unknown = |id: &GroupId| self.index.group(*id).is_none() && self.may_hide_groups();
-        let extra = groups.difference(&self.hurt).copied();
+        let extra = groups.difference(&self.affected).copied();
         let extra: Vec<_> = extra.filter(|id| !is_unknown(id)).collect();
         if extra.is_empty() || self.holes.is_empty() {
             Ok(())
@@ -242,21 +252,25 @@ impl<'a> Survey<'a> {
         groups: &BTreeSet<GroupId>,
         describe: Describe<'_>,
     ) -> Result<(), Error> {
-        let give_up = |id: &GroupId| {
+        let quarantine = |id: &GroupId| {
             let state = self.index.group(*id).map(|group| &group.state);
             let last = state
                 .map(|state| &*state.meta)
                 .filter(|meta| !meta.is_empty());
             let hard_state = state.map(|state| state.hard_state).unwrap_or_default();
-            GivenUp::new(*id, &describe(*id, last), hard_state)
+            QuarantinedGroup::new(*id, &describe(*id, last), hard_state)
         };
         let mut all = self.known.clone();
         all.list.push(Repair {
             through: self.end.0,
             segment: self.end.1.0,
             oldest: self.oldest.0,
-            holes: self.holes.iter().map(|place| place.hole.clone()).collect(),
-            groups: groups.iter().map(give_up).collect(),
+            holes: self
+                .holes
+                .iter()
+                .map(|region| region.hole.clone())
+                .collect(),
+            groups: groups.iter().map(quarantine).collect(),
         });
         let repaired = self.scanner.scan_with(all.clone())?;
         let gap = repaired.index.check_gapless();

@@ -27,7 +27,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::disk::{Disk, DiskFile};
 use crate::format::Generation;
-use crate::outline::{self, Ending, Outline};
+use crate::index_file::{self, Ending, IndexFile};
 use crate::segment::SegmentId;
 
 const TMP: &str = "new.tmp";
@@ -56,10 +56,10 @@ impl Prepared {
 }
 
 /// An outline to be written.
-struct Sketch {
+struct QueuedIndexFile {
     segment: SegmentId,
     file_bytes: u64,
-    outline: Outline,
+    index_file: IndexFile,
     ending: Ending,
 }
 
@@ -73,7 +73,7 @@ pub(crate) enum Reuse {
 
 /// The files ahead of need after a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stock {
+pub(crate) enum PoolStatus {
     /// The next segment and one spare exist, and no more are wanted.
     Complete,
     /// Further spares exist or are wanted, so the free space must be watched.
@@ -81,40 +81,40 @@ pub(crate) enum Stock {
     /// A spare was made, and the next round may make another.
     Growing,
     /// The volume has no room for the next segment or its spares.
-    Lacking,
+    NoSpace,
 }
 
 /// What the writer and the background share; held for moments.
-struct Desk {
+struct WorkQueue {
     ready: Option<Prepared>,
     /// The id to prepare next.
     wanted: SegmentId,
     /// Segments that were given back, and the lengths of their files.
     retired: Vec<(SegmentId, u64, Reuse)>,
-    sketches: Vec<Sketch>,
+    index_files: Vec<QueuedIndexFile>,
     /// How many spares are on the shelf.
     spares: usize,
     /// Something changed since the background looked.
-    has_news: bool,
+    has_work: bool,
     stopping: bool,
 }
 
 /// The files on the shelf; held while the disk works.
-struct Shelf {
+struct FilePool {
     spares: Vec<String>,
     next_spare: u64,
     /// The account's refusals at the last round.
     refusals: u64,
     /// Segments that have an outline.
-    outlined: BTreeSet<SegmentId>,
+    indexed: BTreeSet<SegmentId>,
 }
 
 /// What a start finds beside the segments that count.
-pub(crate) struct Left {
+pub(crate) struct ExistingFiles {
     pub(crate) spares: Vec<String>,
     pub(crate) ready: Option<Prepared>,
     /// Full segments that have an outline.
-    pub(crate) outlined: BTreeSet<SegmentId>,
+    pub(crate) indexed: BTreeSet<SegmentId>,
 }
 
 /// The prepared segment and the spares.
@@ -125,12 +125,12 @@ pub(crate) struct Reserve {
     max_spares: usize,
     preallocated: usize,
     pub(crate) account: Arc<Account>,
-    desk: Mutex<Desk>,
-    shelf: Mutex<Shelf>,
+    queue: Mutex<WorkQueue>,
+    pool: Mutex<FilePool>,
     wake: Condvar,
-    has_room: AtomicBool,
+    has_space: AtomicBool,
     /// The disk has refused a file for which the account had room.
-    is_short: AtomicBool,
+    creation_failed: AtomicBool,
 }
 
 impl Reserve {
@@ -139,14 +139,14 @@ impl Reserve {
         disk: Arc<dyn Disk>,
         incarnation: u64,
         options: &crate::Options,
-        left: Left,
+        existing: ExistingFiles,
         wanted: SegmentId,
     ) -> Self {
-        let Left {
+        let ExistingFiles {
             spares,
             ready,
-            outlined,
-        } = left;
+            indexed,
+        } = existing;
         let numbers = spares.iter().filter_map(|name| spare_number(name));
         let next_spare = numbers.max().map_or(0, |n| n + 1);
         let gauge = Arc::clone(&disk);
@@ -157,31 +157,31 @@ impl Reserve {
             max_spares: (options.max_spares as usize).max(1),
             preallocated: (options.preallocated as usize).max(1),
             account: Account::new(options.min_free_bytes, move || gauge.volume()),
-            desk: Mutex::new(Desk {
+            queue: Mutex::new(WorkQueue {
                 ready,
                 wanted,
                 retired: Vec::new(),
-                sketches: Vec::new(),
+                index_files: Vec::new(),
                 spares: spares.len(),
-                has_news: false,
+                has_work: false,
                 stopping: false,
             }),
-            shelf: Mutex::new(Shelf {
+            pool: Mutex::new(FilePool {
                 spares,
                 next_spare,
                 refusals: 0,
-                outlined,
+                indexed,
             }),
             wake: Condvar::new(),
-            has_room: AtomicBool::new(true),
-            is_short: AtomicBool::new(false),
+            has_space: AtomicBool::new(true),
+            creation_failed: AtomicBool::new(false),
         }
     }
 
     /// Whether new entries may be accepted. Asks the disk again after a no.
-    pub(crate) fn has_room(&self) -> bool {
-        let had_room = self.has_room.load(Ordering::Relaxed);
-        (had_room && self.account.admits(Priority::Entries)) || self.refresh_room()
+    pub(crate) fn has_space(&self) -> bool {
+        let had_space = self.has_space.load(Ordering::Relaxed);
+        (had_space && self.account.admits(Priority::Entries)) || self.refresh_space()
     }
 
     /// Bytes that the file system has left; zero if it does not say.
@@ -190,78 +190,78 @@ impl Reserve {
     }
 
     /// Asks the disk. The writer does so whenever it begins a segment, and after each MiB.
-    pub(crate) fn refresh_room(&self) -> bool {
+    pub(crate) fn refresh_space(&self) -> bool {
         self.account.measure();
-        let room = self.takes(Priority::Entries);
-        self.has_room.store(room, Ordering::Relaxed);
-        room
+        let has_space = self.has_space_for(Priority::Entries);
+        self.has_space.store(has_space, Ordering::Relaxed);
+        has_space
     }
 
     /// Whether entries of this priority have room, by the last measurement.
-    pub(crate) fn takes(&self, priority: Priority) -> bool {
+    pub(crate) fn has_space_for(&self, priority: Priority) -> bool {
         let ahead = {
-            let desk = self.desk.lock();
-            usize::from(desk.ready.is_some()) + desk.spares
+            let queue = self.queue.lock();
+            usize::from(queue.ready.is_some()) + queue.spares
         };
         // Free space speaks for files that the background has not made yet.
         let missing = FILES_AHEAD.saturating_sub(ahead) as u64 * self.segment_bytes;
         // But where one could not be made the disk has less for us than it says: by a quota, or without inodes.
-        let is_short = missing > 0 && self.is_short.load(Ordering::Relaxed);
-        !is_short && self.account.fits(priority, missing)
+        let creation_failed = missing > 0 && self.creation_failed.load(Ordering::Relaxed);
+        !creation_failed && self.account.fits(priority, missing)
     }
 
     /// Whether neither the writer, nor a full disk, nor the log's end waits for the background.
     pub(crate) fn may_pause(&self) -> bool {
-        let desk = self.desk.lock();
-        desk.ready.is_some() && !desk.stopping && self.has_room.load(Ordering::Relaxed)
+        let queue = self.queue.lock();
+        queue.ready.is_some() && !queue.stopping && self.has_space.load(Ordering::Relaxed)
     }
 
     /// Gives back a file whose segment is dead.
     pub(crate) fn retire(&self, id: SegmentId, bytes: u64, reuse: Reuse) {
-        self.desk.lock().retired.push((id, bytes, reuse));
+        self.queue.lock().retired.push((id, bytes, reuse));
         self.wake();
     }
 
     /// An outline to be written, of a segment to which nobody writes any more.
-    pub(crate) fn put_outline(
+    pub(crate) fn queue_index_file(
         &self,
         segment: SegmentId,
         file_bytes: u64,
-        outline: Outline,
+        index_file: IndexFile,
         ending: Ending,
     ) {
-        if outline.is_empty() {
+        if index_file.is_empty() {
             return;
         }
-        self.desk.lock().sketches.push(Sketch {
+        self.queue.lock().index_files.push(QueuedIndexFile {
             segment,
             file_bytes,
-            outline,
+            index_file,
             ending,
         });
         self.wake();
     }
 
     /// Writes the outlines that wait. One that cannot be written is given up: its segment is read instead.
-    pub(crate) fn store_outlines(&self) {
+    pub(crate) fn store_index_files(&self) {
         loop {
-            let mut files = self.shelf.lock(); // for one outline: the writer may wait for it
-            let Some(sketch) = self.desk.lock().sketches.pop() else {
+            let mut pool = self.pool.lock(); // for one outline: the writer may wait for it
+            let Some(queued) = self.queue.lock().index_files.pop() else {
                 return;
             };
-            let Sketch {
+            let QueuedIndexFile {
                 segment,
                 file_bytes,
-                outline,
+                index_file,
                 ending,
-            } = sketch;
+            } = queued;
             let generation = Generation {
                 incarnation: self.incarnation,
                 segment,
             };
-            match outline.store(&*self.disk, generation, file_bytes, ending) {
+            match index_file.store(&*self.disk, generation, file_bytes, ending) {
                 Ok(()) => {
-                    files.outlined.insert(segment);
+                    pool.indexed.insert(segment);
                 }
                 Err(error) => {
                     tracing::warn!(%segment, %error, "no outline of a log segment: the next start reads it");
@@ -274,26 +274,26 @@ impl Reserve {
     /// background has not kept up or the size is out of the ordinary.
     pub(crate) fn take_next(&self, min_bytes: u64) -> io::Result<Prepared> {
         {
-            let mut desk = self.desk.lock();
-            if let Some(ready) = desk.ready.take_if(|ready| ready.bytes >= min_bytes) {
-                desk.wanted = ready.id.next();
-                drop(desk);
+            let mut queue = self.queue.lock();
+            if let Some(ready) = queue.ready.take_if(|ready| ready.bytes >= min_bytes) {
+                queue.wanted = ready.id.next();
+                drop(queue);
                 self.wake();
                 return Ok(ready);
             }
         }
-        let mut files = self.shelf.lock();
+        let mut pool = self.pool.lock();
         let (ready, id) = {
-            let mut desk = self.desk.lock();
-            (desk.ready.take(), desk.wanted)
+            let mut queue = self.queue.lock();
+            (queue.ready.take(), queue.wanted)
         };
         let next = match ready {
             Some(ready) if ready.bytes >= min_bytes => Ok(ready),
-            other => self.replace(&mut files, other, id, min_bytes),
+            other => self.replace(&mut pool, other, id, min_bytes),
         };
-        self.desk.lock().spares = files.spares.len();
+        self.queue.lock().spares = pool.spares.len();
         let next = next?;
-        self.desk.lock().wanted = next.id.next();
+        self.queue.lock().wanted = next.id.next();
         self.wake();
         Ok(next)
     }
@@ -302,31 +302,31 @@ impl Reserve {
     /// that all others wait for, it takes the last bytes of the disk.
     fn replace(
         &self,
-        files: &mut Shelf,
+        pool: &mut FilePool,
         small: Option<Prepared>,
         id: SegmentId,
         min_bytes: u64,
     ) -> io::Result<Prepared> {
-        self.shelve_retired(files)?;
+        self.recycle_retired(pool)?;
         if let Some(small) = small {
             let name = small.id.file_name();
             if small.bytes == self.segment_bytes {
-                let spare = files.new_name();
+                let spare = pool.new_name();
                 self.disk.rename(&name, &spare)?;
-                files.spares.push(spare);
+                pool.spares.push(spare);
             } else {
                 self.disk.remove(&name)?; // of an earlier setting
             }
         }
-        self.prepare(files, id, min_bytes.max(self.segment_bytes))
+        self.prepare(pool, id, min_bytes.max(self.segment_bytes))
     }
 
     /// A file for a segment, of the spares or new.
-    fn prepare(&self, files: &mut Shelf, id: SegmentId, bytes: u64) -> io::Result<Prepared> {
-        let spare = match files.spares.pop() {
+    fn prepare(&self, pool: &mut FilePool, id: SegmentId, bytes: u64) -> io::Result<Prepared> {
+        let spare = match pool.spares.pop() {
             Some(spare) if bytes == self.segment_bytes => spare,
             kept => {
-                files.spares.extend(kept);
+                pool.spares.extend(kept);
                 self.create(bytes)?;
                 TMP.to_owned()
             }
@@ -336,7 +336,7 @@ impl Reserve {
             // Otherwise each further attempt would use up another spare.
             Err(error) if is_shortage(&error) && spare != TMP => {
                 self.disk.rename(&id.file_name(), &spare)?;
-                files.spares.push(spare);
+                pool.spares.push(spare);
                 return Err(error);
             }
             opened => opened?,
@@ -350,33 +350,39 @@ impl Reserve {
         self.disk.allocate(TMP, bytes).map(drop)
     }
 
-    fn shelve_retired(&self, files: &mut Shelf) -> io::Result<()> {
-        let mut retired = std::mem::take(&mut self.desk.lock().retired).into_iter();
+    fn recycle_retired(&self, pool: &mut FilePool) -> io::Result<()> {
+        let mut retired = std::mem::take(&mut self.queue.lock().retired).into_iter();
         while let Some((id, bytes, reuse)) = retired.next() {
-            if let Err(error) = self.shelve(files, id, bytes, reuse) {
-                let mut desk = self.desk.lock();
-                desk.retired.push((id, bytes, reuse));
-                desk.retired.extend(retired);
+            if let Err(error) = self.recycle(pool, id, bytes, reuse) {
+                let mut queue = self.queue.lock();
+                queue.retired.push((id, bytes, reuse));
+                queue.retired.extend(retired);
                 return Err(error);
             }
         }
         Ok(())
     }
 
-    fn shelve(&self, files: &mut Shelf, id: SegmentId, bytes: u64, reuse: Reuse) -> io::Result<()> {
+    fn recycle(
+        &self,
+        pool: &mut FilePool,
+        id: SegmentId,
+        bytes: u64,
+        reuse: Reuse,
+    ) -> io::Result<()> {
         let name = id.file_name();
-        self.desk.lock().sketches.retain(|s| s.segment != id);
-        if files.outlined.contains(&id) {
-            let removed = self.disk.remove(&outline::file_name(id));
+        self.queue.lock().index_files.retain(|s| s.segment != id);
+        if pool.indexed.contains(&id) {
+            let removed = self.disk.remove(&index_file::file_name(id));
             removed.or_else(ignore_missing)?;
-            files.outlined.remove(&id);
+            pool.indexed.remove(&id);
         }
-        let fits = bytes == self.segment_bytes && files.spares.len() < self.max_spares;
+        let fits = bytes == self.segment_bytes && pool.spares.len() < self.max_spares;
         if fits && reuse == Reuse::Allowed {
-            let spare = files.new_name();
+            let spare = pool.new_name();
             let renamed = self.disk.rename(&name, &spare);
             if renamed.is_ok() {
-                files.spares.push(spare);
+                pool.spares.push(spare);
             }
             return renamed.or_else(ignore_missing);
         }
@@ -387,86 +393,86 @@ impl Reserve {
     ///
     /// An error leaves the log without a prepared segment, hence without
     /// room; it is tried again at the next round.
-    pub(crate) fn turn(&self) -> io::Result<Stock> {
-        let mut files = self.shelf.lock();
-        let made = self.make_files(&mut files);
-        self.desk.lock().spares = files.spares.len();
-        drop(files);
-        self.is_short.store(made.is_err(), Ordering::Relaxed);
-        self.refresh_room();
-        self.store_outlines();
+    pub(crate) fn turn(&self) -> io::Result<PoolStatus> {
+        let mut pool = self.pool.lock();
+        let made = self.make_files(&mut pool);
+        self.queue.lock().spares = pool.spares.len();
+        drop(pool);
+        self.creation_failed.store(made.is_err(), Ordering::Relaxed);
+        self.refresh_space();
+        self.store_index_files();
         made
     }
 
-    fn make_files(&self, files: &mut Shelf) -> io::Result<Stock> {
-        self.shelve_retired(files)?;
+    fn make_files(&self, pool: &mut FilePool) -> io::Result<PoolStatus> {
+        self.recycle_retired(pool)?;
         self.account.measure();
         let wanted = {
-            let desk = self.desk.lock();
-            desk.ready.is_none().then_some(desk.wanted)
+            let queue = self.queue.lock();
+            queue.ready.is_none().then_some(queue.wanted)
         };
         let fits = |priority| self.account.fits(priority, self.segment_bytes);
         if let Some(id) = wanted {
-            if files.spares.is_empty() && !fits(Priority::Entries) {
-                return Ok(Stock::Lacking);
+            if pool.spares.is_empty() && !fits(Priority::Entries) {
+                return Ok(PoolStatus::NoSpace);
             }
-            let next = self.prepare(files, id, self.segment_bytes)?;
-            self.desk.lock().ready = Some(next);
+            let next = self.prepare(pool, id, self.segment_bytes)?;
+            self.queue.lock().ready = Some(next);
             self.account.measure();
         }
-        let is_wanted_back = self.give_back_spares(files)?;
-        match files.spares.len() {
+        let is_wanted_back = self.delete_extra_spares(pool)?;
+        match pool.spares.len() {
             count if count < self.preallocated && !fits(Priority::Entries) => {
-                return Ok(Stock::Lacking);
+                return Ok(PoolStatus::NoSpace);
             }
             0 => {}
-            1 if self.preallocated == 1 => return Ok(Stock::Complete),
+            1 if self.preallocated == 1 => return Ok(PoolStatus::Complete),
             count if count < self.preallocated && fits(Priority::Spare) && !is_wanted_back => {}
-            _ => return Ok(Stock::Optional),
+            _ => return Ok(PoolStatus::Optional),
         }
         self.create(self.segment_bytes)?;
-        let spare = files.new_name();
+        let spare = pool.new_name();
         self.disk.rename(TMP, &spare)?;
-        files.spares.push(spare);
-        Ok(Stock::Growing)
+        pool.spares.push(spare);
+        Ok(PoolStatus::Growing)
     }
 
     /// Deletes all spares but one if the account wants them, and returns whether it does.
-    fn give_back_spares(&self, files: &mut Shelf) -> io::Result<bool> {
-        let is_wanted = self.account.wants_spares(&mut files.refusals);
-        while is_wanted && let [_, .., last] = &files.spares[..] {
+    fn delete_extra_spares(&self, pool: &mut FilePool) -> io::Result<bool> {
+        let is_wanted = self.account.wants_spares(&mut pool.refusals);
+        while is_wanted && let [_, .., last] = &pool.spares[..] {
             self.disk.remove(last).or_else(ignore_missing)?;
-            files.spares.pop();
+            pool.spares.pop();
         }
         Ok(is_wanted)
     }
 
     /// There is something to do for the background.
     pub(crate) fn wake(&self) {
-        self.desk.lock().has_news = true;
+        self.queue.lock().has_work = true;
         self.wake.notify_one();
     }
 
     /// The background waits until there is something to do, for this time at most.
-    pub(crate) fn wait(&self, time: Option<Duration>) {
-        let mut desk = self.desk.lock();
-        while !desk.stopping && !std::mem::take(&mut desk.has_news) {
-            match time {
-                Some(time) => {
-                    self.wake.wait_for(&mut desk, time);
+    pub(crate) fn wait(&self, timeout: Option<Duration>) {
+        let mut queue = self.queue.lock();
+        while !queue.stopping && !std::mem::take(&mut queue.has_work) {
+            match timeout {
+                Some(timeout) => {
+                    self.wake.wait_for(&mut queue, timeout);
                     return;
                 }
-                None => self.wake.wait(&mut desk),
+                None => self.wake.wait(&mut queue),
             }
         }
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        self.desk.lock().stopping
+        self.queue.lock().stopping
     }
 
     pub(crate) fn stop(&self) {
-        self.desk.lock().stopping = true;
+        self.queue.lock().stopping = true;
         self.wake.notify_all();
     }
 }
@@ -479,7 +485,7 @@ fn ignore_missing(error: io::Error) -> io::Result<()> {
     Err(error)
 }
 
-impl Shelf {
+impl FilePool {
     fn new_name(&mut self) -> String {
         let name = format!("spare-{}.seg", self.next_spare);
         self.next_spare += 1;

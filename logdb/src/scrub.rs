@@ -47,7 +47,7 @@ pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
             generation,
         };
         let mut offset = 0;
-        let mut is_lost = false;
+        let mut is_boundary_lost = false;
         while offset < end {
             if shared.state.lock().closing {
                 return;
@@ -55,9 +55,9 @@ pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
             let (next, found) = check.batch(offset);
             if let Err(damage) = found {
                 // What follows a damaged header is told once, not page by page.
-                let is_told = is_lost && damage.is_lost;
-                is_lost = damage.is_lost;
-                if !is_told {
+                let is_reported = is_boundary_lost && damage.is_boundary_lost;
+                is_boundary_lost = damage.is_boundary_lost;
+                if !is_reported {
                     shared.metrics.damaged_batches.inc();
                     tracing::error!(
                         segment = %id, offset, what = damage.what, groups = ?damage.groups,
@@ -65,7 +65,7 @@ pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
                     );
                 }
             } else {
-                is_lost = false;
+                is_boundary_lost = false;
             }
             offset = next;
         }
@@ -73,11 +73,11 @@ pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
 }
 
 /// What is wrong at a place.
-struct Found {
+struct Corruption {
     what: String,
     groups: Vec<GroupId>,
     /// Where the next batch begins is not known.
-    is_lost: bool,
+    is_boundary_lost: bool,
 }
 
 struct Check<'a> {
@@ -87,11 +87,11 @@ struct Check<'a> {
 
 impl Check<'_> {
     /// Checks the batch at `offset`; tells where to go on.
-    fn batch(&self, offset: u64) -> (u64, Result<(), Found>) {
-        let lost = |what: String| Found {
+    fn batch(&self, offset: u64) -> (u64, Result<(), Corruption>) {
+        let without_header = |what: String| Corruption {
             what,
             groups: Vec::new(),
-            is_lost: true,
+            is_boundary_lost: true,
         };
         let header = self.read(offset, PAGE_BYTES).map_err(|e| e.to_string());
         let header = header.and_then(|page| {
@@ -100,12 +100,12 @@ impl Check<'_> {
         });
         let header = match header {
             Ok(header) => header,
-            Err(what) => return (offset + PAGE_BYTES, Err(lost(what))),
+            Err(what) => return (offset + PAGE_BYTES, Err(without_header(what))),
         };
-        let damaged = |what: String, groups| Found {
+        let damaged = |what: String, groups| Corruption {
             what,
             groups,
-            is_lost: false,
+            is_boundary_lost: false,
         };
         let found = match self.read(offset, header.padded_bytes()) {
             Ok(bytes) => Batch::decode(&bytes.into(), self.generation)

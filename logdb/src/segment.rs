@@ -12,7 +12,7 @@ use std::sync::Arc;
 use crate::disk::{Disk, DiskFile};
 use crate::format::PAGE_BYTES;
 use crate::map::Map;
-use crate::opened::{self, Opened};
+use crate::open_segments::{self, OpenSegment};
 
 /// The id of one use of one segment file, from 1; rises with each use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
@@ -45,7 +45,7 @@ impl fmt::Display for SegmentId {
 /// One segment in use.
 pub(crate) struct Segment {
     pub(crate) id: SegmentId,
-    opened: RefCell<Opened>,
+    opened: RefCell<OpenSegment>,
     pub(crate) file_bytes: u64,
     /// Sequence of its first batch.
     first_sequence: u64,
@@ -56,7 +56,7 @@ pub(crate) struct Segment {
     /// Bytes of items that still count.
     pub(crate) live_bytes: u64,
     /// Sequence of the batch whose items killed the last bytes here.
-    last_kill: u64,
+    last_superseded_by: u64,
 }
 
 impl Segment {
@@ -68,13 +68,13 @@ impl Segment {
     ) -> Self {
         Self {
             id,
-            opened: RefCell::new(Opened::new(file)),
+            opened: RefCell::new(OpenSegment::new(file)),
             file_bytes,
             first_sequence,
             pages: Vec::new(),
             end: 0,
             live_bytes: 0,
-            last_kill: 0,
+            last_superseded_by: 0,
         }
     }
 
@@ -84,8 +84,8 @@ impl Segment {
     }
 
     /// Whether somebody reads it, or holds bytes of it.
-    pub(crate) fn is_read(&self) -> bool {
-        self.opened.borrow().is_read()
+    pub(crate) fn has_readers(&self) -> bool {
+        self.opened.borrow().has_readers()
     }
 
     pub(crate) fn batches(&self) -> usize {
@@ -94,7 +94,7 @@ impl Segment {
 
     /// Nothing here counts any more, and a crash now would not change that.
     fn is_dead(&self, durable: u64) -> bool {
-        self.live_bytes == 0 && self.last_kill <= durable
+        self.live_bytes == 0 && self.last_superseded_by <= durable
     }
 }
 
@@ -117,10 +117,10 @@ pub(crate) struct SegmentTable {
     /// died in several.
     died_at: Option<u64>,
     /// What has died since.
-    killed_bytes: u64,
+    superseded_bytes: u64,
     /// Where full segments are opened; there is none while a log is recovered, and nothing is read.
     disk: Option<Arc<dyn Disk>>,
-    most_open: usize,
+    max_open: usize,
     /// Full segments that are open.
     open: RefCell<Vec<SegmentId>>,
     /// Reads of full segments so far.
@@ -137,7 +137,7 @@ struct Unwritten {
     live_bytes: u64,
     /// As in the segment that it will lie in: it may be killed before it is written, by a batch that
     /// becomes durable after it.
-    last_kill: u64,
+    last_superseded_by: u64,
 }
 
 impl SegmentTable {
@@ -161,7 +161,7 @@ impl SegmentTable {
         active.pages.push(page);
         active.end += padded_bytes;
         active.live_bytes += batch.live_bytes;
-        active.last_kill = active.last_kill.max(batch.last_kill);
+        active.last_superseded_by = active.last_superseded_by.max(batch.last_superseded_by);
     }
 
     /// The active segment tells nothing up to `end`, where these batches would have been.
@@ -177,7 +177,7 @@ impl SegmentTable {
     /// Full segments are read from this disk from now on.
     pub(crate) fn read_from(&mut self, disk: Arc<dyn Disk>) {
         self.disk = Some(disk);
-        self.most_open = opened::most_open();
+        self.max_open = open_segments::max_open();
     }
 
     /// Maps keep this from now on.
@@ -186,11 +186,11 @@ impl SegmentTable {
     }
 
     /// Gives up all maps, and makes none any more: reads are copied. Who has bytes of one keeps it.
-    pub(crate) fn give_up_maps(&mut self) {
+    pub(crate) fn release_maps(&mut self) {
         self.guard = None;
         self.is_closed = true;
         for segment in &self.segments {
-            segment.opened.borrow_mut().give_up_map();
+            segment.opened.borrow_mut().release_map();
         }
     }
 
@@ -222,7 +222,7 @@ impl SegmentTable {
     fn close_one(&self) {
         let mut open = self.open.borrow_mut();
         open.retain(|id| self.segment(*id).is_some());
-        if open.len() < self.most_open {
+        if open.len() < self.max_open {
             return;
         }
         let last_read = |id: &SegmentId| self.segment(*id).map(|s| s.opened.borrow().last_read);
@@ -298,20 +298,20 @@ impl SegmentTable {
     }
 
     /// An item of batch `sequence` no longer counts, because of an item of batch `killer`.
-    pub(crate) fn remove_live(&mut self, sequence: u64, bytes: u64, killer: u64) {
+    pub(crate) fn remove_live(&mut self, sequence: u64, bytes: u64, superseded_by: u64) {
         if let Some(at) = self.position(sequence) {
             let segment = &mut self.segments[at];
             segment.live_bytes -= bytes;
-            segment.last_kill = segment.last_kill.max(killer);
-            self.killed_bytes += bytes;
-            if segment.live_bytes == 0 || self.killed_bytes >= segment.file_bytes {
-                self.killed_bytes = 0;
-                self.died_at = self.died_at.max(Some(killer));
+            segment.last_superseded_by = segment.last_superseded_by.max(superseded_by);
+            self.superseded_bytes += bytes;
+            if segment.live_bytes == 0 || self.superseded_bytes >= segment.file_bytes {
+                self.superseded_bytes = 0;
+                self.died_at = self.died_at.max(Some(superseded_by));
             }
         } else {
             let batch = self.unwritten.get_mut(&sequence).expect("it was added");
             batch.live_bytes -= bytes;
-            batch.last_kill = batch.last_kill.max(killer);
+            batch.last_superseded_by = batch.last_superseded_by.max(superseded_by);
         }
     }
 
@@ -323,12 +323,22 @@ impl SegmentTable {
     }
 
     /// Whether a segment has died, or can be taken out, since the last call that said so.
-    pub(crate) fn take_news(&mut self, durable: u64, published: SegmentId) -> bool {
-        let has_died = self.died_at.is_some_and(|killer| killer <= durable);
+    pub(crate) fn take_compaction_hint(
+        &mut self,
+        durable: u64,
+        oldest_published: SegmentId,
+    ) -> bool {
+        let has_died = self
+            .died_at
+            .is_some_and(|superseded_by| superseded_by <= durable);
         if has_died {
             self.died_at = None;
         }
-        has_died || self.segments.front().is_some_and(|s| s.id < published)
+        has_died
+            || self
+                .segments
+                .front()
+                .is_some_and(|s| s.id < oldest_published)
     }
 
     /// Takes out the oldest segment if it is older than `oldest`. Somebody may read it still.
@@ -346,7 +356,7 @@ impl SegmentTable {
     /// The active segment is written through this file from now on.
     pub(crate) fn reopen_active(&mut self, file: Arc<dyn DiskFile>) {
         let active = self.segments.back_mut().expect("a segment is active");
-        active.opened = RefCell::new(Opened::new(file));
+        active.opened = RefCell::new(OpenSegment::new(file));
     }
 
     /// The file that batches are written to.

@@ -66,7 +66,7 @@ impl Inode {
 type Names = BTreeMap<String, Arc<Mutex<Inode>>>;
 
 #[derive(Default)]
-struct Disks {
+struct DiskState {
     names: Names,
     durable_names: Names,
     /// The names after each change since they were durable.
@@ -80,7 +80,7 @@ struct Disks {
     writes: Writes,
 }
 
-impl Disks {
+impl DiskState {
     /// Bytes of all files.
     fn taken_bytes(&self) -> u64 {
         let files = self.names.values();
@@ -88,7 +88,7 @@ impl Disks {
     }
 
     /// A file lost its name.
-    fn give_back(&mut self, file: &Mutex<Inode>) {
+    fn release_space(&mut self, file: &Mutex<Inode>) {
         let taken_bytes = file.lock().taken_bytes();
         self.free_bytes = self.free_bytes.saturating_add(taken_bytes);
     }
@@ -119,10 +119,10 @@ impl Disks {
 
 /// See the module's documentation.
 #[derive(Default)]
-pub struct SimDisk(Arc<Mutex<Disks>>);
+pub struct SimDisk(Arc<Mutex<DiskState>>);
 
 struct SimFile {
-    disk: Arc<Mutex<Disks>>,
+    disk: Arc<Mutex<DiskState>>,
     inode: Arc<Mutex<Inode>>,
 }
 
@@ -285,7 +285,7 @@ impl Disk for SimDisk {
         }));
         disk.free_bytes -= bytes;
         if let Some(replaced) = disk.names.insert(name.to_owned(), Arc::clone(&inode)) {
-            disk.give_back(&replaced);
+            disk.release_space(&replaced);
         }
         disk.names_changed();
         drop(disk);
@@ -332,7 +332,7 @@ impl Disk for SimDisk {
         disk.operation()?;
         let inode = disk.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
         if let Some(replaced) = disk.names.insert(to.to_owned(), inode) {
-            disk.give_back(&replaced);
+            disk.release_space(&replaced);
         }
         disk.names_changed();
         Ok(())
@@ -342,7 +342,7 @@ impl Disk for SimDisk {
         let mut disk = self.0.lock();
         disk.operation()?;
         let removed = disk.names.remove(name).ok_or(io::ErrorKind::NotFound)?;
-        disk.give_back(&removed);
+        disk.release_space(&removed);
         disk.names_changed();
         Ok(())
     }
@@ -377,8 +377,8 @@ impl DiskFile for SimFile {
         let start = usize::try_from(offset).unwrap();
         let inode = self.inode.lock();
         let end = start + buffer.len();
-        let meets = |bad: &Range<usize>| start < bad.end && bad.start < end;
-        if inode.unreadable.as_ref().is_some_and(meets) {
+        let overlaps = |bad: &Range<usize>| start < bad.end && bad.start < end;
+        if inode.unreadable.as_ref().is_some_and(overlaps) {
             return Err(io::Error::other("the device cannot read it"));
         }
         let bytes = inode.cached.get(start..end);
@@ -399,10 +399,10 @@ impl DiskFile for SimFile {
         if inode.growth == Growth::Growing {
             assert!(start <= inode.cached.len(), "it grows at its end");
             let free_bytes = usize::try_from(disk.free_bytes).unwrap();
-            let most = free_bytes.saturating_add(inode.cached.len() - start);
-            if most < bytes.len() {
+            let max_bytes = free_bytes.saturating_add(inode.cached.len() - start);
+            if max_bytes < bytes.len() {
                 // What fits is written, as the kernel does it.
-                bytes = &bytes[..most];
+                bytes = &bytes[..max_bytes];
                 result = result.and(Err(io::ErrorKind::StorageFull.into()));
             }
             let length = inode.cached.len().max(start + bytes.len());

@@ -21,6 +21,7 @@
 //!
 //! The directory is used by one process at a time: whoever opens it holds the lock of the log.
 
+mod claims;
 mod files;
 mod format;
 mod inspect;
@@ -28,7 +29,6 @@ mod names;
 mod owner;
 mod read;
 mod receive;
-mod room;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -52,12 +52,12 @@ pub use inspect::{SnapshotReport, inspect_snapshots};
 use crate::directory::create_private_dir;
 use crate::disk::{Access, Disk, FsDisk};
 use crate::error::Error;
+use claims::SpaceClaims;
 use files::Files;
-use format::{Flaw, Header};
+use format::{FormatError, Header};
 use names::Name;
 use read::{Opened, Outgoing, ReadError, Reader};
 use receive::Incoming;
-use room::Room;
 use write::Writer;
 
 /// Free bytes that a snapshot from a peer must leave: the default of
@@ -144,8 +144,8 @@ impl SnapshotDir {
         incarnation: u64,
         limits: Limits,
     ) -> Result<Arc<Self>, Error> {
-        let room = Room::alone(Arc::clone(&disk), limits.reserve_bytes);
-        Self::open_in(room, disk, incarnation, limits)
+        let claims = SpaceClaims::alone(Arc::clone(&disk), limits.reserve_bytes);
+        Self::open_in(claims, disk, incarnation, limits)
     }
 
     /// Opens a directory that shares its volume with a durable store. `state_bytes` gives a group's size in that store.
@@ -156,13 +156,13 @@ impl SnapshotDir {
         account: Arc<Account>,
         state_bytes: impl Fn(GroupId) -> u64 + Send + Sync + 'static,
     ) -> Result<Arc<Self>, Error> {
-        let room = Room::beside_store(account, Box::new(state_bytes));
+        let claims = SpaceClaims::beside_store(account, Box::new(state_bytes));
         let disk = Arc::new(FsDisk::new(dir, Access::ReadWrite));
-        Self::open_in(room, disk, incarnation, Limits::default())
+        Self::open_in(claims, disk, incarnation, Limits::default())
     }
 
     fn open_in(
-        room: Room,
+        claims: SpaceClaims,
         disk: Arc<dyn Disk>,
         incarnation: u64,
         limits: Limits,
@@ -172,7 +172,7 @@ impl SnapshotDir {
         // Names that an earlier process did not sync are synced before they are relied on.
         disk.sync_dir()
             .map_err(Error::io("syncing the directory of snapshots"))?;
-        let files = Files::new(disk, limits, room);
+        let files = Files::new(disk, limits, claims);
         let names = names.iter().filter_map(|name| Name::from_file_name(name));
         let mut names: Vec<_> = names.collect();
         names.sort_unstable(); // what was set aside before what is set aside now, which is then kept
@@ -181,7 +181,7 @@ impl SnapshotDir {
                 Name::Temporary(..) => (files.disk.remove(&name.file_name()))
                     .map_err(Error::io("removing an unfinished snapshot"))?,
                 Name::Damaged(group, index) => files.keep_damaged(group, index),
-                Name::Whole(group, index) => find(&files, group, index)?,
+                Name::Complete(group, index) => find(&files, group, index)?,
             }
         }
         let files = Arc::new(files);
@@ -202,7 +202,7 @@ impl SnapshotDir {
 
 /// Lists a file that was found at the start, or sets it aside.
 fn find(files: &Files, group: GroupId, index: Index) -> Result<(), Error> {
-    let name = Name::Whole(group, index).file_name();
+    let name = Name::Complete(group, index).file_name();
     let opened = files.disk.open(&name).map_err(ReadError::from);
     let header = opened.and_then(|file| Ok(Opened::read(file)?.header));
     let what = match header {
@@ -211,8 +211,8 @@ fn find(files: &Files, group: GroupId, index: Index) -> Result<(), Error> {
             return Ok(());
         }
         Ok(_) => "it says that it is another snapshot",
-        Err(ReadError::Flaw(Flaw::Damaged(what))) => what,
-        Err(ReadError::Flaw(Flaw::Newer(found))) => {
+        Err(ReadError::Format(FormatError::Damaged(what))) => what,
+        Err(ReadError::Format(FormatError::Newer(found))) => {
             let known = SNAPSHOT_FORMAT_VERSION;
             return Err(Error::NewerSnapshot { name, found, known });
         }
@@ -230,7 +230,7 @@ fn is_no_file(kind: io::ErrorKind) -> bool {
 }
 
 /// Tells a full disk from a failing one; `bytes` are needed in all.
-fn no_room(error: io::Error, bytes: u64) -> SnapshotError {
+fn to_snapshot_error(error: io::Error, bytes: u64) -> SnapshotError {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             SnapshotError::NoRoom { bytes }
@@ -241,7 +241,7 @@ fn no_room(error: io::Error, bytes: u64) -> SnapshotError {
 
 impl SnapshotStore for SnapshotDir {
     fn account(&self) -> Option<Arc<Account>> {
-        self.files.room.shared_account()
+        self.files.claims.shared_account()
     }
 
     fn of(&self, group: GroupId) -> Vec<Snapshot> {
@@ -270,16 +270,16 @@ impl SnapshotStore for SnapshotDir {
             group,
             snapshot: snapshot.clone(),
         };
-        if self.files.has_whole(&header)? {
+        if self.files.has_intact_copy(&header)? {
             return Ok(());
         }
         let temporary = self.files.begin(&header, None)?;
         let writer = Writer::begin(temporary, &header);
-        let mut writer = writer.map_err(|error| no_room(error, 0))?;
+        let mut writer = writer.map_err(|error| to_snapshot_error(error, 0))?;
         let written = view.write_to(&mut writer);
         let bytes = writer.bytes();
         let temporary = written.and_then(|()| writer.finish());
-        let temporary = temporary.map_err(|error| no_room(error, bytes))?;
+        let temporary = temporary.map_err(|error| to_snapshot_error(error, bytes))?;
         self.files.publish(temporary, header)?;
         self.files.metrics.saved.inc();
         Ok(())
@@ -287,7 +287,7 @@ impl SnapshotStore for SnapshotDir {
 
     fn verify(&self, group: GroupId, index: Index) -> Result<(), SnapshotError> {
         let (opened, origin) = self.files.open(group, index)?;
-        opened.verify().map_err(|error| origin.refuse(error))
+        opened.verify().map_err(|error| origin.on_read_error(error))
     }
 
     fn load(&self, group: GroupId, index: Index) -> Result<Box<dyn SnapshotIn>, SnapshotError> {

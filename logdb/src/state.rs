@@ -14,7 +14,7 @@ use crate::batch::{Lists, PendingBatch};
 use crate::cache::BatchCache;
 use crate::disk::DiskFile;
 use crate::format::{BlockItem, Item};
-use crate::handoff::Desk;
+use crate::handoff::WriteQueue;
 use crate::index::{Group, Index, Position, Span};
 use crate::pack::{self, Packed};
 use crate::segment::{self, SegmentId, SegmentTable};
@@ -29,7 +29,7 @@ pub(crate) enum Source {
 }
 
 /// A part of a read: entries `first..=last` of a block.
-pub(crate) struct Found {
+pub(crate) struct BlockRead {
     pub(crate) first: LogIndex,
     pub(crate) last: LogIndex,
     pub(crate) at: Position,
@@ -51,16 +51,16 @@ pub(crate) struct State {
     /// All batches up to this one are on stable storage.
     pub(crate) durable: u64,
     /// What the newest durable batch says is the oldest segment needed.
-    pub(crate) published: SegmentId,
+    pub(crate) oldest_published: SegmentId,
     /// What the one before it says: older segments may be given back. See `compact`.
-    pub(crate) agreed: SegmentId,
+    pub(crate) oldest_confirmed: SegmentId,
     /// No later batch proves yet that the newest durable one was durable.
     pub(crate) is_tail_unproven: bool,
     pub(crate) fenced: Option<Arc<io::Error>>,
     /// A thread takes the writer's turns: the log's own, or a caller that waits for its append.
-    pub(crate) is_led: bool,
+    pub(crate) is_writer_claimed: bool,
     /// The log's thread sleeps for a limited time.
-    pub(crate) is_watched: bool,
+    pub(crate) is_idle_timer_armed: bool,
     /// The compactor has something to look at.
     pub(crate) is_compaction_due: bool,
     pub(crate) closing: bool,
@@ -81,12 +81,12 @@ impl State {
             pending: VecDeque::new(),
             next_sequence: durable + 1,
             durable,
-            published: oldest,
-            agreed: oldest,
+            oldest_published: oldest,
+            oldest_confirmed: oldest,
             is_tail_unproven: false,
             fenced: None,
-            is_led: false,
-            is_watched: false,
+            is_writer_claimed: false,
+            is_idle_timer_armed: false,
             is_compaction_due: false,
             closing: false,
             cache: BatchCache::default(),
@@ -97,13 +97,13 @@ impl State {
     /// Refuses when nothing can become durable any more.
     pub(crate) fn check_open(&self) -> Result<(), LogError> {
         if self.fenced.is_some() || self.closing {
-            return Err(self.refusal());
+            return Err(self.closed_error());
         }
         Ok(())
     }
 
     /// Why nothing can become durable any more.
-    pub(crate) fn refusal(&self) -> LogError {
+    pub(crate) fn closed_error(&self) -> LogError {
         let closed = || io::Error::new(io::ErrorKind::BrokenPipe, "the log is closed");
         let fenced = self.fenced.as_ref().map(Arc::clone);
         LogError::Fenced(fenced.unwrap_or_else(|| Arc::new(closed())))
@@ -220,8 +220,8 @@ impl State {
         let pending = self.pending.back_mut().expect("make_pending was called");
         let sequence = pending.sequence;
         let offset = pending.push(group, item, block);
-        let place = (sequence, offset);
-        self.index.apply(group, item, place, &mut self.table);
+        let position = (sequence, offset);
+        self.index.apply(group, item, position, &mut self.table);
     }
 
     /// Where to get the blocks of entries `first..=last`, up to `max_bytes` but at least one.
@@ -231,7 +231,7 @@ impl State {
         first: LogIndex,
         last: LogIndex,
         max_bytes: usize,
-    ) -> Result<Vec<Found>, LogError> {
+    ) -> Result<Vec<BlockRead>, LogError> {
         let not_found = |index| LogError::NotFound { group, index };
         let stored = self.index.group(group).ok_or(not_found(first))?;
         if first <= stored.state.compacted.0 {
@@ -255,7 +255,7 @@ impl State {
             if bytes > max_bytes && !found.is_empty() {
                 break;
             }
-            found.push(self.found(span, span.first.max(first), span.last.min(last)));
+            found.push(self.block_read(span, span.first.max(first), span.last.min(last)));
         }
         Ok(found)
     }
@@ -268,19 +268,19 @@ impl State {
     }
 
     /// Where to get the block of a span, cut to `first..=last`.
-    pub(crate) fn found(&self, span: &Span, first: LogIndex, last: LogIndex) -> Found {
+    pub(crate) fn block_read(&self, span: &Span, first: LogIndex, last: LogIndex) -> BlockRead {
         let in_memory = || self.cache.get(span.at).or_else(|| self.pending(span.at));
         let source = if let Some(bytes) = in_memory() {
             Source::Memory(bytes)
         } else {
-            let place = self.table.locate(span.at.sequence);
-            let (bytes, batch) = place.expect("a block that is not in memory was written");
+            let position = self.table.locate(span.at.sequence);
+            let (bytes, batch) = position.expect("a block that is not in memory was written");
             Source::Segment {
                 bytes,
                 offset: batch + u64::from(span.at.offset),
             }
         };
-        Found {
+        BlockRead {
             first,
             last,
             at: span.at,
@@ -289,9 +289,9 @@ impl State {
     }
 }
 
-impl Desk for State {
-    fn leader(&mut self) -> &mut bool {
-        &mut self.is_led
+impl WriteQueue for State {
+    fn writer_claimed(&mut self) -> &mut bool {
+        &mut self.is_writer_claimed
     }
 
     fn has_work(&self) -> bool {
@@ -311,12 +311,12 @@ impl Desk for State {
         (is_open && self.is_tail_unproven).then_some(self.durable)
     }
 
-    fn watched(&mut self) -> &mut bool {
-        &mut self.is_watched
+    fn idle_timer_armed(&mut self) -> &mut bool {
+        &mut self.is_idle_timer_armed
     }
 }
 
-impl Found {
+impl BlockRead {
     /// Gets the block and cuts it; the state's lock is not held.
     pub(crate) fn load(&self, group: GroupId) -> Result<Block, LogError> {
         self.check(group, self.fetch()?)
@@ -366,8 +366,8 @@ fn copy(file: &dyn DiskFile, offset: u64, count: usize) -> io::Result<Bytes> {
 }
 
 /// All blocks that were found.
-pub(crate) fn load_all(group: GroupId, found: &[Found]) -> Result<Vec<Block>, LogError> {
-    let fetched: Result<Vec<Bytes>, _> = found.iter().map(Found::fetch).collect();
+pub(crate) fn load_all(group: GroupId, found: &[BlockRead]) -> Result<Vec<Block>, LogError> {
+    let fetched: Result<Vec<Bytes>, _> = found.iter().map(BlockRead::fetch).collect();
     let mut fetched = fetched?.into_iter();
     let mut blocks = Vec::with_capacity(found.len());
     for part in found {

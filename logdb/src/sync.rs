@@ -17,14 +17,14 @@ pub(crate) fn wait<'a, T>(condvar: &Condvar, mut guard: Guard<'a, T>) -> Guard<'
 }
 
 /// Gives a lock up until somebody wakes, for this time at most; tells whether the time is over.
-pub(crate) fn rest<'a, T>(
+pub(crate) fn wait_timeout<'a, T>(
     condvar: &Condvar,
     _: &'a Mutex<T>,
     mut guard: Guard<'a, T>,
-    time: Duration,
+    timeout: Duration,
 ) -> (Guard<'a, T>, bool) {
-    let is_over = condvar.wait_for(&mut guard, time).timed_out();
-    (guard, is_over)
+    let timed_out = condvar.wait_for(&mut guard, timeout).timed_out();
+    (guard, timed_out)
 }
 
 /// Sleeps while a word has this value, or returns for no reason.

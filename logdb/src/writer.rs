@@ -23,9 +23,9 @@ use prometheus_client::metrics::counter::Counter;
 use crate::batch::{Lists, PendingBatch};
 use crate::format::Generation;
 use crate::handoff::{Handoff, Turn, Turns};
+use crate::index_file::{Ending, IndexFile};
 use crate::metrics::Metrics;
 use crate::options::Options;
-use crate::outline::{Ending, Outline};
 use crate::reserve::Reserve;
 use crate::segment::{Segment, SegmentId};
 use crate::state::State;
@@ -74,20 +74,20 @@ pub struct Writer {
     /// Bytes to write before free space is looked at again, and compaction is due.
     unchecked_bytes: u64,
     /// Of the active segment; `None` if it is not known what is in it, since some of it was given up.
-    outline: Option<Outline>,
+    index_file: Option<IndexFile>,
     zeroing: Zeroing,
     /// Of the last batch. The state gets them when its lock is taken anyway.
     spare_lists: Lists,
 }
 
 impl Writer {
-    pub(crate) fn new(shared: Arc<Shared>, outline: Option<Outline>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, index_file: Option<IndexFile>) -> Self {
         let mut zeroing = Zeroing::default();
         zeroing.on_segment(shared.state.lock().table.active_file().written_bytes());
         Self {
             shared,
             unchecked_bytes: 0,
-            outline,
+            index_file,
             zeroing,
             spare_lists: Lists::default(),
         }
@@ -106,9 +106,9 @@ impl Writer {
             batch.is_closed = true;
             (batch.sequence, batch.padded_bytes())
         };
-        if let Err(error) = self.make_place(bytes, sequence) {
+        if let Err(error) = self.roll_if_full(bytes, sequence) {
             tracing::debug!(%error, "no log segment for the next batch, waiting for disk space");
-            self.shared.reserve.refresh_room();
+            self.shared.reserve.refresh_space();
             return Turn::Full;
         }
         self.commit()
@@ -127,11 +127,11 @@ impl Writer {
             (is_done && !state.is_tail_unproven).then_some((active.id, active.file_bytes))
         };
         if let Some((id, file_bytes)) = active
-            && let Some(outline) = self.outline.take()
+            && let Some(index_file) = self.index_file.take()
         {
             let reserve = &self.shared.reserve;
-            reserve.put_outline(id, file_bytes, outline, Ending::Closed);
-            reserve.store_outlines();
+            reserve.queue_index_file(id, file_bytes, index_file, Ending::Closed);
+            reserve.store_index_files();
         }
     }
 
@@ -177,8 +177,8 @@ impl Writer {
             return self.fence(error);
         }
         drop(bytes); // who holds them keeps a buffer from being used again
-        if let Some(outline) = &mut self.outline {
-            outline.push(&header, batch.items());
+        if let Some(index_file) = &mut self.index_file {
+            index_file.push(&header, batch.items());
         }
         let metrics = &self.shared.metrics;
         let time = started.elapsed();
@@ -198,7 +198,7 @@ impl Writer {
         self.on_written(&batch, header.oldest, padded_bytes, is_checked);
         self.spare_lists = batch.into_lists();
         if is_checked {
-            self.shared.reserve.refresh_room();
+            self.shared.reserve.refresh_space();
         }
         match (self.zeroing).after_batch(&*file, header.file_bytes, offset, padded_bytes) {
             Ok(()) => Turn::Worked,
@@ -207,7 +207,7 @@ impl Writer {
     }
 
     /// Rolls to the next segment if the active one has no place for `bytes`.
-    fn make_place(&mut self, bytes: u64, sequence: u64) -> io::Result<()> {
+    fn roll_if_full(&mut self, bytes: u64, sequence: u64) -> io::Result<()> {
         let (full, full_bytes) = {
             let state = self.shared.state.lock();
             let active = state.table.active();
@@ -223,10 +223,10 @@ impl Writer {
         state.table.push(segment);
         state.is_compaction_due = true;
         drop(state);
-        self.shared.reserve.refresh_room();
-        if let Some(outline) = self.outline.replace(Outline::default()) {
+        self.shared.reserve.refresh_space();
+        if let Some(index_file) = self.index_file.replace(IndexFile::default()) {
             let reserve = &self.shared.reserve;
-            reserve.put_outline(full, full_bytes, outline, Ending::Sealed);
+            reserve.queue_index_file(full, full_bytes, index_file, Ending::Sealed);
         }
         Ok(())
     }
@@ -236,14 +236,14 @@ impl Writer {
             let mut state = self.shared.state.lock();
             state.table.place(batch.sequence, bytes);
             state.durable = batch.sequence;
-            state.agreed = std::mem::replace(&mut state.published, oldest);
+            state.oldest_confirmed = std::mem::replace(&mut state.oldest_published, oldest);
             state.is_tail_unproven = batch.has_items();
             self.shared.check_queue(&state);
             state
                 .cache
                 .shrink(self.shared.options.cache_bytes, batch.sequence);
-            let has_news = state.table.take_news(batch.sequence, oldest);
-            state.is_compaction_due |= is_checked || has_news;
+            let has_dead_space = state.table.take_compaction_hint(batch.sequence, oldest);
+            state.is_compaction_due |= is_checked || has_dead_space;
             state.is_compaction_due
         };
         if is_compaction_due {

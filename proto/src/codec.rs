@@ -16,18 +16,18 @@ use tonic_prost::{ProstCodec, ProstDecoder};
 use crate::etcdserverpb::{LeaseKeepAliveRequest, TxnRequest};
 
 /// What a message has at first; a longer one gets what it needs.
-const USUAL_BYTES: usize = 512;
+const INITIAL_BUFFER_BYTES: usize = 512;
 /// Bytes of a stream's messages that are sent together.
-const SENT_TOGETHER: usize = 32 << 10;
+const YIELD_THRESHOLD_BYTES: usize = 32 << 10;
 /// A transaction with more parts is not decoded: two bytes of it can take a hundred in memory. No valid one has so many.
-const MOST_TXN_PARTS: usize = 16 << 10;
+const MAX_TXN_PARTS: usize = 16 << 10;
 /// What a request may have beyond twice the bytes of its known fields: a newer client's fields, for example.
-const SPARE_BYTES: usize = 4 << 10;
+const MAX_PADDING_BYTES: usize = 4 << 10;
 /// The same for a lease's renewal, which costs far less than a call.
-const SPARE_RENEWAL_BYTES: usize = 64;
+const MAX_RENEWAL_PADDING_BYTES: usize = 64;
 
 fn buffers() -> BufferSettings {
-    BufferSettings::new(USUAL_BYTES, SENT_TOGETHER)
+    BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_THRESHOLD_BYTES)
 }
 
 /// See the module's documentation.
@@ -88,7 +88,7 @@ impl<U: Name + Default + 'static> Decoder for MessageDecoder<U> {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         let is_txn = TypeId::of::<U>() == TypeId::of::<TxnRequest>();
-        if is_txn && buffer.remaining() > MOST_TXN_PARTS && count_parts(buffer.chunk()).is_none() {
+        if is_txn && buffer.remaining() > MAX_TXN_PARTS && count_parts(buffer.chunk()).is_none() {
             return Err(Status::invalid_argument(
                 "etcdserver: too many operations in txn request",
             ));
@@ -114,12 +114,12 @@ impl<U: Name + Default + 'static> Decoder for MessageDecoder<U> {
 /// Whether a request has come in far more bytes than it needs. Rates go by its fields, but its bytes had to be read.
 /// An answer never counts as padded: a newer node's may be mostly new fields.
 fn is_padded<M: Name>(message: &M, bytes: usize) -> bool {
-    let spare = if M::NAME == LeaseKeepAliveRequest::NAME {
-        SPARE_RENEWAL_BYTES
+    let allowance = if M::NAME == LeaseKeepAliveRequest::NAME {
+        MAX_RENEWAL_PADDING_BYTES
     } else {
-        SPARE_BYTES
+        MAX_PADDING_BYTES
     };
-    bytes > spare && is_request(M::NAME) && bytes - spare > 2 * message.encoded_len()
+    bytes > allowance && is_request(M::NAME) && bytes - allowance > 2 * message.encoded_len()
 }
 
 fn is_request(name: &str) -> bool {
@@ -143,7 +143,7 @@ fn count_parts(txn: &[u8]) -> Option<usize> {
             if matches!((is_txn, field), (true, 2 | 3) | (false, 4)) {
                 open.push((inner, !is_txn));
             }
-            parts = Some(parts + 1).filter(|parts| *parts <= MOST_TXN_PARTS)?;
+            parts = Some(parts + 1).filter(|parts| *parts <= MAX_TXN_PARTS)?;
         }
     }
     Some(parts)

@@ -30,10 +30,10 @@ impl State for Orders {
 }
 
 /// Sends a request and gives up at once, as a client does after a timeout. Returns the answer only if it was faster.
-async fn impatiently<T>(request: impl Future<Output = T>) -> Option<T> {
+async fn abandon_at_once<T>(request: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
-        answer = request => Some(answer),
+        response = request => Some(response),
         () = async {} => None,
     }
 }
@@ -46,14 +46,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     node.create(SHOP, [(1, node.address())]).await?;
 
     let mut session = node.session(SHOP).await?;
-    let receipt = match impatiently(session.call("piano")).await {
-        Some(answer) => answer?,
+    let receipt = match abandon_at_once(session.call("piano")).await {
+        Some(response) => response?,
         None => session.retry().await.ok_or("no command is open")??,
     };
     assert_eq!(receipt, b"order 1");
 
     // Without a session the same retry orders twice.
-    impatiently(node.call(SHOP, "drum")).await;
+    abandon_at_once(node.call(SHOP, "drum")).await;
     node.call(SHOP, "drum").await?;
 
     let orders = node.read(SHOP, |once| once.state().0.clone()).await?;

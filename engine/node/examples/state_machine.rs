@@ -172,7 +172,7 @@ mod tests {
         Sequences::open(dir).expect("the file is readable")
     }
 
-    fn look(machine: &Sequences, group: GroupId) -> u64 {
+    fn inspect(machine: &Sequences, group: GroupId) -> u64 {
         machine.get(group).next
     }
 
@@ -183,14 +183,14 @@ mod tests {
 
     #[test]
     fn the_machine_keeps_the_rules() {
-        check_state_machine(open, look, &["1", "20", "many", "300"]);
+        check_state_machine(open, inspect, &["1", "20", "many", "300"]);
     }
 
     #[test]
     fn replicas_agree_through_faults() -> Result<(), Failure> {
         for seed in 0..3 {
             let workload = |_group, random: u64| (random % 100).to_string();
-            simulate(Simulation::new(seed), open, look, workload)?;
+            simulate(Simulation::new(seed), open, inspect, workload)?;
         }
         Ok(())
     }

@@ -74,16 +74,16 @@ impl<S> Default for InMemory<S> {
 
 impl<S> InMemory<S> {
     /// Looks at a group's state as it is here, which may be behind; `None`: there is none.
-    pub fn peek<T>(&self, group: GroupId, look: impl FnOnce(&S) -> T) -> Option<T> {
-        self.look(group, Index::ZERO, look).ok()
+    pub fn peek<T>(&self, group: GroupId, inspect: impl FnOnce(&S) -> T) -> Option<T> {
+        self.read_applied(group, Index::ZERO, inspect).ok()
     }
 
     /// The same of a group that has applied this entry.
-    pub(crate) fn look<T>(
+    pub(crate) fn read_applied<T>(
         &self,
         group: GroupId,
         needed: Index,
-        look: impl FnOnce(&S) -> T,
+        inspect: impl FnOnce(&S) -> T,
     ) -> Result<T, ReadError> {
         let gone = || ReadError::UnknownGroup(group); // it was taken off this node meanwhile
         let found = self.find(group).ok_or_else(gone)?;
@@ -92,7 +92,7 @@ impl<S> InMemory<S> {
             return Err(ReadError::Stateless(group)); // half of a command may be in the state
         }
         (needed <= found.applied)
-            .then(|| look(&found.state))
+            .then(|| inspect(&found.state))
             .ok_or_else(gone)
     }
 
@@ -102,15 +102,15 @@ impl<S> InMemory<S> {
 }
 
 impl<S: State> InMemory<S> {
-    fn find_or_begin(&self, group: GroupId) -> Arc<Mutex<Group<S>>> {
-        let begin = || {
+    fn find_or_create(&self, group: GroupId) -> Arc<Mutex<Group<S>>> {
+        let create = || {
             Arc::new(Mutex::new(Group {
                 applied: Index::ZERO,
                 state: S::default(),
                 has_failed: false,
             }))
         };
-        Arc::clone(self.groups.lock().entry(group).or_insert_with(begin))
+        Arc::clone(self.groups.lock().entry(group).or_insert_with(create))
     }
 }
 
@@ -171,7 +171,7 @@ impl<S: State> StateMachine for InMemory<S> {
         }
         drop(groups);
         for run in runs {
-            let group = self.find_or_begin(run[0].0);
+            let group = self.find_or_create(run[0].0);
             let apply = |(_, entry): &(GroupId, Entry)| group.lock().apply(entry); // readers come in between
             outputs.extend(run.iter().map(apply));
         }
@@ -187,7 +187,7 @@ impl<S: State> StateMachine for InMemory<S> {
     }
 
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<Infallible>> {
-        let group = self.find_or_begin(group);
+        let group = self.find_or_create(group);
         let group = group.lock();
         let saved = catch_unwind(AssertUnwindSafe(|| group.state.save()));
         Ok(Box::new(Saved(saved.map_err(|_| panicked("save"))?)))
@@ -207,7 +207,7 @@ impl<S: State> StateMachine for InMemory<S> {
             let text = "State::load does not take what State::save wrote";
             io::Error::new(ErrorKind::InvalidData, text)
         })?;
-        *self.find_or_begin(group).lock() = Group {
+        *self.find_or_create(group).lock() = Group {
             applied: index,
             state,
             has_failed: false,
@@ -229,10 +229,10 @@ mod tests {
     #[test]
     fn a_state_in_which_a_command_has_panicked_is_not_read() {
         let (machine, group) = (InMemory::<()>::default(), GroupId(1));
-        let found = machine.find_or_begin(group);
+        let found = machine.find_or_create(group);
         assert_eq!(machine.peek(group, |()| ()), Some(()));
         found.lock().has_failed = true;
-        let read = machine.look(group, Index::ZERO, |()| ());
+        let read = machine.read_applied(group, Index::ZERO, |()| ());
         assert!(matches!(read, Err(ReadError::Stateless(_))), "{read:?}");
     }
 }

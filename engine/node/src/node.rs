@@ -22,9 +22,9 @@ use tokio::task::{JoinError as TaskError, spawn_blocking};
 use crate::memory::{InMemory, State};
 
 /// How long a node that stops waits for the next leaders of its groups.
-const HAND_OVER: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many election timeouts a request waits for a leader, and for its result.
-const PATIENCE_ELECTIONS: u32 = 5;
+const REQUEST_TIMEOUT_ELECTIONS: u32 = 5;
 
 /// Why a node does not start.
 #[derive(Debug, thiserror::Error)]
@@ -126,13 +126,13 @@ pub struct Builder {
 }
 
 /// Discards events.
-struct Nobody;
+struct NullSink;
 
-impl EventSink for Nobody {
+impl EventSink for NullSink {
     fn on_events(&self, _: Vec<GroupEvent>) {}
 }
 
-impl ConnectionSink for Nobody {
+impl ConnectionSink for NullSink {
     fn on_connection(&self, _: NodeId, _: &PeerAddress, _: ConnectionKind, _: ConnectionState) {}
 }
 
@@ -236,14 +236,14 @@ impl Builder {
             machine: Arc::new(machine),
             snapshots,
             events: self.events,
-            connections: Arc::new(Nobody),
+            connections: Arc::new(NullSink),
         };
         let host = spawn_blocking(move || Host::start(config, parts));
         Ok(Node {
             address: advertise.unwrap_or(own).to_string(),
             host: Arc::new(host.await??),
             log,
-            patience: PATIENCE_ELECTIONS * election.max(Duration::from_secs(1)),
+            request_timeout: REQUEST_TIMEOUT_ELECTIONS * election.max(Duration::from_secs(1)),
         })
     }
 }
@@ -267,7 +267,7 @@ pub struct Node<M: StateMachine> {
     address: String,
     host: Arc<Host<M>>,
     log: Arc<LogDb>,
-    patience: Duration,
+    request_timeout: Duration,
 }
 
 impl Node<InMemory<()>> {
@@ -281,7 +281,7 @@ impl Node<InMemory<()>> {
             authentication: Authentication::None,
             trusts_network: false,
             cluster: 1,
-            events: Arc::new(Nobody),
+            events: Arc::new(NullSink),
             change: Box::new(|_| {}),
             change_log: Box::new(|_| {}),
         }
@@ -361,10 +361,10 @@ impl<M: StateMachine> Node<M> {
         &self,
         groups: impl IntoIterator<Item = u32>,
         members: impl IntoIterator<Item = (u32, A)>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), GroupError> {
         let batch = batch(groups, &membership(members)?);
-        let failed = self.host.join_all(batch, patience).await;
+        let failed = self.host.join_all(batch, timeout).await;
         if failed.is_empty() {
             Ok(())
         } else {
@@ -396,7 +396,7 @@ impl<M: StateMachine> Node<M> {
         let group = GroupId(group);
         let proposal = self
             .host
-            .propose_within(group, command.into(), self.patience);
+            .propose_within(group, command.into(), self.request_timeout);
         proposal.await
     }
 
@@ -407,7 +407,9 @@ impl<M: StateMachine> Node<M> {
     /// No leader confirmed the read in time, or this node has no usable state of the group. A retry is always safe.
     pub async fn read_index(&self, group: u32) -> Result<Index, ReadError> {
         let group = GroupId(group);
-        self.host.read_index_within(group, self.patience).await
+        self.host
+            .read_index_within(group, self.request_timeout)
+            .await
     }
 
     /// The state machine of this node. It may lag: see [`Self::read_index`].
@@ -416,8 +418,8 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// How long a request waits for a leader, and for its result.
-    pub(crate) fn patience(&self) -> Duration {
-        self.patience
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.request_timeout
     }
 
     /// The engine's interface for status, membership changes, leadership transfers and snapshots.
@@ -436,7 +438,7 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// The state machine could not flush its state. The next start applies the missing commands from the log.
     pub async fn shut_down(&self) -> Result<(), M::Error> {
-        self.host.hand_over_all(HAND_OVER).await;
+        self.host.hand_over_all(TRANSFER_TIMEOUT).await;
         let (host, log) = (Arc::clone(&self.host), Arc::clone(&self.log));
         let stopped = spawn_blocking(move || {
             let flushed = host.shut_down();
@@ -469,10 +471,10 @@ impl<S: State> Node<InMemory<S>> {
     ///
     /// # Errors
     /// The errors are those of [`Self::read_index`].
-    pub async fn read<T>(&self, group: u32, look: impl FnOnce(&S) -> T) -> Result<T, ReadError> {
+    pub async fn read<T>(&self, group: u32, inspect: impl FnOnce(&S) -> T) -> Result<T, ReadError> {
         let needed = self.read_index(group).await?;
         let group = GroupId(group);
-        self.host.machine().look(group, needed, look)
+        self.host.machine().read_applied(group, needed, inspect)
     }
 }
 

@@ -19,7 +19,7 @@ use crate::node::Node;
 pub const MOST_SESSIONS: usize = 10_000;
 
 /// What commands of sessions begin with, and what is saved with them; then what it is.
-const MARK: [u8; 8] = *b"\xffmrOnce\xff";
+const MAGIC: [u8; 8] = *b"\xffmrOnce\xff";
 const BEGIN: u8 = 0;
 const CALL: u8 = 1;
 
@@ -32,16 +32,16 @@ pub struct Once<S> {
     state: S,
     /// Rises with each session and each command.
     clock: u64,
-    sessions: BTreeMap<u64, Known>,
+    sessions: BTreeMap<u64, SessionRecord>,
     /// By when they were heard last.
-    order: BTreeMap<u64, u64>,
+    by_last_use: BTreeMap<u64, u64>,
 }
 
 /// What is kept of a session.
-struct Known {
-    heard: u64,
+struct SessionRecord {
+    last_used: u64,
     /// Its last command, and what came of it.
-    number: u64,
+    sequence: u64,
     output: Vec<u8>,
 }
 
@@ -73,15 +73,15 @@ impl<S> Once<S> {
 
     fn begin(&mut self) -> Told {
         let id = self.tick();
-        let known = Known {
-            heard: id,
-            number: 0,
+        let record = SessionRecord {
+            last_used: id,
+            sequence: 0,
             output: Vec::new(),
         };
-        self.sessions.insert(id, known);
-        self.order.insert(id, id);
+        self.sessions.insert(id, record);
+        self.by_last_use.insert(id, id);
         if self.sessions.len() > MOST_SESSIONS
-            && let Some((_, oldest)) = self.order.pop_first()
+            && let Some((_, oldest)) = self.by_last_use.pop_first()
         {
             self.sessions.remove(&oldest);
         }
@@ -91,26 +91,26 @@ impl<S> Once<S> {
 
 impl<S: State<Output = Vec<u8>>> Once<S> {
     fn call(&mut self, mut command: &[u8]) -> Result<Told, TryGetError> {
-        let (id, number) = (command.try_get_u64_le()?, command.try_get_u64_le()?);
+        let (id, sequence) = (command.try_get_u64_le()?, command.try_get_u64_le()?);
         let now = self.tick();
-        let Some(known) = self.sessions.get_mut(&id) else {
+        let Some(record) = self.sessions.get_mut(&id) else {
             return Ok(Told::Forgotten);
         };
-        self.order.remove(&known.heard);
-        self.order.insert(now, id);
-        known.heard = now;
-        if number < known.number {
+        self.by_last_use.remove(&record.last_used);
+        self.by_last_use.insert(now, id);
+        record.last_used = now;
+        if sequence < record.sequence {
             return Ok(Told::Overtaken);
         }
-        if number > known.number {
-            known.number = number;
-            known.output = self.state.apply(command);
+        if sequence > record.sequence {
+            record.sequence = sequence;
+            record.output = self.state.apply(command);
         }
-        Ok(Told::Output(known.output.clone()))
+        Ok(Told::Output(record.output.clone()))
     }
 
     fn read(mut saved: &[u8]) -> Result<Option<Self>, TryGetError> {
-        let Some(sessions) = saved.strip_prefix(&MARK) else {
+        let Some(sessions) = saved.strip_prefix(&MAGIC) else {
             let state = S::load(saved); // from before there were sessions
             return Ok(state.map(|state| Self {
                 state,
@@ -124,7 +124,7 @@ impl<S: State<Output = Vec<u8>>> Once<S> {
         };
         for _ in 0..saved.try_get_u64_le()? {
             let id = saved.try_get_u64_le()?;
-            let (heard, number) = (saved.try_get_u64_le()?, saved.try_get_u64_le()?);
+            let (last_used, sequence) = (saved.try_get_u64_le()?, saved.try_get_u64_le()?);
             let bytes = saved.try_get_u64_le()?;
             let Some((output, rest)) = usize::try_from(bytes)
                 .ok()
@@ -134,13 +134,13 @@ impl<S: State<Output = Vec<u8>>> Once<S> {
             };
             let output = output.to_vec();
             saved = rest;
-            once.order.insert(heard, id);
-            let known = Known {
-                heard,
-                number,
+            once.by_last_use.insert(last_used, id);
+            let record = SessionRecord {
+                last_used,
+                sequence,
                 output,
             };
-            once.sessions.insert(id, known);
+            once.sessions.insert(id, record);
         }
         Ok(S::load(saved).map(|state| Self { state, ..once }))
     }
@@ -152,7 +152,7 @@ impl<S: State<Output = Vec<u8>>> State for Once<S> {
     const APPLIES_INLINE: bool = S::APPLIES_INLINE;
 
     fn apply(&mut self, command: &[u8]) -> Told {
-        let Some(sent) = command.strip_prefix(&MARK) else {
+        let Some(sent) = command.strip_prefix(&MAGIC) else {
             return Told::Output(self.state.apply(command));
         };
         match sent.split_first() {
@@ -163,15 +163,15 @@ impl<S: State<Output = Vec<u8>>> State for Once<S> {
     }
 
     fn save(&self) -> Vec<u8> {
-        let mut saved = MARK.to_vec();
+        let mut saved = MAGIC.to_vec();
         saved.put_u64_le(self.clock);
         saved.put_u64_le(self.sessions.len() as u64);
-        for (id, known) in &self.sessions {
+        for (id, record) in &self.sessions {
             saved.put_u64_le(*id);
-            saved.put_u64_le(known.heard);
-            saved.put_u64_le(known.number);
-            saved.put_u64_le(known.output.len() as u64);
-            saved.put_slice(&known.output);
+            saved.put_u64_le(record.last_used);
+            saved.put_u64_le(record.sequence);
+            saved.put_u64_le(record.output.len() as u64);
+            saved.put_slice(&record.output);
         }
         saved.extend(self.state.save());
         saved
@@ -204,12 +204,12 @@ pub struct Session<'a, S: State<Output = Vec<u8>>> {
     node: &'a Node<InMemory<Once<S>>>,
     group: u32,
     id: u64,
-    number: u64,
+    sequence: u64,
     /// The last command, while its output is not known.
-    open: Option<Open>,
+    pending: Option<PendingCommand>,
 }
 
-struct Open {
+struct PendingCommand {
     command: Bytes,
     /// It may have taken effect.
     was_sent: bool,
@@ -221,14 +221,14 @@ impl<S: State<Output = Vec<u8>>> Node<InMemory<Once<S>>> {
     /// # Errors
     /// See [`ProposeError`]. Trying again is safe.
     pub async fn session(&self, group: u32) -> Result<Session<'_, S>, ProposeError> {
-        let begin = [MARK.as_slice(), &[BEGIN]].concat();
+        let begin = [MAGIC.as_slice(), &[BEGIN]].concat();
         match self.propose(group, begin).await? {
             Some(Told::Begun(id)) => Ok(Session {
                 node: self,
                 group,
                 id,
-                number: 0,
-                open: None,
+                sequence: 0,
+                pending: None,
             }),
             _ => Err(ProposeError::Unknown),
         }
@@ -243,13 +243,13 @@ impl<S: State<Output = Vec<u8>>> Session<'_, S> {
     /// After [`SessionError::Unknown`], and if this future was dropped, [`Session::retry`] sends the same command again, and
     /// it takes effect once all the same.
     pub async fn call(&mut self, command: impl AsRef<[u8]>) -> Result<Vec<u8>, SessionError> {
-        self.number += 1;
-        let mut sent = MARK.to_vec();
+        self.sequence += 1;
+        let mut sent = MAGIC.to_vec();
         sent.put_u8(CALL);
         sent.put_u64_le(self.id);
-        sent.put_u64_le(self.number);
+        sent.put_u64_le(self.sequence);
         sent.put_slice(command.as_ref());
-        self.open = Some(Open {
+        self.pending = Some(PendingCommand {
             command: sent.into(),
             was_sent: false,
         });
@@ -261,26 +261,26 @@ impl<S: State<Output = Vec<u8>>> Session<'_, S> {
     /// # Errors
     /// As [`Session::call`].
     pub async fn retry(&mut self) -> Option<Result<Vec<u8>, SessionError>> {
-        self.open.as_ref()?;
+        self.pending.as_ref()?;
         Some(self.send().await)
     }
 
     async fn send(&mut self) -> Result<Vec<u8>, SessionError> {
-        let deadline = Instant::now() + 2 * self.node.patience();
+        let deadline = Instant::now() + 2 * self.node.request_timeout();
         loop {
-            let Some(open) = &mut self.open else {
+            let Some(pending) = &mut self.pending else {
                 return Err(SessionError::Unknown(ProposeError::Unknown));
             };
             // This future may be dropped while the command is on its way.
-            let was_sent = std::mem::replace(&mut open.was_sent, true);
-            let command = open.command.clone();
+            let was_sent = std::mem::replace(&mut pending.was_sent, true);
+            let command = pending.command.clone();
             match self.node.propose(self.group, command).await {
                 Ok(Some(Told::Output(output))) => {
-                    self.open = None;
+                    self.pending = None;
                     return Ok(output);
                 }
                 Ok(Some(Told::Forgotten)) => {
-                    self.open = None;
+                    self.pending = None;
                     return Err(SessionError::Forgotten);
                 }
                 Err(ProposeError::Unknown) if Instant::now() < deadline => {}
@@ -290,7 +290,7 @@ impl<S: State<Output = Vec<u8>>> Session<'_, S> {
                 }
                 Err(error) if was_sent => return Err(SessionError::Unknown(error)),
                 Err(error) => {
-                    self.open = None;
+                    self.pending = None;
                     return Err(SessionError::Refused(error));
                 }
             }

@@ -21,12 +21,12 @@ use multiraft_engine::space::Claim;
 use multiraft_engine::types::{GroupId, Index};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::format::{Flaw, Header};
+use super::claims::SpaceClaims;
+use super::format::{FormatError, Header};
 use super::names::Name;
 use super::read::{Opened, ReadError};
-use super::room::Room;
 use super::write::Temporary;
-use super::{Limits, SnapshotMetrics, no_room};
+use super::{Limits, SnapshotMetrics, to_snapshot_error};
 use crate::disk::Disk;
 
 /// A whole snapshot.
@@ -49,7 +49,7 @@ struct Unfinished {
 /// What is known of the files; everything else is read from them.
 #[derive(Default)]
 struct Table {
-    whole: BTreeMap<(GroupId, Index), Listed>,
+    listed_files: BTreeMap<(GroupId, Index), Listed>,
     /// The file set aside of each group.
     damaged: BTreeMap<GroupId, Index>,
     unfinished: BTreeMap<u64, Unfinished>,
@@ -68,7 +68,7 @@ impl Table {
 
     fn indexes(&self, group: GroupId) -> Vec<Index> {
         let range = (group, Index::ZERO)..=(group, Index(u64::MAX));
-        self.whole
+        self.listed_files
             .range(range)
             .map(|((_, index), _)| *index)
             .collect()
@@ -79,7 +79,7 @@ impl Table {
 pub(super) struct Files {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) limits: Limits,
-    pub(super) room: Room,
+    pub(super) claims: SpaceClaims,
     pub(super) metrics: SnapshotMetrics,
     /// Groups with different locks share the syncs of the directory.
     names: [Mutex<()>; 61],
@@ -97,22 +97,22 @@ pub(super) struct Origin {
 
 impl Origin {
     /// What a failed read means for the store.
-    pub(super) fn refuse(&self, error: ReadError) -> SnapshotError {
+    pub(super) fn on_read_error(&self, error: ReadError) -> SnapshotError {
         let (group, index) = (self.group, self.index);
         let what = match error {
-            ReadError::Flaw(Flaw::Damaged(what)) => {
+            ReadError::Format(FormatError::Damaged(what)) => {
                 self.files.set_aside(group, index, self.serial, what);
                 what
             }
-            ReadError::Flaw(Flaw::Newer(_)) => NEWER,
+            ReadError::Format(FormatError::Newer(_)) => NEWER,
             ReadError::Io(error) => return error.into(),
         };
         SnapshotError::Damaged { group, index, what }
     }
 
     /// The same for who reads a stream of bytes.
-    pub(super) fn refuse_read(&self, error: ReadError) -> io::Error {
-        match self.refuse(error) {
+    pub(super) fn on_stream_error(&self, error: ReadError) -> io::Error {
+        match self.on_read_error(error) {
             SnapshotError::Io(error) => error,
             damage => io::Error::new(io::ErrorKind::InvalidData, damage),
         }
@@ -122,11 +122,11 @@ impl Origin {
 const NEWER: &str = "a newer program wrote it";
 
 impl Files {
-    pub(super) fn new(disk: Arc<dyn Disk>, limits: Limits, room: Room) -> Self {
+    pub(super) fn new(disk: Arc<dyn Disk>, limits: Limits, claims: SpaceClaims) -> Self {
         Self {
             disk,
             limits,
-            room,
+            claims,
             metrics: SnapshotMetrics::default(),
             names: std::array::from_fn(|_| Mutex::new(())),
             table: Mutex::default(),
@@ -141,12 +141,12 @@ impl Files {
     pub(super) fn list(&self, header: Header, claim: Option<Arc<Claim>>) {
         let mut table = self.table.lock();
         let serial = table.number();
-        let place = (header.group, header.snapshot.index);
+        let key = (header.group, header.snapshot.index);
         let snapshot = header.snapshot;
         table.named.insert(header.group);
-        table.stray.remove(&place);
-        table.whole.insert(
-            place,
+        table.stray.remove(&key);
+        table.listed_files.insert(
+            key,
             Listed {
                 snapshot,
                 serial,
@@ -158,7 +158,7 @@ impl Files {
     /// The newest of each group.
     pub(super) fn newest(&self) -> Vec<(GroupId, Snapshot)> {
         let table = self.table.lock();
-        let all = table.whole.iter();
+        let all = table.listed_files.iter();
         let newest: BTreeMap<_, _> = all.map(|((group, _), listed)| (*group, listed)).collect();
         let newest = newest.into_iter();
         newest
@@ -170,7 +170,7 @@ impl Files {
     pub(super) fn of(&self, group: GroupId) -> Vec<Snapshot> {
         let range = (group, Index::ZERO)..=(group, Index(u64::MAX));
         let table = self.table.lock();
-        let found = table.whole.range(range);
+        let found = table.listed_files.range(range);
         found.map(|(_, listed)| listed.snapshot.clone()).collect()
     }
 
@@ -178,9 +178,9 @@ impl Files {
     /// [`Files::remove_others`].
     pub(super) fn remove_one(&self, group: GroupId, index: Index) -> Result<(), SnapshotError> {
         let _names = self.lock_names(group);
-        if self.table.lock().whole.contains_key(&(group, index)) {
-            self.remove(Name::Whole(group, index))?;
-            self.table.lock().whole.remove(&(group, index));
+        if self.table.lock().listed_files.contains_key(&(group, index)) {
+            self.remove(Name::Complete(group, index))?;
+            self.table.lock().listed_files.remove(&(group, index));
         }
         Ok(())
     }
@@ -192,7 +192,7 @@ impl Files {
         index: Index,
     ) -> Result<(Opened, Origin), SnapshotError> {
         let not_found = || SnapshotError::NotFound { group, index };
-        let listed = self.table.lock().whole.get(&(group, index)).cloned();
+        let listed = self.table.lock().listed_files.get(&(group, index)).cloned();
         let listed = listed.ok_or_else(not_found)?;
         let origin = Origin {
             files: Arc::clone(self),
@@ -201,32 +201,37 @@ impl Files {
             serial: listed.serial,
             claim: listed.claim,
         };
-        let file = match self.disk.open(&Name::Whole(group, index).file_name()) {
+        let file = match self.disk.open(&Name::Complete(group, index).file_name()) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 self.unlist(group, index, listed.serial);
                 return Err(not_found());
             }
-            Err(error) => return Err(origin.refuse(error.into())),
+            Err(error) => return Err(origin.on_read_error(error.into())),
         };
         let opened = Opened::read(file).and_then(|opened| {
             let is_same = opened.header.group == group && opened.header.snapshot == listed.snapshot;
-            let flaw = Flaw::Damaged("it says that it is another snapshot");
-            is_same.then_some(opened).ok_or(flaw.into())
+            let error = FormatError::Damaged("it says that it is another snapshot");
+            is_same.then_some(opened).ok_or(error.into())
         });
         match opened {
             Ok(opened) => Ok((opened, origin)),
-            Err(error) => Err(origin.refuse(error)),
+            Err(error) => Err(origin.on_read_error(error)),
         }
     }
 
     /// Whether the very snapshot is there, every byte of it: then it need not be made again. One
     /// that turns out to be damaged is set aside.
-    pub(super) fn has_whole(self: &Arc<Self>, header: &Header) -> Result<bool, SnapshotError> {
+    pub(super) fn has_intact_copy(
+        self: &Arc<Self>,
+        header: &Header,
+    ) -> Result<bool, SnapshotError> {
         let opened = self.open(header.group, header.snapshot.index);
         let checked = opened.and_then(|(opened, origin)| {
             let found = opened.header.clone();
-            opened.verify().map_err(|error| origin.refuse(error))?;
+            opened
+                .verify()
+                .map_err(|error| origin.on_read_error(error))?;
             Ok(found)
         });
         match checked {
@@ -244,8 +249,8 @@ impl Files {
     ) -> Result<Temporary, SnapshotError> {
         let group = header.group;
         let claim = match announced_bytes {
-            Some(bytes) => self.room.claim_received(group, bytes),
-            None => self.room.claim_own(group),
+            Some(bytes) => self.claims.claim_received(group, bytes),
+            None => self.claims.claim_own(group),
         };
         let claim = claim.map_err(|error| SnapshotError::NoRoom {
             bytes: error.needed_bytes,
@@ -264,13 +269,13 @@ impl Files {
         match self.disk.create_growing(&name) {
             Ok(file) => Ok(Temporary::new(Arc::clone(self), number, name, file, claim)),
             Err(error) => {
-                self.forget_temporary(number);
-                Err(no_room(error, announced_bytes.unwrap_or(0)))
+                self.unregister_temporary(number);
+                Err(to_snapshot_error(error, announced_bytes.unwrap_or(0)))
             }
         }
     }
 
-    pub(super) fn forget_temporary(&self, number: u64) {
+    pub(super) fn unregister_temporary(&self, number: u64) {
         self.table.lock().unfinished.remove(&number);
     }
 
@@ -281,7 +286,7 @@ impl Files {
         header: Header,
     ) -> Result<(), SnapshotError> {
         let (group, index) = (header.group, header.snapshot.index);
-        temporary.check_whole()?;
+        temporary.check_not_failed()?;
         let _names = self.lock_names(group);
         {
             let table = self.table.lock();
@@ -289,13 +294,13 @@ impl Files {
             if unfinished.is_none_or(|file| file.is_cancelled) {
                 return Err(SnapshotError::NotFound { group, index });
             }
-            if let Some(listed) = table.whole.get(&(group, index)) {
+            if let Some(listed) = table.listed_files.get(&(group, index)) {
                 // It came while this one was written; whoever made it has checked it.
                 return check_same(&listed.snapshot, &header);
             }
         }
         let from = temporary.name.as_deref().expect("published once");
-        let name = Name::Whole(group, index).file_name();
+        let name = Name::Complete(group, index).file_name();
         self.table.lock().named.insert(group);
         self.disk.rename(from, &name)?;
         temporary.name = None;
@@ -315,9 +320,10 @@ impl Files {
 
     /// Takes a file off the list, unless it is another one by now.
     fn unlist(&self, group: GroupId, index: Index, serial: u64) -> bool {
-        let whole = &mut self.table.lock().whole;
-        let is_it = |listed: &Listed| listed.serial == serial;
-        whole.get(&(group, index)).is_some_and(is_it) && whole.remove(&(group, index)).is_some()
+        let listed_files = &mut self.table.lock().listed_files;
+        let is_same_file = |listed: &Listed| listed.serial == serial;
+        listed_files.get(&(group, index)).is_some_and(is_same_file)
+            && listed_files.remove(&(group, index)).is_some()
     }
 
     /// A listed file turned out to be damaged: it does not count any more.
@@ -338,7 +344,7 @@ impl Files {
     /// durable: under the old one it is found to be damaged again.
     fn rename_damaged(&self, group: GroupId, index: Index, what: &'static str) {
         self.metrics.damaged.inc();
-        let (from, to) = (Name::Whole(group, index), Name::Damaged(group, index));
+        let (from, to) = (Name::Complete(group, index), Name::Damaged(group, index));
         let to = to.file_name();
         tracing::error!(%group, %index, what, set_aside_as = to, "a snapshot is damaged");
         match self.disk.rename(&from.file_name(), &to) {
@@ -381,11 +387,11 @@ impl Files {
             indexes.remove(at);
         }
         for index in &indexes {
-            self.remove(Name::Whole(group, *index))?;
-            self.table.lock().whole.remove(&(group, *index));
+            self.remove(Name::Complete(group, *index))?;
+            self.table.lock().listed_files.remove(&(group, *index));
         }
         if keep.is_none() {
-            self.forget_group(group)?;
+            self.purge_group(group)?;
         }
         let is_named = self.table.lock().named.contains(&group);
         if is_named && keep.is_none_or(|keep| indexes.last() > Some(&keep)) {
@@ -398,7 +404,7 @@ impl Files {
     }
 
     /// Nothing that is on its way will be published, and nothing stays aside or unlisted.
-    fn forget_group(&self, group: GroupId) -> io::Result<()> {
+    fn purge_group(&self, group: GroupId) -> io::Result<()> {
         let (damaged, stray) = {
             let mut table = self.table.lock();
             let files = table.unfinished.values_mut();
@@ -410,7 +416,7 @@ impl Files {
             (table.damaged.get(&group).copied(), stray)
         };
         for (group, index) in stray {
-            self.remove(Name::Whole(group, index))?;
+            self.remove(Name::Complete(group, index))?;
             self.table.lock().stray.remove(&(group, index));
         }
         if let Some(index) = damaged {

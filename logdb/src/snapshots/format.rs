@@ -51,7 +51,7 @@ const CRC_AT: usize = 36;
 
 /// Why bytes are not a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Flaw {
+pub(crate) enum FormatError {
     /// What is wrong, for people.
     Damaged(&'static str),
     /// Whole, as far as one can tell, but written by a newer program.
@@ -88,33 +88,36 @@ impl Header {
 
     /// The length of the membership that the first bytes tell, within its limit. Not proven yet:
     /// [`Header::decode`] does that.
-    pub(crate) fn membership_bytes(head: &[u8; HEADER_BYTES]) -> Result<usize, Flaw> {
+    pub(crate) fn membership_bytes(head: &[u8; HEADER_BYTES]) -> Result<usize, FormatError> {
         if (&head[..]).get_u64_le() != MAGIC {
-            return Err(Flaw::Damaged("it does not begin like a snapshot"));
+            return Err(FormatError::Damaged("it does not begin like a snapshot"));
         }
         let length = (&head[CRC_AT - 4..]).get_u32_le();
         let length = usize::try_from(length).ok();
         let length = length.filter(|length| *length <= MAX_MEMBERSHIP_BYTES);
-        length.ok_or(Flaw::Damaged("its membership is too long"))
+        length.ok_or(FormatError::Damaged("its membership is too long"))
     }
 
     /// Reads and checks a whole header.
-    pub(crate) fn decode(head: &[u8; HEADER_BYTES], membership: &[u8]) -> Result<Self, Flaw> {
+    pub(crate) fn decode(
+        head: &[u8; HEADER_BYTES],
+        membership: &[u8],
+    ) -> Result<Self, FormatError> {
         if (&head[CRC_AT..]).get_u32_le() != header_crc(&head[..CRC_AT], membership) {
-            return Err(Flaw::Damaged("header checksum mismatch"));
+            return Err(FormatError::Damaged("header checksum mismatch"));
         }
         let mut fields = &head[8..];
         let version = fields.get_u32_le();
         if SNAPSHOT_FORMAT_VERSION < version {
-            return Err(Flaw::Newer(version));
+            return Err(FormatError::Newer(version));
         }
         let group = GroupId(fields.get_u32_le());
         let (index, term) = (Index(fields.get_u64_le()), Term(fields.get_u64_le()));
         if version == 0 || group.0 == 0 || index == Index::ZERO {
-            return Err(Flaw::Damaged("its header makes no sense"));
+            return Err(FormatError::Damaged("its header makes no sense"));
         }
         let membership = Membership::decode(membership)
-            .map_err(|_| Flaw::Damaged("its membership does not decode"))?;
+            .map_err(|_| FormatError::Damaged("its membership does not decode"))?;
         let snapshot = Snapshot {
             index,
             term,
@@ -223,26 +226,26 @@ pub(crate) struct ChunkHead {
 
 impl ChunkHead {
     /// Reads a head and checks its length against the limit of its kind.
-    pub(crate) fn decode(head: [u8; CHUNK_HEAD_BYTES]) -> Result<Self, Flaw> {
+    pub(crate) fn decode(head: [u8; CHUNK_HEAD_BYTES]) -> Result<Self, FormatError> {
         let mut fields = &head[..];
         let length = usize::try_from(fields.get_u32_le());
         let kind = Kind::from_number(fields.get_u8());
         let (Ok(length), Some(kind)) = (length, kind) else {
-            return Err(Flaw::Damaged("a chunk of no kind"));
+            return Err(FormatError::Damaged("a chunk of no kind"));
         };
         if !kind.allows(length) {
-            return Err(Flaw::Damaged("a chunk of a wrong length"));
+            return Err(FormatError::Damaged("a chunk of a wrong length"));
         }
         let crc = fields.get_u32_le();
         Ok(Self { length, kind, crc })
     }
 
     /// Checks the content.
-    pub(crate) fn check(self, seed: Seed, number: u64, content: &[u8]) -> Result<(), Flaw> {
+    pub(crate) fn check(self, seed: Seed, number: u64, content: &[u8]) -> Result<(), FormatError> {
         if content.len() == self.length && self.crc == seed.crc(number, self.kind, content) {
             return Ok(());
         }
-        Err(Flaw::Damaged("chunk checksum mismatch"))
+        Err(FormatError::Damaged("chunk checksum mismatch"))
     }
 }
 
@@ -275,14 +278,14 @@ impl Trailer {
         trailer: &[u8; TRAILER_BYTES],
         seed: Seed,
         file_bytes: u64,
-    ) -> Result<Self, Flaw> {
+    ) -> Result<Self, FormatError> {
         let (head, content) = trailer.split_at(CHUNK_HEAD_BYTES);
         let head = ChunkHead::decode(
             head.try_into()
-                .map_err(|_| Flaw::Damaged("it has no end"))?,
+                .map_err(|_| FormatError::Damaged("it has no end"))?,
         )?;
         if head.kind != Kind::End {
-            return Err(Flaw::Damaged("it has no end"));
+            return Err(FormatError::Damaged("it has no end"));
         }
         let mut fields = content;
         let trailer = Self {
@@ -294,7 +297,7 @@ impl Trailer {
         if trailer.bytes == file_bytes {
             Ok(trailer)
         } else {
-            Err(Flaw::Damaged("its length is not what its end says"))
+            Err(FormatError::Damaged("its length is not what its end says"))
         }
     }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use multiraft_engine::types::{GroupId, Index};
 use serde::Serialize;
 
-use super::format::{Flaw, SNAPSHOT_FORMAT_VERSION};
+use super::format::{FormatError, SNAPSHOT_FORMAT_VERSION};
 use super::is_no_file;
 use super::names::Name;
 use super::read::{Opened, ReadError};
@@ -40,7 +40,7 @@ pub fn inspect_snapshots(dir: &Path) -> Result<Vec<SnapshotReport>, Error> {
     let mut reports = Vec::new();
     for name in names {
         let (group, index) = match Name::from_file_name(&name) {
-            Some(Name::Whole(group, index) | Name::Damaged(group, index)) => (group, index),
+            Some(Name::Complete(group, index) | Name::Damaged(group, index)) => (group, index),
             Some(Name::Temporary(..)) | None => continue,
         };
         match inspect_file(&disk, name, group, index) {
@@ -72,14 +72,14 @@ fn inspect_file(
     let checked = Opened::read(file).and_then(|opened| {
         report.term = Some(opened.header.snapshot.term.0);
         if (opened.header.group, opened.header.snapshot.index) != (group, index) {
-            return Err(Flaw::Damaged("it says that it is another snapshot").into());
+            return Err(FormatError::Damaged("it says that it is another snapshot").into());
         }
         opened.verify()
     });
     report.problem = match checked {
         Ok(()) => None,
-        Err(ReadError::Flaw(Flaw::Damaged(what))) => Some(what.to_owned()),
-        Err(ReadError::Flaw(Flaw::Newer(found))) => Some(format!(
+        Err(ReadError::Format(FormatError::Damaged(what))) => Some(what.to_owned()),
+        Err(ReadError::Format(FormatError::Newer(found))) => Some(format!(
             "format {found}, this program knows up to {SNAPSHOT_FORMAT_VERSION}"
         )),
         Err(ReadError::Io(error)) => return Err(error),

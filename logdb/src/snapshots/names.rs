@@ -9,7 +9,7 @@
 
 use multiraft_engine::types::{GroupId, Index};
 
-const WHOLE: &str = ".snap";
+const COMPLETE: &str = ".snap";
 const DAMAGED: &str = ".snap.damaged";
 const TEMPORARY: &str = ".snap.tmp";
 
@@ -18,7 +18,7 @@ const TEMPORARY: &str = ".snap.tmp";
 pub(crate) enum Name {
     Temporary(GroupId, Index, u64),
     Damaged(GroupId, Index),
-    Whole(GroupId, Index),
+    Complete(GroupId, Index),
 }
 
 impl Name {
@@ -30,7 +30,7 @@ impl Name {
         let index = Index(numbers.next()?.ok()?);
         let number = numbers.next().transpose().ok()?;
         let read = match (ending, number) {
-            (WHOLE, None) => Self::Whole(group, index),
+            (COMPLETE, None) => Self::Complete(group, index),
             (DAMAGED, None) => Self::Damaged(group, index),
             (TEMPORARY, Some(number)) => Self::Temporary(group, index, number),
             _ => return None,
@@ -42,7 +42,7 @@ impl Name {
     /// The name.
     pub(crate) fn file_name(self) -> String {
         match self {
-            Self::Whole(group, index) => format!("{group}-{index}{WHOLE}"),
+            Self::Complete(group, index) => format!("{group}-{index}{WHOLE}"),
             Self::Damaged(group, index) => format!("{group}-{index}{DAMAGED}"),
             Self::Temporary(group, index, number) => {
                 format!("{group}-{index}-{number}{TEMPORARY}")

@@ -17,7 +17,8 @@ use multiraft_engine::space::Claim;
 
 use super::files::Origin;
 use super::format::{
-    CHUNK_HEAD_BYTES, ChunkHead, Flaw, HEADER_BYTES, Header, Kind, Seed, TRAILER_BYTES, Trailer,
+    CHUNK_HEAD_BYTES, ChunkHead, FormatError, HEADER_BYTES, Header, Kind, Seed, TRAILER_BYTES,
+    Trailer,
 };
 use crate::disk::DiskFile;
 
@@ -25,14 +26,14 @@ use crate::disk::DiskFile;
 #[derive(Debug)]
 pub(crate) enum ReadError {
     /// The bytes are wrong, or lost.
-    Flaw(Flaw),
+    Format(FormatError),
     /// The disk cannot be asked now.
     Io(io::Error),
 }
 
-impl From<Flaw> for ReadError {
-    fn from(flaw: Flaw) -> Self {
-        Self::Flaw(flaw)
+impl From<FormatError> for ReadError {
+    fn from(error: FormatError) -> Self {
+        Self::Format(error)
     }
 }
 
@@ -40,9 +41,9 @@ impl From<io::Error> for ReadError {
     fn from(error: io::Error) -> Self {
         let device = rustix::io::Errno::IO.raw_os_error();
         if error.kind() == io::ErrorKind::UnexpectedEof {
-            Self::Flaw(Flaw::Damaged("it is cut off"))
+            Self::Format(FormatError::Damaged("it is cut off"))
         } else if error.raw_os_error() == Some(device) {
-            Self::Flaw(Flaw::Damaged("the device cannot read it"))
+            Self::Format(FormatError::Damaged("the device cannot read it"))
         } else {
             Self::Io(error)
         }
@@ -69,7 +70,7 @@ impl Opened {
         let start = (HEADER_BYTES + length) as u64;
         let end = bytes.checked_sub(TRAILER_BYTES as u64);
         let end = end.filter(|end| start <= *end);
-        let end = end.ok_or(Flaw::Damaged("it is cut off"))?;
+        let end = end.ok_or(FormatError::Damaged("it is cut off"))?;
         let mut membership = vec![0; length]; // at most 1 MiB, and not more than the file has
         file.read_exact_at(&mut membership, HEADER_BYTES as u64)?;
         let header = Header::decode(&head, &membership)?;
@@ -136,22 +137,23 @@ impl Chunks {
             let is_whole = self.trailer.chunks == self.number
                 && self.trailer.crc == self.sum.clone().finalize();
             let whole = is_whole.then_some(None);
-            return Ok(whole.ok_or(Flaw::Damaged("checksum mismatch of the whole file"))?);
+            return Ok(whole.ok_or(FormatError::Damaged("checksum mismatch of the whole file"))?);
         }
         let content_at = self.at + CHUNK_HEAD_BYTES as u64;
-        let room = self.end.checked_sub(content_at);
-        let room = room.ok_or(Flaw::Damaged("a chunk does not end"))?;
+        let available_bytes = self.end.checked_sub(content_at);
+        let available_bytes =
+            available_bytes.ok_or(FormatError::Damaged("a chunk does not end"))?;
         let mut head_bytes = [0; CHUNK_HEAD_BYTES];
         self.file.read_exact_at(&mut head_bytes, self.at)?;
         let head = ChunkHead::decode(head_bytes)?;
-        if room < head.length as u64 {
-            return Err(Flaw::Damaged("a chunk does not end").into());
+        if available_bytes < head.length as u64 {
+            return Err(FormatError::Damaged("a chunk does not end").into());
         }
         self.content.resize(head.length, 0); // at most 1 MiB, and not more than the file has
         self.file.read_exact_at(&mut self.content, content_at)?;
         head.check(self.seed, self.number, &self.content)?;
         if head.kind == Kind::End {
-            return Err(Flaw::Damaged("an end before the end").into());
+            return Err(FormatError::Damaged("an end before the end").into());
         }
         self.sum.update(&head_bytes);
         self.sum.update(&self.content);
@@ -161,9 +163,9 @@ impl Chunks {
     }
 
     /// The present chunk's content as a file's name.
-    fn name(&self) -> Result<String, Flaw> {
+    fn name(&self) -> Result<String, FormatError> {
         let name = std::str::from_utf8(&self.content);
-        let name = name.map_err(|_| Flaw::Damaged("a file's name is not UTF-8"))?;
+        let name = name.map_err(|_| FormatError::Damaged("a file's name is not UTF-8"))?;
         Ok(name.to_owned())
     }
 }
@@ -212,7 +214,7 @@ impl Reader {
             }
             Err(error) => {
                 self.position = Position::Failed;
-                Err(self.origin.refuse_read(error))
+                Err(self.origin.on_stream_error(error))
             }
         }
     }

@@ -6,9 +6,9 @@
 
 use multiraft_engine::snapshot::{IncomingSnapshot, SnapshotError};
 
-use super::format::{Flaw, Header};
-use super::no_room;
+use super::format::{FormatError, Header};
 use super::read::{Opened, ReadError};
+use super::to_snapshot_error;
 use super::write::Temporary;
 
 /// See the module's documentation.
@@ -42,10 +42,10 @@ impl Incoming {
         file.drop_cache()?;
         let opened = Opened::read(std::sync::Arc::clone(file))?;
         if opened.header != self.announced {
-            return Err(Flaw::Damaged("it is another snapshot than announced").into());
+            return Err(FormatError::Damaged("it is another snapshot than announced").into());
         }
         if opened.checksum != self.checksum {
-            return Err(Flaw::Damaged("its checksum is another than announced").into());
+            return Err(FormatError::Damaged("its checksum is another than announced").into());
         }
         opened.verify()
     }
@@ -65,26 +65,26 @@ impl IncomingSnapshot for Incoming {
         }
         let needed = self.bytes;
         let appended = self.temporary.append(bytes);
-        appended.map_err(|error| no_room(error, needed))
+        appended.map_err(|error| to_snapshot_error(error, needed))
     }
 
     fn finish(mut self: Box<Self>) -> Result<(), SnapshotError> {
-        self.temporary.check_whole()?;
+        self.temporary.check_not_failed()?;
         if self.temporary.written != self.bytes {
             return Err(self.damaged("it is shorter than announced"));
         }
         let synced = self.temporary.sync();
-        synced.map_err(|error| no_room(error, self.bytes))?;
+        synced.map_err(|error| to_snapshot_error(error, self.bytes))?;
         match self.check() {
             Ok(()) => {}
-            Err(ReadError::Flaw(Flaw::Damaged(what))) => return Err(self.damaged(what)),
-            Err(ReadError::Flaw(Flaw::Newer(_))) => {
+            Err(ReadError::Format(FormatError::Damaged(what))) => return Err(self.damaged(what)),
+            Err(ReadError::Format(FormatError::Newer(_))) => {
                 return Err(self.damaged("its format is newer than this program"));
             }
             Err(ReadError::Io(error)) => return Err(error.into()),
         }
         let files = std::sync::Arc::clone(&self.temporary.files);
-        if files.has_whole(&self.announced)? {
+        if files.has_intact_copy(&self.announced)? {
             return Ok(());
         }
         files.publish(self.temporary, self.announced)?;

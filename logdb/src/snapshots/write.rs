@@ -53,7 +53,7 @@ impl Temporary {
     /// Writes at the end. Syncs from time to time, so that dirty pages do not pile up, to be written
     /// in one go while the log waits for its own sync.
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.check_whole()?;
+        self.check_not_failed()?;
         if let Err(error) = self.claim.check_recall() {
             return Err(self.fail(error.into()));
         }
@@ -71,7 +71,7 @@ impl Temporary {
 
     /// Makes all that was written durable.
     pub(super) fn sync(&mut self) -> io::Result<()> {
-        self.check_whole()?;
+        self.check_not_failed()?;
         if let Err(error) = self.file.sync_data() {
             return Err(self.fail(error));
         }
@@ -86,7 +86,7 @@ impl Temporary {
     }
 
     /// Whether everything so far went well.
-    pub(super) fn check_whole(&self) -> io::Result<()> {
+    pub(super) fn check_not_failed(&self) -> io::Result<()> {
         if self.is_failed {
             let what = "the snapshot's file failed before";
             return Err(io::Error::other(what));
@@ -97,7 +97,7 @@ impl Temporary {
 
 impl Drop for Temporary {
     fn drop(&mut self) {
-        self.files.forget_temporary(self.number);
+        self.files.unregister_temporary(self.number);
         let Some(name) = self.name.take() else {
             return;
         };
@@ -186,11 +186,11 @@ impl Writer {
 
 impl Write for Writer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.out.check_whole()?;
-        let room = CHUNK_HEAD_BYTES + self.chunk_bytes - self.chunk.len();
-        let count = room.min(bytes.len());
+        self.out.check_not_failed()?;
+        let free_bytes = CHUNK_HEAD_BYTES + self.chunk_bytes - self.chunk.len();
+        let count = free_bytes.min(bytes.len());
         self.chunk.extend_from_slice(&bytes[..count]);
-        if count == room {
+        if count == free_bytes {
             self.end_chunk()?;
         }
         Ok(count)
@@ -198,7 +198,7 @@ impl Write for Writer {
 
     /// Does nothing: it must not change where chunks are cut, and a snapshot counts as a whole.
     fn flush(&mut self) -> io::Result<()> {
-        self.out.check_whole()
+        self.out.check_not_failed()
     }
 }
 

@@ -314,7 +314,7 @@ fn a_removed_group_frees_its_segments_and_stays_removed() {
 fn turns_with_time(dead: u64) -> usize {
     let disk = SimDisk::new();
     let (log, mut writer) = open(&disk).unwrap();
-    log.background.lock().compactor.has_time = true;
+    log.background.lock().compactor.may_throttle = true;
     let small = (1..=1000).map(|index| block(index, 1, &[b"a"]));
     log.append(batch(1, vec![entries(1, small.collect())]))
         .unwrap();

@@ -12,7 +12,7 @@ use shuttle::rand::{Rng, thread_rng};
 use shuttle::sync::Arc;
 use shuttle::thread;
 
-use handoff::{Desk, Handoff, Turn, Turns};
+use handoff::{Handoff, Turn, Turns, WriteQueue};
 
 #[path = "../handoff.rs"]
 mod handoff;
@@ -38,7 +38,7 @@ mod sync {
     }
 
     /// The time is over whenever the scheduler wants it.
-    pub(crate) fn rest<'a, T>(
+    pub(crate) fn wait_timeout<'a, T>(
         _: &Condvar,
         mutex: &'a Mutex<T>,
         guard: Guard<'a, T>,
@@ -90,7 +90,7 @@ mod sync {
     reason = "each is a fact of its own, as in the log's state"
 )]
 struct Batches {
-    is_led: bool,
+    is_writer_claimed: bool,
     closing: bool,
     fenced: bool,
     /// Sequence, and whether it grows.
@@ -99,7 +99,7 @@ struct Batches {
     durable: u64,
     /// A later write proves all up to this one.
     proven: u64,
-    is_watched: bool,
+    is_idle_timer_armed: bool,
     put: usize,
 }
 
@@ -118,9 +118,9 @@ impl Batches {
     }
 }
 
-impl Desk for Batches {
-    fn leader(&mut self) -> &mut bool {
-        &mut self.is_led
+impl WriteQueue for Batches {
+    fn writer_claimed(&mut self) -> &mut bool {
+        &mut self.is_writer_claimed
     }
 
     fn has_work(&self) -> bool {
@@ -140,8 +140,8 @@ impl Desk for Batches {
         is_unproven.then_some(self.durable)
     }
 
-    fn watched(&mut self) -> &mut bool {
-        &mut self.is_watched
+    fn idle_timer_armed(&mut self) -> &mut bool {
+        &mut self.is_idle_timer_armed
     }
 }
 
@@ -170,7 +170,7 @@ impl Turns for Model {
         let sequence = {
             let mut batches = self.handoff.lock();
             assert!(
-                batches.is_led,
+                batches.is_writer_claimed,
                 "it is taken, so that nobody else waits for the writer"
             );
             if batches.fenced {
@@ -204,7 +204,7 @@ impl Turns for Model {
 
     fn prove(&mut self) {
         let mut batches = self.handoff.lock();
-        assert!(batches.is_led, "nobody else writes meanwhile");
+        assert!(batches.is_writer_claimed, "nobody else writes meanwhile");
         batches.proven = batches.durable;
     }
 

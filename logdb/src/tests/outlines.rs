@@ -25,7 +25,7 @@ fn write_some(log: &LogDb, writer: &mut Writer) {
 fn outlines(disk: &SimDisk) -> Vec<String> {
     let names = disk.names().into_iter();
     names
-        .filter(|name| crate::outline::segment_of(name).is_some())
+        .filter(|name| crate::index_file::segment_of(name).is_some())
         .collect()
 }
 

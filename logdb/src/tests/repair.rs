@@ -12,9 +12,9 @@ use rand::{Rng, SeedableRng};
 use super::crash::writes;
 use super::{INCARNATION, batch, block, contents, drain, entries, hard_state, open, payloads};
 use crate::disk::{Access, Disk};
-use crate::recover::{Outlines, Scanner};
+use crate::recover::{IndexFileUse, Scanner};
 use crate::repair::Survey;
-use crate::repairs::Repairs;
+use crate::repair_file::Repairs;
 use crate::sim::SimDisk;
 use crate::{Error, PAGE_BYTES, RepairPlan, SegmentId};
 
@@ -251,7 +251,7 @@ fn promised(disk: &SimDisk) -> Vec<(SegmentId, usize, usize)> {
         disk,
         incarnation: INCARNATION,
         access: Access::ReadWrite,
-        outlines: Outlines::Ignored,
+        index_files: IndexFileUse::Ignored,
     };
     let oldest = scanner.scan().unwrap().oldest;
     let mut batches = Vec::new();
@@ -425,7 +425,7 @@ fn promised_headers(disk: &SimDisk) -> Vec<(String, usize)> {
         disk,
         incarnation: INCARNATION,
         access: Access::ReadWrite,
-        outlines: Outlines::Ignored,
+        index_files: IndexFileUse::Ignored,
     };
     let mut places = Vec::new();
     for id in scanner.segment_ids().unwrap() {

@@ -38,7 +38,7 @@ const TERM: Term = Term(1);
 /// With the rule that the machine breaks.
 pub fn check_state_machine<M, V, C>(
     open: impl Fn(&Path) -> M,
-    look: impl Fn(&M, GroupId) -> V,
+    inspect: impl Fn(&M, GroupId) -> V,
     commands: &[C],
 ) where
     M: StateMachine,
@@ -49,23 +49,23 @@ pub fn check_state_machine<M, V, C>(
     assert!(!commands.is_empty(), "there has to be a command");
     let entries = entries(commands);
     let dir = || tempfile::tempdir().expect("there is a directory for tests");
-    let check = Check { open, look };
+    let check = Check { open, inspect };
 
     let (alone, together) = (dir(), dir());
     let machine = (check.open)(alone.path());
-    let empty = (check.look)(&machine, GROUP);
+    let empty = (check.inspect)(&machine, GROUP);
     assert_eq!(
         applied(&machine, GROUP),
         Index::ZERO,
         "an unknown group has applied something"
     );
     let outputs = apply(&machine, GROUP, &entries, 1);
-    let state = (check.look)(&machine, GROUP);
+    let state = (check.inspect)(&machine, GROUP);
     // Outputs and states may name their group, so the other group has a run of its own.
     let apart = dir();
     let second = (check.open)(apart.path());
     let other_outputs = apply(&second, OTHER, &entries, 1);
-    let other_state = (check.look)(&second, OTHER);
+    let other_state = (check.inspect)(&second, OTHER);
     let expected = [(&outputs, &state), (&other_outputs, &other_state)];
     check.batches(together.path(), &entries, expected);
     check.snapshots(&dir, &entries, (&outputs, &state));
@@ -75,7 +75,7 @@ pub fn check_state_machine<M, V, C>(
 
 struct Check<O, L> {
     open: O,
-    look: L,
+    inspect: L,
 }
 
 impl<M, V, O, L> Check<O, L>
@@ -96,15 +96,15 @@ where
         let both: Vec<(GroupId, Entry)> = both.collect();
         let (mut own, mut others) = (Vec::new(), Vec::new());
         for part in both.chunks(3) {
-            let told = machine.apply(part).expect("it applies");
-            for ((group, _), output) in part.iter().zip(told) {
+            let results = machine.apply(part).expect("it applies");
+            for ((group, _), output) in part.iter().zip(results) {
                 let output = output.expect("it applies");
-                let told = if *group == GROUP {
+                let results = if *group == GROUP {
                     &mut own
                 } else {
                     &mut others
                 };
-                told.push(output);
+                results.push(output);
             }
         }
         assert_eq!(&own, outputs, "another order of batches, other outputs");
@@ -114,7 +114,7 @@ where
         );
         for (group, state) in [(GROUP, state), (OTHER, other_state)] {
             assert_eq!(
-                &(self.look)(&machine, group),
+                &(self.inspect)(&machine, group),
                 state,
                 "other batches, another state"
             );
@@ -132,7 +132,7 @@ where
             let (from, to) = (dir(), dir());
             let machine = (self.open)(from.path());
             apply(&machine, GROUP, &entries[..split], split);
-            let then = (self.look)(&machine, GROUP);
+            let then = (self.inspect)(&machine, GROUP);
             let view = machine.snapshot(GROUP).expect("it gives a snapshot");
             apply(&machine, GROUP, &entries[split..], 2); // while the snapshot is written
             let mut snapshot = Snapshot::of(view);
@@ -148,14 +148,14 @@ where
                 "what is applied after a snapshot was taken over"
             );
             assert_eq!(
-                (self.look)(&fresh, GROUP),
+                (self.inspect)(&fresh, GROUP),
                 then,
                 "a snapshot has another state than that of its moment"
             );
             let rest = apply(&fresh, GROUP, &entries[split..], 2);
             assert_eq!(rest, outputs[split..], "other outputs after a snapshot");
             assert_eq!(
-                &(self.look)(&fresh, GROUP),
+                &(self.inspect)(&fresh, GROUP),
                 state,
                 "another state after a snapshot"
             );
@@ -172,7 +172,7 @@ where
         let rest = entries.iter().filter(|entry| entry.index > kept);
         apply(&machine, GROUP, &rest.cloned().collect::<Vec<_>>(), 2);
         assert_eq!(
-            &(self.look)(&machine, GROUP),
+            &(self.inspect)(&machine, GROUP),
             state,
             "another state after a restart"
         );
@@ -187,7 +187,7 @@ where
                 "what was flushed is not here after a restart"
             );
             assert_eq!(
-                &(self.look)(&machine, GROUP),
+                &(self.inspect)(&machine, GROUP),
                 state,
                 "what was flushed is another state after a restart"
             );
@@ -210,18 +210,18 @@ where
             "a group that was removed has applied something"
         );
         assert_eq!(
-            &(self.look)(&machine, GROUP),
+            &(self.inspect)(&machine, GROUP),
             empty,
             "a group that was removed has left something"
         );
         assert_eq!(
-            &(self.look)(&machine, OTHER),
+            &(self.inspect)(&machine, OTHER),
             other_state,
             "another group has lost something"
         );
         apply(&machine, GROUP, entries, 1);
         assert_eq!(
-            &(self.look)(&machine, GROUP),
+            &(self.inspect)(&machine, GROUP),
             state,
             "a group that comes back has another state"
         );
@@ -230,7 +230,7 @@ where
         drop(machine);
         let machine = (self.open)(dir);
         assert_eq!(
-            (applied(&machine, GROUP), &(self.look)(&machine, GROUP)),
+            (applied(&machine, GROUP), &(self.inspect)(&machine, GROUP)),
             (Index::ZERO, empty),
             "a removed group is back after a restart"
         );
@@ -269,15 +269,19 @@ fn apply<M: StateMachine>(
     let mut outputs = Vec::new();
     for part in entries.chunks(batch.max(1)) {
         let part: Vec<_> = part.iter().map(|entry| (group, entry.clone())).collect();
-        let told = machine.apply(&part).expect("it applies");
-        assert_eq!(told.len(), part.len(), "one output for each entry");
+        let results = machine.apply(&part).expect("it applies");
+        assert_eq!(results.len(), part.len(), "one output for each entry");
         let last = part.last().expect("a part has something").1.index;
         assert_eq!(
             applied(machine, group),
             last,
             "what is applied after a batch"
         );
-        outputs.extend(told.into_iter().map(|output| output.expect("it applies")));
+        outputs.extend(
+            results
+                .into_iter()
+                .map(|output| output.expect("it applies")),
+        );
     }
     outputs
 }

@@ -32,7 +32,7 @@ const TURNS: u32 = 4;
 /// Ticks between two calls of [`StateMachine::on_time`].
 const ON_TIME_TICKS: u32 = 5;
 /// Ticks before the first fault, for the first elections.
-const CALM_TICKS: u32 = 40;
+const WARM_UP_TICKS: u32 = 40;
 /// Ticks in which all replicas must catch up after the last fault.
 const RECOVERY_TICKS: u32 = 3_000;
 
@@ -52,7 +52,7 @@ struct Running<M: StateMachine> {
 pub(super) struct Subject<'a, M, V> {
     pub dir: &'a Path,
     pub open: &'a dyn Fn(&Path) -> M,
-    pub look: &'a dyn Fn(&M, GroupId) -> V,
+    pub inspect: &'a dyn Fn(&M, GroupId) -> V,
     pub workload: &'a mut dyn FnMut(GroupId, u64) -> Bytes,
 }
 
@@ -94,7 +94,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         let new_disks = |&node| (node, [SimDisk::new(), SimDisk::new()]);
         let mut plan = SmallRng::seed_from_u64(settings.seed);
         Self {
-            oracle: Oracle::new(subject.open_in("reference"), subject.look, &groups),
+            oracle: Oracle::new(subject.open_in("reference"), subject.inspect, &groups),
             rng: SmallRng::from_rng(&mut plan),
             tick: 0,
             end: settings.ticks,
@@ -145,7 +145,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     }
 
     fn has_faults(&self) -> bool {
-        (CALM_TICKS..self.end).contains(&self.tick)
+        (WARM_UP_TICKS..self.end).contains(&self.tick)
     }
 
     fn trace(&mut self, node: NodeId, what: impl Display) {

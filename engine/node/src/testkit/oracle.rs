@@ -29,7 +29,7 @@ struct Position {
 
 pub(super) struct Oracle<'a, M: StateMachine, V> {
     reference: M,
-    look: &'a dyn Fn(&M, GroupId) -> V,
+    inspect: &'a dyn Fn(&M, GroupId) -> V,
     /// The last committed entry of each group.
     last: BTreeMap<GroupId, Index>,
     entries: BTreeMap<(GroupId, Index), (Entry, M::Output)>,
@@ -38,15 +38,15 @@ pub(super) struct Oracle<'a, M: StateMachine, V> {
 }
 
 impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracle<'a, M, V> {
-    pub fn new(reference: M, look: &'a dyn Fn(&M, GroupId) -> V, groups: &[GroupId]) -> Self {
+    pub fn new(reference: M, inspect: &'a dyn Fn(&M, GroupId) -> V, groups: &[GroupId]) -> Self {
         let starts = groups.iter().map(|&group| (group, Index::ZERO));
         Self {
             last: starts.clone().collect(),
-            states: starts.map(|at| (at, look(&reference, at.0))).collect(),
+            states: starts.map(|at| (at, inspect(&reference, at.0))).collect(),
             entries: BTreeMap::new(),
             positions: BTreeMap::new(),
             reference,
-            look,
+            inspect,
         }
     }
 
@@ -157,7 +157,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         let output = outputs.pop().expect("one output for each entry");
         let output = output.map_err(|error| failed(replica, entry, error))?;
         self.entries.insert((group, index), (entry.clone(), output));
-        let state = (self.look)(&self.reference, group);
+        let state = (self.inspect)(&self.reference, group);
         self.states.insert((group, index), state);
         self.last.insert(group, index);
         Ok(())
@@ -170,7 +170,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         (rule, cause): (Rule, &str),
     ) -> Result<(), Violation> {
         let index = self.positions[&replica].applied;
-        let state = (self.look)(machine, replica.1);
+        let state = (self.inspect)(machine, replica.1);
         let claimed = applied(replica, machine)?;
         if claimed != index {
             let what = format!("`applied` is {claimed} after {cause} up to entry {index}");

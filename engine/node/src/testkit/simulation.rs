@@ -164,7 +164,7 @@ impl Debug for Failure {
 pub fn simulate<M, V, C>(
     simulation: Simulation,
     open: impl Fn(&Path) -> M,
-    look: impl Fn(&M, GroupId) -> V,
+    inspect: impl Fn(&M, GroupId) -> V,
     mut workload: impl FnMut(GroupId, u64) -> C,
 ) -> Result<Report, Failure>
 where
@@ -176,7 +176,7 @@ where
     let subject = Subject {
         dir: dir.path(),
         open: &open,
-        look: &look,
+        inspect: &inspect,
         workload: &mut |group, random| Bytes::copy_from_slice(workload(group, random).as_ref()),
     };
     let mut report = Report::default();

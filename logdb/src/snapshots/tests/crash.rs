@@ -63,7 +63,7 @@ fn found(disk: &Arc<SimDisk>, place: &str) -> Vec<(GroupId, u64)> {
     let mut found = Vec::new();
     for name in disk.names() {
         match Name::from_file_name(&name) {
-            Some(Name::Whole(group, index)) => {
+            Some(Name::Complete(group, index)) => {
                 assert_eq!(
                     load(&dir, group, index.0),
                     state_of(group, index.0),

@@ -3,14 +3,14 @@
 use std::os::unix::fs::PermissionsExt;
 
 use super::*;
-use crate::snapshots::format::Flaw;
+use crate::snapshots::format::FormatError;
 use crate::snapshots::inspect_snapshots;
 use crate::snapshots::read::ReadError;
 
 #[test]
 fn names_are_read_in_one_spelling_only() {
     for name in [
-        Name::Whole(GroupId(7), Index(12)),
+        Name::Complete(GroupId(7), Index(12)),
         Name::Damaged(GroupId(u32::MAX), Index(u64::MAX)),
         Name::Temporary(GroupId(1), Index(2), 3),
     ] {
@@ -238,7 +238,7 @@ fn what_the_device_cannot_read_is_damage_and_what_passes_is_not() {
         ReadError::from(error)
     };
     let device = read_error(rustix::io::Errno::IO);
-    assert!(matches!(device, ReadError::Flaw(Flaw::Damaged(_))));
+    assert!(matches!(device, ReadError::Format(FormatError::Damaged(_))));
     for errno in [rustix::io::Errno::MFILE, rustix::io::Errno::ACCESS] {
         assert!(matches!(read_error(errno), ReadError::Io(_)));
     }

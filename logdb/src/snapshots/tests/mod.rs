@@ -148,7 +148,7 @@ fn newest(dir: &SnapshotDir) -> Vec<(u32, u64)> {
 }
 
 fn name_of(group: GroupId, index: u64) -> String {
-    Name::Whole(group, Index(index)).file_name()
+    Name::Complete(group, Index(index)).file_name()
 }
 
 /// The bytes of the file that a state makes.

@@ -38,7 +38,7 @@ const HEAD_BYTES: usize = 56;
 
 /// What is told of the batches of one segment, from its first on.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Outline {
+pub(crate) struct IndexFile {
     first_sequence: u64,
     batches: u32,
     /// Where the batch after the last one begins.
@@ -46,7 +46,7 @@ pub(crate) struct Outline {
     /// As the last batch says.
     oldest: SegmentId,
     /// Counts and items of each batch.
-    told: Vec<u8>,
+    encoded_batches: Vec<u8>,
 }
 
 /// Whether more batches may follow in the same segment.
@@ -60,7 +60,7 @@ pub(crate) enum Ending {
 
 /// An outline as found.
 pub(crate) struct Stored {
-    pub(crate) outline: Outline,
+    pub(crate) index_file: IndexFile,
     pub(crate) batches: Vec<Batch>,
     pub(crate) ending: Ending,
     pub(crate) file_bytes: u64,
@@ -77,7 +77,7 @@ pub(crate) fn segment_of(name: &str) -> Option<SegmentId> {
     SegmentId::from_file_name(&format!("{stem}.seg"))
 }
 
-impl Outline {
+impl IndexFile {
     /// Adds the next batch.
     pub(crate) fn push(&mut self, header: &Header, items: &[u8]) {
         if self.batches == 0 {
@@ -87,9 +87,9 @@ impl Outline {
         self.end += header.padded_bytes();
         self.oldest = header.oldest;
         for count in [header.item_count, header.bodies_bytes, header.items_bytes] {
-            self.told.extend_from_slice(&count.to_le_bytes());
+            self.encoded_batches.extend_from_slice(&count.to_le_bytes());
         }
-        self.told.extend_from_slice(items);
+        self.encoded_batches.extend_from_slice(items);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -112,7 +112,7 @@ impl Outline {
 
     #[expect(clippy::indexing_slicing, reason = "it encodes this node's own data")]
     fn encode(&self, generation: Generation, file_bytes: u64, ending: Ending) -> Vec<u8> {
-        let mut out = Vec::with_capacity(HEAD_BYTES + self.told.len());
+        let mut out = Vec::with_capacity(HEAD_BYTES + self.encoded_batches.len());
         out.extend_from_slice(&MAGIC.to_le_bytes());
         out.extend_from_slice(&[0; 4]); // the checksum
         let segment = generation.segment.0;
@@ -127,7 +127,7 @@ impl Outline {
         }
         out.extend_from_slice(&self.batches.to_le_bytes());
         out.extend_from_slice(&u32::from(ending == Ending::Closed).to_le_bytes());
-        out.extend_from_slice(&self.told);
+        out.extend_from_slice(&self.encoded_batches);
         let crc = generation.sum(&out[8..]);
         out[4..8].copy_from_slice(&crc.to_le_bytes());
         out
@@ -141,27 +141,27 @@ impl Outline {
         if fields.u64()? != generation.segment.0 {
             return None;
         }
-        let mut outline = Self {
+        let mut index_file = Self {
             first_sequence: fields.u64()?,
             end: fields.u64()?,
             oldest: SegmentId(fields.u64()?),
             ..Self::default()
         };
         let file_bytes = fields.u64()?;
-        outline.batches = fields.u32()?;
+        index_file.batches = fields.u32()?;
         let ending = match fields.u32()? {
             0 => Ending::Sealed,
             1 => Ending::Closed,
             _ => return None,
         };
-        outline.told = fields.0.to_vec();
+        index_file.encoded_batches = fields.0.to_vec();
         let mut batches = Vec::new(); // grows with the bytes that are there, not with the count
         let mut end = 0;
-        for sequence in (outline.first_sequence..).take(outline.batches as usize) {
+        for sequence in (index_file.first_sequence..).take(index_file.batches as usize) {
             let header = Header {
                 sequence,
                 synced_through: sequence.checked_sub(1)?,
-                oldest: outline.oldest,
+                oldest: index_file.oldest,
                 item_count: fields.u32()?,
                 bodies_bytes: fields.u32()?,
                 items_bytes: fields.u32()?,
@@ -176,9 +176,9 @@ impl Outline {
                 items,
             });
         }
-        let is_whole = fields.0.is_empty() && end == outline.end && end <= file_bytes;
-        (is_whole && !batches.is_empty()).then_some(Stored {
-            outline,
+        let is_consistent = fields.0.is_empty() && end == index_file.end && end <= file_bytes;
+        (is_consistent && !batches.is_empty()).then_some(Stored {
+            index_file,
             batches,
             ending,
             file_bytes,
@@ -242,48 +242,51 @@ mod tests {
 
     #[test]
     fn what_is_stored_is_found_and_a_flipped_bit_or_another_generation_is_not() {
-        let mut outline = Outline::default();
-        outline.push(&header(7, 0), &[]);
-        outline.push(&header(8, 0), &[]);
+        let mut index_file = IndexFile::default();
+        index_file.push(&header(7, 0), &[]);
+        index_file.push(&header(8, 0), &[]);
         let generation = Generation {
             incarnation: 5,
             segment: SegmentId(3),
         };
         let disk = SimDisk::new();
-        outline
+        index_file
             .store(&*disk, generation, 1 << 16, Ending::Closed)
             .expect("stored");
-        let found = Outline::load(&*disk, generation).expect("found");
-        assert_eq!(found.outline.end(), 8192);
-        assert_eq!(found.outline.first_sequence(), 7);
-        assert_eq!(found.outline.oldest(), SegmentId(2));
+        let found = IndexFile::load(&*disk, generation).expect("found");
+        assert_eq!(found.index_file.end(), 8192);
+        assert_eq!(found.index_file.first_sequence(), 7);
+        assert_eq!(found.index_file.oldest(), SegmentId(2));
         assert_eq!((found.ending, found.file_bytes), (Ending::Closed, 1 << 16));
         let sequences = found.batches.iter().map(|batch| batch.header.sequence);
         assert_eq!(sequences.collect::<Vec<_>>(), [7, 8]);
-        let bytes = outline.encode(generation, 1 << 16, Ending::Closed);
+        let bytes = index_file.encode(generation, 1 << 16, Ending::Closed);
         for at in 0..bytes.len() {
-            let mut rotten = bytes.clone();
-            rotten[at] ^= 4;
-            assert!(Outline::decode(&rotten, generation).is_none(), "{at}");
-            assert!(Outline::decode(&bytes[..at], generation).is_none(), "{at}");
+            let mut corrupt = bytes.clone();
+            corrupt[at] ^= 4;
+            assert!(IndexFile::decode(&corrupt, generation).is_none(), "{at}");
+            assert!(
+                IndexFile::decode(&bytes[..at], generation).is_none(),
+                "{at}"
+            );
         }
         let other = Generation {
             incarnation: 6,
             ..generation
         };
-        assert!(Outline::decode(&bytes, other).is_none());
+        assert!(IndexFile::decode(&bytes, other).is_none());
         // Bodies that are claimed by no item, and an end beyond the file.
-        let mut claims = Outline::default();
+        let mut claims = IndexFile::default();
         claims.push(&header(7, 9), &[]);
         assert!(
-            Outline::decode(
+            IndexFile::decode(
                 &claims.encode(generation, 1 << 16, Ending::Sealed),
                 generation
             )
             .is_none()
         );
-        let short = outline.encode(generation, 4096, Ending::Sealed);
-        assert!(Outline::decode(&short, generation).is_none());
+        let short = index_file.encode(generation, 4096, Ending::Sealed);
+        assert!(IndexFile::decode(&short, generation).is_none());
     }
 
     #[test]

@@ -11,13 +11,13 @@ use crate::disk::Disk;
 type StateBytes = Box<dyn Fn(GroupId) -> u64 + Send + Sync>;
 
 /// How a directory accounts for its files.
-pub(super) struct Room {
+pub(super) struct SpaceClaims {
     account: Arc<Account>,
     /// A store shares the account, and the files are loans. Without one, a file may be the only durable state.
     store: Option<StateBytes>,
 }
 
-impl Room {
+impl SpaceClaims {
     pub fn alone(disk: Arc<dyn Disk>, reserve_bytes: u64) -> Self {
         Self {
             account: Account::new(reserve_bytes, move || disk.volume()),

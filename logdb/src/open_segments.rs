@@ -14,16 +14,18 @@ use crate::disk::DiskFile;
 use crate::map::Map;
 
 /// Segments that may be open at a time, whatever the process is allowed.
-const MOST_OPEN: u64 = 512;
+const MAX_OPEN: u64 = 512;
 /// One descriptor in so many is for segments that are read; connections and the store need the others.
-const SHARE: u64 = 8;
+const DESCRIPTOR_DIVISOR: u64 = 8;
 /// What a process may open where nobody says.
-const USUAL_FILES: u64 = 1024;
+const DEFAULT_FILE_LIMIT: u64 = 1024;
 
 /// How many full segments are kept open.
-pub(crate) fn most_open() -> usize {
-    let files = getrlimit(Resource::Nofile).current.unwrap_or(USUAL_FILES);
-    usize::try_from((files / SHARE).clamp(2, MOST_OPEN)).expect("a small number")
+pub(crate) fn max_open() -> usize {
+    let files = getrlimit(Resource::Nofile)
+        .current
+        .unwrap_or(DEFAULT_FILE_LIMIT);
+    usize::try_from((files / DESCRIPTOR_DIVISOR).clamp(2, MAX_OPEN)).expect("a small number")
 }
 
 /// Lets this process open as many files as it is allowed to ask for; returns how many that are. A node has one for
@@ -42,16 +44,16 @@ pub fn raise_open_files() -> io::Result<u64> {
 
 /// What one segment is read through.
 #[derive(Default)]
-pub(crate) struct Opened {
+pub(crate) struct OpenSegment {
     file: Option<Arc<dyn DiskFile>>,
     map: Option<Map>,
     /// It was closed while somebody read it.
-    lent: Vec<Weak<dyn DiskFile>>,
+    closed_files: Vec<Weak<dyn DiskFile>>,
     /// When it was read last, in reads.
     pub(crate) last_read: u64,
 }
 
-impl Opened {
+impl OpenSegment {
     pub(crate) fn new(file: Arc<dyn DiskFile>) -> Self {
         Self {
             file: Some(file),
@@ -90,28 +92,29 @@ impl Opened {
     /// Gives up its descriptors; readers keep theirs for as long as they read. A map of which somebody holds bytes
     /// stays: it has none.
     pub(crate) fn close(&mut self) {
-        self.lent.retain(|file| file.strong_count() > 0);
+        self.closed_files.retain(|file| file.strong_count() > 0);
         if let Some(file) = self.file.take() {
-            let lent = Arc::downgrade(&file);
+            let weak = Arc::downgrade(&file);
             drop(file);
-            if lent.strong_count() > 0 {
-                self.lent.push(lent);
+            if weak.strong_count() > 0 {
+                self.closed_files.push(weak);
             }
         }
         self.map = self.map.take().filter(Map::is_held);
     }
 
     /// The segment is not used again, so nobody has to know who has bytes of it.
-    pub(crate) fn give_up_map(&mut self) {
+    pub(crate) fn release_map(&mut self) {
         self.map = None;
     }
 
     /// Whether somebody reads it, or holds bytes of it. Called under the lock under which files are handed out.
-    pub(crate) fn is_read(&self) -> bool {
-        let is_lent = self.lent.iter().any(|file| file.strong_count() > 0);
+    pub(crate) fn has_readers(&self) -> bool {
+        let is_closed_file_in_use = self.closed_files.iter().any(|file| file.strong_count() > 0);
         let is_shared = self.file.as_ref().is_some_and(|f| Arc::strong_count(f) > 1);
-        let is_read = is_lent || is_shared || self.map.as_ref().is_some_and(Map::is_held);
+        let has_readers =
+            is_closed_file_in_use || is_shared || self.map.as_ref().is_some_and(Map::is_held);
         fence(Ordering::Acquire); // what the last reader read, it read before
-        is_read
+        has_readers
     }
 }

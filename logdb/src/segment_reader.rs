@@ -10,24 +10,24 @@ use crate::disk::DiskFile;
 use crate::error::Error;
 use crate::format::{Batch, Damage, Generation, Header, PAGE_BYTES};
 use crate::options::MIN_SEGMENT_BYTES;
-use crate::repairs::{Loss, Repairs};
+use crate::repair_file::{Loss, Repairs};
 
 /// Bytes read at a time; more for a batch that is larger.
 const WINDOW_BYTES: u64 = 1 << 20;
 
-fn place(offset: u64) -> usize {
+fn to_usize(offset: u64) -> usize {
     usize::try_from(offset).expect("a part of a file that fits into memory")
 }
 
 /// What lies at a place.
-pub(crate) enum Found {
+pub(crate) enum Region {
     /// A batch that verifies, but for what was given up of it.
     Batch(Batch),
     /// Nothing: it was given up.
     Hole { first: u64, next: u64, end: u64 },
 }
 
-impl Found {
+impl Region {
     pub(crate) fn first_sequence(&self) -> u64 {
         match self {
             Self::Batch(batch) => batch.header.sequence,
@@ -37,7 +37,7 @@ impl Found {
 }
 
 /// A segment that is read.
-pub(crate) struct Loaded {
+pub(crate) struct SegmentReader {
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) generation: Generation,
     bytes: u64,
@@ -53,7 +53,7 @@ struct Window {
     failed: Option<io::Error>,
 }
 
-impl Loaded {
+impl SegmentReader {
     pub(crate) fn new(file: Arc<dyn DiskFile>, generation: Generation) -> io::Result<Self> {
         Ok(Self {
             bytes: file.len()?,
@@ -72,7 +72,7 @@ impl Loaded {
             let end = self
                 .bytes
                 .min(offset.saturating_add(wanted.max(WINDOW_BYTES)));
-            let mut bytes = vec![0; place(end.saturating_sub(offset))];
+            let mut bytes = vec![0; to_usize(end.saturating_sub(offset))];
             let read = self.file.read_exact_at(&mut bytes, offset);
             window.start = offset;
             window.bytes = match read {
@@ -84,7 +84,7 @@ impl Loaded {
                 }
             };
         }
-        let start = place(offset - window.start).min(window.bytes.len());
+        let start = to_usize(offset - window.start).min(window.bytes.len());
         window.bytes.slice(start..)
     }
 
@@ -95,18 +95,18 @@ impl Loaded {
     }
 
     /// What is at `offset`, in the light of what was given up.
-    pub(crate) fn find_at(&self, offset: u64, repairs: &Repairs) -> Result<Found, Damage> {
+    pub(crate) fn find_at(&self, offset: u64, repairs: &Repairs) -> Result<Region, Damage> {
         match repairs.loss_at(self.generation.segment, offset) {
             Some(&Loss::Bytes {
                 end,
                 first_sequence: first,
                 next_sequence: next,
-            }) => Ok(Found::Hole { first, next, end }),
+            }) => Ok(Region::Hole { first, next, end }),
             Some(Loss::Blocks { offsets }) => {
                 Batch::decode_without(&self.batch_bytes(offset), self.generation, offsets)
-                    .map(Found::Batch)
+                    .map(Region::Batch)
             }
-            None => self.batch_at(offset).map(Found::Batch),
+            None => self.batch_at(offset).map(Region::Batch),
         }
     }
 
@@ -126,7 +126,7 @@ impl Loaded {
 
     /// Every header that verifies, whatever became of its batch, and where it is.
     pub(crate) fn headers(&self) -> impl Iterator<Item = (u64, Header)> {
-        let pages = (0..self.len()).step_by(place(PAGE_BYTES));
+        let pages = (0..self.len()).step_by(to_usize(PAGE_BYTES));
         pages.filter_map(|offset| Some((offset, self.header_at(offset)?)))
     }
 
@@ -152,7 +152,7 @@ impl Loaded {
     /// Whether a header from `offset` on says that batch `sequence` was synced; or shows that pages are in each other's
     /// place: a batch before that one, which belongs further to the front, or one from there on, written to another
     /// segment. What an earlier use of the file left is of another segment too, and has lower sequences.
-    pub(crate) fn promises(&self, sequence: u64, offset: u64) -> bool {
+    pub(crate) fn proves_durable(&self, sequence: u64, offset: u64) -> bool {
         let mut pages = (offset..self.len()).step_by(usize::try_from(PAGE_BYTES).expect("4096"));
         pages.any(|at| {
             let bytes = self.view(at, PAGE_BYTES);
@@ -171,11 +171,11 @@ mod tests {
     use crate::segment::SegmentId;
 
     /// Zeros, of which the device can read only the beginning.
-    struct Rotten {
+    struct PartlyReadable {
         readable: u64,
     }
 
-    impl DiskFile for Rotten {
+    impl DiskFile for PartlyReadable {
         fn len(&self) -> io::Result<u64> {
             Ok(32 << 20)
         }
@@ -208,16 +208,16 @@ mod tests {
             segment: SegmentId(1),
         };
         let load = |readable| {
-            let file = Arc::new(Rotten { readable });
-            Loaded::new(file, generation).expect("it has a length")
+            let file = Arc::new(PartlyReadable { readable });
+            SegmentReader::new(file, generation).expect("it has a length")
         };
-        let loaded = load(8 << 20);
-        assert_eq!(loaded.view(4096, PAGE_BYTES).len(), 1 << 20);
-        assert!(loaded.check_read().is_ok());
-        assert!(!loaded.promises(1, 0), "nothing is found");
-        assert!(loaded.check_read().is_err(), "which proves nothing");
+        let reader = load(8 << 20);
+        assert_eq!(reader.view(4096, PAGE_BYTES).len(), 1 << 20);
+        assert!(reader.check_read().is_ok());
+        assert!(!reader.proves_durable(1, 0), "nothing is found");
+        assert!(reader.check_read().is_err(), "which proves nothing");
         let whole = load(32 << 20);
-        assert!(!whole.promises(1, 0));
+        assert!(!whole.proves_durable(1, 0));
         assert!(whole.check_read().is_ok());
         assert_eq!(whole.view((32 << 20) - 10, PAGE_BYTES).len(), 10);
         assert_eq!(whole.view(32 << 20, PAGE_BYTES).len(), 0);

@@ -52,7 +52,7 @@ pub(crate) enum Loss {
 
 /// A group that was given up.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct GivenUp {
+pub(crate) struct QuarantinedGroup {
     pub(crate) group: u32,
     /// Its new description.
     description: Vec<u8>,
@@ -62,7 +62,7 @@ pub(crate) struct GivenUp {
     vote: u32,
 }
 
-impl GivenUp {
+impl QuarantinedGroup {
     pub(crate) fn new(group: GroupId, description: &[u8], hard_state: HardState) -> Self {
         Self {
             group: group.0,
@@ -97,7 +97,7 @@ pub(crate) struct Repair {
     /// The oldest segment that was needed then.
     pub(crate) oldest: u64,
     pub(crate) holes: Vec<Hole>,
-    pub(crate) groups: Vec<GivenUp>,
+    pub(crate) groups: Vec<QuarantinedGroup>,
 }
 
 /// All repairs of a log, oldest first.
@@ -165,7 +165,11 @@ impl Repairs {
     }
 
     /// Deletes the file once all that it says is superseded: `oldest` is the oldest segment needed, durably.
-    pub(crate) fn forget_if_old(&self, disk: &dyn Disk, oldest: SegmentId) -> Result<(), Error> {
+    pub(crate) fn delete_if_obsolete(
+        &self,
+        disk: &dyn Disk,
+        oldest: SegmentId,
+    ) -> Result<(), Error> {
         let is_old = |repair: &Repair| repair.segment < oldest.0;
         if self.list.is_empty() || !self.list.iter().all(is_old) {
             return Ok(());
@@ -183,7 +187,7 @@ impl Repairs {
     }
 
     /// Whether a place lies in a hole, or right behind one.
-    pub(crate) fn explains(&self, segment: SegmentId, offset: u64) -> bool {
+    pub(crate) fn covers(&self, segment: SegmentId, offset: u64) -> bool {
         let mut holes = self.list.iter().flat_map(|repair| &repair.holes);
         holes.any(|hole| {
             let is_in = match hole.loss {
