@@ -1,11 +1,11 @@
-//! The log's second thread: all work that no batch should wait for. Giving segments back and moving what is alive out of
-//! them (`compact`), and files ahead of need (`reserve`).
+//! The log's background thread, which does the work that no batch should wait for. It frees old segments after moving their live
+//! records (`compact`), and prepares the files of future segments (`reserve`).
 //!
-//! It is a client of the writer like any shard: what it moves goes into the next batch. So it needs the state's lock and
-//! nothing else of the writer, and a cold read of a block that is moved delays nobody.
+//! The thread appends like any other user of the log: the records that it moves go into the next batch. It shares only the
+//! state's lock with the writer, so a slow read of an old block delays no append.
 //!
 //! Moving the oldest segment's live records is a *rewrite*, which competes with appends for the disk. Two rules limit its cost:
-//! - A rewrite that makes room for the next segment waits until the active one is three quarters full, because many records
+//! - A rewrite that frees space for the next segment waits until the active one is three quarters full, because many records
 //!   die before then. Rewriting at a segment's start doubles the p99 latency.
 //! - A slowly growing log rewrites in small steps with pauses, so that appends stall less. It may be one segment larger
 //!   meanwhile. Fast growth or a full disk ends the pauses.
@@ -18,12 +18,12 @@ use crate::compact::Compactor;
 use crate::reserve::PoolStatus;
 use crate::writer::Shared;
 
-/// How long the thread waits before it asks a full disk again, or one on which it keeps optional spares.
+/// The interval at which the thread checks the free space while the disk is full, or while the log has optional spare files.
 const RETRY: Duration = Duration::from_millis(200);
-/// The log grows slowly if its last segment has lasted so long.
+/// The log counts as growing slowly if its previous segment was active for longer than this.
 const SLOW_SEGMENT: Duration = Duration::from_secs(2);
 
-/// The work, one round at a time. In production a thread does it; in tests who turns the writer.
+/// The background work, done in rounds. A thread runs them in production, and tests call `LogDb::prepare`.
 pub(crate) struct Background {
     shared: Arc<Shared>,
     pub(crate) compactor: Compactor,
@@ -40,8 +40,8 @@ impl Background {
         }
     }
 
-    /// A bounded piece of each kind of work. Tells whether there is more to do at once. An error leaves the log without
-    /// files ahead of need, hence without room; it is tried again at the next round.
+    /// Does a bounded amount of each kind of work, and returns whether more is ready. After an error the log lacks its prepared
+    /// files and therefore refuses new entries, until a later round succeeds.
     pub(crate) fn turn(&mut self) -> io::Result<bool> {
         let has_compacted = self.compactor.turn();
         self.pool_status = self.shared.reserve.turn()?;
@@ -51,7 +51,7 @@ impl Background {
         Ok(has_compacted || self.pool_status == PoolStatus::Growing)
     }
 
-    /// The thread: works until the log is closed.
+    /// Runs rounds until the log is closed. This is the thread's main loop.
     pub(crate) fn run(&mut self) {
         let reserve = &Arc::clone(&self.shared).reserve;
         let mut has_warned = false;

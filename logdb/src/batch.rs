@@ -1,4 +1,4 @@
-//! A batch that grows: what many appends of many groups want written by one write and one sync.
+//! A pending batch, which collects the appends of many groups for one write and one sync.
 
 use bytes::Bytes;
 use multiraft_engine::types::GroupId;
@@ -8,27 +8,27 @@ use crate::format::{self, Generation, HEADER_BYTES, Header, Item};
 use crate::index::Position;
 use crate::segment::SegmentId;
 
-/// Items on their way to the writer.
+/// A batch that waits for the writer. It holds items (changes of groups), and the blocks of entries that they describe.
 #[derive(Debug)]
 pub(crate) struct PendingBatch {
     pub(crate) sequence: u64,
-    /// Room for the header, then the bodies.
+    /// Space for the header, followed by the blocks.
     buffer: PageBuffer,
     items: Vec<u8>,
     item_count: u32,
-    /// Bytes of blocks that the log has written before, and writes again to free their segment.
+    /// The bytes of blocks that compaction has copied here from an old segment.
     moved_bytes: u64,
-    /// The newest ticket of each shard that is durable with this batch.
+    /// Pairs of a shard and its newest ticket (the number of an append) that becomes durable with this batch.
     pub(crate) acks: Vec<(u32, u64)>,
-    /// How many appends it carries.
+    /// The number of appends in the batch.
     pub(crate) appends: u32,
-    /// How many entries these have.
+    /// The number of entries in those appends.
     pub(crate) entries: u64,
-    /// Nothing is added any more: its length counts.
+    /// Whether the batch accepts no more items, because the writer relies on its length.
     pub(crate) is_closed: bool,
 }
 
-/// The lists of a written batch, for the next one.
+/// The emptied vectors of a written batch. The next batch reuses their allocations.
 #[derive(Debug, Default)]
 pub(crate) struct Lists {
     items: Vec<u8>,
@@ -36,7 +36,7 @@ pub(crate) struct Lists {
 }
 
 impl PendingBatch {
-    /// An empty batch; `buffer` and `lists` are used again.
+    /// Creates an empty batch that reuses the allocations of `buffer` and `lists`.
     pub(crate) fn new(sequence: u64, mut buffer: PageBuffer, lists: Lists) -> Self {
         buffer.clear();
         buffer.resize(HEADER_BYTES);
@@ -62,12 +62,12 @@ impl PendingBatch {
         }
     }
 
-    /// Bytes so far, without padding.
+    /// Returns the current size in bytes, without padding.
     pub(crate) fn bytes(&self) -> u64 {
         (self.buffer.len() + self.items.len()) as u64
     }
 
-    /// Bytes that the log's users have brought.
+    /// Returns the size in bytes without the blocks that compaction has moved here.
     pub(crate) fn appended_bytes(&self) -> u64 {
         self.bytes() - self.moved_bytes
     }
@@ -76,7 +76,7 @@ impl PendingBatch {
         self.item_count > 0
     }
 
-    /// Adds an item, with its block as it is stored if it is about one; returns the block's offset.
+    /// Adds an item, and its block in stored form if it has one. Returns the block's offset in the batch.
     pub(crate) fn push(&mut self, group: GroupId, item: &Item, block: Option<&Bytes>) -> u32 {
         let offset = u32::try_from(self.buffer.len()).expect("a batch of less than 4 GiB");
         if let Some(block) = block {
@@ -89,19 +89,19 @@ impl PendingBatch {
             self.entries += block.last.0 - block.first.0 + 1;
         }
         item.encode(group, &mut self.items);
-        // The items join the bodies when the writer is waited for: no copy of everything then.
+        // `seal` appends the items to the blocks while callers wait. Reserving here avoids a reallocation at that point.
         self.buffer.reserve(self.items.len());
         self.item_count += 1;
         offset
     }
 
-    /// A copy of what lies at a place.
+    /// Returns a copy of the block at this position.
     pub(crate) fn get(&self, at: Position) -> Bytes {
         let start = at.offset as usize;
         Bytes::copy_from_slice(&self.buffer[start..start + at.bytes as usize])
     }
 
-    /// Notes that the append `ticket` of `shard` is durable with this batch.
+    /// Records that the append `ticket` of `shard` becomes durable with this batch.
     pub(crate) fn acknowledge(&mut self, shard: u32, ticket: u64) {
         self.appends += 1;
         match self.acks.iter_mut().find(|(s, _)| *s == shard) {
@@ -110,12 +110,12 @@ impl PendingBatch {
         }
     }
 
-    /// Bytes from its first to that of the next batch.
+    /// Returns the size on disk in bytes, including the padding.
     pub(crate) fn padded_bytes(&self) -> u64 {
         self.header(0, SegmentId(0), 0).padded_bytes()
     }
 
-    /// The header in a segment file of this length.
+    /// Returns the batch's header, for a segment file of length `file_bytes`.
     pub(crate) fn header(&self, synced_through: u64, oldest: SegmentId, file_bytes: u64) -> Header {
         let bytes = |n: usize| u32::try_from(n).expect("a batch of less than 4 GiB");
         Header {
@@ -129,12 +129,12 @@ impl PendingBatch {
         }
     }
 
-    /// The items, encoded.
+    /// Returns the encoded items.
     pub(crate) fn items(&self) -> &[u8] {
         &self.items
     }
 
-    /// The bytes to write.
+    /// Completes the batch with its header, items and padding, and returns the bytes to write.
     pub(crate) fn seal(&mut self, header: &Header, generation: Generation) -> PageBuffer {
         let mut buffer = std::mem::take(&mut self.buffer);
         format::seal(&mut buffer, &self.items, header, generation);

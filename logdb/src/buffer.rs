@@ -1,21 +1,19 @@
-//! Memory that a disk takes without the page cache: it begins at a page.
+//! A page-aligned buffer, as direct I/O requires.
 
 use std::ops::{Deref, DerefMut};
 
 use crate::format::PAGE_BYTES;
 
-/// The alignment, which is at least any disk's logical block, bytes.
+/// The alignment in bytes, which is at least the logical block size of any disk.
 const ALIGN: usize = 4096;
 const _: () = assert!(ALIGN as u64 == PAGE_BYTES);
 
-/// Bytes that grow at their end, the first of them always at the beginning of a page of memory: what direct
-/// I/O asks for (`open(2)`, `O_DIRECT`).
+/// A growable byte buffer whose content always starts at a page boundary in memory (see `O_DIRECT` in `open(2)`).
 #[derive(Debug, Default)]
 pub(crate) struct PageBuffer {
-    /// Bytes before the first page's beginning, then the content. Never grows beyond its capacity, so it
-    /// never moves.
+    /// The alignment padding, followed by the content. The vector never grows beyond its capacity, so it is never reallocated.
     memory: Vec<u8>,
-    /// Where the content begins.
+    /// The offset of the content in `memory`.
     start: usize,
 }
 
@@ -33,12 +31,12 @@ impl PageBuffer {
         Self { memory, start }
     }
 
-    /// Forgets the content, keeps the memory.
+    /// Removes the content, and keeps the allocation.
     pub(crate) fn clear(&mut self) {
         self.memory.truncate(self.start);
     }
 
-    /// Bytes that fit without new memory: whole pages, so that padding always fits.
+    /// Returns the bytes that fit without a new allocation. They are whole pages, so a batch's padding always fits.
     pub(crate) fn capacity(&self) -> usize {
         self.memory.capacity().saturating_sub(ALIGN)
     }
@@ -48,13 +46,13 @@ impl PageBuffer {
         self.memory.extend_from_slice(bytes);
     }
 
-    /// Makes it `bytes` long, with zeros where it grows.
+    /// Sets the length to `bytes`, and fills any new part with zeros.
     pub(crate) fn resize(&mut self, bytes: usize) {
         self.reserve(bytes.saturating_sub(self.len()));
         self.memory.resize(self.start + bytes, 0);
     }
 
-    /// Makes room for so many bytes more.
+    /// Reserves capacity for `more` additional bytes.
     pub(crate) fn reserve(&mut self, more: usize) {
         let bytes = self.len() + more;
         if bytes <= self.capacity() {

@@ -1,7 +1,7 @@
-//! The batches written last, whole, as they were written: reads of recent entries do not touch the disk.
+//! A cache of the most recently written batches, so that reads of recent entries do not touch the disk.
 //!
-//! A batch is here from before its write on, so that its blocks can be read all the time, and at least until it is
-//! durable. Blocks of batches that still grow are in [`crate::batch::PendingBatch`].
+//! A batch enters the cache before its write and stays at least until it is durable, so its blocks are readable at all times.
+//! Before that, its blocks are in a [`crate::batch::PendingBatch`].
 //!
 //! The cache counts the bytes in use, and no batch keeps a buffer of more than [`MAX_SLACK`] times its length. So the large
 //! buffers of a burst neither displace later batches nor stay in memory.
@@ -15,19 +15,19 @@ use bytes::Bytes;
 use crate::buffer::PageBuffer;
 use crate::index::Position;
 
-/// The most capacity of a cached buffer, as a multiple of its length.
+/// The maximum capacity of a cached buffer, as a multiple of its length.
 const MAX_SLACK: usize = 4;
-/// What an idle log keeps, bytes.
+/// The size in bytes to which the cache of an idle log shrinks.
 const IDLE_BYTES: u64 = 128 << 10;
 
-/// See the module's documentation.
+/// The most recent batches, in their on-disk form.
 #[derive(Debug, Default)]
 pub(crate) struct BatchCache {
-    /// Of batches that follow each other.
+    /// Consecutive batches, oldest first.
     batches: VecDeque<Arc<PageBuffer>>,
-    /// Sequence of the first of them.
+    /// The sequence number of the oldest cached batch.
     first: u64,
-    /// The sum of their lengths.
+    /// The total length of the cached batches.
     bytes: u64,
     /// The length of the newest batch, as an estimate for the next one.
     newest_bytes: usize,
@@ -35,7 +35,7 @@ pub(crate) struct BatchCache {
     spare: PageBuffer,
 }
 
-/// A part of a batch, and what keeps it there.
+/// A byte range of a batch, with a reference that keeps the batch alive.
 struct Part {
     batch: Arc<PageBuffer>,
     range: Range<usize>,
@@ -48,7 +48,7 @@ impl AsRef<[u8]> for Part {
 }
 
 impl BatchCache {
-    /// A buffer for a new batch. It has room for a batch like the newest, since growing would copy its content.
+    /// Returns a buffer for a new batch. Its capacity suffices for a batch like the newest, since growing would copy its content.
     pub(crate) fn take_buffer(&mut self) -> PageBuffer {
         if has_suitable_capacity(&self.spare, self.newest_bytes) {
             return std::mem::take(&mut self.spare);
@@ -74,7 +74,7 @@ impl BatchCache {
         batch
     }
 
-    /// The bytes of a block, without a copy; `None` if its batch is not here.
+    /// Returns the bytes of a block without copying them, or `None` if its batch is not cached.
     pub(crate) fn get(&self, at: Position) -> Option<Bytes> {
         let nth = usize::try_from(at.sequence.checked_sub(self.first)?).ok()?;
         let batch = Arc::clone(self.batches.get(nth)?);
@@ -83,7 +83,7 @@ impl BatchCache {
         Some(Bytes::from_owner(Part { batch, range }))
     }
 
-    /// Forgets the oldest batches, but none after `durable`, until the rest fits into `max_bytes`.
+    /// Evicts the oldest batches until the rest fits into `max_bytes`. Batches after `durable` are never evicted.
     pub(crate) fn shrink(&mut self, max_bytes: u64, durable: u64) {
         while self.bytes > max_bytes && self.first <= durable {
             let Some(batch) = self.batches.pop_front() else {
@@ -106,7 +106,7 @@ impl BatchCache {
     }
 }
 
-/// Whether a buffer has room for `bytes`, and not much more.
+/// Returns whether a buffer can hold `bytes`, and is at most [`MAX_SLACK`] times as large.
 fn has_suitable_capacity(buffer: &PageBuffer, bytes: usize) -> bool {
     (bytes..=MAX_SLACK * bytes).contains(&buffer.capacity())
 }

@@ -1,31 +1,30 @@
-//! Getting segments back: publish, retire, and move what is still alive out of the oldest.
+//! Garbage collection of segments: rewrites the live records of the oldest segment, and frees the segments that are dead.
+//!
+//! A record is *live* until a later item supersedes it: a truncation, a log compaction, a group's removal or a newer hard state.
+//! A segment is *dead* when it has no live record.
 //!
 //! Invariants:
-//! - **Only the oldest segment is ever given back.** So an item that killed others (truncate,
-//!   compact, remove, a newer hard state) never leaves the log before what it killed.
-//!   Else: 1. segment 4 truncates entries of segment 3; 2. segment 4 is recycled first; 3. a
-//!   restart finds the entries of segment 3 alive again: a conflict that Raft had resolved
-//!   (atomix#553).
-//! - **A segment is dead only when its last killer is durable.** Else: 1. a removal is queued and
-//!   the segment recycled; 2. crash before the removal's sync; 3. the group has lost its entries.
-//! - **A durable batch says that it is not needed before its file is touched** (`oldest` in the
-//!   header). So recovery knows which segments must exist, and needs no manifest. Else: 1. a
-//!   needed segment's file is lost; 2. recovery takes its absence for recycling; 3. it votes with
-//!   half its memory.
-//! - **Two durable batches say so.** The last one of all may rot before another proves that it was durable, and is
-//!   then taken for torn. Else: 1. it alone says that segment 3 is not needed; 2. segment 3 is used again, and that
-//!   batch rots; 3. the one before it needs segment 3: the log does not open, and cannot be repaired.
-//! - **A segment that somebody reads is deleted and not used again**: who holds bytes of it keeps them, and its space
-//!   with them, until they are dropped.
-//! - **What is alive in the oldest segment is written again at the head** when the log is larger than
-//!   [`SPACE_FACTOR`] times its live bytes and [`SPACE_SEGMENTS`] segments, and not before: nearly always the
-//!   oldest dies by itself. So an idle group never pins the disk. Written again means: newest hard state,
-//!   description and compaction point as one checkpoint item; entries as moved blocks, which replace the same
-//!   entries and leave all others alone. Both are taken from the index under the lock that orders the log, so
-//!   they say what is true at their place in it.
-//! - **A block that cannot be read pins the log only until its group gives it up**: the group is told, goes on from
-//!   a snapshot behind the block, and the block dies. The segment is looked at again whenever something in it has
-//!   died.
+//! - **Only the oldest segment is freed**, so an item never leaves the log before the records that it supersedes. Otherwise:
+//!   1. segment 4 truncates entries of segment 3; 2. segment 4 is recycled first; 3. a restart finds the entries of segment 3
+//!   again, which undoes a conflict that Raft had resolved (atomix#553).
+//! - **A segment is dead only when all items that supersede its records are durable.** Otherwise: 1. a removal is queued, and
+//!   the segment is recycled; 2. the node crashes before the removal is synced; 3. the group exists, but has lost its entries.
+//! - **A segment's file is changed only after a durable header has declared it unneeded** (the header's `oldest`). Recovery
+//!   therefore knows which segments must exist, without a manifest. Otherwise: 1. the file of a needed segment is lost;
+//!   2. recovery assumes that it was recycled; 3. the node votes with an incomplete log.
+//! - **Two durable headers must declare it unneeded.** The last batch can become corrupt before a later one proves that it was
+//!   durable, and recovery then discards it as torn. Otherwise: 1. only the last batch declares segment 3 unneeded; 2. segment 3
+//!   is reused, and that batch becomes corrupt; 3. the previous header requires segment 3, so the log can be neither opened nor
+//!   repaired.
+//! - **A segment with readers is deleted instead of reused.** The readers' bytes stay valid, and occupy disk space until they
+//!   are dropped.
+//! - **The live records of the oldest segment are appended again** once the log exceeds [`SPACE_FACTOR`] times its live bytes
+//!   plus [`SPACE_SEGMENTS`] segments, so an idle group never pins disk space. An earlier rewrite would be wasted, because the
+//!   oldest segment nearly always dies by itself. A group's *small state* (hard state, description and compaction point) is
+//!   rewritten as one checkpoint item. Its entries are rewritten as moved blocks, which replace the same entries and no others.
+//!   Both are taken from the index under the lock that orders the log, so they are current at their position in the log.
+//! - **An unreadable block pins its segment only until its group discards it.** The group is notified, and continues from a
+//!   snapshot that covers the block. The segment is examined again whenever its live bytes decrease.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -41,23 +40,23 @@ use crate::segment::SegmentId;
 use crate::state::{BlockRead, State};
 use crate::writer::Shared;
 
-/// The log is at most this many times its live bytes, plus [`SPACE_SEGMENTS`] segments: each byte that is written
-/// may cost one that is moved, at most.
+/// The log's size is limited to this many times its live bytes, plus [`SPACE_SEGMENTS`] segments. With this factor, compaction
+/// rewrites at most one byte for each appended byte.
 pub const SPACE_FACTOR: u64 = 2;
 /// Segments that a small log may use without being compacted.
 pub const SPACE_SEGMENTS: u64 = 2;
-/// Groups looked at in one turn.
+/// The maximum number of groups that one turn examines.
 const GROUPS_PER_TURN: usize = 256;
-/// Bytes of blocks moved in one turn, about.
+/// The approximate maximum of block bytes that one turn moves.
 const BYTES_PER_TURN: u64 = 1 << 20;
-/// The same while there is time. Appends wait for the lock while a turn's blocks are copied.
+/// The limits of a throttled turn, in bytes and in blocks. Appends wait for the lock while a turn's blocks are copied.
 const THROTTLED_BYTES: u64 = 64 << 10;
 const THROTTLED_BLOCKS: usize = 128;
-/// A pause follows each small turn, and so much reading: one group's blocks lie all over a segment.
+/// A throttled turn pauses at its end, and after reading for this long. Reading is slow because a group's blocks are scattered.
 const THROTTLED_READ_TIME: Duration = Duration::from_micros(400);
 const PAUSE: Duration = Duration::from_millis(8);
 
-/// Where a search for live items begins.
+/// The cursor at the start of a search for live items.
 const START: (GroupId, Index) = (GroupId(0), Index(0));
 
 /// A block to move.
@@ -66,49 +65,49 @@ struct Move {
     read: BlockRead,
 }
 
-/// What a turn moves.
+/// The records that one turn moves out of the victim, which is the oldest segment that is still needed.
 #[derive(Default)]
 struct Plan {
     moves: Vec<Move>,
-    /// Groups whose small state lies in the victim.
+    /// The groups whose small state is in the victim.
     checkpoints: Vec<GroupId>,
-    /// Last sequence of the victim.
+    /// The sequence number of the victim's last batch.
     through: u64,
 }
 
 impl Plan {
-    /// There may be more where this was.
+    /// Returns whether the plan moves any record, in which case the victim may hold more.
     fn found_something(&self) -> bool {
         !self.moves.is_empty() || !self.checkpoints.is_empty()
     }
 }
 
-/// Gives segments back, a bounded piece of work at a time.
+/// Frees segments, with a bounded amount of work in each turn.
 pub(crate) struct Compactor {
     shared: Arc<Shared>,
-    /// Where the search for live items goes on: in this group, with its entries from this one on.
+    /// The group and the entry at which the search for live items continues.
     cursor: (GroupId, Index),
-    /// A segment of which only blocks are left that cannot be read, and its live bytes then: there is nothing to
-    /// move before these are fewer.
+    /// A segment whose remaining blocks are all unreadable, and its live bytes at that time. It is skipped until they decrease.
     unreadable: Option<(SegmentId, u64)>,
     round: Round,
-    /// The batch with what was moved last.
+    /// The sequence number of the batch with the most recently moved records.
     moved_in: u64,
-    /// The log grows slowly, so turns may be small.
+    /// Whether turns may be throttled, because the log grows slowly.
     pub(crate) may_throttle: bool,
-    /// This turn is a small one.
+    /// Whether the current turn is throttled.
     is_throttled: bool,
 }
 
-/// Where making a log smaller stands that is larger than it should be. Blocks that do not fill segments may keep
-/// it so, and without a pause the same bytes would be moved for ever.
+/// The progress of shrinking an oversized log. Blocks that fill segments poorly can keep the log oversized, and without the
+/// `Suspended` state the same bytes would be moved for ever.
 #[derive(Debug, Clone, Copy)]
 enum Round {
-    /// It is not too large.
+    /// The log is within its size limit.
     Done,
-    /// All segments up to this one are cleared, once each.
+    /// Each segment up to `last` is being rewritten once.
     Clearing { last: SegmentId },
-    /// They are, and it is too large still: another try when more than this segment is full, or less than this is alive.
+    /// The log is still oversized after a round. The next round starts when `active` is full, or the live bytes fall below
+    /// `min_live_bytes`.
     Suspended {
         active: SegmentId,
         min_live_bytes: u64,
@@ -145,8 +144,8 @@ impl Compactor {
         }
     }
 
-    /// One piece of work. What it writes goes into the next batch, as a shard's appends do; no more is moved before that
-    /// one is durable, so that moves never crowd out appends. Tells whether it did something.
+    /// Does a bounded amount of work, and returns whether it made progress. Moved records go into the next batch,
+    /// like any append. Nothing more is moved until that batch is durable, so that moves never crowd out appends.
     pub(crate) fn turn(&mut self) -> bool {
         let shared = Arc::clone(&self.shared);
         self.is_throttled = false;
@@ -164,7 +163,8 @@ impl Compactor {
             let victim = self.victim(&state);
             victim.map(|through| self.plan(&state, through))
         };
-        // Nothing may have been found yet: then no batch comes that would call for the rest.
+        // An unfinished search counts as progress. If it has found nothing yet, no batch follows that would trigger
+        // the next turn.
         let is_sweeping = plan.is_some_and(|plan| {
             self.execute(&plan);
             self.cursor != START
@@ -172,11 +172,11 @@ impl Compactor {
         let put = shared.state.put(|state| {
             let is_confirmed = state.table.oldest_needed(state.durable) <= state.oldest_confirmed;
             if state.pending.is_empty() && !is_confirmed && !state.closing {
-                // Without other traffic empty batches tell that segments are no longer needed.
+                // Without other traffic, empty batches carry the headers that declare segments unneeded.
                 state.make_pending(0, u64::MAX);
             }
             if state.pending.is_empty() {
-                return Err(()); // nobody needs to be woken
+                return Err(()); // the writer need not be woken
             }
             Ok(())
         });
@@ -187,7 +187,7 @@ impl Compactor {
     }
 
     fn retire(&self) {
-        let mut retired = Vec::new(); // unmapping takes milliseconds, so they outlive the lock
+        let mut retired = Vec::new(); // unmapping takes milliseconds, so they are dropped after the lock
         let reclaimed = {
             let mut state = self.shared.state.lock();
             let oldest_confirmed = state.oldest_confirmed;
@@ -207,7 +207,7 @@ impl Compactor {
             }
             let (first, durable) = (state.table.first_sequence(), state.durable);
             let reclaimed = state.index.reclaiming.take_before(first, durable);
-            // Its batch is pending, or on its way.
+            // The batch with the group's compaction is not durable yet, so a later turn has to report that space.
             state.is_compaction_due |= state.index.reclaiming.is_early;
             reclaimed
         };
@@ -219,10 +219,10 @@ impl Compactor {
         }
     }
 
-    /// The last sequence of the oldest segment, if the log is too large with it, or will be with the next one.
+    /// Returns the last sequence number of the oldest needed segment, if the log is oversized or will be with its next segment.
     fn victim(&mut self, state: &State) -> Option<u64> {
         let active = state.table.active();
-        // Room for the next segment is made before it is begun; not much earlier, for meanwhile more dies by itself.
+        // Space for the next segment is freed only shortly before it is needed, because more records die by themselves meanwhile.
         let is_next_near = active.end >= active.file_bytes / 4 * 3;
         let active = active.id;
         let needed = state.table.oldest_needed(state.durable);
@@ -300,7 +300,7 @@ impl Compactor {
                 }
                 Err(LogError::Io(error)) if is_shortage(&*error) => {
                     tracing::warn!(%error, "the log is not made smaller now");
-                    return; // until the log has other news
+                    return; // a later change of the log triggers another attempt
                 }
                 Err(error) => {
                     tracing::error!(%error, "a live block cannot be moved: its group is to give it up");
@@ -312,14 +312,14 @@ impl Compactor {
         self.report_unreadable(unreadable);
         let mut state = self.shared.state.lock();
         if state.closing || state.fenced.is_some() {
-            return; // nobody writes any more
+            return; // no further batch will be written
         }
         for (from, packed) in blocks {
             self.move_block(&mut state, from, &packed);
         }
         for id in &plan.checkpoints {
             let group = state.index.group(*id);
-            // It may have been removed or written meanwhile.
+            // The group may have been removed, or its state written again, since the plan was made.
             let Some(group) = group.filter(|g| g.has_small_state_through(plan.through)) else {
                 continue;
             };
@@ -353,7 +353,7 @@ impl Compactor {
         let mut spans = group
             .into_iter()
             .flat_map(|g| g.spans_from(from.read.first));
-        // It may have been cut, compacted or removed meanwhile: then the next turn looks again.
+        // The block may have been truncated, compacted or removed since the plan was made. The next turn then examines it again.
         let unchanged = spans.next().is_some_and(|s| {
             (s.at, s.first, s.last) == (from.read.at, from.read.first, from.read.last)
         });

@@ -1,14 +1,14 @@
-//! Finding damage: the way over all segments, from one place that does not verify to the next that does.
+//! Finds all corrupt regions of a log, by a walk over its segments that resumes at the next valid header after each one.
 //!
 //! ```text
 //! segment 5  | 7 batch | 8 ?????????? | 9 header, block damaged | 10 batch | zeros
 //!                        ▲ bytes up to the next header            ▲ only that block
 //! segment 6  | 11 ????? | 12 batch | torn
-//!                         ▲ sequences tell how many batches were in between
+//!                         ▲ the sequence numbers show how many batches are missing
 //! ```
-//! A header verifies alone, and is seeded with the segment's id and the directory's secret: wherever one is
-//! found, a batch began. Up to the last batch that a header says was synced, everything has to be there; what
-//! comes after it may be torn.
+//! A header has a checksum of its own, seeded with the segment's id and the directory's random incarnation. A valid header
+//! therefore always marks the start of a batch. All batches up to the highest `synced_through` of any header must be intact.
+//! Later batches may be torn.
 
 use std::collections::BTreeMap;
 
@@ -21,20 +21,21 @@ use crate::repair_file::{Hole, Loss, Repairs};
 use crate::segment::SegmentId;
 use crate::segment_reader::{Region, SegmentReader};
 
-/// A damaged place that was not given up before.
+/// A corrupt region that no earlier repair covers.
 pub(crate) struct DamagedRegion {
     pub(crate) hole: Hole,
     pub(crate) damage: Damage,
 }
 
-/// What readable batches say of a group: the last one that pins where its log ends, or that it is gone.
+/// The sequence numbers of the last readable batches that appended to a group, which fixes the end of its log, and
+/// that removed it.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Evidence {
     pub(crate) appended_in: u64,
     pub(crate) removed_in: u64,
 }
 
-/// A header that verifies, and where.
+/// A valid header and its location.
 #[derive(Clone, Copy)]
 struct FoundHeader {
     segment: SegmentId,
@@ -42,30 +43,30 @@ struct FoundHeader {
     header: Header,
 }
 
-/// The way over all segments, from damage to damage.
+/// The state of a walk over all segments.
 pub(crate) struct Walk<'a> {
     scanner: &'a Scanner<'a>,
     known: &'a Repairs,
     /// The segments that are needed, in order.
     ids: Vec<SegmentId>,
-    /// Every header that verifies, in order.
+    /// All valid headers, in log order.
     headers: Vec<FoundHeader>,
-    /// All batches up to this one were promised.
+    /// All batches up to this sequence number are known to have been durable.
     proven_through: u64,
-    /// The last batch so far.
+    /// The sequence number of the last batch that the walk has passed.
     last: Option<u64>,
     findings: Findings,
 }
 
-/// What came of the way.
+/// The result of a walk.
 #[derive(Default)]
 pub(crate) struct Findings {
     pub(crate) oldest: SegmentId,
-    /// The last batch; 0 without batches.
+    /// The sequence number of the last batch, or 0 if there is none.
     pub(crate) end: u64,
     pub(crate) regions: Vec<DamagedRegion>,
     pub(crate) evidence: BTreeMap<GroupId, Evidence>,
-    /// Of the batches with damaged blocks, by segment and offset.
+    /// The sequence numbers of the batches with corrupt blocks, keyed by segment and offset.
     pub(crate) sequences: BTreeMap<(u64, u64), u64>,
 }
 
@@ -104,7 +105,7 @@ impl<'a> Walk<'a> {
         })
     }
 
-    /// Goes it.
+    /// Walks over all needed segments, and returns the findings.
     pub(crate) fn run(mut self) -> Result<Findings, Error> {
         for id in self.ids.clone() {
             let reader = self.scanner.load(id)?;
@@ -122,7 +123,7 @@ impl<'a> Walk<'a> {
         Ok(self.findings)
     }
 
-    /// What is at a place, and where to go on in this segment; `None`: the segment ends here.
+    /// Examines the batch or corrupt region at `offset`. Returns the next offset, or `None` if the segment ends here.
     fn step(&mut self, reader: &SegmentReader, offset: u64) -> Result<Option<u64>, Error> {
         let segment = reader.generation.segment;
         let found = reader.find_at(offset, self.known);
@@ -190,8 +191,8 @@ impl<'a> Walk<'a> {
         Ok(Some(end))
     }
 
-    /// What is lost from `offset` on, and where something readable follows; `None`: nothing is, the log goes on
-    /// in the next segment. `next` is the next header.
+    /// Returns the loss that starts at `offset`, and the offset at which it ends. Returns `None` if nothing is lost
+    /// here and the log continues in the next segment. `next` is the next valid header.
     fn loss(
         &self,
         reader: &SegmentReader,
@@ -207,7 +208,7 @@ impl<'a> Walk<'a> {
             header,
         }) = next
         else {
-            // Only an earlier repair knows that there was more.
+            // No valid header follows. Only an earlier repair shows that more batches existed.
             let first_sequence = self.last.map_or(1, |last| last + 1);
             let loss = Loss::Bytes {
                 end: length,
@@ -238,7 +239,7 @@ impl<'a> Walk<'a> {
                     }
                     Ok(Some((Loss::Blocks { offsets }, batch_end)))
                 }
-                // Batches are missing, and no bytes in which they could have been.
+                // Batches are missing, but no corrupt bytes exist that could have held them.
                 (true, false) => Err(Error::Corrupt {
                     segment,
                     offset,
@@ -249,8 +250,7 @@ impl<'a> Walk<'a> {
         }
         let is_neighbour = next_segment == segment.next() && next_offset == 0;
         if offset > 0 && (!is_neighbour || header.sequence == first_sequence) {
-            // It ends here. What is missing, if anything, was at the beginning of the next one, as far as
-            // anybody can tell.
+            // The segment ends here. Any missing batches are attributed to the start of the next segment.
             return Ok(None);
         }
         let next_sequence = if is_neighbour {

@@ -1,10 +1,12 @@
-//! The log's directory: one process at a time, one identity for ever.
+//! The lock and identity of the log's directory. One process uses it at a time, and its cluster and node ids never change.
+//!
+//! The *incarnation* is the directory's random id. It seeds the log's checksums, and lets peers detect that a node was wiped.
 //!
 //! ```text
 //! dir/LOCK                 held exclusively by the process that has the log open
 //!     IDENTITY             JSON: format, cluster, node, incarnation, checksum; written once
 //!     0000000000000007.seg the segments in use, and the prepared next one
-//!     spare-0.seg          written zeros or a dead segment, for later use
+//!     spare-0.seg          a new file or a freed segment, for later use
 //! ```
 
 use std::fs::{DirBuilder, File, OpenOptions, Permissions, TryLockError};
@@ -23,14 +25,14 @@ const LOCK: &str = "LOCK";
 const IDENTITY: &str = "IDENTITY";
 const IDENTITY_TMP: &str = "IDENTITY.tmp";
 
-/// The lock, held until dropped. The kernel releases it when the process ends in any way.
+/// The directory's lock, held until it is dropped. The kernel releases it when the process ends in any way.
 #[derive(Debug)]
 pub(crate) struct DirectoryLock {
     file: File,
 }
 
 impl Drop for DirectoryLock {
-    /// Closing the file is not enough: a child process has a copy of it until it runs its program.
+    /// Unlocks explicitly. Closing the file is not enough, because a forked child shares the descriptor until it calls `exec`.
     fn drop(&mut self) {
         self.file.unlock().ok(); // the lock then ends with the last copy
     }
@@ -42,8 +44,8 @@ struct IdentityFile {
     cluster_id: u64,
     node: u32,
     incarnation: u64,
-    /// Of the numbers before it; not there in files of the first programs. Else: 1. a bit of the
-    /// incarnation rots; 2. no batch verifies any more; 3. a log full of votes is taken for a new one.
+    /// The checksum of the other fields, absent in files of early versions. Without it: 1. a bit of the incarnation flips;
+    /// 2. no batch passes its checksum; 3. a log that holds votes is mistaken for a new one.
     checksum: Option<u32>,
 }
 
@@ -74,21 +76,21 @@ impl IdentityFile {
     }
 }
 
-/// Read before the rest, so that a newer format's other fields may differ.
+/// The identity file's version. It is parsed first, so that the other fields may differ in a newer format.
 #[derive(Deserialize)]
 struct FormatOnly {
     format: u32,
 }
 
-/// When an incarnation was drawn.
+/// Whether an incarnation was generated at this start, or read from the identity file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IncarnationOrigin {
     Generated,
     Stored,
 }
 
-/// Creates the directory if need be, takes the lock, and checks or creates the identity. Returns
-/// the lock and the incarnation; one that was drawn before is [renewed](renew) if the log turns out to be empty.
+/// Creates the directory if necessary, locks it, and checks or creates the identity file. Returns the lock and the incarnation.
+/// The caller must [`renew`] a stored incarnation if the log turns out to be empty.
 pub(crate) fn open(
     dir: &Path,
     identity: Identity,
@@ -112,7 +114,7 @@ pub(crate) fn open(
     Ok((lock, incarnation, origin))
 }
 
-/// Takes the lock of a stopped node's directory, changing nothing; returns who it belongs to.
+/// Locks a stopped node's directory without changing it. Returns the lock, the identity and the incarnation.
 pub(crate) fn open_existing(dir: &Path) -> Result<(DirectoryLock, Identity, u64), Error> {
     let not_a_log = || Error::NotALog { dir: dir.into() };
     let file = File::open(dir.join(LOCK)).map_err(|_| not_a_log())?;
@@ -160,7 +162,7 @@ pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }
-    // Without this, 1. the log acknowledges, 2. power fails, 3. the whole directory is gone.
+    // Without this sync: 1. the log acknowledges a write; 2. power fails; 3. the whole directory is gone.
     File::open(parent)?.sync_all()
 }
 
@@ -175,7 +177,7 @@ fn lock(file: File, dir: &Path) -> Result<DirectoryLock, Error> {
     }
 }
 
-/// Whose log this is. `None`: the directory has no log yet.
+/// Returns the identity of the log in `dir`, or `None` if the directory has no log yet.
 pub fn stored_identity(dir: &Path) -> Result<Option<Identity>, Error> {
     let Some(file) = read_identity(dir)? else {
         return Ok(None);
@@ -247,9 +249,9 @@ fn create_identity(dir: &Path, identity: Identity) -> Result<u64, Error> {
     renew(dir, identity)
 }
 
-/// Draws an incarnation. A log without any batch has promised nothing under the one that it had, or has forgotten
-/// all of it. Else: 1. somebody deletes the segments and leaves IDENTITY; 2. the node starts with an empty log under
-/// the incarnation that its peers know; 3. it votes a second time in a term, and they count that vote.
+/// Generates and stores a new incarnation. A log without batches needs one: it has either acknowledged nothing under its old
+/// incarnation, or lost all of it. Otherwise: 1. an operator deletes the segments and leaves IDENTITY; 2. the node starts with an
+/// empty log under the incarnation that its peers know; 3. it votes a second time in a term, and they count that vote.
 pub(crate) fn renew(dir: &Path, identity: Identity) -> Result<u64, Error> {
     let file = IdentityFile::new(identity, rand::random_range(1..=u64::MAX));
     let text = serde_json::to_vec_pretty(&file).expect("numbers have a text form");

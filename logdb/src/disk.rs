@@ -1,14 +1,14 @@
-//! The few operations that the log and the snapshots need of a disk, and the real one.
+//! The file operations that the log and the snapshot store need, as traits, and their implementation on a real file system.
 //!
-//! What we assume of a disk, and the simulated one keeps to:
-//! - A write is volatile until a sync of its file returns `Ok`; a crash keeps any part of it, in
-//!   any order, torn within 4 KiB pages that were being written. It does not touch other pages.
-//! - A growing file's length is as volatile as what was written: a crash keeps any length between
-//!   the synced one and the written one, and what was lost of it reads as zeros.
-//! - A name created, renamed or deleted is volatile until [`Disk::sync_dir`].
-//! - A file that is deleted or replaced while it is open goes on for who has it open.
-//! - After a failed sync nothing is known: the kernel may have marked the lost pages clean
-//!   (fsyncgate), so the same sync is never tried again.
+//! The log makes these assumptions about a disk, and the simulated disk follows them:
+//! - A write is volatile until a sync of its file returns `Ok`. A crash may keep any part of it, in any order, and may tear the
+//!   4 KiB pages that were being written. Other pages are unaffected.
+//! - A growing file's length is volatile too. A crash leaves any length between the synced one and the written one, and lost
+//!   bytes within that length read as zeros.
+//! - Creating, renaming or deleting a file is volatile until [`Disk::sync_dir`].
+//! - An open file stays usable after it is deleted or replaced.
+//! - After a failed sync, the file's state is unknown: the kernel may have marked the lost pages clean (fsyncgate). A failed sync
+//!   is therefore never retried.
 //!
 //! The real disk writes batches with direct I/O where it can. A durable write then takes one system call and no copy into the
 //! page cache, and measured faster at 4 KiB than a write and a sync. `io_uring` is not used: the log has only one write in
@@ -34,12 +34,13 @@ use crate::map::Map;
     reason = "as the operating system reports them"
 )]
 pub trait Disk: Send + Sync + 'static {
-    /// The names of all files.
+    /// Returns the names of all files.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// A new file of `bytes` real, written, synced zeros: a later `sync_data` of it writes no
-    /// metadata. Replaces a file of that name. Its name is not synced. No file is left behind on an error.
+    /// Creates a file of `bytes` zeros that are written and synced, so that a later `sync_data` writes no metadata. Replaces any
+    /// file of that name, and does not sync the directory. An error leaves no file behind.
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>>;
-    /// The same for a file that is not needed yet. A disk that writes it in pieces calls `pause` with the bytes done so far.
+    /// Creates a file as [`Disk::create`] does, when it is not urgent. An implementation that writes in pieces calls `pause` with
+    /// the number of bytes written so far.
     fn create_slowly(
         &self,
         name: &str,
@@ -48,42 +49,41 @@ pub trait Disk: Send + Sync + 'static {
     ) -> io::Result<Arc<dyn DiskFile>> {
         self.create(name, bytes)
     }
-    /// As [`Disk::create`], but the space may be only reserved. It reads as zeros all the same.
+    /// Creates a file as [`Disk::create`] does, but may only reserve its space. The file still reads as zeros.
     #[doc(hidden)]
     fn allocate(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         self.create(name, bytes)
     }
-    /// A new empty file that grows by writes at its end, under a name that is not taken. Neither its
-    /// name nor its length is durable: [`DiskFile::sync_data`] keeps the length with the bytes.
+    /// Creates an empty file that grows by writes at its end. The name must be unused. Neither the name nor the length is durable
+    /// yet. [`DiskFile::sync_data`] makes the length durable together with the data.
     fn create_growing(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
     /// Opens an existing file.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
-    /// Opens an existing file of a fixed length for [`DiskFile::write_durable_at`], by the fastest way that the
-    /// disk has for it.
+    /// Opens an existing file of fixed length, in the mode in which [`DiskFile::write_durable_at`] is fastest.
     fn open_durable(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.open(name)
     }
-    /// Renames, replacing a file of the new name.
+    /// Renames a file, and replaces any file with the new name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Deletes.
+    /// Deletes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Makes all names durable.
+    /// Syncs the directory, which makes all earlier creations, renames and deletions durable.
     fn sync_dir(&self) -> io::Result<()>;
-    /// The count of all syncs of this directory and its files. A durable write counts as one.
+    /// Returns the counter of all syncs of this directory and its files. A durable write counts as one.
     #[doc(hidden)]
     fn sync_counter(&self) -> Counter {
         Counter::default()
     }
-    /// Bytes that new files can still take.
+    /// Returns the free space of the file system, in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
-    /// The same with the size of the file system.
+    /// Returns the free space and the total size of the file system.
     #[doc(hidden)]
     fn volume(&self) -> io::Result<Volume> {
         self.free_bytes().map(Volume::large)
     }
 }
 
-/// One open file: of a fixed length, or growing by writes at its end.
+/// An open file, which either has a fixed length or grows by writes at its end.
 #[expect(
     clippy::missing_errors_doc,
     reason = "as the operating system reports them"
@@ -93,30 +93,30 @@ pub trait Disk: Send + Sync + 'static {
     reason = "nobody asks whether a file is empty"
 )]
 pub trait DiskFile: Send + Sync + 'static {
-    /// Its length in bytes.
+    /// Returns the file's length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Where the space begins that is only [reserved](Disk::allocate). Nothing but speed depends on it.
+    /// Returns the offset from which the space is only [reserved](Disk::allocate). The result affects only performance.
     #[doc(hidden)]
     fn written_bytes(&self) -> u64 {
         self.len().unwrap_or(0)
     }
     /// Fills `buffer` from `offset` on.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
-    /// One positional write. Beyond the end it makes a growing file longer, and begins where it
-    /// ends; on an error any part of it may have been done, and the file may be longer.
+    /// Writes `bytes` at `offset`. A write may extend a growing file, but must not start beyond its end. After an error, any part
+    /// of the bytes may have been written, and the file may be longer.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Makes earlier writes durable, and the length with them.
+    /// Makes earlier writes and the file's length durable.
     fn sync_data(&self) -> io::Result<()>;
-    /// One positional write of whole pages that is durable when it has returned `Ok`. Memory and offset
-    /// begin at a page. It says nothing of earlier writes.
+    /// Writes whole pages at `offset`. They are durable when the call returns `Ok`, but earlier writes may not be. The address of
+    /// `bytes` and `offset` must be page-aligned.
     fn write_durable_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.write_all_at(bytes, offset)?;
         self.sync_data()
     }
-    /// Lets the following reads come from the device, not from pages that a failed sync of an
-    /// earlier process left in the cache, clean and never written. Call after `sync_data`.
+    /// Drops the file from the page cache, so that later reads come from the device. A failed sync of an earlier process may have
+    /// left cached pages that are marked clean and were never written. Call it after `sync_data`.
     fn drop_cache(&self) -> io::Result<()>;
-    /// The whole file as memory, if the disk can. Nobody writes to the file as long as somebody holds the map.
+    /// Maps the whole file into memory, or returns `None` if the disk cannot. The file must not be written while the map exists.
     fn map(&self) -> io::Result<Option<Map>> {
         Ok(None)
     }
@@ -131,15 +131,14 @@ pub struct FsDisk {
     syncs: Counter,
 }
 
-/// How durable writes of a log's batches are made.
+/// How the log makes a batch durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Writes {
-    /// Past the page cache, durable by themselves (`O_DIRECT`, `O_DSYNC`): one system call, no copy, and
-    /// with most disks one command instead of a write and a flush. A file system that cannot is written to
-    /// as with [`Self::Buffered`].
+    /// A synchronous write that bypasses the page cache (`O_DIRECT`, `O_DSYNC`). It takes one system call, no copy, and on most
+    /// disks one command instead of a write and a flush. A file system without direct I/O falls back to [`Self::Buffered`].
     #[default]
     Direct,
-    /// Through the page cache, then `fdatasync`.
+    /// A write through the page cache, followed by `fdatasync`.
     Buffered,
 }
 
@@ -153,7 +152,7 @@ pub enum Access {
 }
 
 impl FsDisk {
-    /// The files in `dir`, which exists.
+    /// Returns a disk for the files in `dir`, which must exist.
     pub fn new(dir: &Path, access: Access) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -163,13 +162,13 @@ impl FsDisk {
         }
     }
 
-    /// The same with durable writes made another way.
+    /// Sets how durable writes are made.
     #[must_use]
     pub fn with_writes(self, writes: Writes) -> Self {
         Self { writes, ..self }
     }
 
-    /// Makes a synced file. `prepare` gets it with the information whether its space could be reserved.
+    /// Creates and syncs a file. Before the sync, `prepare` gets the file and whether its space could be reserved.
     fn create_with(
         &self,
         name: &str,
@@ -181,7 +180,7 @@ impl FsDisk {
         options.read(true).write(true).create(true).truncate(true);
         options.mode(0o600).custom_flags(libc::O_NOFOLLOW);
         let file = options.open(&path)?;
-        // A full disk shows here, before anything is written, and the extents are contiguous.
+        // `fallocate` detects a full disk before anything is written, and makes the extents contiguous.
         let made = match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)
         {
             Ok(()) => prepare(&file, true),
@@ -237,7 +236,7 @@ impl Disk for FsDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let names = std::fs::read_dir(&self.dir)?.map(|entry| Ok(entry?.file_name()));
         let names: io::Result<Vec<_>> = names.collect();
-        // A name that is not UTF-8 is none of ours.
+        // A name that is not UTF-8 cannot belong to the log.
         Ok(names?
             .into_iter()
             .filter_map(|n| n.into_string().ok())
@@ -269,7 +268,7 @@ impl Disk for FsDisk {
 
     fn create_growing(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
-        // Never through a link, and never into a file that is there.
+        // `create_new` never follows a symbolic link, and never opens an existing file.
         let options = options.read(true).write(true).create_new(true).mode(0o600);
         Ok(self.file(options.open(self.dir.join(name))?, None))
     }
@@ -328,12 +327,12 @@ impl Disk for FsDisk {
     }
 }
 
-/// Written past the page cache, durable when the write returns: the data, and of the file's metadata only what
-/// is needed to read it. Not by rustix's names, whose `DSYNC` is `O_SYNC` on Linux: that one also makes each
-/// write's time stamp durable, a journal commit for every batch.
+/// The open flags for synchronous direct writes. Such a write makes its data durable, and only the metadata needed to read it.
+/// The constants come from libc because rustix's `DSYNC` is `O_SYNC` on Linux. That flag also syncs each write's timestamp, which
+/// costs a journal commit for every batch.
 const DIRECT: i32 = libc::O_DIRECT | libc::O_DSYNC;
 
-/// Whether a file system said that it does not know direct I/O, or not of this alignment: nothing was done.
+/// Returns whether the file system rejected direct I/O, in general or for this alignment.
 fn is_unsupported(error: &io::Error) -> bool {
     let unsupported = [Errno::INVAL, Errno::OPNOTSUPP].map(Errno::raw_os_error);
     error
@@ -343,7 +342,7 @@ fn is_unsupported(error: &io::Error) -> bool {
 
 struct FsFile {
     file: File,
-    /// The same file, opened as [`DIRECT`] says.
+    /// A second descriptor of the file, opened with [`DIRECT`].
     direct: Option<File>,
     syncs: Counter,
 }
@@ -376,7 +375,7 @@ impl DiskFile for FsFile {
         self.syncs.inc();
         let written = self.direct.as_ref().map(|d| d.write_all_at(bytes, offset));
         match written {
-            // The kernel may have written a part that ends off a page; all of it is written again.
+            // The kernel may have done a short write that ends within a page. The buffered write below repeats all bytes.
             Some(Err(error)) if is_unsupported(&error) => {}
             Some(written) => return written,
             None => {}

@@ -1,4 +1,4 @@
-//! The entries in a stopped node's log, for people who want to see them. Changes nothing.
+//! Read-only access to the entries in a stopped node's log, for tools that print them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,17 +13,17 @@ use crate::error::Error;
 use crate::inspect::scanner;
 use crate::state::{self, State};
 
-/// A log that nobody writes. Holds the directory's lock: no node starts on it meanwhile.
+/// A log that is open for reading only. It holds the directory's lock, so no node can start on it meanwhile.
 pub struct StoppedLog {
     state: State,
     _lock: Arc<DirectoryLock>,
 }
 
 impl StoppedLog {
-    /// Reads a log as the start of its node would.
+    /// Scans the log in `dir` as a starting node would, without changing it.
     ///
     /// # Errors
-    /// [`Error::Locked`] while a node runs; [`Error::Corrupt`] and the like as the node's start would.
+    /// [`Error::Locked`] while a node runs. [`Error::Corrupt`] and the other errors that would prevent a node's start.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         let (lock, _, incarnation) = directory::open_existing(dir)?;
         let disk = FsDisk::new(dir, Access::ReadOnly);
@@ -37,13 +37,13 @@ impl StoppedLog {
         })
     }
 
-    /// The groups that it holds, in order of their ids.
+    /// Returns the stored groups, in order of their ids.
     pub fn groups(&self) -> &[StoredGroup] {
         &self.state.stored
     }
 
-    /// Blocks from `first` on, cut exactly at `first` and `last`; at least one, then no more than
-    /// `max_bytes`.
+    /// Returns the blocks with the entries `first..=last`, trimmed to that range. The result stops at `max_bytes`,
+    /// but has at least one block.
     ///
     /// # Errors
     /// As [`Log::read`](multiraft_engine::traits::Log::read).

@@ -1,4 +1,4 @@
-//! Why a log directory could not be opened or inspected.
+//! The errors of opening, inspecting and repairing a log or a snapshot directory.
 
 use std::path::PathBuf;
 
@@ -7,12 +7,12 @@ use multiraft_engine::types::{GroupId, Index, NodeId};
 use crate::options::MIN_SEGMENT_BYTES;
 use crate::segment::SegmentId;
 
-/// Why a log directory was refused.
+/// Why a log or a snapshot directory cannot be opened, inspected or repaired.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum Error {
-    /// Stop the other process, or use another directory.
+    /// Another process has the log open. Stop it, or use another directory.
     #[error("another process holds {}", path.display())]
     Locked { path: PathBuf },
     /// The directory of another node was mounted or copied here.
@@ -22,44 +22,44 @@ pub enum Error {
         found: NodeId,
         expected: NodeId,
     },
-    /// The directory of a node of another cluster.
+    /// The directory belongs to a node of another cluster.
     #[error("{} belongs to cluster {found}, this is cluster {expected}: check --cluster-id and --data-dir", dir.display())]
     OtherCluster {
         dir: PathBuf,
         found: u64,
         expected: u64,
     },
-    /// Start the newer program again, or export with it.
+    /// A newer version of the program wrote the log. Start that version again, or export the data with it.
     #[error("{} has log format {found}, this program knows up to {known}", dir.display())]
     NewerFormat {
         dir: PathBuf,
         found: u32,
         known: u32,
     },
-    /// The snapshots were made beside another log, which is gone: this node forgot its votes. Restore
-    /// that log, or delete the snapshots' directory and let the node join its groups anew.
+    /// The snapshots belong to another log, which is gone, so this node has lost its votes. Restore that log, or delete the
+    /// snapshot directory and let the node rejoin its groups.
     #[error(
         "the snapshots belong to a log with incarnation {found:016x}, this one has {expected:016x}"
     )]
     OtherIncarnation { found: u64, expected: u64 },
-    /// Start the newer program again.
+    /// A newer version of the program wrote the snapshot. Start that version again.
     #[error("snapshot {name} has format {found}, this program knows up to {known}")]
     NewerSnapshot {
         name: String,
         found: u32,
         known: u32,
     },
-    /// The identity file is not what this program wrote; restore it.
+    /// The identity file is corrupt. Restore it.
     #[error("{} is damaged", path.display())]
     IdentityDamaged { path: PathBuf },
-    /// Segments without their identity: the checksums cannot be verified. Restore the file.
+    /// The directory has segments but no identity file, without which their checksums cannot be verified. Restore the file.
     #[error("{} holds segments but no IDENTITY file", dir.display())]
     IdentityMissing { dir: PathBuf },
-    /// Nothing to inspect.
+    /// The directory contains no log.
     #[error("{} is not a log directory: that of a node is `log` in its data directory", dir.display())]
     NotALog { dir: PathBuf },
-    /// Bytes that were promised to be durable no longer verify. Nothing was changed:
-    /// [`repair`](crate::repair) quarantines the groups, and their peers have them.
+    /// Bytes that are known to have been durable fail their checksum. Nothing was changed. [`repair`](crate::repair) quarantines
+    /// the affected groups, which then get their data back from their peers.
     #[error(
         "segment {segment}: promised bytes at offset {offset} are damaged, groups hurt: {} \
          (see `multiraft log repair`)",
@@ -68,20 +68,19 @@ pub enum Error {
     Corrupt {
         segment: SegmentId,
         offset: u64,
-        /// As far as the damaged bytes tell; empty if they do not.
+        /// The affected groups, as far as the corrupt bytes identify them. The list may be empty.
         groups: Vec<GroupId>,
     },
-    /// What was given up of this log in a repair can no longer be read. Restore the file: its copy beside the
-    /// damaged segments will do.
+    /// The file that records earlier repairs is corrupt. Restore it from a copy.
     #[error("the file REPAIR is damaged")]
     RepairFileDamaged,
-    /// These groups may have lost something too, and were not named. Nothing was changed.
+    /// These groups may have lost data too, but the repair request omits them. Nothing was changed.
     #[error(
         "these groups may have lost something, and must be quarantined too: {}",
         names(groups)
     )]
     NotNamed { groups: Vec<GroupId> },
-    /// These groups are whole. Nothing was changed.
+    /// The repair request names these groups, but they are intact (not "hurt"). Nothing was changed.
     #[error(
         "these groups have lost nothing, and must not be quarantined: {}",
         names(groups)
@@ -90,8 +89,8 @@ pub enum Error {
     /// A segment that the last batch still needs is gone. Restore the file.
     #[error("segment {segment} is needed and missing")]
     MissingSegment { segment: SegmentId },
-    /// A segment file is not as long as it was made, so batches may be gone with every proof that they were there.
-    /// Restore the file; without it, only a node that joins its groups anew is sure to have forgotten nothing.
+    /// A segment file's length has changed since its creation. Batches may be lost, together with all evidence of them. Restore
+    /// the file. Otherwise the only safe course is to let the node rejoin its groups with an empty directory.
     #[error(
         "segment {segment}: the file has {bytes} bytes, and {} when it was made: restore it, or let the node \
          join its groups anew with an empty directory",
@@ -100,26 +99,26 @@ pub enum Error {
     WrongLength {
         segment: SegmentId,
         bytes: u64,
-        /// `None`: no batch in it tells.
+        /// The original length in bytes, or `None` if no batch header in the file records it.
         expected: Option<u64>,
     },
-    /// The batches verify but do not add up; a bug, or files of different times mixed.
+    /// All batches are valid, but a group's entries have a gap. The cause is a bug, or a mix of files from different times.
     #[error("group {group}: entry {index} is missing between stored entries")]
     Gap { group: GroupId, index: Index },
-    /// The options contradict themselves.
+    /// An option is out of range, or conflicts with another one.
     #[error("option {option} is {value}, allowed is {allowed}")]
     Options {
         option: &'static str,
         value: u64,
         allowed: &'static str,
     },
-    /// The directory cannot be made there. Choose another, or let this user write there.
+    /// The directory cannot be created. Choose another path, or give this user write access.
     #[error("cannot create {}: {source}", dir.display())]
     CannotCreate {
         dir: PathBuf,
         source: std::io::Error,
     },
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error("{what}: {source}")]
     Io {
         what: &'static str,
@@ -128,7 +127,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Wraps an IO error with what was being done, for `map_err`.
+    /// Returns a closure for `map_err` that wraps an I/O error with the name of the failed operation.
     pub(crate) fn io(what: &'static str) -> impl FnOnce(std::io::Error) -> Self {
         move |source| Self::Io { what, source }
     }

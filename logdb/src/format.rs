@@ -1,4 +1,4 @@
-//! The bytes of a segment. No other file knows them.
+//! The on-disk format of a segment. No other module encodes or decodes it.
 //!
 //! ```text
 //! segment: | batch | batch | … | zeros, or a dead batch of an earlier use of the file |
@@ -9,18 +9,18 @@
 //! | bodies: entry blocks, as their leader encoded them or compressed | items | zeros to the page's end |
 //! item: | u8 kind | u32 group | fields of the kind |
 //! ```
-//! - Both checksums are seeded with the log's incarnation and the segment's id. The id rises with
-//!   each use of a file, so what an earlier use left behind never verifies; and since the
-//!   incarnation is a secret of the directory, no payload can pose as a batch.
-//! - The header's checksum makes its lengths trustworthy before they are used, and a header alone
-//!   is proof of what it says about earlier batches.
-//! - Each header tells the length of its segment's file: one that was cut short is found by its first
-//!   header, also if all that it promised is gone with its end.
-//! - The batch checksum covers header and items. A block's item repeats the block's own checksum,
-//!   so the bodies are covered without being summed a second time.
-//! - Bodies come first: a block's offset is known while the batch still grows.
-//! - Batches begin on a page: no write ever touches a page that holds promised bytes, so a torn
-//!   write cannot damage them. The padding costs disk bandwidth when batches are small
+//! - Both checksums are seeded with the log's incarnation (the directory's random id) and the segment's id. Each reuse of a file
+//!   gets a higher id, so batches from an earlier use never verify. Clients do not know the incarnation, so no payload can
+//!   imitate a batch.
+//! - The header has a checksum of its own. Its lengths are therefore verified before use, and its statements about earlier
+//!   batches hold even if the rest of its batch is corrupt.
+//! - Each header records the length of its segment file. The first header thus reveals a truncated file, even if the truncation
+//!   has removed all other evidence of the lost batches.
+//! - The batch checksum covers the header and the items. A block's item repeats the block's own checksum, so the bodies are
+//!   covered without being summed a second time.
+//! - The bodies precede the items, so a block's offset is known while the batch still grows.
+//! - Each batch starts on a page boundary. No write touches a page with acknowledged data, so a torn write cannot damage any.
+//!   The padding costs disk bandwidth when batches are small (`docs/benchmarks/service.md#written-bytes`).
 //!   (`docs/benchmarks/service.md#written-bytes`).
 //! - With LZ4 enabled, a body is stored compressed if that is shorter. Its item then has both the
 //!   stored and the original length, and the block's checksum still covers the uncompressed bytes.
@@ -40,15 +40,15 @@ use crate::segment::SegmentId;
 
 /// The version of this format, stored in the identity file.
 pub const FORMAT_VERSION: u32 = 1;
-/// Batches begin at multiples of this.
+/// The page size in bytes. Each batch starts at a multiple of it.
 pub const PAGE_BYTES: u64 = 4096;
-/// Bytes before a batch's bodies.
+/// The length of a batch header.
 pub(crate) const HEADER_BYTES: usize = 64;
-/// Where a header tells its segment.
+/// The offset of the segment id in a header.
 const SEGMENT_AT: usize = 24;
 const MAGIC: u32 = 0x4c52_4d31;
 
-/// One use of one file: what seeds the checksums.
+/// Identifies one use of one segment file, and seeds the checksums of that use.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Generation {
     pub(crate) incarnation: u64,
@@ -63,7 +63,7 @@ impl Generation {
         hasher
     }
 
-    /// The checksum of bytes that belong to this use of the file, but are not in it.
+    /// Returns the seeded checksum of bytes that are stored outside the segment, such as its index file.
     pub(crate) fn sum(self, bytes: &[u8]) -> u32 {
         let mut hasher = self.hasher();
         hasher.update(bytes);
@@ -71,14 +71,14 @@ impl Generation {
     }
 }
 
-/// What a batch says about itself and about the log before it.
+/// A batch header, which describes its batch and the state of the log before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// Rising by one from batch to batch, over all segments, from 1.
+    /// The batch's sequence number. It starts at 1, and rises by one with each batch across all segments.
     pub(crate) sequence: u64,
     /// All batches up to this sequence were durable before this one was written.
     pub(crate) synced_through: u64,
-    /// The oldest segment that holds anything alive; older ones may be gone.
+    /// The oldest segment with live records. Older segments may have been freed.
     pub(crate) oldest: SegmentId,
     pub(crate) item_count: u32,
     pub(crate) bodies_bytes: u32,
@@ -88,18 +88,17 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// From the batch's first byte to the next batch's.
+    /// Returns the batch's length including its padding, which is the distance to the next batch.
     pub(crate) fn padded_bytes(&self) -> u64 {
         self.unpadded_bytes().next_multiple_of(PAGE_BYTES)
     }
 
-    /// Without the padding.
+    /// Returns the batch's length without its padding.
     pub(crate) fn unpadded_bytes(&self) -> u64 {
         HEADER_BYTES as u64 + u64::from(self.bodies_bytes) + u64::from(self.items_bytes)
     }
 
-    /// Reads and checks the header at the start of `bytes`, if it was written to another segment than `generation`
-    /// says, by its own word.
+    /// Decodes a misplaced header at the start of `bytes`: one that is valid, but names another segment than `generation` does.
     pub(crate) fn decode_misplaced(bytes: &[u8], generation: Generation) -> Option<Self> {
         let segment = SegmentId(Fields(bytes.get(SEGMENT_AT..HEADER_BYTES)?).u64()?);
         let claimed = Generation {
@@ -110,8 +109,7 @@ impl Header {
         is_elsewhere.then(|| Self::decode(bytes, claimed)).flatten()
     }
 
-    /// Reads and checks the header at the start of `bytes`; `None` if there is none of this
-    /// generation.
+    /// Decodes and verifies the header at the start of `bytes`. Returns `None` unless it is a valid header of this generation.
     pub(crate) fn decode(bytes: &[u8], generation: Generation) -> Option<Self> {
         let bytes = bytes.get(..HEADER_BYTES)?;
         let mut fields = Fields(bytes);
@@ -151,7 +149,7 @@ fn batch_crc(header: &[u8], items: &[u8], generation: Generation) -> u32 {
     hasher.finalize()
 }
 
-/// Finishes a batch: `buffer` holds room for the header and the bodies, and gets the rest.
+/// Completes a batch. `buffer` holds space for the header, followed by the bodies. This adds the header, items and padding.
 #[expect(
     clippy::indexing_slicing,
     clippy::expect_used,
@@ -184,21 +182,21 @@ pub(crate) fn seal(buffer: &mut PageBuffer, items: &[u8], header: &Header, gener
     buffer.resize(padded);
 }
 
-/// What an item says of a block; the block itself is among the bodies.
+/// The description of a block in an item. The block itself is among the batch's bodies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BlockItem {
     pub(crate) first: Index,
     pub(crate) last: Index,
     pub(crate) term: Term,
-    /// As it is stored.
+    /// The stored length.
     pub(crate) bytes: u32,
-    /// Of the block itself; the same unless it is stored compressed.
+    /// The uncompressed length, which equals `bytes` unless the block is compressed.
     pub(crate) block_bytes: u32,
     pub(crate) checksum: u32,
 }
 
 impl BlockItem {
-    /// Of a block that is stored as it is.
+    /// Describes a block that is stored uncompressed.
     #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
     pub(crate) fn of(block: &Block) -> Self {
         let bytes = u32::try_from(block.bytes().len()).expect("a block is at most 64 MiB");
@@ -212,7 +210,7 @@ impl BlockItem {
         }
     }
 
-    /// Its block is shorter in the log.
+    /// Returns whether the block is stored compressed.
     fn is_compressed(&self) -> bool {
         self.bytes < self.block_bytes
     }
@@ -221,25 +219,25 @@ impl BlockItem {
 /// One change of one group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Item {
-    /// Nothing of the group is left.
+    /// Removes the group and all its data.
     Remove,
-    /// The group's description.
+    /// Sets the group's description, which is the engine's metadata and opaque to the log.
     Meta(Bytes),
-    /// Entries up to `index`, which was of `term` (zero: not known), are gone.
+    /// Discards the entries up to `index`. `term` is the term of that entry, or zero if it is unknown.
     CompactTo { index: Index, term: Term },
-    /// Entries from `index` on are gone.
+    /// Discards the entries from this index on.
     TruncateFrom(Index),
-    /// Entries follow; what was stored from their first index on is gone.
+    /// Appends a block, after discarding any stored entries from its first index on.
     Append(BlockItem),
-    /// The group's hard state.
+    /// Sets the group's hard state.
     HardState(HardState),
-    /// The group's small state, written again so that its old segment can be recycled.
+    /// Repeats all of the group's state except its entries, so that an old segment can be recycled.
     Checkpoint(Checkpoint),
-    /// Entries written again so that their old segment can be recycled; others stay.
+    /// Repeats a block, so that an old segment can be recycled. Unlike `Append`, it keeps the later entries.
     Moved(BlockItem),
 }
 
-/// All of a group but its entries.
+/// A group's *small state*: everything except its entries.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Checkpoint {
     pub(crate) meta: Box<[u8]>,
@@ -263,7 +261,7 @@ impl Item {
         }
     }
 
-    /// The block this item is about, if it is about one.
+    /// Returns the description of the item's block, if it has one.
     pub(crate) fn block(&self) -> Option<BlockItem> {
         match self {
             Self::Append(block) | Self::Moved(block) => Some(*block),
@@ -276,7 +274,7 @@ impl Item {
         }
     }
 
-    /// Appends the item's bytes.
+    /// Appends the encoded item to `out`.
     pub(crate) fn encode(&self, group: GroupId, out: &mut Vec<u8>) {
         out.push(self.kind());
         put_u32(out, group.0);
@@ -358,7 +356,7 @@ fn put_hard_state(out: &mut Vec<u8>, state: HardState) {
     put_u64(out, state.commit.0);
 }
 
-/// Bytes that are read from the front, never past their end.
+/// A bounds-checked cursor that decodes fields from the front of a byte slice.
 pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
 
 impl Fields<'_> {
@@ -384,7 +382,7 @@ impl Fields<'_> {
 
     fn bytes(&mut self) -> Option<Bytes> {
         let count = self.u32()? as usize;
-        self.take(count).map(Bytes::copy_from_slice) // checked before it allocates
+        self.take(count).map(Bytes::copy_from_slice) // the length is checked before the allocation
     }
 
     fn hard_state(&mut self) -> Option<HardState> {
@@ -424,16 +422,16 @@ impl Fields<'_> {
     }
 }
 
-/// An item as found in a batch.
+/// A decoded item, with its group and the position of its block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) group: GroupId,
     pub(crate) item: Item,
-    /// Of the block from the batch's first byte; 0 for items without a block.
+    /// The block's offset from the start of the batch, or 0 for an item without a block.
     pub(crate) offset: u32,
 }
 
-/// A batch that verified, every byte of it but the padding.
+/// A decoded batch whose checksums are valid. They cover every byte except the padding.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) header: Header,
@@ -442,14 +440,14 @@ pub(crate) struct Batch {
     pub(crate) items: Bytes,
 }
 
-/// Bytes that are not a batch of this generation.
+/// The reason why some bytes are not a valid batch of this generation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Damage {
-    /// What is wrong, for people.
+    /// A human-readable description.
     pub(crate) what: &'static str,
-    /// The groups hurt, as far as the bytes tell.
+    /// The affected groups, as far as the corrupt bytes identify them.
     pub(crate) groups: Vec<GroupId>,
-    /// Header and items verify, and only the blocks at these offsets do not; else empty.
+    /// The offsets of the corrupt blocks. Empty unless the header and the items are valid.
     pub(crate) blocks: Vec<u32>,
 }
 
@@ -464,12 +462,12 @@ impl Damage {
 }
 
 impl Batch {
-    /// Reads and checks the batch at the start of `bytes`: both checksums and every block's.
+    /// Decodes the batch at the start of `bytes`, and verifies its two checksums and that of every block.
     pub(crate) fn decode(bytes: &Bytes, generation: Generation) -> Result<Self, Damage> {
         Self::decode_without(bytes, generation, &[])
     }
 
-    /// The same, but the blocks at these offsets are not looked at.
+    /// Decodes a batch as [`Self::decode`] does, but does not verify the blocks at `skipped_offsets`.
     pub(crate) fn decode_without(
         bytes: &Bytes,
         generation: Generation,
@@ -519,7 +517,7 @@ fn groups_of<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<GroupId> {
 
 pub(crate) fn decode_records(items: &[u8], header: &Header) -> Option<Vec<Record>> {
     let mut fields = Fields(items);
-    let mut records = Vec::new(); // grows with the bytes that are there, not with the count
+    let mut records = Vec::new(); // not preallocated, because the count is untrusted
     let mut body_end = 0u32;
     for _ in 0..header.item_count {
         let (group, item) = Item::decode(&mut fields)?;

@@ -1,17 +1,18 @@
-//! Who writes: the log's thread, or a caller that waits for its own append and found nobody at it.
+//! Decides which thread runs the writer: the log's own thread, or a caller that waits for its append and finds the writer idle.
 //!
 //! ```text
-//! caller: put ─▶ nobody leads? lead: write until the own append is durable ─▶ give up ─┐
-//! caller: put ─▶ somebody leads: sleep until told                                      │ if there is more
-//! thread: sleep ──────────────────────────────────────────────────────── lead ◀────────┘
+//! caller: put ─▶ writer idle: claim it, write until the own batch is durable ─▶ release ─┐
+//! caller: put ─▶ writer claimed: sleep until the own batch is durable                    │ if work remains
+//! thread: sleep ────────────────────────────────────────────── claim the writer ◀────────┘
 //! ```
 //! Invariants:
-//! - One leader at a time; whoever sets the mark takes it away.
-//! - **Nobody gives up the lead while there is work without waking the thread**, and who puts something in while
-//!   nobody leads either leads or wakes it. Else: 1. an append waits; 2. nobody writes; 3. its caller sleeps for ever.
+//! - At most one thread has claimed the writer, and only that thread releases the claim.
+//! - **Queued work always has a thread that will write it.** A caller that releases the writer while work remains wakes the log's
+//!   thread. A caller that adds work while the writer is idle either claims it or wakes that thread. Otherwise: 1. an append is
+//!   queued; 2. no thread writes it; 3. its caller sleeps for ever.
 //!
-//! Knows nothing of the log, so that tests can build it over a scheduler that tries many orders
-//! (`tests::handoff`).
+//! The module does not depend on the rest of the log, so that tests can run it under a scheduler that explores many thread
+//! interleavings (`tests::handoff`).
 //!
 //! A caller writes by itself because a lone append then needs no thread switch. The log's thread does not spin before it
 //! sleeps, because spinning is slower under light load on two cores.
@@ -21,52 +22,53 @@ use std::time::Duration;
 use super::sync::{Condvar, Guard, Mutex, lock, wait, wait_timeout};
 use super::waiting::{DurableSignal, Fenced};
 
-/// How long the thread waits before it asks a full disk for a segment again.
+/// The delay before the thread tries again to get a segment from a full disk.
 const FULL_DISK_RETRY: Duration = Duration::from_millis(100);
 
-/// How long nothing is written before the thread proves the newest batch.
+/// The idle time after which the thread *proves* the newest batch. It writes an empty batch, whose header records that the
+/// previous one was durable.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a turn did.
+/// The outcome of a turn, which is one attempt of the writer to write a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Turn {
     /// A batch became durable; there may be more to write.
     Worked,
-    /// Nothing to write.
+    /// No batch was pending.
     Idle,
-    /// The batch waits for a segment: the disk is full. Nothing is lost; try again later.
+    /// The batch needs a new segment, and the disk is full. The batch stays pending, so try again later.
     Full,
-    /// A write or sync failed: nothing will become durable any more.
+    /// A write or sync has failed. The log is fenced: no further batch will become durable.
     Fenced,
 }
 
-/// What callers and the writer share.
+/// The state that appending callers share with the writer.
 pub(crate) trait WriteQueue {
-    /// The mark of a leader.
+    /// Returns the flag that is set while a thread has claimed the writer.
     fn writer_claimed(&mut self) -> &mut bool;
-    /// Whether there is something for a turn.
+    /// Returns whether a batch is pending.
     fn has_work(&self) -> bool;
-    /// Whether nothing is put in any more.
+    /// Returns whether the log is closing, and accepts no more appends.
     fn is_closing(&self) -> bool;
-    /// Whether this batch is durable.
+    /// Returns whether the batch with this sequence number is durable.
     fn is_durable(&self, sequence: u64) -> bool;
-    /// The newest durable batch, if no later one proves that it was.
+    /// Returns the sequence number of the newest durable batch, if it still needs a later batch as proof of its durability.
     fn unproven(&self) -> Option<u64>;
-    /// The mark of a thread that looks again after [`IDLE`] by itself.
+    /// Returns the flag that is set while the log's thread sleeps with a timeout of [`IDLE_TIMEOUT`].
     fn idle_timer_armed(&mut self) -> &mut bool;
 }
 
-/// The work of who leads.
+/// The operations of the thread that has claimed the writer.
 pub(crate) trait Turns {
     /// Makes the oldest pending batch durable.
     fn turn(&mut self) -> Turn;
-    /// Proves the newest durable batch.
+    /// Writes an empty batch that proves the durability of the newest one.
     fn prove(&mut self);
-    /// Ends a clean shutdown.
+    /// Completes a clean shutdown.
     fn finish(&mut self);
 }
 
-/// See the module's documentation.
+/// A [`WriteQueue`] under a lock, with the signals that wake the log's thread and the waiting callers.
 pub(crate) struct Handoff<D> {
     queue: Mutex<D>,
     wake: Condvar,
@@ -74,7 +76,7 @@ pub(crate) struct Handoff<D> {
 }
 
 impl<D: WriteQueue> Handoff<D> {
-    /// Of a log whose newest durable batch is this one.
+    /// Creates the handoff for a log whose newest durable batch is `durable`.
     pub(crate) fn new(queue: D, durable: u64) -> Self {
         Self {
             queue: Mutex::new(queue),
@@ -87,7 +89,7 @@ impl<D: WriteQueue> Handoff<D> {
         lock(&self.queue)
     }
 
-    /// Puts something in for which nobody waits.
+    /// Adds work with `put`, and returns without waiting for the write.
     pub(crate) fn put<E>(&self, put: impl FnOnce(&mut D) -> Result<(), E>) -> Result<(), E> {
         let mut queue = self.lock();
         put(&mut queue)?;
@@ -99,8 +101,8 @@ impl<D: WriteQueue> Handoff<D> {
         Ok(())
     }
 
-    /// Puts something in, which tells its batch, and returns when that one is durable or never will be. Without a
-    /// `writer` somebody else takes the turns.
+    /// Adds work with `put`, which returns the sequence number of its batch. Waits until that batch is durable or the
+    /// log is fenced. If `writer` is `None`, another thread must do the writing.
     pub(crate) fn put_durable<E>(
         &self,
         writer: Option<&Mutex<impl Turns>>,
@@ -120,7 +122,7 @@ impl<D: WriteQueue> Handoff<D> {
         Ok(self.durable.wait(sequence))
     }
 
-    /// A caller's turns, until its own batch is durable. The rest is left to the thread.
+    /// Writes batches on the caller's thread until batch `sequence` is durable. Later batches are left to the log's thread.
     fn write_until_durable(&self, writer: &mut impl Turns, sequence: u64) {
         while writer.turn() == Turn::Worked {
             if self.lock().is_durable(sequence) {
@@ -130,7 +132,7 @@ impl<D: WriteQueue> Handoff<D> {
         self.release_writer();
     }
 
-    /// Who took the writer's turns takes no more; the thread goes on if there is more to do.
+    /// Releases the claim on the writer, and wakes the log's thread if work remains.
     fn release_writer(&self) {
         let mut queue = self.lock();
         *queue.writer_claimed() = false;
@@ -140,8 +142,8 @@ impl<D: WriteQueue> Handoff<D> {
         }
     }
 
-    /// The thread sleeps until there is something to do. Tells whether that is only a proof: nothing was written for
-    /// some time.
+    /// Puts the log's thread to sleep until it has work. The returned flag is true if the log was idle for
+    /// [`IDLE_TIMEOUT`], and the only work is to prove the newest batch.
     fn sleep(&self) -> (Guard<'_, D>, bool) {
         let mut queue = self.lock();
         loop {
@@ -163,10 +165,10 @@ impl<D: WriteQueue> Handoff<D> {
         }
     }
 
-    /// The thread: takes turns whenever nobody else does, until the log is closed and drained, or fenced.
+    /// Runs the log's thread, which writes whenever no caller does. Returns when the log is closed and drained, or fenced.
     pub(crate) fn run(&self, writer: &Mutex<impl Turns>) {
         loop {
-            // Known before the turns: then nothing was put in after them.
+            // `is_closing` is read before the turns. If it is set, no append can arrive after them.
             let (is_closing, is_idle) = {
                 let (mut queue, is_idle) = self.sleep();
                 *queue.writer_claimed() = true;
@@ -183,11 +185,11 @@ impl<D: WriteQueue> Handoff<D> {
             };
             match turn {
                 Turn::Fenced => return,
-                Turn::Full if is_closing => return self.durable.fence(), // what is pending is refused
+                Turn::Full if is_closing => return self.durable.fence(), // fails the pending appends
                 Turn::Idle if is_closing => return lock(writer).finish(),
                 Turn::Worked | Turn::Idle => self.release_writer(),
                 Turn::Full => {
-                    // The lead is kept, so that no append wakes the thread: else each one would ask the disk.
+                    // The claim is kept, so that appends do not wake this thread. Otherwise each append would query the disk.
                     let (queue, timeout) = (self.lock(), FULL_DISK_RETRY);
                     let (mut queue, _) = wait_timeout(&self.wake, &self.queue, queue, timeout);
                     *queue.writer_claimed() = false;
@@ -196,17 +198,17 @@ impl<D: WriteQueue> Handoff<D> {
         }
     }
 
-    /// The writer has made this batch durable.
+    /// Wakes the callers that wait for batch `sequence`, which has become durable.
     pub(crate) fn advance(&self, sequence: u64) {
         self.durable.advance(sequence);
     }
 
-    /// Nothing will become durable any more.
+    /// Fails all current and future waits for batches that are not durable yet.
     pub(crate) fn fence(&self) {
         self.durable.fence();
     }
 
-    /// Nothing is put in after `close`; the thread ends when all is written.
+    /// Calls `close`, which must stop further appends, and wakes the log's thread. That thread exits when the queue is drained.
     pub(crate) fn close(&self, close: impl FnOnce(&mut D)) {
         close(&mut self.lock());
         self.wake.notify_all();

@@ -1,9 +1,12 @@
-//! In memory: for each group, where its newest state lies. Changed by the same items, in the same
-//! order, by an append and by recovery; so what recovery finds is what was written.
+//! The in-memory index, which locates each group's current state and entries in the log.
+//!
+//! Appends and recovery apply the same items in the same order, so recovery rebuilds the index that the appends had
+//! built. An item is *live* until a later item supersedes it. A parameter `superseded_by` is the sequence number of
+//! that later item's batch.
 //!
 //! Invariants, checked by [`Index::check_gapless`] after recovery:
-//! - a group's spans are in index order without gaps, from the entry after the compacted one;
-//! - every item that counts is in the live bytes of its segment exactly once.
+//! - A group's spans are in index order without gaps, starting after the last compacted entry.
+//! - Each live item is counted exactly once in the live bytes of its segment.
 //!
 //! During recovery spans may have gaps for a while: the segment of older entries may be recycled
 //! already, and the items that moved them come later in the log.
@@ -20,7 +23,7 @@ use crate::format::{BlockItem, Checkpoint, Item};
 use crate::reclaim::Reclaiming;
 use crate::segment::SegmentTable;
 
-/// What an item is counted with beside its payload, bytes.
+/// The bytes that each item adds to the live bytes, in addition to its payload.
 const ITEM_BYTES: u64 = 32;
 /// Up to this many spans a group keeps no spare capacity: most groups are idle and have few.
 const FEW_SPANS: usize = 4;
@@ -28,18 +31,18 @@ const FEW_SPANS: usize = 4;
 /// Where a block is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Position {
-    /// The batch.
+    /// The sequence number of the batch.
     pub(crate) sequence: u64,
-    /// From the batch's first byte.
+    /// The offset from the start of the batch.
     pub(crate) offset: u32,
     pub(crate) bytes: u32,
-    /// Of the block itself, if it is stored compressed.
+    /// The uncompressed length. `bytes` is the stored length.
     pub(crate) block_bytes: u32,
-    /// Of the block, as its item tells: another block in its place is not taken for it.
+    /// The checksum from the block's item, which detects a different but valid block at this position.
     pub(crate) checksum: u32,
 }
 
-/// A run of entries in one stored block; the block may hold more, cut off since.
+/// The live entries of one stored block. The block may hold further entries that were truncated or compacted since.
 #[derive(Debug, Clone)]
 pub(crate) struct Span {
     pub(crate) first: LogIndex,
@@ -48,7 +51,8 @@ pub(crate) struct Span {
     pub(crate) at: Position,
 }
 
-/// The batch of a small item that counts, if there is one. It stores the sequence plus one, to fit a word.
+/// The batch that holds a group's live description, hard state or compaction point, if any. The value is the sequence number
+/// plus one, so that the option fits into a word.
 #[derive(Debug, Clone, Copy, Default)]
 struct LiveItem(Option<NonZeroU64>);
 
@@ -57,7 +61,7 @@ impl LiveItem {
         self.0.map(|stored| stored.get() - 1)
     }
 
-    /// The item, of `bytes`, no longer counts.
+    /// Marks the item as dead, and subtracts its `bytes` from its segment's live bytes.
     fn release(&mut self, bytes: u64, superseded_by: u64, table: &mut SegmentTable) {
         if let Some(sequence) = std::mem::take(self).sequence() {
             table.remove_live(sequence, bytes, superseded_by);
@@ -72,7 +76,7 @@ impl LiveItem {
     }
 }
 
-/// One group.
+/// The index of one group.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     pub(crate) state: Checkpoint,
@@ -80,11 +84,11 @@ pub(crate) struct Group {
     hard_state_at: LiveItem,
     compacted_at: LiveItem,
     spans: VecDeque<Span>,
-    /// The sum over the spans.
+    /// The total live bytes of the spans.
     entry_bytes: u64,
-    /// The newest batch in which a block of the group has died.
+    /// The newest batch that holds a dead block of the group.
     died_in: u64,
-    /// The last entry of which compaction has left nothing.
+    /// The last compacted entry whose whole block is dead.
     dead_to: LogIndex,
 }
 
@@ -101,13 +105,14 @@ impl Group {
         self.spans.iter()
     }
 
-    /// The spans from the one that holds `index` on.
+    /// Returns the spans, starting with the one that holds `index`.
     pub(crate) fn spans_from(&self, index: LogIndex) -> impl Iterator<Item = &Span> {
         let start = self.spans.partition_point(|s| s.last < index);
         self.spans.iter().skip(start)
     }
 
-    /// The bytes of the blocks that end from `first` to `last`. The walk covers these blocks or the others, whichever are fewer.
+    /// Returns the size of the blocks that end within `first..=last`. Sums either these blocks or the others,
+    /// whichever are fewer.
     pub(crate) fn bytes_between(&self, first: LogIndex, last: LogIndex) -> u64 {
         let start = self.spans.partition_point(|s| s.last < first);
         let end = self.spans.partition_point(|s| s.last <= last).max(start);
@@ -118,7 +123,7 @@ impl Group {
         self.entry_bytes - others.map(span_bytes).sum::<u64>()
     }
 
-    /// The term of an entry, or of the one compacted last; zero if it is not known.
+    /// Returns the term of a stored entry or of the last compacted one, and zero for any other index.
     pub(crate) fn term_of(&self, index: LogIndex) -> Term {
         match self.spans_from(index).next() {
             Some(span) if span.first <= index => span.term,
@@ -127,7 +132,7 @@ impl Group {
         }
     }
 
-    /// Whether its small state lies in a batch up to `sequence`.
+    /// Returns whether the description, the hard state or the compaction point is stored in a batch up to `sequence`.
     pub(crate) fn has_small_state_through(&self, sequence: u64) -> bool {
         let items = [self.meta_at, self.hard_state_at, self.compacted_at];
         items
@@ -136,7 +141,7 @@ impl Group {
             .any(|at| at <= sequence)
     }
 
-    /// Whether all that it has was written after batch `sequence`.
+    /// Returns whether all of the group's live items were written after batch `sequence`.
     pub(crate) fn is_newer_than(&self, sequence: u64) -> bool {
         let is_newer = |item: LiveItem| item.sequence().is_some_and(|at| at > sequence);
         let is_begun_newer = is_newer(self.compacted_at) || self.compacted_at.sequence().is_none();
@@ -145,7 +150,7 @@ impl Group {
         has_newer_state && is_begun_newer && spans.all(|s| s.at.sequence > sequence)
     }
 
-    /// The first entry that is missing between those stored.
+    /// Returns the first entry that is missing between the stored ones.
     pub(crate) fn gap(&self) -> Option<LogIndex> {
         let mut next = self.state.compacted.0.next();
         for span in &self.spans {
@@ -157,7 +162,7 @@ impl Group {
         None
     }
 
-    /// Sequence of the batch and bytes of each item that counts.
+    /// Returns the batch sequence number and the size in bytes of each live item.
     pub(crate) fn live_items(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         let small = [
             (self.meta_at, self.meta_bytes()),
@@ -171,7 +176,7 @@ impl Group {
         small.chain(spans)
     }
 
-    /// Bytes of all entries, and all bytes that count in batches up to this sequence.
+    /// Returns the bytes of all entries, and the bytes of all live items in the batches up to `through`.
     pub(crate) fn needed_bytes(&self, through: Option<u64>) -> (u64, u64) {
         let is_old = |sequence: u64| through.is_some_and(|through| sequence <= through);
         let old = self.live_items().filter(|(sequence, _)| is_old(*sequence));
@@ -207,7 +212,7 @@ impl Group {
             self.spans.shrink_to_fit();
         }
         match self.spans.front_mut() {
-            // The head of a block that is cut here is still there.
+            // A partly compacted block stays on disk as a whole, so `dead_to` does not advance.
             Some(front) => front.first = front.first.max(index.next()),
             None => self.dead_to = self.state.compacted.0,
         }
@@ -229,7 +234,7 @@ impl Group {
         }
     }
 
-    /// Puts a span into its place in index order, and takes out what lay there.
+    /// Inserts a span in index order, and removes the spans that it overlaps.
     fn insert(&mut self, span: Span, superseded_by: u64, table: &mut SegmentTable) {
         self.entry_bytes += span_bytes(&span);
         if self.last() < span.first {
@@ -237,7 +242,7 @@ impl Group {
             if self.spans.len() < FEW_SPANS {
                 self.spans.reserve_exact(1);
             }
-            return self.spans.push_back(span); // nearly always
+            return self.spans.push_back(span); // the common case
         }
         let start = self.spans.partition_point(|s| s.last < span.first);
         while self.spans.get(start).is_some_and(|s| s.first <= span.last) {
@@ -261,7 +266,7 @@ fn span_bytes(span: &Span) -> u64 {
     ITEM_BYTES + u64::from(span.at.bytes)
 }
 
-/// All groups.
+/// The index of all groups.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     /// Groups are boxed, so that an unused slot costs two words. The map is never iterated.
@@ -277,9 +282,9 @@ impl Index {
         self.groups.get(&group).map(Box::as_ref)
     }
 
-    /// Loads what the writes behind the `nth` need: their groups, their newest spans and their blocks.
+    /// Prefetches into the CPU cache what the writes after the `nth` need: their groups, newest spans and blocks.
     pub(crate) fn prefetch(&self, writes: &[GroupWrite], nth: usize) {
-        /// The misses of this many look-ups in a row overlap.
+        /// The number of groups that are looked up in a row, so that their cache misses overlap.
         const LOCATED: usize = 8;
         let at = |distance: usize| self.group(writes.get(nth + distance)?.group);
         if nth.is_multiple_of(LOCATED) {
@@ -297,7 +302,7 @@ impl Index {
         self.ids.range(first..).map(|id| (*id, &*self.groups[id]))
     }
 
-    /// Applies one item of batch `sequence`, at `offset` in it if it has a block.
+    /// Applies one item of batch `sequence`. If the item has a block, `offset` is its position in the batch.
     pub(crate) fn apply(
         &mut self,
         group: GroupId,
@@ -354,14 +359,14 @@ impl Index {
         }
     }
 
-    /// The first gap, if a recovery left one.
+    /// Checks that no group has a gap after recovery. The error names the first group and entry that is missing.
     pub(crate) fn check_gapless(&self) -> Result<(), (GroupId, LogIndex)> {
         let mut gaps = self.groups_from(GroupId(0));
         let gap = gaps.find_map(|(id, group)| Some((id, group.gap()?)));
         gap.map_or(Ok(()), Err)
     }
 
-    /// All groups as the engine wants them at its start.
+    /// Returns all groups in the form that the engine loads at its start.
     pub(crate) fn stored_groups(&self) -> Vec<StoredGroup> {
         let groups = self.groups_from(GroupId(0));
         groups.map(|(id, group)| stored_group(id, group)).collect()

@@ -1,25 +1,25 @@
-//! A segment without its entries: what recovery needs of a segment that nobody writes to any more.
+//! A segment's index file, which holds its items without their blocks of entries. Recovery reads it instead of the segment.
 //!
 //! ```text
 //! 0…05.idx: | magic | crc | segment | first sequence | end | oldest | file bytes | batches | closed |
 //! | item count | bodies bytes | items bytes | items |  for each batch
 //! ```
-//! An outline is written when its segment is full and durable, by the background; and of the active segment by a
-//! clean shutdown, which says with it that the log ends there. So a start reads the outlines, and entries only of
-//! the segments without one: after a crash the active segment, after a clean shutdown none.
+//! The background thread writes the index file when a segment is full and durable. A clean shutdown writes one for the active
+//! segment, which also records that the log ends there. A start scans only the segments without an index file: the active one
+//! after a crash, and none after a clean shutdown.
 //!
 //! Invariants:
-//! - **An outline is an aid and never a promise.** One that is missing, torn or damaged costs the time to read its
-//!   segment, no more. It tells of durable batches only.
-//! - **The active segment has none while it is written to.** Else: 1. a clean shutdown writes one; 2. the next
-//!   process appends and crashes; 3. the one after ends the log where the outline does.
-//! - Its checksum is seeded like that of its segment, so one of an earlier directory never counts.
+//! - **An index file is only an optimization.** A missing, torn or corrupt one costs only a scan of its segment. It describes
+//!   only durable batches.
+//! - **The active segment has no index file while it is written.** Otherwise: 1. a clean shutdown writes one; 2. the next process
+//!   appends and crashes; 3. the next recovery ends the log where the stale index file ends.
+//! - The checksum has the same seed as those of the segment, so an index file from an earlier directory is never accepted.
 //!
-//! What entries say is checked when they are read, against the checksum that their item tells (`index::Position`);
-//! after a crash also in the background (`scrub`).
+//! Blocks are verified when they are read, against the checksum in their item (`index::Position`). After a crash, a background
+//! thread verifies them too (`scrub`).
 //!
 //! A checkpoint of the whole in-memory index would also shorten a start, but the index would have to be copied under the lock
-//! that appends need. The log therefore has an outline for each segment instead.
+//! that appends need. The log therefore has an index file for each segment instead.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -36,29 +36,29 @@ use crate::segment::SegmentId;
 const MAGIC: u32 = 0x314c_544f;
 const HEAD_BYTES: usize = 56;
 
-/// What is told of the batches of one segment, from its first on.
+/// The contents of an index file, which describe a segment's batches from its first one on.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct IndexFile {
     first_sequence: u64,
     batches: u32,
-    /// Where the batch after the last one begins.
+    /// The offset at which the last batch ends.
     end: u64,
-    /// As the last batch says.
+    /// The oldest needed segment, according to the last batch's header.
     oldest: SegmentId,
-    /// Counts and items of each batch.
+    /// The item count, the lengths and the items of each batch.
     encoded_batches: Vec<u8>,
 }
 
 /// Whether more batches may follow in the same segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// The log went on in the next segment.
+    /// The segment is full, and the log continues in the next one.
     Sealed,
-    /// The log was shut down after the last batch, which proves the one before it.
+    /// The log was shut down cleanly. Its last batch proves that the previous one was durable.
     Closed,
 }
 
-/// An outline as found.
+/// An index file that was read from disk and decoded.
 pub(crate) struct Stored {
     pub(crate) index_file: IndexFile,
     pub(crate) batches: Vec<Batch>,
@@ -66,12 +66,12 @@ pub(crate) struct Stored {
     pub(crate) file_bytes: u64,
 }
 
-/// The name of a segment's outline.
+/// Returns the name of a segment's index file.
 pub(crate) fn file_name(segment: SegmentId) -> String {
     format!("{segment}.idx")
 }
 
-/// The segment whose outline has this name; `None` for other files.
+/// Returns the segment whose index file has this name, or `None` for any other file.
 pub(crate) fn segment_of(name: &str) -> Option<SegmentId> {
     let stem = name.strip_suffix(".idx")?;
     SegmentId::from_file_name(&format!("{stem}.seg"))
@@ -100,12 +100,12 @@ impl IndexFile {
         self.first_sequence
     }
 
-    /// Where the last batch ends.
+    /// Returns the offset at which the last batch ends.
     pub(crate) fn end(&self) -> u64 {
         self.end
     }
 
-    /// The oldest segment needed, as the last batch says.
+    /// Returns the oldest needed segment, according to the last batch's header.
     pub(crate) fn oldest(&self) -> SegmentId {
         self.oldest
     }
@@ -155,7 +155,7 @@ impl IndexFile {
             _ => return None,
         };
         index_file.encoded_batches = fields.0.to_vec();
-        let mut batches = Vec::new(); // grows with the bytes that are there, not with the count
+        let mut batches = Vec::new(); // not preallocated, because the count is untrusted
         let mut end = 0;
         for sequence in (index_file.first_sequence..).take(index_file.batches as usize) {
             let header = Header {
@@ -185,7 +185,7 @@ impl IndexFile {
         })
     }
 
-    /// Writes it; durable but for its name.
+    /// Writes and syncs the index file. The directory is not synced.
     pub(crate) fn store(
         &self,
         disk: &dyn Disk,
@@ -198,12 +198,12 @@ impl IndexFile {
         let bytes = self.encode(generation, file_bytes, ending);
         let written = file.write_all_at(&bytes, 0).and_then(|()| file.sync_data());
         if written.is_err() {
-            disk.remove(&name)?; // half of it is of no use
+            disk.remove(&name)?; // a partial index file is useless
         }
         written
     }
 
-    /// The outline of a segment, if there is one that verifies.
+    /// Reads a segment's index file. Returns `None` if it is missing or corrupt.
     pub(crate) fn load(disk: &dyn Disk, generation: Generation) -> Option<Stored> {
         let file = disk.open(&file_name(generation.segment)).ok()?;
         let read = read_whole(&file);

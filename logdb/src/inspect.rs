@@ -1,4 +1,4 @@
-//! Looking at a stopped node's log. Changes nothing; refuses while a node holds the lock.
+//! Read-only inspection and verification of a stopped node's log. Both fail while a node holds the directory's lock.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,59 +18,59 @@ use crate::reserve::spare_number;
 use crate::segment::{Segment, SegmentId};
 use crate::segment_reader::SegmentReader;
 
-/// What a log holds.
+/// A summary of a log's contents, from [`inspect`].
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
-    /// The cluster it belongs to.
+    /// The id of the log's cluster.
     pub cluster_id: u64,
-    /// The node it belongs to.
+    /// The id of the log's node.
     pub node: u32,
-    /// The directory's incarnation.
+    /// The directory's incarnation, which is its random id.
     pub incarnation: u64,
-    /// Sequence of the last batch; 0 without batches.
+    /// The sequence number of the last batch, or 0 if there is none.
     pub last_sequence: u64,
     /// The segments in use, oldest first.
     pub segments: Vec<SegmentReport>,
-    /// Segments and spares that hold nothing.
+    /// The number of segment and spare files that are not in use.
     pub empty_files: usize,
     /// The groups, in order of their ids.
     pub groups: Vec<GroupReport>,
 }
 
-/// One segment.
+/// A summary of one segment.
 #[derive(Debug, Clone, Serialize)]
 pub struct SegmentReport {
-    /// Its id.
+    /// The segment's id.
     pub id: SegmentId,
     /// Length of the file.
     pub file_bytes: u64,
-    /// From its start to the end of its last batch.
+    /// The bytes from the start of the file to the end of its last batch.
     pub used_bytes: u64,
-    /// Bytes of items that still count.
+    /// The bytes of live items, which are those that no later item has superseded.
     pub live_bytes: u64,
-    /// Batches in it.
+    /// The number of batches.
     pub batches: usize,
-    /// Groups that need something of it.
+    /// The number of groups with live items in the segment.
     pub groups: usize,
-    /// The one that needs most. Only the oldest segment is ever given back, and only whole.
+    /// The group with the most live bytes in the segment. Only the oldest segment is ever freed, and only as a whole.
     pub pinned_by: Option<Pin>,
 }
 
-/// What a group needs of a segment.
+/// A group's live data in a segment, which keeps that segment from being freed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Pin {
     /// The group.
     pub group: u32,
-    /// Bytes of its items in the segment.
+    /// The bytes of the group's live items in the segment.
     pub bytes: u64,
 }
 
-/// One group.
+/// A summary of one group.
 #[derive(Debug, Clone, Serialize)]
 pub struct GroupReport {
-    /// Its id.
+    /// The group's id.
     pub group: u32,
-    /// Bytes of its description.
+    /// The length of its description, which is the engine's metadata.
     pub meta_bytes: usize,
     /// The newest term it has seen.
     pub term: u64,
@@ -84,7 +84,7 @@ pub struct GroupReport {
     pub first: u64,
     /// Its last entry; 0 without entries.
     pub last: u64,
-    /// Bytes of its items that count, in all segments.
+    /// The bytes of its live items in all segments.
     pub live_bytes: u64,
     /// The oldest segment that it needs.
     pub oldest_segment: Option<SegmentId>,
@@ -92,44 +92,44 @@ pub struct GroupReport {
     pub terms: Vec<(u64, u64, u64)>,
 }
 
-/// What a check of every byte found.
+/// The result of [`verify`].
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct VerifyReport {
-    /// Segment files checked.
+    /// The number of segment files checked.
     pub segments: usize,
-    /// Batches that verify.
+    /// The number of valid batches.
     pub batches: u64,
-    /// Entry blocks that verify.
+    /// The number of entry blocks in valid batches.
     pub blocks: u64,
-    /// Bytes of all batches that verify.
+    /// The total size of the valid batches.
     pub bytes: u64,
-    /// Bytes of the segments in which no batch is: not yet used, or left from an earlier use.
+    /// The bytes of the segments that hold no batch, because they are unused or left from an earlier use of the file.
     pub unused_bytes: u64,
-    /// Damage to promised bytes: the log does not open, or what was hit cannot be read.
+    /// Corruption in data that was durable. Either the log does not open, or the affected entries cannot be read.
     pub problems: Vec<Problem>,
-    /// The same, but given up by a repair: what counts does not need it.
+    /// Corruption that an earlier repair has dealt with ("given up"). No live data depends on these bytes.
     pub given_up: Vec<Problem>,
-    /// A batch that was being written when the node died: normal, the next start cuts it.
+    /// A batch that was being written when the node crashed. This is normal, and the next start discards it.
     pub torn_tail: Option<Problem>,
 }
 
-/// A place that does not verify.
+/// A location that fails verification.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Problem {
     /// The segment.
     pub segment: SegmentId,
-    /// From the segment's first byte.
+    /// The offset in the segment, in bytes.
     pub offset: u64,
-    /// What is wrong.
+    /// A description of the problem.
     pub what: String,
-    /// The groups hurt, as far as the bytes tell.
+    /// The affected groups, as far as the corrupt bytes identify them.
     pub groups: Vec<u32>,
 }
 
 /// Lists segments and groups.
 ///
 /// # Errors
-/// [`Error::Locked`] while a node runs; [`Error::Corrupt`] and the like as the node's start would.
+/// [`Error::Locked`] while a node runs. [`Error::Corrupt`] and the other errors that would prevent a node's start.
 pub fn inspect(dir: &Path) -> Result<Report, Error> {
     let (_lock, identity, incarnation) = directory::open_existing(dir)?;
     let disk = FsDisk::new(dir, Access::ReadOnly);
@@ -176,7 +176,7 @@ fn segment_report(segment: &Segment) -> SegmentReport {
     }
 }
 
-/// Bytes that a group needs of each segment, which is named by its place.
+/// Returns a group's live bytes in each segment, keyed by the segment's position in `last_sequences`.
 fn needs(group: &Group, last_sequences: &[u64]) -> BTreeMap<usize, u64> {
     let mut needs = BTreeMap::new();
     for (sequence, bytes) in group.live_items() {
@@ -214,10 +214,10 @@ fn group_report(stored: &StoredGroup) -> GroupReport {
     }
 }
 
-/// Checks every byte of every batch, and goes on after damage.
+/// Verifies every byte of every batch, and continues after corruption.
 ///
 /// # Errors
-/// [`Error::Locked`] while a node runs; IO errors. Damage is in the report.
+/// [`Error::Locked`] while a node runs, and I/O errors. Corruption is not an error: the report lists it.
 pub fn verify(dir: &Path) -> Result<VerifyReport, Error> {
     let (_lock, _, incarnation) = directory::open_existing(dir)?;
     let disk = FsDisk::new(dir, Access::ReadOnly);
@@ -237,7 +237,7 @@ pub fn verify(dir: &Path) -> Result<VerifyReport, Error> {
     let repairs = Repairs::load(&disk, incarnation)?;
     let is_repaired = |p: &mut Problem| repairs.covers(p.segment, p.offset);
     report.given_up = report.problems.extract_if(.., is_repaired).collect();
-    // What only shows in the whole: missing files, entries that do not add up.
+    // Only a scan of the whole log finds missing files, and gaps in a group's entries.
     if report.problems.is_empty() {
         match scanner.scan() {
             Ok(_) => {}
@@ -265,11 +265,11 @@ pub(crate) fn scanner(disk: &FsDisk, incarnation: u64) -> Scanner<'_> {
 #[derive(Default)]
 struct Check {
     report: VerifyReport,
-    /// The highest sequence that a header says was synced.
+    /// The highest `synced_through` of any header. All batches up to it were durable.
     proven_through: u64,
-    /// The last batch that verified.
+    /// The sequence number of the last valid batch.
     last_sequence: Option<u64>,
-    /// Places with a batch's header that do not verify, with the batch's sequence.
+    /// The invalid batches that have a valid header, with their sequence numbers. Each is either corrupt or the torn tail.
     suspects: Vec<(u64, Problem)>,
 }
 
@@ -282,7 +282,7 @@ impl Check {
         }
     }
 
-    /// What is left of a file that was cut short cannot be told from what was never there.
+    /// Reports a truncated file as one problem, because its lost batches cannot be distinguished from unused space.
     fn wrong_length(&mut self, segment: SegmentId, offset: u64, error: &Error) {
         self.report.segments += 1;
         self.report.problems.push(Problem {
@@ -293,7 +293,7 @@ impl Check {
         });
     }
 
-    /// Checks what begins at a page; returns the bytes to skip.
+    /// Checks the batch that starts at this page, if any. Returns the number of bytes to advance.
     fn page(&mut self, reader: &SegmentReader, offset: u64) -> u64 {
         let Some(header) = reader.header_at(offset) else {
             self.report.unused_bytes += PAGE_BYTES.min(reader.len() - offset);

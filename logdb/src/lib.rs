@@ -1,33 +1,44 @@
-//! One log for all Raft groups of a node: many appends, one write, one sync.
+//! A write-ahead log that all Raft groups of a node share. Many appends become durable with one write and one sync.
 //!
 //! ```text
 //! shard 0 ─ append ─▶ ┌ pending batch ┐ writer: one write, one sync   ┌ 0…07.seg ┐ oldest
 //! shard 1 ─ append ─▶ │ items, blocks │ ─────────────────────────────▶ │ 0…08.seg │
-//!        ◀─ durable ─ └───────────────┘  then tells every shard        │ 0…09.seg │ active
+//!        ◀─ durable ─ └───────────────┘  then notifies the shards      │ 0…09.seg │ active
 //!           read ◀─── index: group ─▶ spans ─▶ memory or segment       │ 0…0a.seg │ prepared
 //!                                                                      └ spare-3  ┘
 //! ```
-//! Read in this order: `format` (the bytes), `disk` (what is assumed of a disk), `state` (appends
-//! and reads), `writer` (group commit), `recover` (what a crash leaves), `compact` (how space comes
-//! back), `reserve` (files ahead of need), `background` (who does both), `directory` (lock and identity), `inspect`, `dump`. Beside the
-//! log, in a directory of their own: `snapshots`.
+//! A *shard* is an engine thread that runs some of the groups. A *segment* is a preallocated file that holds *batches*, each of
+//! which is one durable write. A batch holds *items*, each one change of one group, and *blocks* of encoded entries.
 //!
-//! The writer is the log's thread, or a caller of [`LogDb::append_durable`] that finds nobody writing. Its write
-//! goes past the page cache and is durable when it returns (`disk::Writes`).
+//! Read the modules in this order:
+//!
+//! | Module | Subject |
+//! |---|---|
+//! | `format`, `disk` | The bytes of a segment, and the assumptions about the disk |
+//! | `state`, `writer` | Appends and reads, and group commit |
+//! | `recover`, `index_file` | Recovery after a crash, and the index files that spare a start from reading full segments |
+//! | `compact`, `reserve`, `background` | Freeing old segments, preparing new ones, and the thread that does both |
+//! | `directory` | The directory's lock and identity |
+//! | `inspect`, `dump` | Reading the log of a stopped node |
+//! | `damage`, `repair`, `repair_file` | Finding corruption, and quarantining the groups that it affects |
+//! | `snapshots` | The snapshot files, which have a directory of their own |
+//!
+//! Batches are written by the log's thread, or by a caller of [`LogDb::append_durable`] that finds the writer idle. By default a
+//! write bypasses the page cache, and is durable when it returns ([`Writes`]).
 //!
 //! Invariants:
-//! - Nothing is told to be durable before its sync returned `Ok`; a failed sync is final.
-//! - A [`GroupWrite`](multiraft_engine::traits::GroupWrite) is found whole after a crash or not
-//!   at all; and if one is found, all that were appended before it are.
-//! - A torn tail is cut; damage to anything promised is refused and named, never cut.
+//! - A batch is reported as durable only after its sync has returned `Ok`. A failed sync *fences* the log: it refuses all
+//!   further appends.
+//! - A [`GroupWrite`](multiraft_engine::traits::GroupWrite) survives a crash completely or not at all. If it survives, so do
+//!   all writes that were appended before it.
+//! - Recovery truncates a torn tail. It never truncates a corrupt batch that is known to have been durable: it reports the
+//!   location, and refuses to open the log.
 //!
-//! What was given up after damage is in a file of its own: `repairs`, `damage`,
-//! `repair`.
+//! The log has no manifest file. Segment ids order the files, and each batch header names the oldest segment that is
+//! still needed.
 //!
-//! There is no manifest file: segment ids order the files, and each batch's header says which
-//! segment is the oldest still needed, in the same write that makes it so. Reads of full segments are from
-//! memory maps (`map`, the only module with `unsafe`), those of the active one positional reads; both are checked
-//! against the block's checksum. What full segments hold is told by `outline` files, so that a start does not read them.
+//! Full segments are read through memory maps (`map`, the only module with `unsafe`), and the active segment with positional
+//! reads. Either way, each block is verified against its checksum.
 
 mod background;
 mod batch;
@@ -118,16 +129,17 @@ use state::State;
 use waiting::Fenced;
 use writer::Shared;
 
-/// The log of a node. Closed by [`LogDb::close`] or when the last handle is dropped.
+/// The log of a node. Dropping it has the effect of [`LogDb::close`].
 pub struct LogDb {
     shared: Arc<Shared>,
-    /// For callers that lead; `None` if somebody else turns the writer.
+    /// Lets a caller of [`LogDb::append_durable`] write its own batch. `None` after [`LogDb::open_on`], whose caller
+    /// owns the writer.
     writer: Option<Arc<Mutex<Writer>>>,
     background: Arc<Mutex<Background>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// Given up by [`LogDb::close`], when nothing is written any more; bytes of mapped segments keep it.
+    /// The directory's lock, which [`LogDb::close`] releases after the last write. Each live memory map holds it too.
     lock: Mutex<Option<Arc<DirectoryLock>>>,
-    /// Segments that were not read at a start after a crash.
+    /// The segments that recovery did not read after a crash. A background thread verifies them.
     unread: Vec<SegmentId>,
 }
 
@@ -135,16 +147,15 @@ impl LogDb {
     /// Opens or creates the log in a directory, recovers it and starts its two threads.
     ///
     /// # Errors
-    /// Each variant of [`Error`] says who should do what. Nothing is changed on
-    /// [`Error::Corrupt`].
+    /// Each variant of [`Error`] describes its cause or remedy. After [`Error::Corrupt`], the directory is unchanged.
     pub fn open(options: Options) -> Result<Arc<Self>, Error> {
         let disk = FsDisk::new(&options.dir, Access::ReadWrite).with_writes(options.writes);
         let disk = Arc::new(disk);
         Self::open_with(disk, options)
     }
 
-    /// The same with the segments on another disk: lock and identity are in `options.dir` all the
-    /// same.
+    /// Opens the log as [`LogDb::open`] does, but keeps the segments on `disk`. The lock and identity files stay in
+    /// `options.dir`.
     ///
     /// # Errors
     /// As [`LogDb::open`].
@@ -189,8 +200,8 @@ impl LogDb {
         Ok(Arc::new(log))
     }
 
-    /// Recovers a log without lock, identity and threads: the caller turns the writer, as a
-    /// simulator does. `options.dir` is not used.
+    /// Recovers a log without a lock file, an identity file or threads. The caller drives the returned [`Writer`], as a simulator
+    /// does. `options.dir` is not used.
     ///
     /// # Errors
     /// As [`LogDb::open`].
@@ -203,7 +214,7 @@ impl LogDb {
         Ok((Arc::new(log), writer))
     }
 
-    /// `renew` gives a log without batches its incarnation, from the one it had.
+    /// Recovers the log on `disk`. If the log is empty, `renew` maps its stored incarnation to the one that it will use.
     fn recover(
         disk: Arc<dyn Disk>,
         incarnation: u64,
@@ -257,12 +268,14 @@ impl LogDb {
         Ok((log, Writer::new(shared, index_file)))
     }
 
-    /// Appends and waits until it is on stable storage, with all that was appended before. What several threads
-    /// append meanwhile shares one write; a caller that finds the log idle makes the write itself, which
-    /// spares two thread switches. Each group at most once in `writes`.
+    /// Appends `writes`, and waits until they and all earlier appends are durable. A group may occur at most once in `writes`.
+    ///
+    /// Concurrent callers share one disk write. A caller that finds the writer idle performs that write itself, which saves two
+    /// thread switches.
     ///
     /// # Errors
-    /// [`LogError::Fenced`]: not acknowledged. After a restart it may be found all the same.
+    /// [`LogError::Fenced`] if the log has failed or is closed. The writes are not acknowledged, but a restart may
+    /// still find them.
     pub fn append_durable(&self, writes: &[GroupWrite]) -> Result<(), LogError> {
         let Options {
             compression,
@@ -278,20 +291,20 @@ impl LogDb {
         waited.map_err(|Fenced| state.lock().closed_error())
     }
 
-    /// The random number this directory got when it was made: a wiped node that comes back under
-    /// its old id has another one, so its peers see that it forgot its votes.
+    /// Returns the incarnation: the random id that the directory got at its creation. A wiped node that returns under its old
+    /// node id has a new incarnation, from which its peers see that it has lost its votes.
     pub fn incarnation(&self) -> u64 {
         self.shared.incarnation
     }
 
-    /// The groups that are stored, in order of their ids.
+    /// Returns the ids of the stored groups, in ascending order.
     pub fn groups(&self) -> Vec<GroupId> {
         let state = self.shared.state.lock();
         let groups = state.index.groups_from(GroupId(0));
         groups.map(|(id, _)| id).collect()
     }
 
-    /// Each group with the number of its entries and their stored bytes.
+    /// Returns each group's id, its number of entries, and their stored size in bytes.
     pub fn sizes(&self) -> Vec<(GroupId, u64, u64)> {
         let state = self.shared.state.lock();
         let groups = state.index.groups_from(GroupId(0));
@@ -302,8 +315,8 @@ impl LogDb {
             .collect()
     }
 
-    /// What is kept of each group beside its entries, as it was when the log was opened. Nothing once the engine has taken
-    /// the groups over.
+    /// Returns each group's description (the engine's metadata) as of the time when the log was opened. The result is empty once
+    /// the engine has called [`Log::take_stored_groups`].
     pub fn descriptions(&self) -> Vec<(GroupId, bytes::Bytes)> {
         let state = self.shared.state.lock();
         let stored = state.stored.iter();
@@ -312,28 +325,28 @@ impl LogDb {
             .collect()
     }
 
-    /// What the log counts.
+    /// Returns the log's metrics.
     pub fn metrics(&self) -> Metrics {
         self.shared.metrics.clone()
     }
 
-    /// The appended entries that have become durable since the log was opened.
+    /// Returns the counter of appended entries that have become durable since the log was opened.
     #[doc(hidden)]
     pub fn durable_entries(&self) -> Counter {
         self.shared.entries.clone()
     }
 
-    /// The microseconds in which the log has written large batches.
+    /// Returns the counter of microseconds spent writing large batches.
     #[doc(hidden)]
     pub fn large_batch_micros(&self) -> Counter {
         self.shared.large_batch_micros.clone()
     }
 
-    /// One round of the background's work: space that comes back, files ahead of need. For who turns the writer too; a log
-    /// with threads does it by itself.
+    /// Runs one round of background work, which frees old segments and prepares new ones. Only a log from
+    /// [`LogDb::open_on`] needs this call. Any other log has a thread for that work.
     ///
     /// # Errors
-    /// What the disk says; the log goes on with what it has.
+    /// The disk's error. The log continues with its existing files.
     pub fn prepare(&self) -> std::io::Result<()> {
         match self.background.try_lock() {
             Some(mut background) => background.turn().map(drop),
@@ -341,8 +354,8 @@ impl LogDb {
         }
     }
 
-    /// Writes what is pending, ends the threads and gives the directory up, as soon as nobody holds blocks that
-    /// were read from full segments. Later appends are refused; reads still work. Idempotent.
+    /// Writes the pending batches, stops the threads and unlocks the directory. Blocks that were read from full segments keep the
+    /// directory locked until they are dropped. Later appends are refused, but reads still work. The call is idempotent.
     pub fn close(&self) {
         self.shared.state.close(|state| state.closing = true);
         self.shared.reserve.stop();
@@ -363,18 +376,17 @@ impl Drop for LogDb {
     }
 }
 
-/// A log that may be written to.
+/// The parts of a recovered log that is ready for writes.
 struct Recovered {
     state: State,
     reserve: Reserve,
-    /// Of the active segment.
+    /// The index file of the active segment, so far only in memory.
     index_file: Option<IndexFile>,
-    /// Segments whose entries nobody has looked at since the crash.
+    /// The segments whose blocks have not been verified since the crash.
     unread: Vec<SegmentId>,
 }
 
-/// Makes the directory fit for writing: clears the torn tail, finds the active segment and the
-/// files to use next.
+/// Prepares a scanned directory for writes: zeroes the torn tail, and selects the active segment and the files to use next.
 fn prepare(
     mut scan: Scan,
     disk: Arc<dyn Disk>,
@@ -408,14 +420,14 @@ fn prepare(
         let file = file.map_err(Error::io("opening a segment"))?;
         scan.table.reopen_active(file);
         existing.ready = take_prepared(&scan.empty, &disk)?;
-        // Names that an earlier process did not sync are synced before they are relied on; and the active
-        // segment's outline is gone for good before the segment is written to.
+        // The sync makes the file names of an earlier process durable before this one relies on them. It also makes the deletion
+        // of the active segment's index file durable before that segment is written.
         disk.sync_dir()
             .map_err(Error::io("syncing the log directory"))?;
     }
     let reserve = Reserve::new(disk, incarnation, options, existing, wanted);
     let active = scan.index_files.pop();
-    // A full segment is the active one again if nothing came of the next.
+    // A full segment becomes the active one again if its successor has no valid batch.
     let is_active_unread = active.as_ref().is_some_and(|a| a.is_stored) && !scan.is_closed;
     let index_file = active.map(|active| active.index_file);
     let index_file = index_file.or(is_empty.then(IndexFile::default));
@@ -453,7 +465,7 @@ fn prepare(
     })
 }
 
-/// Deletes all outlines but those that were used, and that of the active segment too.
+/// Deletes the active segment's index file, and all that recovery did not use. Returns the segments that still have one.
 fn prune_index_files(
     known: &[IndexedSegment],
     disk: &dyn Disk,
@@ -470,7 +482,7 @@ fn prune_index_files(
     Ok(kept)
 }
 
-/// Deletes half-made files; returns the spares.
+/// Deletes partly created files, and returns the names of the usable spare files.
 fn clean_up(disk: &Arc<dyn Disk>, options: &Options) -> Result<Vec<String>, Error> {
     let names = disk.list().map_err(Error::io("listing segments"))?;
     for name in names.iter().filter(|name| reserve::is_half_made(name)) {
@@ -483,7 +495,8 @@ fn clean_up(disk: &Arc<dyn Disk>, options: &Options) -> Result<Vec<String>, Erro
     usable_spares(spares.collect(), disk, options)
 }
 
-/// The segment prepared by an earlier process. Only its first page can hold a torn batch's header.
+/// Reopens the next segment, if an earlier process has prepared one. Zeroes its first page, the only one that can hold the header
+/// of a torn batch.
 fn take_prepared(empty: &[SegmentId], disk: &Arc<dyn Disk>) -> Result<Option<Prepared>, Error> {
     let Some(id) = empty.first().copied() else {
         return Ok(None);
@@ -496,7 +509,7 @@ fn take_prepared(empty: &[SegmentId], disk: &Arc<dyn Disk>) -> Result<Option<Pre
     Ok(Some(Prepared::new(id, file, bytes)))
 }
 
-/// Spares of the present segment size; others, of an earlier setting, are deleted.
+/// Returns up to `max_spares` spare files of the configured segment size, and deletes the others.
 fn usable_spares(
     spares: Vec<String>,
     disk: &Arc<dyn Disk>,

@@ -1,13 +1,12 @@
-//! Files as memory, for reading: the only module with `unsafe` in it.
+//! Read-only memory maps of full segments. This is the only module with `unsafe` code.
 //!
-//! Reads of full segments take bytes from the page cache where they are, without a system call and without a copy.
-//! Nothing is ever stored through a map: a full disk would end the process (SIGBUS), and errors would be hidden.
+//! A read through a map returns bytes from the page cache, without a system call or a copy. The log never writes through a map,
+//! because a full disk would kill the process (SIGBUS), and write errors would go unreported.
 //!
-//! A page that the device cannot read would end the process as well, when it is touched. So before a chunk is
-//! touched for the first time the kernel is asked to read all of it, and says so if it cannot (`MADV_POPULATE_READ`,
-//! Linux 5.14; where it does not know that, there are no maps). What remains: a chunk that was read, was dropped from
-//! the page cache for want of memory, and cannot be read a second time; or a file that another process truncates.
-//! Then [`fault`] names the segment and aborts.
+//! Touching a page that the device cannot read raises SIGBUS too. Before the first access to a chunk, the kernel is therefore
+//! asked to load it with `MADV_POPULATE_READ`, which reports such a page as an error. Kernels before Linux 5.14 lack that call,
+//! and the log uses no maps there. SIGBUS remains possible if a page is evicted and cannot be read again, or if another process
+//! truncates the file. [`fault`] then names the segment and aborts.
 
 #![allow(unsafe_code)]
 
@@ -22,10 +21,10 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use memmap2::{Advice, Mmap, MmapMut};
 
-/// What the kernel is asked for at a time, bytes: sixteen pages.
+/// The bytes that the kernel is asked to load at a time: sixteen pages.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// A whole file. Cloning shares it.
+/// A read-only memory map of a whole file. Clones share the map.
 #[derive(Clone)]
 pub struct Map(Arc<Inner>);
 
@@ -33,13 +32,13 @@ struct Inner {
     /// Dropped before the memory, whose addresses another map may get.
     _registration: fault::Registration,
     memory: Mmap,
-    /// What keeps others from writing to the file.
+    /// The directory's lock, which keeps other processes from writing to the file.
     guard: Option<Arc<dyn Send + Sync>>,
-    /// A bit for each chunk that was read.
+    /// One bit for each chunk, set once the kernel has loaded it.
     read: Vec<AtomicU64>,
 }
 
-/// A part of a map, and what keeps it there.
+/// A byte range of a map, with a reference that keeps the map alive.
 struct Part {
     map: Map,
     range: Range<usize>,
@@ -52,8 +51,7 @@ impl AsRef<[u8]> for Part {
 }
 
 impl Map {
-    /// Maps a file of the log to which nobody writes as long as somebody holds the map; `None` where maps cannot be
-    /// read safely.
+    /// Maps a file, which must not be written while the map exists. Returns `None` if the kernel cannot make mapped reads safe.
     ///
     /// # Errors
     /// As the operating system reports them.
@@ -61,10 +59,10 @@ impl Map {
         if !can_populate() {
             return Ok(None);
         }
-        // SAFETY: the bytes must not change while they are borrowed. The caller maps full segments only, to which
-        // the log writes no more; the file is used again only when nobody holds the map (`Map::is_held`), and is
-        // deleted by name otherwise, which leaves the bytes. It is never cut short. The map itself keeps the
-        // directory's lock (`Map::guarded`), so that nobody else opens the log while bytes of it are held.
+        // SAFETY: the bytes must not change while they are borrowed. The caller maps only full segments, which the log does not
+        // write again. A file is reused only if its map has no readers (`Map::is_held`). Otherwise it is unlinked,
+        // which keeps the mapped bytes. It is never truncated. The map holds the directory's lock (`Map::guarded`),
+        // so no other process opens the log while mapped bytes are in use.
         let memory = unsafe { Mmap::map(file)? };
         let chunks = memory.len().div_ceil(CHUNK_BYTES);
         let words = chunks.div_ceil(64);
@@ -77,7 +75,7 @@ impl Map {
         }))))
     }
 
-    /// The same, which keeps the guard as long as somebody has bytes of it. Nobody has yet.
+    /// Attaches a guard that lives as long as the map or any bytes from it. The map must not be shared yet.
     #[must_use]
     pub(crate) fn guarded(mut self, guard: Option<Arc<dyn Send + Sync>>) -> Self {
         let inner = Arc::get_mut(&mut self.0).expect("nobody has it yet");
@@ -85,16 +83,16 @@ impl Map {
         self
     }
 
-    /// Whether somebody else has the map, or bytes of it.
+    /// Returns whether a clone of the map, or any bytes from it, still exist.
     pub fn is_held(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 
-    /// Bytes of the file, without a copy. They keep the map. `None`: the kernel cannot map them at the moment, and
-    /// they are to be read from the file.
+    /// Returns bytes of the file without copying them. They keep the map alive. Returns `None` if the kernel cannot map them at
+    /// the moment, in which case the caller reads them from the file.
     ///
     /// # Errors
-    /// The device cannot read them, or the file ends before.
+    /// The device cannot read the bytes, or the range exceeds the file.
     pub fn get(&self, offset: u64, bytes: usize) -> io::Result<Option<Bytes>> {
         let start = usize::try_from(offset).ok();
         let end = start.and_then(|start| start.checked_add(bytes));
@@ -114,7 +112,7 @@ impl Map {
         }
     }
 
-    /// Has the kernel read what was not read before.
+    /// Makes the kernel load those chunks of `range` that it has not loaded before.
     fn read(&self, range: &Range<usize>) -> io::Result<()> {
         let Inner { memory, read, .. } = &*self.0;
         for chunk in range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES) {
@@ -131,7 +129,7 @@ impl Map {
                 word.fetch_or(bit, Ordering::Relaxed);
                 continue;
             }
-            // Something of the chunk cannot be read; perhaps not what is asked for.
+            // Part of the chunk is unreadable, but the requested range may still be readable.
             let wanted = range.start.max(start)..range.end.min(start + bytes);
             memory.advise_range(Advice::PopulateRead, wanted.start, wanted.len())?;
         }
@@ -139,7 +137,7 @@ impl Map {
     }
 }
 
-/// Whether the kernel knows how to read pages ahead of their use and to say so if it cannot.
+/// Returns whether the kernel supports `MADV_POPULATE_READ`.
 fn can_populate() -> bool {
     static CAN: OnceLock<bool> = OnceLock::new();
     *CAN.get_or_init(|| {

@@ -1,4 +1,4 @@
-//! What the log counts.
+//! The log's Prometheus metrics.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use prometheus_client::registry::Registry;
 /// Counters and histograms of one log. Cloning shares them.
 #[derive(Debug, Clone)]
 pub struct Metrics {
-    /// Syncs of batches; appends per sync is the point of the whole crate.
+    /// Syncs of batches. The log's purpose is to share each of them among many appends.
     pub syncs: Counter,
     /// Duration of each sync, seconds.
     pub sync_seconds: Histogram,
@@ -21,7 +21,7 @@ pub struct Metrics {
     pub appends_per_sync: Histogram,
     /// Bytes of each batch, padding included.
     pub batch_bytes: Histogram,
-    /// Batches that were found damaged while the log was open, by the check after a crash.
+    /// Corrupt batches that the background check after a crash has found.
     pub damaged_batches: Counter,
 }
 
@@ -40,7 +40,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Makes the metrics known under names that begin with `log_`.
+    /// Registers the metrics, with the prefix `log_`.
     pub fn register(&self, registry: &mut Registry) {
         let log = registry.sub_registry_with_prefix("log");
         log.register("fsyncs", "Syncs of batches", self.syncs.clone());
@@ -66,7 +66,7 @@ impl Metrics {
         self.written_bytes.inc_by(bytes);
         self.sync_seconds.observe(sync.as_secs_f64());
         self.appends_per_sync.observe(f64::from(appends));
-        // A batch is of less than 4 GiB.
+        // A batch is smaller than 4 GiB.
         self.batch_bytes
             .observe(f64::from(u32::try_from(bytes).unwrap_or(u32::MAX)));
     }

@@ -1,8 +1,8 @@
-//! Full segments that are open: those that were read last, and no more than the process has descriptors for.
+//! The file descriptors and memory maps of segments, and the limit on how many full segments are open.
 //!
-//! A log of many gigabytes has more segments than a process may have open files. So a full segment is closed when the
-//! next one begins, opened when something in it is read, and closed again when many others were read since. All this
-//! happens under the state's lock, as does the question whether somebody still reads a segment that is given back.
+//! A log of many gigabytes has more segments than a process may have open files. A full segment is therefore closed when the next
+//! one starts, reopened by a read, and closed again when it is the least recently read one. All of this happens under the
+//! state's lock, as does the check whether a freed segment still has readers.
 
 use std::io;
 use std::sync::atomic::{Ordering, fence};
@@ -13,14 +13,14 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use crate::disk::DiskFile;
 use crate::map::Map;
 
-/// Segments that may be open at a time, whatever the process is allowed.
+/// The upper bound for open full segments, whatever the process's limit is.
 const MAX_OPEN: u64 = 512;
-/// One descriptor in so many is for segments that are read; connections and the store need the others.
+/// Full segments may use the process's descriptor limit divided by this. Connections and the store need the rest.
 const DESCRIPTOR_DIVISOR: u64 = 8;
-/// What a process may open where nobody says.
+/// The descriptor limit that is assumed if the process has none.
 const DEFAULT_FILE_LIMIT: u64 = 1024;
 
-/// How many full segments are kept open.
+/// Returns the maximum number of full segments that are kept open.
 pub(crate) fn max_open() -> usize {
     let files = getrlimit(Resource::Nofile)
         .current
@@ -28,11 +28,11 @@ pub(crate) fn max_open() -> usize {
     usize::try_from((files / DESCRIPTOR_DIVISOR).clamp(2, MAX_OPEN)).expect("a small number")
 }
 
-/// Lets this process open as many files as it is allowed to ask for; returns how many that are. A node has one for
-/// each connection, for each segment that is read, and for each table of its store.
+/// Raises the process's soft limit on open files to its hard limit, and returns that limit. A node needs a descriptor for each
+/// connection, each segment that is being read, and each table of its store.
 ///
 /// # Errors
-/// As the operating system reports them; the limit is what it was.
+/// The operating system's error. The limit is then unchanged.
 pub fn raise_open_files() -> io::Result<u64> {
     let mut limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
@@ -42,14 +42,14 @@ pub fn raise_open_files() -> io::Result<u64> {
     Ok(limit.current.unwrap_or(u64::MAX))
 }
 
-/// What one segment is read through.
+/// The file handle and the memory map through which one segment is read.
 #[derive(Default)]
 pub(crate) struct OpenSegment {
     file: Option<Arc<dyn DiskFile>>,
     map: Option<Map>,
-    /// It was closed while somebody read it.
+    /// The handles that readers still held when the segment was closed.
     closed_files: Vec<Weak<dyn DiskFile>>,
-    /// When it was read last, in reads.
+    /// The value of the log's read counter at the last read of this segment.
     pub(crate) last_read: u64,
 }
 
@@ -65,7 +65,7 @@ impl OpenSegment {
         self.file.as_ref()
     }
 
-    /// The file, opened if need be.
+    /// Returns the file, and opens it with `open` if it is closed.
     pub(crate) fn open(
         &mut self,
         open: impl FnOnce() -> io::Result<Arc<dyn DiskFile>>,
@@ -78,7 +78,7 @@ impl OpenSegment {
         Ok(file)
     }
 
-    /// Its bytes, if the disk can: nobody writes to it any more.
+    /// Returns the segment's memory map, if the disk supports maps. The segment must be full, so that its bytes cannot change.
     pub(crate) fn map(&mut self, guard: Option<&Arc<dyn Send + Sync>>) -> io::Result<Option<Map>> {
         if self.map.is_none()
             && let Some(file) = &self.file
@@ -89,8 +89,8 @@ impl OpenSegment {
         Ok(self.map.clone())
     }
 
-    /// Gives up its descriptors; readers keep theirs for as long as they read. A map of which somebody holds bytes
-    /// stays: it has none.
+    /// Drops the file handle. Readers keep their own handles until they finish. A map that is in use is kept, since it needs no
+    /// descriptor.
     pub(crate) fn close(&mut self) {
         self.closed_files.retain(|file| file.strong_count() > 0);
         if let Some(file) = self.file.take() {
@@ -103,18 +103,18 @@ impl OpenSegment {
         self.map = self.map.take().filter(Map::is_held);
     }
 
-    /// The segment is not used again, so nobody has to know who has bytes of it.
+    /// Drops the map, even if it has readers. The segment must never be reused, because those readers are not tracked afterwards.
     pub(crate) fn release_map(&mut self) {
         self.map = None;
     }
 
-    /// Whether somebody reads it, or holds bytes of it. Called under the lock under which files are handed out.
+    /// Returns whether a reader holds the file or mapped bytes. The caller must hold the lock under which files are handed out.
     pub(crate) fn has_readers(&self) -> bool {
         let is_closed_file_in_use = self.closed_files.iter().any(|file| file.strong_count() > 0);
         let is_shared = self.file.as_ref().is_some_and(|f| Arc::strong_count(f) > 1);
         let has_readers =
             is_closed_file_in_use || is_shared || self.map.as_ref().is_some_and(Map::is_held);
-        fence(Ordering::Acquire); // what the last reader read, it read before
+        fence(Ordering::Acquire); // orders the last reader's accesses before any reuse of the file
         has_readers
     }
 }

@@ -1,4 +1,4 @@
-//! What an operator can choose, with defaults and limits.
+//! The log's options, with their defaults and limits.
 
 use std::path::PathBuf;
 
@@ -10,16 +10,16 @@ use crate::error::Error;
 use crate::format::PAGE_BYTES;
 use crate::pack::Compression;
 
-/// Smallest segment, bytes.
+/// The minimum segment size in bytes.
 pub const MIN_SEGMENT_BYTES: u64 = 64 << 10;
-/// Largest segment, bytes: recovery holds one in memory.
+/// The maximum segment size in bytes, which bounds the memory that recovery needs for one segment.
 pub const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
 const DEFAULT_SEGMENT_BYTES: u64 = 32 << 20;
-/// Used-up segments that are kept unless told otherwise.
+/// The default of [`Options::max_spares`].
 pub const DEFAULT_SPARES: u32 = 8;
 
-/// Whose log it is. A directory serves one identity for ever.
+/// The cluster and node that own a log. A directory keeps its identity for ever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster; nodes of different clusters never share data.
@@ -33,24 +33,25 @@ pub struct Identity {
 pub struct Options {
     /// The log's own directory, created if it is missing.
     pub dir: PathBuf,
-    /// Whose it must be.
+    /// The identity that the directory must have. A new directory gets it.
     pub identity: Identity,
     /// Size of a segment file; default 32 MiB. A multiple of 4 KiB from 64 KiB to 1 GiB. A volume below 1 GiB limits it
     /// to 1/32 of its size.
     pub segment_bytes: u64,
-    /// Dead segments kept for reuse beside the prepared next one; default 8. More are deleted.
+    /// The maximum number of freed segments that are kept for reuse, besides the prepared next one; default 8. The
+    /// rest is deleted.
     pub max_spares: u32,
-    /// Segments allocated ahead of need, beside the prepared next one, so that a log that grows does not
+    /// The number of spare files that are allocated in advance, besides the prepared next segment, so that a growing log does not
     /// wait for them; at most `max_spares`; default 0.
     pub preallocated: u32,
-    /// Largest write in bytes before a new batch is begun; default 4 MiB. A single larger
-    /// group write still goes out whole, for it is atomic.
+    /// The size in bytes at which a batch is closed and a new one starts; default 4 MiB. A larger write of one group is not
+    /// split, because it must be atomic.
     pub batch_bytes: u64,
     /// Bytes of the newest batches that stay in memory; default 4 MiB. Batches that are not yet
     /// durable are always in memory.
     pub cache_bytes: u64,
-    /// Free bytes of the file system below which [`has_room`](multiraft_engine::traits::Log::has_room)
-    /// says no; default 256 MiB. It shrinks in proportion on a volume below 1 GiB.
+    /// The free bytes of the file system below which [`has_room`](multiraft_engine::traits::Log::has_room) is false, so that new
+    /// entries are refused; default 256 MiB. It shrinks in proportion on a volume below 1 GiB.
     pub min_free_bytes: u64,
     /// How batches are written; default [`Writes::Direct`].
     pub writes: Writes,
@@ -59,7 +60,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// The defaults for one directory and node.
+    /// Returns the default options for this directory and identity.
     pub fn new(dir: impl Into<PathBuf>, identity: Identity) -> Self {
         Self {
             dir: dir.into(),

@@ -1,6 +1,7 @@
-//! Blocks as they are stored: as their leader encoded them, or compressed. The item tells both lengths; a block that
-//! does not become shorter is stored as it is. The checksum is that of the block itself, so what is read is checked
-//! after it was decompressed.
+//! Optional compression of the blocks of entries in the log.
+//!
+//! A block is stored as its leader encoded it, unless compression is enabled and makes it shorter. Its item records both lengths.
+//! The checksum covers the uncompressed block, so a read verifies it after decompression.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -18,14 +19,14 @@ const MAX_RATIO: usize = 255;
 /// How the blocks of entries are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Compression {
-    /// As they are: reads of full segments need no copy.
+    /// Blocks are stored uncompressed, so reads of full segments need no copy.
     #[default]
     None,
-    /// Each block by itself with LZ4. Costs time at each append and each read.
+    /// Each block is compressed separately with LZ4, which costs time at each append and each read.
     Lz4,
 }
 
-/// A block on its way into a batch.
+/// A block in its stored form, with the description for its item.
 pub(crate) struct Packed {
     pub(crate) item: BlockItem,
     pub(crate) bytes: Bytes,
@@ -49,7 +50,7 @@ impl Packed {
     }
 }
 
-/// All blocks of these writes, in order; none if they are stored as they are.
+/// Returns the stored form of all blocks of these writes, in order. The result is empty if compression is off.
 pub(crate) fn pack(writes: &[GroupWrite], compression: Compression) -> Vec<Packed> {
     match compression {
         Compression::None => Vec::new(),
@@ -60,8 +61,8 @@ pub(crate) fn pack(writes: &[GroupWrite], compression: Compression) -> Vec<Packe
     }
 }
 
-/// The block that was stored as these bytes, checked. The declared length is checked before it is allocated, and
-/// decompression stops at it.
+/// Decompresses a stored block if necessary, and verifies it. The declared length is checked before it is allocated, and
+/// decompression stops at that length.
 pub(crate) fn unpack(stored: Bytes, block_bytes: u32) -> Result<Block, BlockError> {
     if stored.len() == block_bytes as usize {
         return Block::decode(stored);

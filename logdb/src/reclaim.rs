@@ -1,38 +1,38 @@
-//! Which entries' space was given back: what was compacted, until the segments that held it are gone.
+//! Tracks compacted entries until their disk space is reclaimed, so that the log's observer can be notified.
 //!
-//! Only the oldest segment is ever given back, so the space of a group's entries is free when the newest batch
-//! that holds anything of them lies in a segment that is. It is told when the compaction itself is durable too: of
-//! entries that were cut off long ago the space may be free before.
+//! Only the oldest segment is ever freed. The space of a group's entries is therefore reclaimed when the segment with the newest
+//! of their batches is freed. The notification also waits until the compaction is durable, because entries that were truncated
+//! long ago may have lost their space before that.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use multiraft_engine::types::{GroupId, Index};
 
-/// Compactions of a group that are told apart while they wait; later ones are told together.
+/// The maximum number of a group's compactions that are tracked separately. Later ones are merged into the newest.
 const MAX_WAITING: usize = 8;
 
 /// Entries that were compacted and still take space.
 #[derive(Debug)]
 struct Waiting {
-    /// The newest batch with anything of them.
+    /// The newest batch that holds any of the entries.
     batch: u64,
     /// The batch that compacts them.
     superseded_by: u64,
-    /// The last of them.
+    /// The index of the last entry.
     last: Index,
 }
 
-/// What was compacted and whose space was not given back yet, group by group, oldest first.
+/// The compactions of each group whose space is not reclaimed yet, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Reclaiming {
     groups: BTreeMap<GroupId, VecDeque<Waiting>>,
-    /// Space of some was given back before their compaction was durable.
+    /// Whether some entries' space is already free, but their compaction is not durable yet.
     pub(crate) is_early: bool,
 }
 
 impl Reclaiming {
-    /// A group's entries up to `last` were compacted by batch `killer`; nothing of them lies in a batch after
-    /// `batch`. All rise from call to call.
+    /// Records that batch `superseded_by` compacts a group's entries up to `last`, none of which is in a batch after
+    /// `batch`. None of these values decreases from call to call.
     pub(crate) fn add(&mut self, group: GroupId, last: Index, batch: u64, superseded_by: u64) {
         let waiting = self.groups.entry(group).or_default();
         let is_full = waiting.len() == MAX_WAITING;
@@ -47,13 +47,13 @@ impl Reclaiming {
         }
     }
 
-    /// Nothing of the group is told any more.
+    /// Drops the group's pending notifications.
     pub(crate) fn forget(&mut self, group: GroupId) {
         self.groups.remove(&group);
     }
 
-    /// Takes out what lay in batches before `first`, the oldest that is left, and was compacted by batches up to
-    /// `durable`: each group's last entry.
+    /// Removes the compactions that are durable and whose entries were all in batches before `first`, the oldest remaining batch.
+    /// Returns the last reclaimed entry of each group.
     pub(crate) fn take_before(&mut self, first: u64, durable: u64) -> Vec<(GroupId, Index)> {
         let mut reclaimed = Vec::new();
         let mut is_early = false;

@@ -1,31 +1,30 @@
-//! Opening: what the segments say, a torn tail told from damage.
+//! Recovery: rebuilds the index from the segments, and distinguishes a torn tail from corruption.
 //!
 //! ```text
 //! segments  … | 5 full ▏end | 6 batch batch ▏torn      | 7 prepared, empty |
-//!               next begins with 6's first batch:        no later header promises it: cut
-//!               nothing is missing
+//!               segment 6 continues with the next        no later header proves it durable:
+//!               sequence number: nothing is missing      it is discarded
 //! ```
 //! Rules:
-//! - Sequences are gapless. The first batch that does not verify ends its segment; the next
-//!   segment must go on with exactly the next sequence.
-//! - The end is a **torn tail** only if no header after it, which verifies, says that it was synced.
-//!   Since a header says that of all batches before it, any later batch is proof; so one flipped
-//!   bit in the middle never silently shortens the log (FAST'18 PAR). Then it is **damage**:
-//!   refused, named, and not a byte of the directory changed.
-//! - The last batch of all has no later one. If it does not verify, it is cut; so a log that is idle for a second, or
-//!   shut down, ends with an empty batch.
-//! - Files are synced, and the page cache dropped, before they are read: 1. a process dies between
-//!   write and sync, or after a failed sync; 2. the next one reads the batch from the page cache
-//!   and counts on it; 3. power fails, and it never was on the disk.
-//! - A segment with an outline is not read: the outline says what it holds. A log that was shut down ends where
-//!   its last outline says, and what prepared segments hold after it was never part of the log.
-//! - Which segment is the oldest needed, the newest header says, and damage may hide that one. So if a segment seems
-//!   to be missing, every header of every segment is asked: each says what was true before it was written, and the
-//!   highest answer counts. Else: 1. a page of the active segment rots; 2. the batches before it need segment 3,
-//!   which was given back since; 3. the operator is told to restore a file that nobody has, and not of the damage.
-//! - What is cut is overwritten with zeros and synced before the log is used: 1. a half batch
-//!   with sequence n is cut; 2. a shorter one takes its place; 3. no later recovery must see the
-//!   old one's rest. Opening twice finds the same.
+//! - Batch sequence numbers have no gaps. The first invalid batch ends its segment, and the next segment must continue with
+//!   exactly the next sequence number.
+//! - An invalid batch is a **torn tail** only if no valid header after it records that it was synced. Each header records that of
+//!   all earlier batches, so a flipped bit in the middle never silently shortens the log (FAST'18, "Protocol-Aware Recovery").
+//!   Any other invalid batch is **corruption**: recovery reports its location, fails, and changes nothing in the directory.
+//! - The last batch has no later header, so recovery discards it if it is invalid. To protect it, the log appends an empty batch
+//!   after one idle second, and at a clean shutdown.
+//! - A file is synced and dropped from the page cache before it is read. Otherwise: 1. a process dies between a write and its
+//!   sync, or after a failed sync; 2. the next process reads the batch from the page cache and relies on it; 3. power fails, and
+//!   the batch has never reached the disk.
+//! - A segment with an index file is not read. After a clean shutdown, the log ends where its last index file ends, and any
+//!   bytes in later prepared segments were never part of the log.
+//! - The newest header names the oldest needed segment, but corruption may hide that header. If a segment seems to be missing,
+//!   recovery therefore reads all headers of all segments, and uses the highest value. Otherwise: 1. a page of the active segment
+//!   becomes corrupt; 2. the batches before it require segment 3, which has been freed since; 3. the error asks the operator to
+//!   restore that file, and does not mention the corruption.
+//! - A discarded tail is zeroed and synced before the log is used, so that a second recovery has the same result. Otherwise:
+//!   1. a torn batch is discarded; 2. a shorter batch with the same sequence number replaces it; 3. a later recovery finds the
+//!   remainder of the old batch.
 
 use std::sync::Arc;
 
@@ -40,7 +39,7 @@ use crate::repair_file::Repairs;
 use crate::segment::{Segment, SegmentId, SegmentTable};
 use crate::segment_reader::{Region, SegmentReader};
 
-/// What the files of a directory say.
+/// The result of scanning a log directory.
 pub(crate) struct Scan {
     pub(crate) index: Index,
     /// The segments in use, the active one last; empty in a new directory.
@@ -53,29 +52,30 @@ pub(crate) struct Scan {
     pub(crate) dead: Vec<SegmentId>,
     /// Segments after the active one, all empty.
     pub(crate) empty: Vec<SegmentId>,
-    /// What was given up before, and how much of it was met.
+    /// The earlier repairs. The scan has applied the first `repairs_applied` of them.
     pub(crate) repairs: Repairs,
     repairs_applied: usize,
-    /// The log was shut down: nothing is torn at its end.
+    /// Whether the log was shut down cleanly, so that its tail cannot be torn.
     pub(crate) is_closed: bool,
-    /// Of each segment in use, oldest first; empty if some of their bytes were given up.
+    /// The index file of each segment in use, oldest first. The list is empty if the log has repairs.
     pub(crate) index_files: Vec<IndexedSegment>,
     builds_index_files: bool,
 }
 
-/// What is known of a segment in use.
+/// A segment in use, and the contents of its index file.
 pub(crate) struct IndexedSegment {
     pub(crate) segment: SegmentId,
     pub(crate) index_file: IndexFile,
-    /// It was found as an outline, and the segment was not read.
+    /// Whether the index file was found on disk, so that the segment itself was not read.
     pub(crate) is_stored: bool,
 }
 
-/// Outlines of segments that were read which are kept to be written; others of them are read again at the next start.
+/// The maximum number of rebuilt index files that are kept in memory to be written. The next start scans the other
+/// segments again.
 const MAX_UNWRITTEN_INDEX_FILES: usize = 8;
 
 impl Scan {
-    /// The next segment. Of the one before the outline is not needed, if there is one on the disk.
+    /// Adds the next segment, and frees the contents of index files that are already on disk or exceed the limit.
     fn begin(&mut self, next: IndexedSegment) {
         if let Some(last) = self.index_files.last_mut()
             && last.is_stored
@@ -93,23 +93,23 @@ impl Scan {
     }
 }
 
-/// Reads segments; changes nothing.
+/// Reads the segments of a log, without changing them.
 pub(crate) struct Scanner<'a> {
     pub(crate) disk: &'a dyn Disk,
     pub(crate) incarnation: u64,
     pub(crate) access: Access,
-    /// Whether outlines are read in place of their segments. Who checks every byte does without.
+    /// Whether index files are read instead of their segments. Tools that verify every byte ignore them.
     pub(crate) index_files: IndexFileUse,
 }
 
-/// See [`Scanner::outlines`].
+/// Whether a [`Scanner`] reads index files instead of their segments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IndexFileUse {
     Used,
     Ignored,
 }
 
-/// Where the valid batches end, as known so far.
+/// The position at which the valid batches scanned so far end, and the reason why they end there.
 struct End {
     segment: SegmentId,
     offset: u64,
@@ -121,7 +121,7 @@ fn to_usize(offset: u64) -> usize {
 }
 
 impl Scanner<'_> {
-    /// The ids of all segment files, in order.
+    /// Returns the ids of all segment files, in order.
     pub(crate) fn segment_ids(&self) -> Result<Vec<SegmentId>, Error> {
         let names = self.disk.list().map_err(Error::io("listing segments"))?;
         let ids = names.iter().filter_map(|n| SegmentId::from_file_name(n));
@@ -144,7 +144,7 @@ impl Scanner<'_> {
         Ok(reader)
     }
 
-    /// Whether a batch begins where the segment does, as far as its header says. Reads one page of it.
+    /// Returns whether the segment starts with a valid header. Reads only one page.
     fn begins_with_header(&self, id: SegmentId) -> Result<bool, Error> {
         self.has_header_at(id, 0)
     }
@@ -162,7 +162,7 @@ impl Scanner<'_> {
         Ok(is_there && Header::decode(&page, self.generation(id)).is_some())
     }
 
-    /// Reads everything, and refuses damage that was not given up.
+    /// Scans the whole log. Fails on corruption that no repair covers, and on a gap in a group's entries.
     pub(crate) fn scan(&self) -> Result<Scan, Error> {
         let scan = self.scan_with(Repairs::load(self.disk, self.incarnation)?)?;
         let gap = scan.index.check_gapless();
@@ -170,7 +170,7 @@ impl Scanner<'_> {
         Ok(scan)
     }
 
-    /// The same, if this was given up; groups may have gaps.
+    /// Scans the whole log with the given repairs. Does not check for gaps in a group's entries.
     pub(crate) fn scan_with(&self, repairs: Repairs) -> Result<Scan, Error> {
         let ids = self.segment_ids()?;
         let (mut oldest, mut newest) = self.oldest_needed(&ids, &repairs)?;
@@ -211,7 +211,7 @@ impl Scanner<'_> {
                     scan.empty.push(id);
                     continue;
                 }
-                scan.is_closed = false; // the log went on, whoever let the outline say otherwise
+                scan.is_closed = false; // the log continued, although the index file says that it was closed
             }
             let is_first = end.is_none();
             if let Some(stored) = self.index_file(id, &scan.repairs)
@@ -227,7 +227,7 @@ impl Scanner<'_> {
             match self.scan_segment(&mut scan, &reader, end)? {
                 (next_end, true) => end = Some(next_end),
                 (last_end, false) if is_first && oldest.is_some() => {
-                    return Err(corrupt(last_end)); // it is needed, and nothing in it verifies
+                    return Err(corrupt(last_end)); // the segment is needed, but has no valid batch
                 }
                 (last_end, false) => end = Some(last_end),
             }
@@ -240,7 +240,7 @@ impl Scanner<'_> {
         if scan.last_sequence < scan.repairs.through()
             && let Some(end) = end
         {
-            return Err(corrupt(end)); // it was all there when it was repaired
+            return Err(corrupt(end)); // the log was longer at its last repair
         }
         if !scan.repairs.list.is_empty() {
             scan.index_files.clear();
@@ -248,7 +248,7 @@ impl Scanner<'_> {
         Ok(scan)
     }
 
-    /// The outline of a segment, if it is to be used and nothing was given up.
+    /// Reads a segment's index file, unless index files are ignored or the log has repairs.
     fn index_file(&self, id: SegmentId, repairs: &Repairs) -> Option<Stored> {
         let is_used = self.index_files == IndexFileUse::Used && repairs.list.is_empty();
         is_used.then(|| IndexFile::load(self.disk, self.generation(id)))?
@@ -261,7 +261,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// Takes what an outline tells into account; tells where its batches end.
+    /// Applies the batches of an index file to `scan`, and returns where they end.
     fn apply_index_file(
         &self,
         scan: &mut Scan,
@@ -297,8 +297,8 @@ impl Scanner<'_> {
         })
     }
 
-    /// What the last batch of all says is the oldest segment it needs; `None` without batches. And the segment that
-    /// it was found in, if that one was read.
+    /// Returns the oldest needed segment according to the log's last batch, or `None` if it has no batch. Also returns the reader
+    /// of that batch's segment, if the segment had to be read.
     fn oldest_needed(
         &self,
         ids: &[SegmentId],
@@ -310,7 +310,7 @@ impl Scanner<'_> {
             }
             let starts_with_hole = repairs.loss_at(*id, 0).is_some();
             if !starts_with_hole && !self.begins_with_header(*id)? {
-                continue; // nothing in it can be read
+                continue; // the segment has no readable batch
             }
             let reader = self.load(*id)?;
             let mut offset = 0;
@@ -335,7 +335,7 @@ impl Scanner<'_> {
         Ok((is_known.then(|| repairs.oldest()), None))
     }
 
-    /// What any header says is the oldest segment needed, whether its batch verifies or not.
+    /// Returns the highest `oldest` of all valid headers, including those of corrupt batches.
     fn oldest_of_all_headers(&self, ids: &[SegmentId]) -> Result<Option<SegmentId>, Error> {
         let mut oldest = None;
         for id in ids {
@@ -347,7 +347,8 @@ impl Scanner<'_> {
         Ok(oldest)
     }
 
-    /// Applies a segment's batches; tells where the log ends now, and whether it is in here.
+    /// Applies a segment's batches to `scan`, and returns where the log ends so far. The flag is false if this is the
+    /// first segment and it has no valid batch.
     fn scan_segment(
         &self,
         scan: &mut Scan,
@@ -375,7 +376,7 @@ impl Scanner<'_> {
             if is_first {
                 let first = found.first_sequence();
                 let list = scan.repairs.list.iter();
-                // The segments of these are given back, and newer batches say what counts.
+                // The repairs before the first batch are obsolete: their segments were freed, and newer batches supersede them.
                 scan.repairs_applied = list.take_while(|repair| repair.through < first).count();
             }
             offset = apply(scan, reader, &found, offset);
@@ -412,7 +413,7 @@ fn corrupt(end: End) -> Error {
     }
 }
 
-/// The first batch of all may have any sequence; the ones before it are recycled.
+/// Returns whether `sequence` continues the log. The first batch may have any number, because earlier ones were recycled.
 fn is_next(scan: &Scan, sequence: u64, is_first: bool) -> bool {
     is_first || sequence == scan.last_sequence + 1
 }
@@ -423,7 +424,7 @@ fn new_segment(reader: &SegmentReader, first_sequence: u64) -> Segment {
     Segment::new(id, file, reader.len(), first_sequence)
 }
 
-/// Takes what lies at `offset` into account; returns where the next batch begins.
+/// Applies the batch or hole at `offset` to `scan`, and returns the offset of the next batch.
 fn apply(scan: &mut Scan, reader: &SegmentReader, found: &Region, offset: u64) -> u64 {
     if offset == 0 {
         let segment = new_segment(reader, found.first_sequence());
@@ -463,7 +464,7 @@ fn apply_batch(scan: &mut Scan, batch: &Batch) {
     scan.is_tail_unproven = header.item_count > 0;
 }
 
-/// Applies the repairs that were made when the log ended here.
+/// Quarantines the groups of each repair that was made when the log ended at the current batch.
 fn apply_repairs(scan: &mut Scan) {
     while let Some(repair) = scan.repairs.list.get(scan.repairs_applied)
         && repair.through <= scan.last_sequence
@@ -479,8 +480,7 @@ fn apply_repairs(scan: &mut Scan) {
     }
 }
 
-/// Overwrites what is left of a torn tail, and syncs. Dead batches of an earlier use of the file
-/// go with it.
+/// Zeroes the bytes `from..to` and syncs the file. This erases a torn tail, and any batches from an earlier use of the file.
 pub(crate) fn zero_range(file: &dyn DiskFile, from: u64, to: u64) -> Result<(), Error> {
     const CHUNK_BYTES: u64 = 256 << 10;
     let failed = "clearing the end of the log";

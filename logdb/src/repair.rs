@@ -1,20 +1,22 @@
-//! Repairing the log of a stopped node: groups that may have lost something are given up, by name, so that the
-//! node starts with the others.
+//! Repairs the log of a stopped node, so that the node can start with its intact groups.
+//!
+//! The operator names the groups that may have lost data, and the repair *quarantines* them. It discards their entries, and each
+//! of these replicas must get its data back from the other members.
 //!
 //! ```text
-//! find    `damage`: walk over all segments ─▶ places that do not verify, and the batches that were there
-//! judge   read the log without them ─▶ which groups cannot be proven whole
-//! do      copy the damaged segments ─ durable ─▶ write REPAIR ─ durable: holes and groups in one rename
+//! find      `damage`: walk over all segments ─▶ the corrupt regions, and the batches that they held
+//! classify  scan the log without those regions ─▶ the groups that cannot be proven intact
+//! repair    copy the corrupt segments ─ sync ─▶ write REPAIR ─ sync: one rename records the holes and the groups
 //! ```
-//! Which groups are hurt:
-//! - Where a batch's items verify and a block does not: the groups that still need that block. The items say
-//!   what every other group got.
-//! - Where the items do not verify, or no header tells where they are: every group, unless all that it has is
-//!   newer than the lost batch, and an append after it says where its log ends. A list of items that does not
-//!   verify proves nothing, also not whom it leaves out: a flipped bit may be in a group's id.
-//! - A group whose entries have a gap then, or that has no description.
+//! These groups are affected:
+//! - If a block is corrupt and its batch's items are valid: the group that still needs that block. The items show that the other
+//!   groups have lost nothing.
+//! - If the items or the header are corrupt: every group, unless all its live items are newer than the lost batch and a later
+//!   append fixes the end of its log. A corrupt list of items does not even prove that a group is absent from it, because a
+//!   flipped bit may be in a group id.
+//! - Any group that is left with a gap in its entries, or without a description.
 //!
-//! Nothing is changed before all of that is known, and nothing is deleted.
+//! The repair changes nothing until this analysis is complete, and it deletes no file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -36,45 +38,44 @@ use crate::segment::SegmentId;
 /// Bytes copied at a time.
 const COPY_BYTES: u64 = 1 << 20;
 
-/// What is damaged in a log, and what a repair would do.
+/// The corruption in a log, and the groups that a repair would quarantine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct RepairPlan {
-    /// The damaged places, in order; none: there is nothing to do. The groups are those that are named there,
-    /// by bytes that may be damaged themselves.
+    /// The corrupt regions in log order, or none if the log needs no repair. Their group ids are read from bytes that
+    /// may themselves be corrupt.
     pub problems: Vec<Problem>,
-    /// The groups that may have lost something. All of them have to be quarantined.
+    /// The affected ("hurt") groups, which may have lost data. All of them have to be quarantined.
     pub hurt: Vec<u32>,
-    /// The groups that are whole.
+    /// The intact groups.
     pub whole: Vec<u32>,
-    /// What is lost may have been all that this log had of some group, so that nothing here tells of it.
+    /// Whether the lost batches may have held all records of some group, which then appears in neither list.
     pub may_hide_groups: bool,
-    /// The segments with damage: the files that are copied.
+    /// The corrupt segments, whose files a repair copies.
     pub segments: Vec<SegmentId>,
 }
 
-/// Turns the last description of a group, if there is one, into that of one that was given up.
+/// Returns the description (the engine's metadata) of a quarantined group, given its last readable description, if any.
 pub type Describe<'a> = &'a dyn Fn(GroupId, Option<&[u8]>) -> Bytes;
 
-/// Looks what is damaged, and changes nothing.
+/// Finds the corruption in a stopped node's log, without changing anything.
 ///
 /// # Errors
-/// [`Error::Locked`] while a node runs; a segment that is missing; IO errors. Damage is in the plan.
+/// [`Error::Locked`] while a node runs, [`Error::MissingSegment`], and I/O errors. Corruption is reported in the plan.
 pub fn plan_repair(dir: &Path) -> Result<RepairPlan, Error> {
     let (_lock, _, incarnation) = directory::open_existing(dir)?;
     let disk = FsDisk::new(dir, Access::ReadOnly);
     Ok(Survey::new(&disk, incarnation, Access::ReadOnly)?.plan())
 }
 
-/// Copies the damaged segments into `copies`, a directory that is made for it, and gives `groups` up, so that
-/// the log opens with all others. Does nothing if nothing is damaged. After a crash it is as before or done;
-/// calling again is safe.
+/// Copies the corrupt segments into the directory `copies`, which it creates, and quarantines `groups`. The log then opens with
+/// all other groups. An intact log is left unchanged. The repair is atomic across a crash, and calling again is safe.
 ///
-/// `describe` makes the descriptions that the log holds of these groups from then on, beside the newest hard
-/// state that could be read.
+/// Afterwards, the log holds only two things for a quarantined group: the description that `describe` returns, and the newest
+/// readable term and vote.
 ///
 /// # Errors
-/// As [`plan_repair`]; [`Error::NotNamed`] and [`Error::NotHurt`] if these are not the hurt groups. Groups of
-/// which the log knows nothing may be named beside them if the plan says that it may hide some.
+/// The errors of [`plan_repair`]. [`Error::NotNamed`] and [`Error::NotHurt`] if `groups` differs from [`RepairPlan::hurt`]. If
+/// [`RepairPlan::may_hide_groups`] is set, `groups` may also contain groups that the log does not know.
 pub fn repair(
     dir: &Path,
     copies: &Path,
@@ -93,7 +94,7 @@ pub fn repair(
     Ok(survey.plan())
 }
 
-/// All that is known of a damaged log.
+/// The analysis of a corrupt log: its corrupt regions, and which groups they affect.
 pub(crate) struct Survey<'a> {
     scanner: Scanner<'a>,
     known: Repairs,
@@ -101,7 +102,7 @@ pub(crate) struct Survey<'a> {
     affected: BTreeSet<GroupId>,
     intact: BTreeSet<GroupId>,
     index: Index,
-    /// The last batch, and the segment that it lies in.
+    /// The sequence number of the last batch, and its segment.
     end: (u64, SegmentId),
     oldest: SegmentId,
 }
@@ -147,7 +148,8 @@ impl<'a> Survey<'a> {
         Ok(survey)
     }
 
-    /// Sorts the groups; `sequences` are those of the batches with damaged blocks, by place.
+    /// Classifies each group as intact or affected. `sequences` maps the segment and offset of each batch with
+    /// corrupt blocks to its sequence number.
     fn classify_groups(
         &mut self,
         evidence: &BTreeMap<GroupId, Evidence>,
@@ -229,7 +231,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Whether these are the groups to give up.
+    /// Checks that `groups` are exactly the groups that must be quarantined.
     pub(crate) fn check(&self, groups: &BTreeSet<GroupId>) -> Result<(), Error> {
         let missing: Vec<_> = self.affected.difference(groups).copied().collect();
         if !missing.is_empty() {
@@ -245,7 +247,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Copies, then puts the repair into effect.
+    /// Copies the corrupt segments, and then writes the repair file.
     pub(crate) fn repair(
         &self,
         copies: &dyn Disk,

@@ -1,17 +1,17 @@
-//! What was given up of a log after damage: the one file beside the segments that changes what they say.
+//! The file `REPAIR`, which records the corrupt regions that recovery skips (*holes*), and the groups that were quarantined.
 //!
 //! ```text
 //! dir/REPAIR   JSON: a checksum, and the repairs, oldest first
-//!              repair: after batch `through` the named groups have nothing but a description and a hard state;
-//!                      and before it these holes tell nothing: bytes of a segment, or blocks of a batch
+//!              repair: after batch `through`, the named groups have only a description and a hard state;
+//!                      before it, recovery skips the holes: byte ranges of a segment, or blocks of a batch
 //! ```
 //! Rules:
-//! - The file takes effect with the rename that puts it there, whole: holes are skipped and groups given up in
-//!   the same moment. Half of that would be a log that opens and has silently lost something.
-//! - A hole is skipped for ever, also if its bytes should verify again: what was decided without them stays.
-//! - What a repair says of a group counts as if batch `through` said it. It lives in that batch's segment: when
-//!   that one is given back, newer batches have taken the place of all of it, and the repair is forgotten.
-//! - No segment is changed, and no file of the log deleted.
+//! - One rename puts the whole file into effect, so holes are skipped and groups are quarantined at the same moment. With the
+//!   holes alone, the log would open and have silently lost data.
+//! - A hole is skipped for ever, even if its bytes become valid again, because later decisions were made without them.
+//! - A repair's changes to a group count as items of batch `through`, and as live bytes of that batch's segment. Once that
+//!   segment is freed, newer batches have superseded all of them, and the repair is obsolete.
+//! - A repair changes no segment, and deletes no file of the log.
 
 use bytes::Bytes;
 use crc32fast::Hasher;
@@ -26,39 +26,39 @@ use crate::segment::SegmentId;
 const NAME: &str = "REPAIR";
 const NAME_TMP: &str = "REPAIR.tmp";
 
-/// A place in the log that tells nothing any more.
+/// A corrupt region of the log that recovery skips.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hole {
     pub(crate) segment: u64,
-    /// From the segment's first byte; where a batch began, or should have.
+    /// The offset in the segment at which a batch started, or should have started.
     pub(crate) offset: u64,
     pub(crate) loss: Loss,
 }
 
-/// What is lost in a hole.
+/// The data that is lost in a hole.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Loss {
-    /// All bytes up to `end`, and with them the batches from `first_sequence` to the one before
-    /// `next_sequence`; equal if it is not known that there were any.
+    /// All bytes up to offset `end`, and with them the batches `first_sequence..next_sequence`. That range is empty
+    /// if no batch is known to have been there.
     Bytes {
         end: u64,
         first_sequence: u64,
         next_sequence: u64,
     },
-    /// Of one batch, whose items verify, the blocks at these offsets from its first byte.
+    /// Some blocks of a batch whose items are valid. The offsets are relative to the start of the batch.
     Blocks { offsets: Vec<u32> },
 }
 
-/// A group that was given up.
+/// A group that a repair has quarantined. Its entries are discarded, and the replica must get its data from its peers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct QuarantinedGroup {
     pub(crate) group: u32,
     /// Its new description.
     description: Vec<u8>,
-    /// As far as it could still be read.
+    /// The newest term that was still readable.
     term: u64,
-    /// 0 for none.
+    /// The vote in that term, or 0 for none.
     vote: u32,
 }
 
@@ -72,7 +72,7 @@ impl QuarantinedGroup {
         }
     }
 
-    /// What the log holds of the group from then on.
+    /// Returns the items that replace all of the group's earlier records.
     pub(crate) fn items(&self) -> [Item; 3] {
         let hard_state = HardState {
             term: Term(self.term),
@@ -87,14 +87,14 @@ impl QuarantinedGroup {
     }
 }
 
-/// One decision of an operator.
+/// One repair that an operator has run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Repair {
-    /// The last batch then.
+    /// The sequence number of the last batch at the time of the repair.
     pub(crate) through: u64,
-    /// The segment that it lies in.
+    /// The segment that holds batch `through`.
     pub(crate) segment: u64,
-    /// The oldest segment that was needed then.
+    /// The oldest needed segment at the time of the repair.
     pub(crate) oldest: u64,
     pub(crate) holes: Vec<Hole>,
     pub(crate) groups: Vec<QuarantinedGroup>,
@@ -108,7 +108,7 @@ pub(crate) struct Repairs {
 
 #[derive(Serialize, Deserialize)]
 struct RepairFile {
-    /// Over the repairs as they are written, seeded with the log's incarnation.
+    /// The checksum of the serialized repairs, seeded with the log's incarnation.
     checksum: u32,
     repairs: Vec<Repair>,
 }
@@ -121,7 +121,7 @@ fn checksum(repairs: &[Repair], incarnation: u64) -> u32 {
 }
 
 impl Repairs {
-    /// What the file says; nothing if there is none.
+    /// Reads the repair file. A log without that file has no repairs.
     pub(crate) fn load(disk: &dyn Disk, incarnation: u64) -> Result<Self, Error> {
         let failed = "reading REPAIR";
         let names = disk.list().map_err(Error::io(failed))?;
@@ -143,7 +143,7 @@ impl Repairs {
         }
     }
 
-    /// Puts all of this into effect, durably.
+    /// Replaces the repair file, atomically and durably.
     pub(crate) fn store(&self, disk: &dyn Disk, incarnation: u64) -> Result<(), Error> {
         let failed = "writing REPAIR";
         let file = RepairFile {
@@ -153,7 +153,7 @@ impl Repairs {
         let text = serde_json::to_vec(&file).expect("numbers and text have a text form");
         let write = || {
             if disk.list()?.iter().any(|name| name == NAME_TMP) {
-                disk.remove(NAME_TMP)?; // a crash left it
+                disk.remove(NAME_TMP)?; // left by a crash
             }
             let file = disk.create_growing(NAME_TMP)?;
             file.write_all_at(&text, 0)?;
@@ -164,7 +164,7 @@ impl Repairs {
         write().map_err(Error::io(failed))
     }
 
-    /// Deletes the file once all that it says is superseded: `oldest` is the oldest segment needed, durably.
+    /// Deletes the file if all its repairs are obsolete. `oldest` is the oldest needed segment according to a durable header.
     pub(crate) fn delete_if_obsolete(
         &self,
         disk: &dyn Disk,
@@ -179,14 +179,14 @@ impl Repairs {
             .map_err(Error::io("removing REPAIR"))
     }
 
-    /// What is lost at a place, if a hole begins there.
+    /// Returns the loss of the newest hole that starts at this offset, if any.
     pub(crate) fn loss_at(&self, segment: SegmentId, offset: u64) -> Option<&Loss> {
         let holes = self.list.iter().flat_map(|repair| &repair.holes);
         let mut here = holes.filter(|hole| (hole.segment, hole.offset) == (segment.0, offset));
         here.next_back().map(|hole| &hole.loss)
     }
 
-    /// Whether a place lies in a hole, or right behind one.
+    /// Returns whether this offset is within a hole, or directly after one.
     pub(crate) fn covers(&self, segment: SegmentId, offset: u64) -> bool {
         let mut holes = self.list.iter().flat_map(|repair| &repair.holes);
         holes.any(|hole| {
@@ -198,12 +198,12 @@ impl Repairs {
         })
     }
 
-    /// All batches up to this one were durable when it was last repaired.
+    /// Returns the last batch at the time of the latest repair. All batches up to it were durable.
     pub(crate) fn through(&self) -> u64 {
         self.list.last().map_or(0, |repair| repair.through)
     }
 
-    /// The oldest segment that was needed when it was last repaired.
+    /// Returns the oldest needed segment at the time of the latest repair.
     pub(crate) fn oldest(&self) -> SegmentId {
         SegmentId(self.list.last().map_or(0, |repair| repair.oldest))
     }

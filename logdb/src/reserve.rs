@@ -1,19 +1,19 @@
-//! Files ahead of need: the next segment exists, under its name, before the active one is full, and behind it
-//! there is a spare file for one more.
+//! Prepares segment files in advance. Before the active segment is full, the next one exists under its final name, and a spare
+//! file exists for the one after that.
 //!
-//! Invariant: **new entries are accepted only while both are there, or can be made without touching
-//! [`Options::min_free_bytes`](crate::Options::min_free_bytes)**. So what was accepted before the disk was full has a
-//! place, and a whole segment is left for hard states, truncations and compactions. Else: 1. entries fill the last
-//! segment; 2. the compaction that would free ten others is queued behind them; 3. the log waits for space until
-//! somebody deletes something by hand.
+//! Invariant: **new entries are accepted only while both files exist, or can be created without using
+//! [`Options::min_free_bytes`](crate::Options::min_free_bytes)**. Entries that were accepted before the disk filled up then fit
+//! into one file, and the other remains for hard states, truncations and compactions. Otherwise: 1. entries fill the last
+//! segment; 2. a compaction that would free ten segments is queued behind them; 3. the log waits for space until an operator
+//! deletes something.
 //!
-//! Further spares are deleted as soon as the volume's [`Account`] wants their space.
+//! Further spares are deleted as soon as the [`Account`], which tracks the volume's free space, needs their space.
 //!
-//! A recycled or new file gets its name in the background, and the name is durable before the
-//! file is handed out; so rolling to the next segment costs the writer no operation at all.
-//! Names: a used-up segment becomes `spare-N.seg`, a spare becomes `<id>.seg`. A file is made
-//! under a name in `.tmp` and renamed when its length is synced. Outlines of full segments are written here
-//! too, and deleted before their segment's file is used again.
+//! The background thread names each file and syncs the directory before it hands the file out, so rolling to the next segment
+//! costs the writer no I/O. A freed segment is renamed to `spare-N.seg`, and a spare to `<id>.seg`. A new file is created as
+//! `new.tmp`, and renamed once its length is synced.
+//!
+//! This module also writes the index files of full segments, and deletes each one before its segment's file is reused.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -31,15 +31,15 @@ use crate::index_file::{self, Ending, IndexFile};
 use crate::segment::SegmentId;
 
 const TMP: &str = "new.tmp";
-/// Files ahead of need without which nothing new is accepted: the next segment, and the reserve.
+/// The number of unused files that the log needs to accept new entries: the next segment and one spare.
 const FILES_AHEAD: usize = 2;
 
-/// A file that no batch lies in, under the name of its segment.
+/// A file that has its segment's name, and holds no batch of that segment yet.
 pub(crate) struct Prepared {
     pub(crate) id: SegmentId,
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) bytes: u64,
-    /// See [`DiskFile::written_bytes`].
+    /// The offset from which the file's space is only reserved ([`DiskFile::written_bytes`]).
     pub(crate) written: u64,
 }
 
@@ -55,7 +55,7 @@ impl Prepared {
     }
 }
 
-/// An outline to be written.
+/// An index file that waits to be written.
 struct QueuedIndexFile {
     segment: SegmentId,
     file_bytes: u64,
@@ -63,15 +63,15 @@ struct QueuedIndexFile {
     ending: Ending,
 }
 
-/// Whether other batches may be written into a file that was given back.
+/// Whether the file of a freed segment may be reused for new batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reuse {
     Allowed,
-    /// Somebody reads it.
+    /// The file still has readers, and must be deleted instead.
     Forbidden,
 }
 
-/// The files ahead of need after a round.
+/// The state of the prepared segment and the spares after a round of background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PoolStatus {
     /// The next segment and one spare exist, and no more are wanted.
@@ -80,40 +80,40 @@ pub(crate) enum PoolStatus {
     Optional,
     /// A spare was made, and the next round may make another.
     Growing,
-    /// The volume has no room for the next segment or its spares.
+    /// The volume has no space for the next segment or its spares.
     NoSpace,
 }
 
-/// What the writer and the background share; held for moments.
+/// The state that the writer shares with the background thread. Its lock is never held during I/O.
 struct WorkQueue {
     ready: Option<Prepared>,
     /// The id to prepare next.
     wanted: SegmentId,
-    /// Segments that were given back, and the lengths of their files.
+    /// The freed segments that wait to be recycled, with the lengths of their files.
     retired: Vec<(SegmentId, u64, Reuse)>,
     index_files: Vec<QueuedIndexFile>,
-    /// How many spares are on the shelf.
+    /// The number of spares in the [`FilePool`].
     spares: usize,
-    /// Something changed since the background looked.
+    /// Whether work has arrived since the background thread last checked.
     has_work: bool,
     stopping: bool,
 }
 
-/// The files on the shelf; held while the disk works.
+/// The spare files and index files on disk. Its lock is held during I/O.
 struct FilePool {
     spares: Vec<String>,
     next_spare: u64,
-    /// The account's refusals at the last round.
+    /// The number of claims that the account had refused at the last round.
     refusals: u64,
-    /// Segments that have an outline.
+    /// The segments that have an index file.
     indexed: BTreeSet<SegmentId>,
 }
 
-/// What a start finds beside the segments that count.
+/// The files that recovery finds besides the segments in use.
 pub(crate) struct ExistingFiles {
     pub(crate) spares: Vec<String>,
     pub(crate) ready: Option<Prepared>,
-    /// Full segments that have an outline.
+    /// The full segments that have an index file.
     pub(crate) indexed: BTreeSet<SegmentId>,
 }
 
@@ -129,12 +129,12 @@ pub(crate) struct Reserve {
     pool: Mutex<FilePool>,
     wake: Condvar,
     has_space: AtomicBool,
-    /// The disk has refused a file for which the account had room.
+    /// Whether the last round failed to prepare a file, although the account had space for it.
     creation_failed: AtomicBool,
 }
 
 impl Reserve {
-    /// Starts with what is left in the directory; `wanted` is the id after the active one.
+    /// Creates the reserve from the files that recovery has found. `wanted` is the id after the active segment's.
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
         incarnation: u64,
@@ -178,18 +178,19 @@ impl Reserve {
         }
     }
 
-    /// Whether new entries may be accepted. Asks the disk again after a no.
+    /// Returns whether new entries may be accepted. Measures the free space again before it returns false.
     pub(crate) fn has_space(&self) -> bool {
         let had_space = self.has_space.load(Ordering::Relaxed);
         (had_space && self.account.admits(Priority::Entries)) || self.refresh_space()
     }
 
-    /// Bytes that the file system has left; zero if it does not say.
+    /// Returns the free bytes of the file system, or zero if they are unknown.
     pub(crate) fn free_bytes(&self) -> u64 {
         self.disk.free_bytes().unwrap_or(0)
     }
 
-    /// Asks the disk. The writer does so whenever it begins a segment, and after each MiB.
+    /// Measures the free space, and returns whether new entries may be accepted. The writer calls it at each new
+    /// segment, and after each MiB.
     pub(crate) fn refresh_space(&self) -> bool {
         self.account.measure();
         let has_space = self.has_space_for(Priority::Entries);
@@ -197,32 +198,32 @@ impl Reserve {
         has_space
     }
 
-    /// Whether entries of this priority have room, by the last measurement.
+    /// Returns whether entries of this priority have space, according to the last measurement.
     pub(crate) fn has_space_for(&self, priority: Priority) -> bool {
         let ahead = {
             let queue = self.queue.lock();
             usize::from(queue.ready.is_some()) + queue.spares
         };
-        // Free space speaks for files that the background has not made yet.
+        // Free space can stand in for files that the background thread has not created yet.
         let missing = FILES_AHEAD.saturating_sub(ahead) as u64 * self.segment_bytes;
-        // But where one could not be made the disk has less for us than it says: by a quota, or without inodes.
+        // After a failed creation it cannot: a quota or a lack of inodes makes less space usable than the disk reports.
         let creation_failed = missing > 0 && self.creation_failed.load(Ordering::Relaxed);
         !creation_failed && self.account.fits(priority, missing)
     }
 
-    /// Whether neither the writer, nor a full disk, nor the log's end waits for the background.
+    /// Returns whether background work may pause: the next segment is ready, the disk has space, and the log is not closing.
     pub(crate) fn may_pause(&self) -> bool {
         let queue = self.queue.lock();
         queue.ready.is_some() && !queue.stopping && self.has_space.load(Ordering::Relaxed)
     }
 
-    /// Gives back a file whose segment is dead.
+    /// Queues the file of a dead segment for reuse or deletion.
     pub(crate) fn retire(&self, id: SegmentId, bytes: u64, reuse: Reuse) {
         self.queue.lock().retired.push((id, bytes, reuse));
         self.wake();
     }
 
-    /// An outline to be written, of a segment to which nobody writes any more.
+    /// Queues the index file of a segment that will get no more batches.
     pub(crate) fn queue_index_file(
         &self,
         segment: SegmentId,
@@ -242,10 +243,10 @@ impl Reserve {
         self.wake();
     }
 
-    /// Writes the outlines that wait. One that cannot be written is given up: its segment is read instead.
+    /// Writes the queued index files. A failed write is not retried: the next start scans that segment instead.
     pub(crate) fn store_index_files(&self) {
         loop {
-            let mut pool = self.pool.lock(); // for one outline: the writer may wait for it
+            let mut pool = self.pool.lock(); // held for one file only: the writer may need it
             let Some(queued) = self.queue.lock().index_files.pop() else {
                 return;
             };
@@ -270,8 +271,8 @@ impl Reserve {
         }
     }
 
-    /// The segment after the active one, of at least `min_bytes`. Waits for the disk only if the
-    /// background has not kept up or the size is out of the ordinary.
+    /// Returns the segment after the active one, with a size of at least `min_bytes`. Blocks on I/O only if the background thread
+    /// has fallen behind, or the prepared file is too small.
     pub(crate) fn take_next(&self, min_bytes: u64) -> io::Result<Prepared> {
         {
             let mut queue = self.queue.lock();
@@ -298,8 +299,9 @@ impl Reserve {
         Ok(next)
     }
 
-    /// Makes a segment at once, putting one that is too small back to the spares. For a batch that was accepted, and
-    /// that all others wait for, it takes the last bytes of the disk.
+    /// Prepares a segment on the caller's thread. `small` is a prepared file that is too small, and becomes a spare
+    /// or is deleted. The new file may use the last free bytes of the disk, because its batch was already accepted
+    /// and blocks all later ones.
     fn replace(
         &self,
         pool: &mut FilePool,
@@ -315,13 +317,13 @@ impl Reserve {
                 self.disk.rename(&name, &spare)?;
                 pool.spares.push(spare);
             } else {
-                self.disk.remove(&name)?; // of an earlier setting
+                self.disk.remove(&name)?; // its size is from an earlier configuration
             }
         }
         self.prepare(pool, id, min_bytes.max(self.segment_bytes))
     }
 
-    /// A file for a segment, of the spares or new.
+    /// Prepares the file of segment `id`, from a spare if possible.
     fn prepare(&self, pool: &mut FilePool, id: SegmentId, bytes: u64) -> io::Result<Prepared> {
         let spare = match pool.spares.pop() {
             Some(spare) if bytes == self.segment_bytes => spare,
@@ -389,10 +391,9 @@ impl Reserve {
         self.disk.remove(&name).or_else(ignore_missing)
     }
 
-    /// One round of the background's work: shelves what was given back, prepares what is next.
+    /// Runs one round of background work: recycles freed segments, prepares the next files, and writes index files.
     ///
-    /// An error leaves the log without a prepared segment, hence without
-    /// room; it is tried again at the next round.
+    /// After an error the log may lack a prepared segment, and then refuses new entries until a later round succeeds.
     pub(crate) fn turn(&self) -> io::Result<PoolStatus> {
         let mut pool = self.pool.lock();
         let made = self.make_files(&mut pool);
@@ -437,7 +438,7 @@ impl Reserve {
         Ok(PoolStatus::Growing)
     }
 
-    /// Deletes all spares but one if the account wants them, and returns whether it does.
+    /// Deletes all spares but one if the account needs their space, and returns whether it does.
     fn delete_extra_spares(&self, pool: &mut FilePool) -> io::Result<bool> {
         let is_wanted = self.account.wants_spares(&mut pool.refusals);
         while is_wanted && let [_, .., last] = &pool.spares[..] {
@@ -447,13 +448,13 @@ impl Reserve {
         Ok(is_wanted)
     }
 
-    /// There is something to do for the background.
+    /// Notifies the background thread that it has work.
     pub(crate) fn wake(&self) {
         self.queue.lock().has_work = true;
         self.wake.notify_one();
     }
 
-    /// The background waits until there is something to do, for this time at most.
+    /// Blocks the background thread until it has work, the log closes, or `timeout` expires.
     pub(crate) fn wait(&self, timeout: Option<Duration>) {
         let mut queue = self.queue.lock();
         while !queue.stopping && !std::mem::take(&mut queue.has_work) {
@@ -477,7 +478,7 @@ impl Reserve {
     }
 }
 
-/// A file that is to go and is not there: somebody deleted it by hand.
+/// Treats "not found" as success when a file is removed or recycled. An operator may have deleted it.
 fn ignore_missing(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::NotFound {
         return Ok(());
@@ -493,7 +494,7 @@ impl FilePool {
     }
 }
 
-/// The number of a spare's file name; `None` for other files.
+/// Returns the number in a spare's file name, or `None` for any other file.
 pub(crate) fn spare_number(name: &str) -> Option<u64> {
     name.strip_prefix("spare-")?
         .strip_suffix(".seg")?
@@ -501,7 +502,7 @@ pub(crate) fn spare_number(name: &str) -> Option<u64> {
         .ok()
 }
 
-/// Whether a crash left a half-made file under this name.
+/// Returns whether this is the name of a file whose creation a crash has interrupted.
 pub(crate) fn is_half_made(name: &str) -> bool {
     name == TMP
 }

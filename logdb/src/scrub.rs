@@ -1,6 +1,7 @@
-//! After a crash: every byte of the segments that the start did not read is checked in the background, while the
-//! log is in use. Damage is told with segment, offset and groups, and counted; reads of a damaged block are refused
-//! anyway, and hurt only its group. `multiraft log repair` gives it up once the node is stopped.
+//! The background check after a crash, which verifies the segments that recovery did not read, while the log is in use.
+//!
+//! The check only counts corruption, and logs its segment, offset and groups. A read of a corrupt block fails anyway, and affects
+//! only its group. `multiraft log repair` quarantines that group once the node is stopped.
 
 use std::io;
 use std::time::Duration;
@@ -13,10 +14,10 @@ use crate::format::{Batch, Damage, Generation, Header, PAGE_BYTES};
 use crate::segment::SegmentId;
 use crate::writer::Shared;
 
-/// Between two attempts to open a segment while the process has no descriptor.
+/// The delay between attempts to open a segment while the process is out of file descriptors.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// The thread: ends when all are checked, or the log is closed.
+/// Verifies these segments. Returns when all are checked, or the log is closed.
 pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
     for id in segments {
         let segment = loop {
@@ -29,7 +30,7 @@ pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
             std::thread::sleep(RETRY);
         };
         let Some((file, end)) = segment else {
-            continue; // it is not needed any more
+            continue; // the segment has been freed
         };
         let file = match file {
             Ok(file) => file,
@@ -54,7 +55,7 @@ pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
             }
             let (next, found) = check.batch(offset);
             if let Err(damage) = found {
-                // What follows a damaged header is told once, not page by page.
+                // The pages after a corrupt header are reported once, and not one by one.
                 let is_reported = is_boundary_lost && damage.is_boundary_lost;
                 is_boundary_lost = damage.is_boundary_lost;
                 if !is_reported {
@@ -72,11 +73,11 @@ pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
     }
 }
 
-/// What is wrong at a place.
+/// The corruption that was found at one offset.
 struct Corruption {
     what: String,
     groups: Vec<GroupId>,
-    /// Where the next batch begins is not known.
+    /// Whether the header is unreadable, so that the start of the next batch is unknown.
     is_boundary_lost: bool,
 }
 
@@ -86,7 +87,7 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// Checks the batch at `offset`; tells where to go on.
+    /// Verifies the batch at `offset`. Returns the next offset to check, and the result.
     fn batch(&self, offset: u64) -> (u64, Result<(), Corruption>) {
         let without_header = |what: String| Corruption {
             what,

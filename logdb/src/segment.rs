@@ -1,7 +1,9 @@
-//! The segments in use, oldest first: where each batch lies, and how many bytes are alive.
+//! The table of the segments in use, which locates each batch and counts each segment's live bytes.
 //!
-//! Invariant: segment ids are gapless and batch sequences are gapless over them, so a batch is
-//! found by its sequence alone, at four bytes of memory a batch.
+//! An item is *live* until a later item supersedes it. A segment without live items can be freed.
+//!
+//! Invariant: neither segment ids nor batch sequence numbers have gaps. A batch is therefore found by its sequence number alone,
+//! at a cost of four bytes of memory for each batch.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -14,7 +16,7 @@ use crate::format::PAGE_BYTES;
 use crate::map::Map;
 use crate::open_segments::{self, OpenSegment};
 
-/// The id of one use of one segment file, from 1; rises with each use.
+/// The id of a segment. Ids start at 1, and a file gets a new, higher id each time it is reused.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
 pub struct SegmentId(pub u64);
 
@@ -23,12 +25,12 @@ impl SegmentId {
         Self(self.0 + 1)
     }
 
-    /// The name of its file.
+    /// Returns the name of the segment's file.
     pub fn file_name(self) -> String {
         format!("{self}.seg")
     }
 
-    /// The id that a file name tells; `None` for other files.
+    /// Parses the name of a segment file. Returns `None` for any other file.
     pub fn from_file_name(name: &str) -> Option<Self> {
         let digits = name.strip_suffix(".seg")?;
         let id = Self(u64::from_str_radix(digits, 16).ok()?);
@@ -47,15 +49,15 @@ pub(crate) struct Segment {
     pub(crate) id: SegmentId,
     opened: RefCell<OpenSegment>,
     pub(crate) file_bytes: u64,
-    /// Sequence of its first batch.
+    /// The sequence number of its first batch.
     first_sequence: u64,
     /// Page number of each batch.
     pages: Vec<u32>,
-    /// Where the next batch goes.
+    /// The offset of the next batch.
     pub(crate) end: u64,
-    /// Bytes of items that still count.
+    /// The bytes of its live items.
     pub(crate) live_bytes: u64,
-    /// Sequence of the batch whose items killed the last bytes here.
+    /// The sequence number of the newest batch that has superseded an item in this segment.
     last_superseded_by: u64,
 }
 
@@ -78,12 +80,12 @@ impl Segment {
         }
     }
 
-    /// Sequence of the last batch; below the first when there is none.
+    /// Returns the sequence number of the last batch, or `first_sequence - 1` if the segment is empty.
     pub(crate) fn last_sequence(&self) -> u64 {
         self.first_sequence + self.pages.len() as u64 - 1
     }
 
-    /// Whether somebody reads it, or holds bytes of it.
+    /// Returns whether a reader holds the segment's file or mapped bytes.
     pub(crate) fn has_readers(&self) -> bool {
         self.opened.borrow().has_readers()
     }
@@ -92,13 +94,13 @@ impl Segment {
         self.pages.len()
     }
 
-    /// Nothing here counts any more, and a crash now would not change that.
+    /// Returns whether all items are superseded by durable batches, so that a crash cannot make them live again.
     fn is_dead(&self, durable: u64) -> bool {
         self.live_bytes == 0 && self.last_superseded_by <= durable
     }
 }
 
-/// What a segment is read from.
+/// The means by which a segment is read.
 pub(crate) enum Contents {
     /// Bytes that cannot be mapped at the moment are read from the file.
     Mapped(Map, Arc<dyn DiskFile>),
@@ -107,36 +109,35 @@ pub(crate) enum Contents {
     Closed(Arc<io::Error>),
 }
 
-/// All segments in use and the batches on their way to one.
+/// All segments in use, and the live bytes of the batches that are not written yet.
 #[derive(Default)]
 pub(crate) struct SegmentTable {
     segments: VecDeque<Segment>,
-    /// What counts in batches that have no place yet.
+    /// The batches that have no position in a segment yet, by sequence number.
     unwritten: BTreeMap<u64, Unwritten>,
-    /// A segment has nothing alive since the batch of this sequence, which may be on its way; or as much as it holds has
-    /// died in several.
+    /// The batch after which compaction is worth running, which may not be durable yet. It is set when a segment
+    /// loses its last live item, or `superseded_bytes` reaches the size of a segment.
     died_at: Option<u64>,
-    /// What has died since.
+    /// The bytes that were superseded since `died_at` was last set.
     superseded_bytes: u64,
-    /// Where full segments are opened; there is none while a log is recovered, and nothing is read.
+    /// The disk on which full segments are opened. It is `None` during recovery, when no entries are read.
     disk: Option<Arc<dyn Disk>>,
     max_open: usize,
     /// Full segments that are open.
     open: RefCell<Vec<SegmentId>>,
-    /// Reads of full segments so far.
+    /// The number of reads of full segments, which serves as the clock for closing the least recently read one.
     reads: Cell<u64>,
-    /// What maps keep: the directory's lock.
+    /// The directory's lock, which each memory map keeps alive.
     guard: Option<Arc<dyn Send + Sync>>,
-    /// No maps are made any more: reads are copied.
+    /// Whether the log is closed. Reads then copy from the file, and create no maps.
     is_closed: bool,
 }
 
-/// A batch on its way to a segment.
+/// The accounting of a batch that is not written yet.
 #[derive(Default)]
 struct Unwritten {
     live_bytes: u64,
-    /// As in the segment that it will lie in: it may be killed before it is written, by a batch that
-    /// becomes durable after it.
+    /// The value for the segment that will hold the batch. A later batch can supersede its items before it is written.
     last_superseded_by: u64,
 }
 
@@ -149,7 +150,7 @@ impl SegmentTable {
         self.segments.push_back(segment);
     }
 
-    /// Gives the next batch its place at the end of the active segment.
+    /// Records the position of the next batch, at the end of the active segment.
     pub(crate) fn place(&mut self, sequence: u64, padded_bytes: u64) {
         let batch = self.unwritten.remove(&sequence).unwrap_or_default();
         let active = self.segments.back_mut().expect("a segment is active");
@@ -164,28 +165,28 @@ impl SegmentTable {
         active.last_superseded_by = active.last_superseded_by.max(batch.last_superseded_by);
     }
 
-    /// The active segment tells nothing up to `end`, where these batches would have been.
+    /// Skips a hole in the active segment, which ends at offset `end` and held the batches `sequences`.
     pub(crate) fn skip(&mut self, sequences: std::ops::Range<u64>, end: u64) {
         for sequence in sequences {
-            self.place(sequence, 0); // nothing that counts is in it, so nobody looks there
+            self.place(sequence, 0); // a lost batch has no live items, so it is never read
         }
         let active = self.segments.back_mut().expect("a segment is active");
         assert!(active.end <= end, "a hole that ends before it begins");
         active.end = end;
     }
 
-    /// Full segments are read from this disk from now on.
+    /// Sets the disk from which full segments are read.
     pub(crate) fn read_from(&mut self, disk: Arc<dyn Disk>) {
         self.disk = Some(disk);
         self.max_open = open_segments::max_open();
     }
 
-    /// Maps keep this from now on.
+    /// Sets the guard that each new memory map keeps alive.
     pub(crate) fn guard_maps(&mut self, guard: Arc<dyn Send + Sync>) {
         self.guard = Some(guard);
     }
 
-    /// Gives up all maps, and makes none any more: reads are copied. Who has bytes of one keeps it.
+    /// Drops all maps and the guard, and makes later reads copy from the files. A reader keeps its map until it drops its bytes.
     pub(crate) fn release_maps(&mut self) {
         self.guard = None;
         self.is_closed = true;
@@ -194,7 +195,7 @@ impl SegmentTable {
         }
     }
 
-    /// The file of a segment, to be read.
+    /// Returns a segment's file for reading, and opens it if necessary.
     pub(crate) fn open(&self, segment: &Segment) -> io::Result<Arc<dyn DiskFile>> {
         if segment.id == self.active().id {
             return Ok(self.active_file());
@@ -218,7 +219,7 @@ impl SegmentTable {
         Ok(file)
     }
 
-    /// Closes the segment that was not read for longest, if too many are open.
+    /// Closes the least recently read segment, if the limit of open segments is reached.
     fn close_one(&self) {
         let mut open = self.open.borrow_mut();
         open.retain(|id| self.segment(*id).is_some());
@@ -236,7 +237,7 @@ impl SegmentTable {
         }
     }
 
-    /// What a full segment is read from.
+    /// Returns the memory map or the file through which a segment is read.
     fn contents(&self, segment: &Segment) -> Contents {
         let file = match self.open(segment) {
             Ok(file) => file,
@@ -268,7 +269,7 @@ impl SegmentTable {
         (sequence <= self.segments[at].last_sequence()).then_some(at)
     }
 
-    /// Where a written batch is to be read, and its offset there.
+    /// Returns the contents of the segment that holds a written batch, and the batch's offset in it.
     pub(crate) fn locate(&self, sequence: u64) -> Option<(Contents, u64)> {
         let position = self.position(sequence)?;
         let segment = &self.segments[position];
@@ -277,19 +278,19 @@ impl SegmentTable {
         Some((contents, u64::from(segment.pages[nth]) * PAGE_BYTES))
     }
 
-    /// The length of a segment's file, while it is in use.
+    /// Returns the length of a segment's file, if the segment is in use.
     pub(crate) fn file_bytes(&self, id: SegmentId) -> Option<u64> {
         self.segment(id).map(|segment| segment.file_bytes)
     }
 
-    /// A segment in use.
+    /// Returns the segment with this id, if it is in use.
     pub(crate) fn segment(&self, id: SegmentId) -> Option<&Segment> {
         let first = self.segments.front()?.id.0;
         let nth = usize::try_from(id.0.checked_sub(first)?).ok()?;
         self.segments.get(nth)
     }
 
-    /// An item of batch `sequence` begins to count.
+    /// Adds an item of batch `sequence` to the live bytes.
     pub(crate) fn add_live(&mut self, sequence: u64, bytes: u64) {
         match self.position(sequence) {
             Some(at) => self.segments[at].live_bytes += bytes,
@@ -297,7 +298,7 @@ impl SegmentTable {
         }
     }
 
-    /// An item of batch `sequence` no longer counts, because of an item of batch `killer`.
+    /// Subtracts an item of batch `sequence` from the live bytes, because batch `superseded_by` supersedes it.
     pub(crate) fn remove_live(&mut self, sequence: u64, bytes: u64, superseded_by: u64) {
         if let Some(at) = self.position(sequence) {
             let segment = &mut self.segments[at];
@@ -315,14 +316,15 @@ impl SegmentTable {
         }
     }
 
-    /// The oldest segment that a recovery after a crash now would need.
+    /// Returns the oldest segment that recovery would need after a crash at this moment.
     pub(crate) fn oldest_needed(&self, durable: u64) -> SegmentId {
         let active = self.active().id;
         let mut old = self.segments.iter().take_while(|s| s.id < active);
         old.find(|s| !s.is_dead(durable)).map_or(active, |s| s.id)
     }
 
-    /// Whether a segment has died, or can be taken out, since the last call that said so.
+    /// Returns whether compaction may have work: batch `died_at` has become durable, which is reported once, or a
+    /// segment is older than `oldest_published`.
     pub(crate) fn take_compaction_hint(
         &mut self,
         durable: u64,
@@ -341,25 +343,25 @@ impl SegmentTable {
                 .is_some_and(|s| s.id < oldest_published)
     }
 
-    /// Takes out the oldest segment if it is older than `oldest`. Somebody may read it still.
+    /// Removes the oldest segment from the table if it is older than `oldest`. The segment may still have readers.
     pub(crate) fn pop_older_than(&mut self, oldest: SegmentId) -> Option<Segment> {
         let front = self.segments.front()?;
         (front.id < oldest).then(|| self.segments.pop_front())?
     }
 
-    /// Sequence of the oldest batch that is left, or of the next one.
+    /// Returns the sequence number of the oldest remaining batch, or of the next batch if none remains.
     pub(crate) fn first_sequence(&self) -> u64 {
         let oldest = self.segments.front().expect("a segment is active");
         oldest.first_sequence
     }
 
-    /// The active segment is written through this file from now on.
+    /// Replaces the file handle through which the active segment is written.
     pub(crate) fn reopen_active(&mut self, file: Arc<dyn DiskFile>) {
         let active = self.segments.back_mut().expect("a segment is active");
         active.opened = RefCell::new(OpenSegment::new(file));
     }
 
-    /// The file that batches are written to.
+    /// Returns the file of the active segment.
     pub(crate) fn active_file(&self) -> Arc<dyn DiskFile> {
         let opened = self.active().opened.borrow();
         let file = opened.file().map(Arc::clone);
@@ -374,7 +376,7 @@ impl SegmentTable {
         self.segments.iter()
     }
 
-    /// Sum of all file lengths, and of all live bytes.
+    /// Returns the total length of all segment files, and the total of all live bytes.
     pub(crate) fn used_and_live_bytes(&self) -> (u64, u64) {
         let used = self.segments.iter().map(|s| s.file_bytes).sum();
         let live: u64 = self.segments.iter().map(|s| s.live_bytes).sum();

@@ -1,4 +1,4 @@
-//! Reading a segment from front to end, a window of it in memory at a time.
+//! A sequential reader of a segment file, for recovery, verification and repair. It keeps one window of the file in memory.
 
 use std::cell::RefCell;
 use std::io;
@@ -12,18 +12,18 @@ use crate::format::{Batch, Damage, Generation, Header, PAGE_BYTES};
 use crate::options::MIN_SEGMENT_BYTES;
 use crate::repair_file::{Loss, Repairs};
 
-/// Bytes read at a time; more for a batch that is larger.
+/// The size of one read in bytes. A larger batch is read whole.
 const WINDOW_BYTES: u64 = 1 << 20;
 
 fn to_usize(offset: u64) -> usize {
     usize::try_from(offset).expect("a part of a file that fits into memory")
 }
 
-/// What lies at a place.
+/// The content of a segment at some offset.
 pub(crate) enum Region {
-    /// A batch that verifies, but for what was given up of it.
+    /// A valid batch, apart from any blocks that a repair has excluded.
     Batch(Batch),
-    /// Nothing: it was given up.
+    /// A hole that a repair has recorded. It stands for the batches `first..next`, and ends at offset `end`.
     Hole { first: u64, next: u64, end: u64 },
 }
 
@@ -36,7 +36,7 @@ impl Region {
     }
 }
 
-/// A segment that is read.
+/// An open segment file and its current window.
 pub(crate) struct SegmentReader {
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) generation: Generation,
@@ -44,12 +44,12 @@ pub(crate) struct SegmentReader {
     window: RefCell<Window>,
 }
 
-/// What is in memory of a segment.
+/// The part of the segment that is in memory.
 #[derive(Default)]
 struct Window {
     start: u64,
     bytes: Bytes,
-    /// Nothing is read any more after the first error.
+    /// The first read error. While it is set, reads return no bytes.
     failed: Option<io::Error>,
 }
 
@@ -63,7 +63,7 @@ impl SegmentReader {
         })
     }
 
-    /// The bytes from `offset` on: so many, or more, or up to the end of the file; none after a read failed.
+    /// Returns at least `wanted` bytes from `offset` on, or fewer at the end of the file. Returns no bytes after a read error.
     pub(crate) fn view(&self, offset: u64, wanted: u64) -> Bytes {
         let end = self.bytes.min(offset.saturating_add(wanted));
         let mut window = self.window.borrow_mut();
@@ -88,13 +88,13 @@ impl SegmentReader {
         window.bytes.slice(start..)
     }
 
-    /// Whether all was read that was asked for: else nothing follows from what was not found.
+    /// Returns the first read error, if any. The caller must check it before concluding that a batch or header is absent.
     pub(crate) fn check_read(&self) -> Result<(), Error> {
         let failed = self.window.borrow_mut().failed.take();
         failed.map_or(Ok(()), |error| Err(Error::io("reading a segment")(error)))
     }
 
-    /// What is at `offset`, in the light of what was given up.
+    /// Returns the batch or hole at `offset`, taking earlier repairs into account.
     pub(crate) fn find_at(&self, offset: u64, repairs: &Repairs) -> Result<Region, Damage> {
         match repairs.loss_at(self.generation.segment, offset) {
             Some(&Loss::Bytes {
@@ -114,7 +114,7 @@ impl SegmentReader {
         Batch::decode(&self.batch_bytes(offset), self.generation)
     }
 
-    /// As many bytes as the header says, if there is one.
+    /// Returns the bytes of the batch at `offset`, or at least one page if no valid header is there.
     fn batch_bytes(&self, offset: u64) -> Bytes {
         let bytes = self.header_at(offset).map(|header| header.padded_bytes());
         self.view(offset, bytes.unwrap_or(PAGE_BYTES))
@@ -124,7 +124,7 @@ impl SegmentReader {
         Header::decode(&self.view(offset, PAGE_BYTES), self.generation)
     }
 
-    /// Every header that verifies, whatever became of its batch, and where it is.
+    /// Returns the offset and content of every valid header, even if the rest of its batch is corrupt.
     pub(crate) fn headers(&self) -> impl Iterator<Item = (u64, Header)> {
         let pages = (0..self.len()).step_by(to_usize(PAGE_BYTES));
         pages.filter_map(|offset| Some((offset, self.header_at(offset)?)))
@@ -134,7 +134,7 @@ impl SegmentReader {
         self.bytes
     }
 
-    /// The first batch tells how long the file was made; none is shorter than what the options allow.
+    /// Checks that the file has the length that its first header records, and at least the minimum segment size.
     pub(crate) fn check_length(&self) -> Result<(), Error> {
         let bytes = self.len();
         let first = (bytes > 0).then(|| self.header_at(0)).flatten();
@@ -149,9 +149,11 @@ impl SegmentReader {
         })
     }
 
-    /// Whether a header from `offset` on says that batch `sequence` was synced; or shows that pages are in each other's
-    /// place: a batch before that one, which belongs further to the front, or one from there on, written to another
-    /// segment. What an earlier use of the file left is of another segment too, and has lower sequences.
+    /// Returns whether a header at or after `offset` shows that a missing batch `sequence` is corruption, and not a torn tail:
+    /// - A header records that batch `sequence` was synced.
+    /// - A header belongs to an earlier batch, so its page is misplaced.
+    /// - A header of batch `sequence` or a later one names another segment, so its page is misplaced too. Headers from an earlier
+    ///   use of the file also name another segment, but have lower sequence numbers.
     pub(crate) fn proves_durable(&self, sequence: u64, offset: u64) -> bool {
         let mut pages = (offset..self.len()).step_by(usize::try_from(PAGE_BYTES).expect("4096"));
         pages.any(|at| {
@@ -170,7 +172,7 @@ mod tests {
     use super::*;
     use crate::segment::SegmentId;
 
-    /// Zeros, of which the device can read only the beginning.
+    /// A file of zeros, of which the device can read only the beginning.
     struct PartlyReadable {
         readable: u64,
     }

@@ -1,6 +1,7 @@
-//! A disk in memory, for tests and simulation: writes are volatile and torn by sector, changes of
-//! names are lost from the last one back, lengths of growing files are lost like their bytes, syncs
-//! can fail, space can end. A process that crashes keeps what the disk has.
+//! An in-memory disk with fault injection, for tests and simulation.
+//!
+//! A power failure tears unsynced writes by sector, undoes a suffix of the unsynced directory changes, and may shorten a growing
+//! file. Syncs can fail, and the disk can fill up. A crash of the process alone loses nothing that was written.
 #![allow(
     clippy::missing_panics_doc,
     clippy::unwrap_used,
@@ -50,14 +51,14 @@ fn set_length(bytes: &mut Vec<u8>, length: usize) {
 }
 
 impl Inode {
-    /// What is cached becomes durable in this sector; the rest of a longer file is zeros.
+    /// Copies one sector from the cached content to the durable content.
     fn keep(&mut self, sector: usize) {
         let end = self.durable.len().min((sector + 1) * SECTOR);
         let range = sector * SECTOR..end;
         self.durable[range.clone()].copy_from_slice(&self.cached[range]);
     }
 
-    /// Bytes taken from the free ones.
+    /// Returns the disk space that the file occupies.
     fn taken_bytes(&self) -> u64 {
         self.cached.len() as u64
     }
@@ -69,10 +70,10 @@ type Names = BTreeMap<String, Arc<Mutex<Inode>>>;
 struct DiskState {
     names: Names,
     durable_names: Names,
-    /// The names after each change since they were durable.
+    /// The directory's contents after each change since its last sync.
     unsynced_names: Vec<Names>,
     free_bytes: u64,
-    /// Writes, syncs and name changes so far; the one with this number and all later ones fail.
+    /// The number of writes, syncs and directory changes so far. All operations after the first `fail_from` fail.
     operations: u64,
     fail_from: Option<u64>,
     fail_next_sync: bool,
@@ -81,29 +82,29 @@ struct DiskState {
 }
 
 impl DiskState {
-    /// Bytes of all files.
+    /// Returns the disk space that all files occupy.
     fn taken_bytes(&self) -> u64 {
         let files = self.names.values();
         files.map(|inode| inode.lock().taken_bytes()).sum()
     }
 
-    /// A file lost its name.
+    /// Frees the space of a deleted or replaced file.
     fn release_space(&mut self, file: &Mutex<Inode>) {
         let taken_bytes = file.lock().taken_bytes();
         self.free_bytes = self.free_bytes.saturating_add(taken_bytes);
     }
 
-    /// A name was given, changed or taken away.
+    /// Records an unsynced change of the directory: a creation, a rename or a deletion.
     fn names_changed(&mut self) {
         self.unsynced_names.push(self.names.clone());
     }
 
-    /// The names that a crash leaves: the durable ones, or any that followed. A file system keeps
-    /// the order of such changes.
+    /// Returns the directory's contents after a crash: the synced state, or any later one. A file system keeps
+    /// directory changes in order.
     fn names_after_crash(&mut self, seed: u64) -> Names {
         let mut steps = std::mem::take(&mut self.unsynced_names);
         steps.insert(0, self.durable_names.clone());
-        // A generator of its own: what else a seed draws does not depend on the number of names.
+        // A separate generator keeps the seed's other random choices independent of the number of changes.
         let mut rng = SmallRng::seed_from_u64(!seed);
         steps.swap_remove(rng.random_range(0..steps.len()))
     }
@@ -117,7 +118,7 @@ impl DiskState {
     }
 }
 
-/// See the module's documentation.
+/// An in-memory [`Disk`] that can lose power, fail, fill up and corrupt its files.
 #[derive(Default)]
 pub struct SimDisk(Arc<Mutex<DiskState>>);
 
@@ -127,7 +128,7 @@ struct SimFile {
 }
 
 impl SimDisk {
-    /// An empty disk of 1 GiB, with buffered writes.
+    /// Creates an empty disk of 1 GiB, with buffered writes.
     pub fn new() -> Arc<Self> {
         let disk = Self::default();
         disk.0.lock().free_bytes = 1 << 30;
@@ -135,39 +136,39 @@ impl SimDisk {
         Arc::new(disk)
     }
 
-    /// Writes, syncs and changes of names so far.
+    /// Returns the number of writes, syncs and directory changes so far.
     pub fn operations(&self) -> u64 {
         self.0.lock().operations
     }
 
-    /// Power fails at this operation and stays off until [`SimDisk::crash`].
+    /// Makes the power fail after this many operations in total. It stays off until [`SimDisk::crash`].
     pub fn fail_from(&self, operation: u64) {
         self.0.lock().fail_from = Some(operation);
     }
 
-    /// Whether power has failed.
+    /// Returns whether the power has failed.
     pub fn is_off(&self) -> bool {
         let disk = self.0.lock();
         disk.fail_from.is_some_and(|at| at < disk.operations)
     }
 
-    /// The next sync of a file fails, and what it should have kept is lost.
+    /// Makes the next sync of a file fail, and lose the unsynced writes.
     pub fn fail_next_sync(&self) {
         self.0.lock().fail_next_sync = true;
     }
 
-    /// The next sync of the directory fails: no name becomes durable by it.
+    /// Makes the next sync of the directory fail, without making any change durable.
     pub fn fail_next_dir_sync(&self) {
         self.0.lock().fail_next_dir_sync = true;
     }
 
-    /// Makes writes, syncs and questions about free space hang, until the result is dropped.
+    /// Blocks writes, syncs and queries of the free space until the result is dropped.
     #[doc(hidden)]
     pub fn hang(&self) -> impl Sized {
         self.0.lock()
     }
 
-    /// Nothing is going to fail any more.
+    /// Cancels the power failure and the pending sync failures.
     pub fn mend(&self) {
         let mut disk = self.0.lock();
         disk.fail_from = None;
@@ -175,22 +176,22 @@ impl SimDisk {
         disk.fail_next_dir_sync = false;
     }
 
-    /// So much is free from now on; files that are made and grow use it up, deleted ones give it back.
+    /// Sets the free space. Creating or extending a file reduces it, and deleting a file increases it.
     pub fn set_free_bytes(&self, bytes: u64) {
         self.0.lock().free_bytes = bytes;
     }
 
-    /// How durable writes are made from now on.
+    /// Sets how later durable writes are made.
     pub fn set_writes(&self, writes: Writes) {
         self.0.lock().writes = writes;
     }
 
-    /// The names of all files.
+    /// Returns the names of all files.
     pub fn names(&self) -> Vec<String> {
         self.0.lock().names.keys().cloned().collect()
     }
 
-    /// A byte rots, on the platter and in the cache.
+    /// Flips a bit of the byte at offset `at`, both on the disk and in the cache.
     pub fn flip(&self, name: &str, at: usize) {
         let inode = Arc::clone(&self.0.lock().names[name]);
         let mut inode = inode.lock();
@@ -198,18 +199,18 @@ impl SimDisk {
         inode.cached[at] ^= 0x40;
     }
 
-    /// The device cannot read these bytes of a file any more.
+    /// Makes reads of this byte range of a file fail.
     pub fn fail_reads(&self, name: &str, range: Range<usize>) {
         let inode = Arc::clone(&self.0.lock().names[name]);
         inode.lock().unreadable = Some(range);
     }
 
-    /// What a file durably holds.
+    /// Returns the durable content of a file.
     pub fn bytes(&self, name: &str) -> Vec<u8> {
         self.0.lock().names[name].lock().durable.clone()
     }
 
-    /// Replaces what a file holds.
+    /// Replaces the content of a file.
     pub fn set_bytes(&self, name: &str, bytes: &[u8]) {
         let inode = Arc::clone(&self.0.lock().names[name]);
         let mut inode = inode.lock();
@@ -217,7 +218,8 @@ impl SimDisk {
         inode.cached = bytes.to_vec();
     }
 
-    /// Power fails and comes back: unsynced sectors are all kept, or each is kept, lost or garbage.
+    /// Simulates a power cycle. Either all unsynced sectors survive, or each one independently survives, is lost, or
+    /// becomes garbage.
     pub fn crash(&self, seed: u64) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut disk = self.0.lock();
@@ -242,7 +244,7 @@ impl SimDisk {
             }
             for sector in std::mem::take(&mut inode.dirty) {
                 if inode.durable.len() <= sector * SECTOR {
-                    continue; // it was not grown that far
+                    continue; // the sector is beyond the surviving length
                 }
                 match rng.random_range(outcomes.clone()) {
                     0 => inode.keep(sector),
@@ -401,7 +403,7 @@ impl DiskFile for SimFile {
             let free_bytes = usize::try_from(disk.free_bytes).unwrap();
             let max_bytes = free_bytes.saturating_add(inode.cached.len() - start);
             if max_bytes < bytes.len() {
-                // What fits is written, as the kernel does it.
+                // The part that fits is written, as in the kernel.
                 bytes = &bytes[..max_bytes];
                 result = result.and(Err(io::ErrorKind::StorageFull.into()));
             }
@@ -424,7 +426,7 @@ impl DiskFile for SimFile {
         disk.operation()?;
         let mut inode = self.inode.lock();
         if std::mem::take(&mut disk.fail_next_sync) {
-            inode.dirty.clear(); // lost, and clean (fsyncgate)
+            inode.dirty.clear(); // the pages are lost, but marked clean (fsyncgate)
             return Err(io::Error::other("sync failed"));
         }
         let length = inode.cached.len();
@@ -435,7 +437,7 @@ impl DiskFile for SimFile {
         Ok(())
     }
 
-    /// With direct writes it is one operation, and says nothing of what was written before.
+    /// In direct mode, this is a single operation that does not make earlier writes durable.
     fn write_durable_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let (writes, fails) = {
             let mut disk = self.disk.lock();

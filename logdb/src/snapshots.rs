@@ -1,25 +1,25 @@
-//! The files of snapshots of all groups of a node: whole and durable, or not there.
+//! The store for the snapshot files of all groups of a node. A file is *listed* (visible to readers) once it is
+//! complete and durable.
 //!
 //! ```text
 //! save     view ─▶ chunks ─▶ 7-90-3.snap.tmp ─▶ sync ─▶ rename ─▶ sync the directory ─▶ listed
 //! receive  peer ─▶ bytes  ─▶ 7-90-4.snap.tmp ─▶ sync ─▶ read back and check ─▶ …       ─▶ listed
 //! load     listed ─▶ chunk by chunk, each checked ─▶ state machine
-//! open     listed ─▶ the very bytes of the file   ─▶ peer
+//! open     listed ─▶ the file's raw bytes         ─▶ peer
 //! ```
-//! Read in this order: `format` (the bytes), `names`, `files` (which there are, and every change of
-//! a name), `write`, `read`, `receive`, `owner` (whose directory it is), `inspect`.
+//! Read the modules in this order: `format` (the bytes), `names`, `files` (the list of files, and all renames and deletions),
+//! `write`, `read`, `receive`, `claims` (disk space), `owner` (the directory's identity), `inspect`.
 //!
 //! Invariants:
-//! - A file is listed only when its bytes, its length and its name are durable. So a crash at any
-//!   moment leaves it whole or unlisted, and leaves the older ones as they were.
-//! - No byte comes out of [`SnapshotStore::load`] that was not checked. A file that is found to be
-//!   damaged is set aside, counted and named in the log of events, and an older whole one counts again.
-//! - A failed sync is final for its file, which is deleted: nobody retries it.
-//! - A whole file is a true one, wherever it came from: what a majority agreed on up to an index does
-//!   not change. So it does no harm if one is found at a start whose publication was cut off before
-//!   anybody was told of it, or an older one whose deletion was.
+//! - A file is listed only when its bytes, its length and its name are durable. A crash at any moment leaves it either complete
+//!   or unlisted, and leaves older snapshots unchanged.
+//! - [`SnapshotStore::load`] returns only verified bytes. A corrupt file is *set aside* (renamed), counted and logged, and the
+//!   next older snapshot becomes the newest again.
+//! - A failed sync is never retried. The file is deleted instead.
+//! - Any complete file is a valid snapshot, because the committed state up to an index never changes. A start may therefore
+//!   safely find a file whose publication or deletion a crash has interrupted.
 //!
-//! The directory is used by one process at a time: whoever opens it holds the lock of the log.
+//! One process uses the directory at a time, because it must hold the log's lock to open it.
 
 mod claims;
 mod files;
@@ -60,16 +60,16 @@ use read::{Opened, Outgoing, ReadError, Reader};
 use receive::Incoming;
 use write::Writer;
 
-/// Free bytes that a snapshot from a peer must leave: the default of
-/// [`Options::min_free_bytes`](crate::Options::min_free_bytes), below which the log refuses
-/// proposals. One made here needs no such reserve: it is what lets the log become shorter.
+/// The free bytes that must remain after a snapshot is received from a peer. This is the default of
+/// [`Options::min_free_bytes`](crate::Options::min_free_bytes), below which the log refuses proposals. A local snapshot needs no
+/// such reserve, because it allows the log to shrink.
 pub const SNAPSHOT_RESERVE_BYTES: u64 = RESERVE_BYTES;
-/// Content of a chunk that is written here, bytes; readers take up to 1 MiB.
+/// The content size in bytes of the chunks that this version writes. Readers accept up to 1 MiB.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Bytes written between two syncs of a growing file.
 const SYNC_BYTES: u64 = 16 << 20;
 
-/// The sizes above; tests choose smaller ones.
+/// The store's size limits. Tests choose smaller ones than the defaults.
 #[expect(clippy::struct_field_names, reason = "units are last in names")]
 #[derive(Debug, Clone, Copy)]
 struct Limits {
@@ -88,21 +88,21 @@ impl Default for Limits {
     }
 }
 
-/// What the store counts. Cloning shares it.
+/// The counters of a snapshot store. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct SnapshotMetrics {
-    /// Snapshots made here.
+    /// Snapshots that this node has created.
     pub saved: Counter,
     /// Snapshots from peers that became durable.
     pub received: Counter,
-    /// Snapshots from peers that were not what was announced.
+    /// Snapshots from peers that were rejected, because they were corrupt or did not match their announcement.
     pub refused: Counter,
     /// Files that were found to be damaged and set aside.
     pub damaged: Counter,
 }
 
 impl SnapshotMetrics {
-    /// Makes the metrics known under names that begin with `snapshots_`.
+    /// Registers the metrics, with the prefix `snapshots_`.
     pub fn register(&self, registry: &mut Registry) {
         let snapshots = registry.sub_registry_with_prefix("snapshots");
         snapshots.register("saved", "Snapshots made here", self.saved.clone());
@@ -113,14 +113,14 @@ impl SnapshotMetrics {
     }
 }
 
-/// The snapshots of a node. See the module's documentation.
+/// A [`SnapshotStore`] that keeps the snapshots of all groups of a node as files in one directory.
 pub struct SnapshotDir {
     files: Arc<Files>,
 }
 
 impl SnapshotDir {
-    /// Opens the snapshots of the log with this incarnation, in a directory of the real file system,
-    /// which is created if it is missing. The log is opened before, and holds the lock.
+    /// Opens the snapshots of the log with this incarnation (the log directory's random id), and creates `dir` if it is missing.
+    /// Open the log first, because its lock also protects this directory.
     ///
     /// # Errors
     /// As [`SnapshotDir::open`], and [`Error::CannotCreate`].
@@ -129,12 +129,12 @@ impl SnapshotDir {
         Self::open(Arc::new(FsDisk::new(dir, Access::ReadWrite)), incarnation)
     }
 
-    /// Opens the snapshots of the log with this incarnation. Deletes what was not finished, and sets
-    /// aside what is not whole; files with other names are left alone.
+    /// Opens the snapshots of the log with this incarnation. Deletes unfinished files, and renames corrupt ones. Files with other
+    /// names are ignored.
     ///
     /// # Errors
-    /// [`Error::OtherIncarnation`]: the log that they belong to is gone. [`Error::NewerSnapshot`]:
-    /// a newer program wrote here. [`Error::IdentityDamaged`] and [`Error::Io`].
+    /// [`Error::OtherIncarnation`] if the snapshots belong to another log, and [`Error::NewerSnapshot`] if a newer program wrote
+    /// one. Also [`Error::IdentityDamaged`] and [`Error::Io`].
     pub fn open(disk: Arc<dyn Disk>, incarnation: u64) -> Result<Arc<Self>, Error> {
         Self::open_with(disk, incarnation, Limits::default())
     }
@@ -169,13 +169,13 @@ impl SnapshotDir {
     ) -> Result<Arc<Self>, Error> {
         let names = disk.list().map_err(Error::io("listing snapshots"))?;
         owner::check(&*disk, &names, incarnation)?;
-        // Names that an earlier process did not sync are synced before they are relied on.
+        // The sync makes the file names of an earlier process durable before this one relies on them.
         disk.sync_dir()
             .map_err(Error::io("syncing the directory of snapshots"))?;
         let files = Files::new(disk, limits, claims);
         let names = names.iter().filter_map(|name| Name::from_file_name(name));
         let mut names: Vec<_> = names.collect();
-        names.sort_unstable(); // what was set aside before what is set aside now, which is then kept
+        names.sort_unstable(); // old corrupt files sort first, so a newly found one replaces them
         for name in names {
             match name {
                 Name::Temporary(..) => (files.disk.remove(&name.file_name()))
@@ -188,19 +188,19 @@ impl SnapshotDir {
         Ok(Arc::new(Self { files }))
     }
 
-    /// See [`Disk::sync_counter`].
+    /// Returns the directory's [`Disk::sync_counter`].
     #[doc(hidden)]
     pub fn sync_counter(&self) -> Counter {
         self.files.disk.sync_counter()
     }
 
-    /// What the store counts.
+    /// Returns the store's metrics.
     pub fn metrics(&self) -> SnapshotMetrics {
         self.files.metrics.clone()
     }
 }
 
-/// Lists a file that was found at the start, or sets it aside.
+/// Lists a file that was found at startup, or sets it aside if it is corrupt.
 fn find(files: &Files, group: GroupId, index: Index) -> Result<(), Error> {
     let name = Name::Complete(group, index).file_name();
     let opened = files.disk.open(&name).map_err(ReadError::from);
@@ -216,7 +216,7 @@ fn find(files: &Files, group: GroupId, index: Index) -> Result<(), Error> {
             let known = SNAPSHOT_FORMAT_VERSION;
             return Err(Error::NewerSnapshot { name, found, known });
         }
-        // A directory, or a link that leads nowhere: none of ours.
+        // A directory or a dangling link is not a snapshot.
         Err(ReadError::Io(error)) if is_no_file(error.kind()) => return Ok(()),
         Err(ReadError::Io(error)) => return Err(Error::io("reading a snapshot")(error)),
     };
@@ -224,12 +224,12 @@ fn find(files: &Files, group: GroupId, index: Index) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether the name is that of a directory, or of nothing.
+/// Returns whether the error means that the name refers to a directory, or to nothing.
 fn is_no_file(kind: io::ErrorKind) -> bool {
     matches!(kind, io::ErrorKind::IsADirectory | io::ErrorKind::NotFound)
 }
 
-/// Tells a full disk from a failing one; `bytes` are needed in all.
+/// Converts an I/O error, and distinguishes a full disk from a failing one. `bytes` is the total space that the file needs.
 fn to_snapshot_error(error: io::Error, bytes: u64) -> SnapshotError {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {

@@ -1,4 +1,4 @@
-//! Who needs how much of the log, for people who run out of disk.
+//! A report of the log's disk usage by group, for operators whose disk is filling up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,30 +9,30 @@ use multiraft_engine::types::GroupId;
 use crate::LogDb;
 use crate::segment::Segment;
 
-/// What a log takes, at one moment.
+/// The disk usage of a log at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LogSpace {
-    /// Bytes of the segments.
+    /// The total size of the segments in use, in bytes.
     pub file_bytes: u64,
-    /// Bytes of them that some group needs.
+    /// The bytes in those segments that some group still needs.
     pub live_bytes: u64,
-    /// Bytes of entries that each group needs; groups without entries are not in it.
+    /// The bytes of each group's live entries. Groups without entries are omitted.
     pub groups: BTreeMap<GroupId, u64>,
-    /// Only the oldest segment is ever given back, and only whole: the group that needs most of it, and
-    /// how many bytes.
+    /// The group with the most live bytes in the oldest segment, and those bytes. Only the oldest segment is ever
+    /// freed, and only as a whole.
     pub pinned_by: Option<(GroupId, u64)>,
-    /// Bytes that the file system has left; zero if it does not say.
+    /// The free bytes of the file system, or zero if they are unknown.
     pub free_bytes: u64,
 }
 
 impl LogDb {
-    /// The account of the log's volume, which a store on that volume shares.
+    /// Returns the account of the free space on the log's volume. A store on that volume shares it.
     #[doc(hidden)]
     pub fn account(&self) -> &Arc<Account> {
         &self.shared.reserve.account
     }
 
-    /// Who needs how much. Looks at every group: for people, not for loops.
+    /// Returns the log's disk usage. The call visits every group under the log's lock, so it is too slow for a hot path.
     pub fn space(&self) -> LogSpace {
         let state = self.shared.state.lock();
         let (file_bytes, live_bytes) = state.table.used_and_live_bytes();

@@ -1,5 +1,5 @@
-//! What appends, reads and the writer share, under one lock that nobody holds while the disk
-//! works.
+//! The in-memory state that appends, reads and the writer share. One lock protects it, and is not held while blocks are read or
+//! written.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,7 +28,7 @@ pub(crate) enum Source {
     },
 }
 
-/// A part of a read: entries `first..=last` of a block.
+/// One part of a read: the entries `first..=last` of a block, and where to get that block.
 pub(crate) struct BlockRead {
     pub(crate) first: LogIndex,
     pub(crate) last: LogIndex,
@@ -36,7 +36,7 @@ pub(crate) struct BlockRead {
     pub(crate) source: Source,
 }
 
-/// The log in memory.
+/// The log's index, its segments, and its pending and cached batches.
 #[expect(
     clippy::struct_excessive_bools,
     reason = "each is a fact of its own, and all combinations occur"
@@ -44,35 +44,35 @@ pub(crate) struct BlockRead {
 pub(crate) struct State {
     pub(crate) index: Index,
     pub(crate) table: SegmentTable,
-    /// Batches that wait for the writer, oldest first; the last one grows.
+    /// The batches that wait for the writer, oldest first. Appends go into the last one.
     pub(crate) pending: VecDeque<PendingBatch>,
-    /// Sequence of the next batch to begin.
+    /// The sequence number for the next new batch.
     pub(crate) next_sequence: u64,
     /// All batches up to this one are on stable storage.
     pub(crate) durable: u64,
-    /// What the newest durable batch says is the oldest segment needed.
+    /// The oldest needed segment according to the newest durable header.
     pub(crate) oldest_published: SegmentId,
-    /// What the one before it says: older segments may be given back. See `compact`.
+    /// The oldest needed segment according to the header before that. Older segments may be freed, as `compact` explains.
     pub(crate) oldest_confirmed: SegmentId,
-    /// No later batch proves yet that the newest durable one was durable.
+    /// Whether the newest durable batch has items, and no later header proves yet that it was durable.
     pub(crate) is_tail_unproven: bool,
     pub(crate) fenced: Option<Arc<io::Error>>,
-    /// A thread takes the writer's turns: the log's own, or a caller that waits for its append.
+    /// Whether a thread has claimed the writer: the log's own thread, or a caller that waits for its append.
     pub(crate) is_writer_claimed: bool,
-    /// The log's thread sleeps for a limited time.
+    /// Whether the log's thread sleeps with a timeout, after which it proves the newest batch.
     pub(crate) is_idle_timer_armed: bool,
-    /// The compactor has something to look at.
+    /// Whether the compactor may have work.
     pub(crate) is_compaction_due: bool,
     pub(crate) closing: bool,
-    /// What the engine takes once.
+    /// The groups that recovery has found, until the engine takes them.
     pub(crate) stored: Vec<StoredGroup>,
-    /// Batches on their way to the disk, and those written last.
+    /// The batch in flight, and the most recently written ones.
     pub(crate) cache: BatchCache,
     pub(crate) spare_lists: Lists,
 }
 
 impl State {
-    /// The state after a recovery that ended with batch `durable`.
+    /// Creates the state after a recovery that ended with batch `durable`.
     pub(crate) fn new(index: Index, table: SegmentTable, durable: u64, oldest: SegmentId) -> Self {
         Self {
             stored: index.stored_groups(),
@@ -94,7 +94,7 @@ impl State {
         }
     }
 
-    /// Refuses when nothing can become durable any more.
+    /// Fails if the log is closing, or is fenced after a failed write.
     pub(crate) fn check_open(&self) -> Result<(), LogError> {
         if self.fenced.is_some() || self.closing {
             return Err(self.closed_error());
@@ -102,21 +102,21 @@ impl State {
         Ok(())
     }
 
-    /// Why nothing can become durable any more.
+    /// Returns the error for appends to a fenced or closed log.
     pub(crate) fn closed_error(&self) -> LogError {
         let closed = || io::Error::new(io::ErrorKind::BrokenPipe, "the log is closed");
         let fenced = self.fenced.as_ref().map(Arc::clone);
         LogError::Fenced(fenced.unwrap_or_else(|| Arc::new(closed())))
     }
 
-    /// Adds a shard's writes to the pending batch and to the index; its ticket is told when they are durable.
+    /// Adds a shard's writes to the pending batch and the index. The observer gets the shard's ticket when they are durable.
     pub(crate) fn append(&mut self, batch: &WriteBatch, packed: Vec<Packed>, batch_bytes: u64) {
         self.append_writes(&batch.writes, packed, batch_bytes);
         let pending = self.make_pending(0, u64::MAX);
         pending.acknowledge(batch.shard, batch.ticket);
     }
 
-    /// The same for who waits; returns the sequence of the batch that makes all of them durable.
+    /// Adds the writes of a caller that waits for them. Returns the sequence number of the batch that makes all of them durable.
     pub(crate) fn append_waiting(
         &mut self,
         writes: &[GroupWrite],
@@ -129,7 +129,7 @@ impl State {
         pending.sequence
     }
 
-    /// `packed` has every block, or none if they are stored as they are.
+    /// Adds writes to the pending batches and the index. `packed` holds all their blocks, or is empty if compression is off.
     fn append_writes(&mut self, writes: &[GroupWrite], packed: Vec<Packed>, batch_bytes: u64) {
         let mut packed = packed.into_iter();
         for (nth, write) in writes.iter().enumerate() {
@@ -143,8 +143,8 @@ impl State {
         }
     }
 
-    /// The batch that grows, begun anew if `more` bytes would make it too large. One group's
-    /// write never spans batches, for it is atomic.
+    /// Returns the batch that accepts appends. Starts a new one if `more` bytes would exceed `batch_bytes`. One group's write is
+    /// atomic, so it never spans batches.
     pub(crate) fn make_pending(&mut self, more: u64, batch_bytes: u64) -> &mut PendingBatch {
         let is_small = |p: &PendingBatch| !p.has_items() || p.bytes() + more <= batch_bytes;
         let fits = |p: &PendingBatch| !p.is_closed && is_small(p);
@@ -215,7 +215,7 @@ impl State {
         self.push(group, &Item::Append(item), Some(bytes));
     }
 
-    /// Adds one item to the pending batch and to the index: the same for appends and moves.
+    /// Adds one item to the pending batch and the index. Appends and compaction both use this.
     pub(crate) fn push(&mut self, group: GroupId, item: &Item, block: Option<&Bytes>) {
         let pending = self.pending.back_mut().expect("make_pending was called");
         let sequence = pending.sequence;
@@ -224,7 +224,7 @@ impl State {
         self.index.apply(group, item, position, &mut self.table);
     }
 
-    /// Where to get the blocks of entries `first..=last`, up to `max_bytes` but at least one.
+    /// Locates the blocks of the entries `first..=last`. The result stops at `max_bytes`, but has at least one block.
     pub(crate) fn find(
         &self,
         group: GroupId,
@@ -260,14 +260,14 @@ impl State {
         Ok(found)
     }
 
-    /// A copy of a block that waits for the writer.
+    /// Returns a copy of a block in a pending batch.
     fn pending(&self, at: Position) -> Option<Bytes> {
         let first = self.pending.front()?.sequence;
         let nth = usize::try_from(at.sequence.checked_sub(first)?).ok()?;
         Some(self.pending.get(nth)?.get(at))
     }
 
-    /// Where to get the block of a span, cut to `first..=last`.
+    /// Locates the block of a span, for a read of the entries `first..=last`.
     pub(crate) fn block_read(&self, span: &Span, first: LogIndex, last: LogIndex) -> BlockRead {
         let in_memory = || self.cache.get(span.at).or_else(|| self.pending(span.at));
         let source = if let Some(bytes) = in_memory() {
@@ -317,12 +317,12 @@ impl WriteQueue for State {
 }
 
 impl BlockRead {
-    /// Gets the block and cuts it; the state's lock is not held.
+    /// Reads, verifies and trims the block. The caller does not hold the state's lock.
     pub(crate) fn load(&self, group: GroupId) -> Result<Block, LogError> {
         self.check(group, self.fetch()?)
     }
 
-    /// The block's bytes, unchecked.
+    /// Returns the block's stored bytes, without verifying them.
     fn fetch(&self) -> Result<Bytes, LogError> {
         Ok(match &self.source {
             Source::Memory(bytes) => bytes.clone(),
@@ -365,14 +365,14 @@ fn copy(file: &dyn DiskFile, offset: u64, count: usize) -> io::Result<Bytes> {
     Ok(read.into())
 }
 
-/// All blocks that were found.
+/// Reads, verifies and trims all located blocks.
 pub(crate) fn load_all(group: GroupId, found: &[BlockRead]) -> Result<Vec<Block>, LogError> {
     let fetched: Result<Vec<Bytes>, _> = found.iter().map(BlockRead::fetch).collect();
     let mut fetched = fetched?.into_iter();
     let mut blocks = Vec::with_capacity(found.len());
     for part in found {
         let bytes = fetched.next().expect("as many as were found");
-        // Blocks of one group lie far apart. The next one is on its way from memory while this one is checked.
+        // A group's blocks are far apart in memory. Touching the next one makes the CPU load it while this one is verified.
         if let Some(next) = fetched.as_slice().first() {
             std::hint::black_box(next.first().copied());
         }

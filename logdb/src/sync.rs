@@ -1,4 +1,4 @@
-//! What `handoff` and `waiting` synchronise threads with. Tests build those two over another module of this shape.
+//! The synchronization primitives of `handoff` and `waiting`. Tests compile those two against a substitute for this module.
 
 pub(crate) use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -10,13 +10,13 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> Guard<'_, T> {
     mutex.lock()
 }
 
-/// Gives a lock up until somebody wakes, or now and then for no reason.
+/// Releases the lock and waits for a notification. Spurious wake-ups are possible.
 pub(crate) fn wait<'a, T>(condvar: &Condvar, mut guard: Guard<'a, T>) -> Guard<'a, T> {
     condvar.wait(&mut guard);
     guard
 }
 
-/// Gives a lock up until somebody wakes, for this time at most; tells whether the time is over.
+/// Releases the lock and waits for a notification, for at most `timeout`. The returned flag is true if the wait timed out.
 pub(crate) fn wait_timeout<'a, T>(
     condvar: &Condvar,
     _: &'a Mutex<T>,
@@ -27,12 +27,12 @@ pub(crate) fn wait_timeout<'a, T>(
     (guard, timed_out)
 }
 
-/// Sleeps while a word has this value, or returns for no reason.
+/// Sleeps while `word` has this value (a futex wait). Spurious wake-ups are possible.
 pub(crate) fn sleep_on(word: &AtomicU32, value: u32) {
     atomic_wait::wait(word, value);
 }
 
-/// Wakes all that sleep on a word.
+/// Wakes all threads that sleep on `word`.
 pub(crate) fn wake_all(word: &AtomicU32) {
     atomic_wait::wake_all(word);
 }

@@ -1,26 +1,26 @@
-//! Callers that wait for a batch: asleep on one word, woken once when that batch is durable.
+//! Lets callers wait until a batch is durable. Each caller sleeps on a futex word, and is woken once.
 //!
 //! The writer wakes all callers of a batch itself. That time is not lost, because the next batch fills meanwhile. Letting the
 //! callers wake each other instead would cost latency and CPU time.
 
 use super::sync::{AtomicU32, Ordering, sleep_on, wake_all};
 
-/// The newest durable batch, for threads that wait for one.
+/// Publishes the sequence number of the newest durable batch to waiting threads.
 ///
-/// Who waits for batch n is not woken for batch n - 1: those are the callers that wait for the batch under way
-/// while the next one fills, half of all. So batches of even and of odd sequence have a word each: twice the
-/// newest sequence of that kind, plus one when no more will become durable.
+/// About half of the callers wait for the batch in flight, and the others for the next one. Even and odd sequence numbers have
+/// separate futex words, so that batch n - 1 does not wake the callers of batch n. Each word holds twice the newest durable
+/// sequence number of its parity. Its lowest bit is set when the log is fenced.
 #[derive(Debug, Default)]
 pub(crate) struct DurableSignal {
     words: [AtomicU32; 2],
 }
 
-/// The log is fenced: the batch will not become durable.
+/// The log is fenced: it has failed or was closed, and the batch will never become durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fenced;
 
 impl DurableSignal {
-    /// A log whose newest durable batch is this one.
+    /// Creates the signal for a log whose newest durable batch is `durable`.
     pub(crate) fn new(durable: u64) -> Self {
         let signal = Self::default();
         for sequence in [durable.saturating_sub(1), durable] {
@@ -30,21 +30,21 @@ impl DurableSignal {
         signal
     }
 
-    /// The word of a batch, and its value when that batch is the newest. Sequences wrap round after 2^31:
-    /// nobody sleeps for so many batches.
+    /// Returns a batch's word, and the value that it has when that batch is the newest durable one. Sequence numbers
+    /// wrap at 2^31, which is safe because no caller sleeps for that many batches.
     fn word(&self, sequence: u64) -> (&AtomicU32, u32) {
         let low = u32::try_from(sequence & 0x7fff_ffff).expect("31 bits");
         (&self.words[(sequence & 1) as usize], low << 1)
     }
 
-    /// This batch is durable.
+    /// Marks batch `sequence` as durable, and wakes its callers.
     pub(crate) fn advance(&self, sequence: u64) {
         let (word, value) = self.word(sequence);
         word.store(value, Ordering::Release);
         wake_all(word);
     }
 
-    /// Nothing will become durable any more.
+    /// Marks the log as fenced, and wakes all callers.
     pub(crate) fn fence(&self) {
         for word in &self.words {
             word.fetch_or(1, Ordering::Release);
@@ -52,7 +52,7 @@ impl DurableSignal {
         }
     }
 
-    /// Returns when this batch is durable.
+    /// Blocks until batch `sequence` is durable, or the log is fenced.
     pub(crate) fn wait(&self, sequence: u64) -> Result<(), Fenced> {
         let (word, wanted) = self.word(sequence);
         loop {

@@ -1,15 +1,15 @@
-//! The writer: takes what gathered while it was busy, one write, one sync, tells the shards.
+//! The writer, which implements group commit: it makes one pending batch durable at a time, and then notifies the shards.
 //!
 //! ```text
 //! appends ─▶ pending batch ─▶ take ─▶ write ─▶ sync ─▶ durable, observers ─▶ …
-//!            the next one fills while this one is on its way: no timer, no delay
+//!            the next batch fills while this one is in flight, and no timer delays it
 //! ```
 //! Invariants:
-//! - One batch is on its way at a time: a crash tears at most one.
-//! - A failed write or sync fences the log for ever. Never tried again, for:
-//!   1. the sync fails, the kernel marks the lost pages clean; 2. the next sync succeeds;
-//!   3. the log acknowledges what no disk holds.
-//! - Observers hear of a batch only after its sync.
+//! - One batch is in flight at a time, so a crash tears at most one.
+//! - A failed write or sync *fences* the log: it refuses all appends until it is opened again. A retry would be unsafe:
+//!   1. the sync fails, and the kernel marks the lost pages clean; 2. the next sync succeeds;
+//!   3. the log acknowledges data that is not on disk.
+//! - The observer is notified of a batch only after its sync.
 
 use std::io;
 use std::sync::Arc;
@@ -31,16 +31,16 @@ use crate::segment::{Segment, SegmentId};
 use crate::state::State;
 use crate::zeroing::Zeroing;
 
-/// Bytes written between two looks at free space, and at what the background could do.
+/// The bytes written between two checks of the free space. Each check also triggers compaction.
 const CHECK_BYTES: u64 = 1 << 20;
 /// After a batch up to this size, an idle writer lends its thread to the observer.
 const SMALL_BATCH_BYTES: u64 = 32 << 10;
-/// From this size on, a batch's bytes and not its sync decide how long the next one waits.
+/// From this size on, the time to write a batch depends more on its bytes than on its sync.
 const LARGE_BATCH_BYTES: u64 = 256 << 10;
 /// Batches of full size that may wait for the writer before the log refuses new entries.
 const QUEUED_BATCHES: u64 = 8;
 
-/// What all handles of one log share.
+/// The state that all threads and handles of one log share.
 pub(crate) struct Shared {
     pub(crate) state: Handoff<State>,
     pub(crate) observer: Mutex<Option<Arc<dyn LogObserver>>>,
@@ -48,17 +48,17 @@ pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) incarnation: u64,
     pub(crate) metrics: Metrics,
-    /// Beside [`Metrics`], whose fields are released.
+    /// The number of entries that have become durable. It is not in [`Metrics`], because a new public field would break the API.
     pub(crate) entries: Counter,
     /// Microseconds in writes of at least [`LARGE_BATCH_BYTES`].
     pub(crate) large_batch_micros: Counter,
-    /// More waits for the writer than [`QUEUED_BATCHES`] allows.
+    /// Whether the pending batches exceed the limit of [`QUEUED_BATCHES`].
     pub(crate) is_behind: AtomicBool,
 }
 
 impl Shared {
-    /// Notes whether too much waits; called under the state's lock. What the log moves by itself does not count: its
-    /// users would be refused for the log's own housekeeping.
+    /// Updates `is_behind`. The caller holds the state's lock. Blocks that compaction moves are not counted, because
+    /// the log's own maintenance must not cause appends to be refused.
     pub(crate) fn check_queue(&self, state: &State) {
         let bytes = state.pending.iter().map(PendingBatch::appended_bytes);
         let bytes: u64 = bytes.sum();
@@ -67,16 +67,16 @@ impl Shared {
     }
 }
 
-/// The writer's work, one turn at a time. In production the log's thread takes the turns, or a caller
-/// that waits for its own append and found nobody at it; in tests a simulator.
+/// Writes the log's batches, one in each *turn*. In production, the log's thread or a caller that waits for its own append runs
+/// the turns. After [`LogDb::open_on`](crate::LogDb::open_on), the caller runs them.
 pub struct Writer {
     shared: Arc<Shared>,
-    /// Bytes to write before free space is looked at again, and compaction is due.
+    /// The bytes that remain to be written until the next check of the free space.
     unchecked_bytes: u64,
-    /// Of the active segment; `None` if it is not known what is in it, since some of it was given up.
+    /// The active segment's index file so far. It is `None` if recovery did not build one, because the log has repairs.
     index_file: Option<IndexFile>,
     zeroing: Zeroing,
-    /// Of the last batch. The state gets them when its lock is taken anyway.
+    /// The last batch's vectors, for reuse. They move into the state the next time its lock is taken anyway.
     spare_lists: Lists,
 }
 
@@ -114,9 +114,9 @@ impl Writer {
         self.commit()
     }
 
-    /// A clean shutdown, when nothing is pending: proves the tail, and writes down where the log ends. Appends
-    /// are refused from then on. The log's thread does it at [`LogDb::close`](crate::LogDb::close); it is here for
-    /// who turns the writer.
+    /// Completes a clean shutdown once no batch is pending: calls [`Self::prove_tail`], and records the end of the
+    /// log in an index file. Later appends are refused. The log's own thread does this at
+    /// [`LogDb::close`](crate::LogDb::close), so only a caller that drives the writer needs it.
     pub fn finish(&mut self) {
         self.shared.state.lock().closing = true;
         self.prove_tail();
@@ -135,9 +135,12 @@ impl Writer {
         }
     }
 
-    /// Writes an empty batch if the newest one has items: it proves that this one was durable, so that damage to it
-    /// is found and not taken for a torn tail. The log's thread does so at a clean shutdown, and after a second
-    /// without writes; else the last vote of an idle node could rot away unseen. It is here for who turns the writer.
+    /// Writes an empty batch if the newest one has items. The new header proves that the previous batch was durable, so recovery
+    /// reports corruption in it instead of discarding it as a torn tail. Otherwise, an idle node could silently lose
+    /// its last vote.
+    ///
+    /// The log's own thread does this at a clean shutdown and after one idle second, so only a caller that drives the
+    /// writer needs it.
     pub fn prove_tail(&mut self) {
         {
             let mut state = self.shared.state.lock();
@@ -149,7 +152,7 @@ impl Writer {
         self.turn();
     }
 
-    /// Writes the oldest pending batch, for which there is place.
+    /// Writes the oldest pending batch, which must fit into the active segment.
     fn commit(&mut self) -> Turn {
         let (batch, header, bytes, file, offset) = {
             let mut state = self.shared.state.lock();
@@ -176,7 +179,7 @@ impl Writer {
         if let Err(error) = file.write_durable_at(&bytes, offset) {
             return self.fence(error);
         }
-        drop(bytes); // who holds them keeps a buffer from being used again
+        drop(bytes); // this reference would keep the cache from reusing the buffer
         if let Some(index_file) = &mut self.index_file {
             index_file.push(&header, batch.items());
         }
@@ -206,7 +209,7 @@ impl Writer {
         }
     }
 
-    /// Rolls to the next segment if the active one has no place for `bytes`.
+    /// Rolls to the next segment if `bytes` do not fit into the active one.
     fn roll_if_full(&mut self, bytes: u64, sequence: u64) -> io::Result<()> {
         let (full, full_bytes) = {
             let state = self.shared.state.lock();

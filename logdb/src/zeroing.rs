@@ -1,11 +1,11 @@
-//! Zeroes ahead of small batches.
+//! Writes zeroes ahead of the log's end, which makes small batches faster in a newly allocated segment.
 //!
 //! A new segment is only allocated. The first durable write to such space also commits the file system's journal, which about
-//! doubles the time of a small batch. One write of zeroes pays for that commit in place of many batches. A large batch loses less to
-//! the commit than its zeroes would cost, and gets none.
+//! doubles the time of a small batch. One write of zeroes pays for that commit in place of many batches. A large
+//! batch loses less to the commit than its zeroes would cost, and gets none.
 //!
-//! The writer does this between two batches, behind the last one, and durably. No zero can therefore overwrite a batch, whatever the
-//! file system reports as written. Recovery treats an interrupted write of zeroes as a torn tail.
+//! The writer puts the zeroes after the last batch, durably and between two batches. No zero can therefore overwrite a batch,
+//! whatever the file system reports as written. Recovery treats an interrupted write of zeroes as a torn tail.
 
 use std::io;
 
@@ -13,14 +13,14 @@ use crate::buffer::PageBuffer;
 use crate::disk::DiskFile;
 use crate::format::PAGE_BYTES;
 
-/// Zeroes pay while the mean batch is smaller. `docs/benchmarks/log.md` has the measurement.
+/// Zeroes are written only while the mean batch is smaller than this. `docs/benchmarks/log.md` has the measurement.
 const SMALL_BATCH_BYTES: u64 = 32 << 10;
-/// One write of zeroes. The next batch waits for it, so a larger one raises the p99 of lone puts.
+/// The size of one write of zeroes. The next batch waits for it, so a larger size raises the p99 latency of single puts.
 const STEP_BYTES: usize = 128 << 10;
 /// The mean covers about this many batches.
 const MEAN_BATCHES: u64 = 16;
 
-/// The writer's knowledge of the active segment.
+/// Tracks how much of the active segment's file has been written, and the mean size of recent batches.
 #[derive(Debug, Default)]
 pub(crate) struct Zeroing {
     /// The file has been written up to here, in this use or an earlier one.
@@ -29,12 +29,12 @@ pub(crate) struct Zeroing {
 }
 
 impl Zeroing {
-    /// Continues in a file with these [`DiskFile::written_bytes`].
+    /// Switches to a new segment. `written` is its [`DiskFile::written_bytes`].
     pub(crate) fn on_segment(&mut self, written: u64) {
         self.written = written.next_multiple_of(PAGE_BYTES);
     }
 
-    /// Writes zeroes behind a durable batch, if the next batches will gain from them.
+    /// Writes zeroes after a durable batch, if the next batches will gain from them.
     pub(crate) fn after_batch(
         &mut self,
         file: &dyn DiskFile,

@@ -1,7 +1,7 @@
-//! How gRPC's messages become bytes: as `tonic_prost::ProstCodec` does it, but for the memory that a call takes.
+//! The gRPC codec. It encodes like `tonic_prost::ProstCodec`, but uses less memory and rejects abusive requests.
 //!
-//! That one takes 8 KiB for each request and again for each answer, whatever is in them. Most have a few hundred bytes,
-//! and a thousand calls under way keep all of it.
+//! `ProstCodec` allocates 8 KiB for each request and each response, although most have only a few hundred bytes. With a thousand
+//! calls in flight, that memory adds up.
 
 use std::any::TypeId;
 use std::marker::PhantomData;
@@ -15,22 +15,23 @@ use tonic_prost::{ProstCodec, ProstDecoder};
 
 use crate::etcdserverpb::{LeaseKeepAliveRequest, TxnRequest};
 
-/// What a message has at first; a longer one gets what it needs.
+/// The initial size of a message's buffer, which grows as needed.
 const INITIAL_BUFFER_BYTES: usize = 512;
-/// Bytes of a stream's messages that are sent together.
+/// The bytes of a stream's messages that are buffered before they are sent together.
 const YIELD_THRESHOLD_BYTES: usize = 32 << 10;
-/// A transaction with more parts is not decoded: two bytes of it can take a hundred in memory. No valid one has so many.
+/// The maximum number of comparisons and operations in a transaction. A larger one is rejected before it is decoded, because two
+/// encoded bytes can take a hundred in memory. No valid transaction reaches this limit.
 const MAX_TXN_PARTS: usize = 16 << 10;
-/// What a request may have beyond twice the bytes of its known fields: a newer client's fields, for example.
+/// The bytes that a request may have beyond twice the size of its known fields, for example for a newer client's fields.
 const MAX_PADDING_BYTES: usize = 4 << 10;
-/// The same for a lease's renewal, which costs far less than a call.
+/// The corresponding limit for a lease renewal, which is charged far less than other requests.
 const MAX_RENEWAL_PADDING_BYTES: usize = 64;
 
 fn buffers() -> BufferSettings {
     BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_THRESHOLD_BYTES)
 }
 
-/// See the module's documentation.
+/// A protobuf codec with small initial buffers, which encodes `T` and decodes `U`.
 #[derive(Debug, Clone)]
 pub struct MessageCodec<T, U>(PhantomData<(T, U)>);
 
@@ -59,7 +60,7 @@ where
     }
 }
 
-/// The half of [`MessageCodec`] that writes.
+/// The encoder of [`MessageCodec`].
 #[derive(Debug, Clone)]
 pub struct MessageEncoder<T>(PhantomData<T>);
 
@@ -78,7 +79,7 @@ impl<T: Message> Encoder for MessageEncoder<T> {
     }
 }
 
-/// The half of [`MessageCodec`] that reads.
+/// The decoder of [`MessageCodec`]. It rejects oversized transactions, and requests that consist mostly of unknown fields.
 #[derive(Debug, Clone)]
 pub struct MessageDecoder<U>(ProstDecoder<U>);
 
@@ -111,8 +112,8 @@ impl<U: Name + Default + 'static> Decoder for MessageDecoder<U> {
     }
 }
 
-/// Whether a request has come in far more bytes than it needs. Rates go by its fields, but its bytes had to be read.
-/// An answer never counts as padded: a newer node's may be mostly new fields.
+/// Returns whether a request's wire size, `bytes`, far exceeds the size of its known fields. Rate limits charge only for those
+/// fields, although all bytes had to be read. A response never counts as padded, because a newer node's may be mostly new fields.
 fn is_padded<M: Name>(message: &M, bytes: usize) -> bool {
     let allowance = if M::NAME == LeaseKeepAliveRequest::NAME {
         MAX_RENEWAL_PADDING_BYTES
@@ -126,8 +127,8 @@ fn is_request(name: &str) -> bool {
     name.ends_with("Request")
 }
 
-/// Counts the comparisons and operations of an encoded transaction, with those of the transactions in it. `None`: they are
-/// too many, or a field is malformed, and could hide some.
+/// Counts the comparisons and operations of an encoded transaction, including those of nested transactions. Returns `None` if
+/// there are too many, or if a field is malformed and could hide some.
 fn count_parts(txn: &[u8]) -> Option<usize> {
     let (mut open, mut parts) = (vec![(txn, true)], 0);
     while let Some((mut bytes, is_txn)) = open.pop() {

@@ -1,16 +1,16 @@
 //! The messages and services of multiraft's APIs, generated from the files in `proto/`.
 //!
-//! | module | protobuf package | what it is |
+//! | module | protobuf package | purpose |
 //! | --- | --- | --- |
-//! | [`node`] | `atomix.multiraft.v1` | groups are started, joined, left and watched |
-//! | [`etcdserverpb`], [`mvccpb`], [`authpb`] | the same | the etcd v3 API that every group speaks |
-//! | [`v3lockpb`], [`v3electionpb`] | the same | etcd's locks and elections, part of that API |
-//! | [`admin`] | `multiraft.admin.v1` | what operators ask a node |
+//! | [`node`] | `atomix.multiraft.v1` | starting, joining, leaving and watching groups |
+//! | [`etcdserverpb`], [`mvccpb`], [`authpb`] | as the module | the etcd v3 API that every group serves |
+//! | [`v3lockpb`], [`v3electionpb`] | as the module | etcd's locks and elections, part of that API |
+//! | [`admin`] | `multiraft.admin.v1` | the administration of a node |
 //! | [`cluster`] | `multiraft.cluster.v1` | the directory of nodes and groups, and its planner |
-//! | [`console`] | `multiraft.console.v1` | the whole cluster, as one node gathers it |
-//! | [`kv_command`] | `multiraft.kv.v1` | what the key-value machine writes into the Raft log |
+//! | [`console`] | `multiraft.console.v1` | the status of the whole cluster, collected by one node |
+//! | [`kv_command`] | `multiraft.kv.v1` | the commands of the key-value state machine in the Raft log |
 //!
-//! This crate has no logic. Invariant: what leaves here has the bytes of `tests/golden.json`.
+//! Apart from its [`codec`], this crate has no logic. The encoding of the messages must keep matching `tests/golden.json`.
 
 #![forbid(unsafe_code)]
 
@@ -41,11 +41,10 @@ pub use generated::multiraft::kv::v1 as kv_command;
 pub use generated::multiraft::peer::v1 as peer;
 pub use generated::{authpb, etcdserverpb, mvccpb, v3electionpb, v3lockpb};
 
-/// All the `.proto` files, comments included, as an encoded `google.protobuf.FileDescriptorSet`:
-/// what the gRPC reflection service wants.
+/// All the `.proto` files, comments included, as an encoded `google.protobuf.FileDescriptorSet` for the gRPC reflection service.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// The descriptors of all messages, for messages by name and for proto3 JSON.
+/// Returns the descriptors of all messages, for look-ups by name and for proto3 JSON.
 pub fn descriptor_pool() -> &'static DescriptorPool {
     static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
         DescriptorPool::decode(FILE_DESCRIPTOR_SET).expect("the build made it from checked files")

@@ -1,4 +1,4 @@
-//! A counter on three nodes, all in this process. One of them stops, and the counter goes on.
+//! A counter on three nodes, all in this process. One of them stops, and the counter stays available.
 //!
 //! ```sh
 //! cargo run --release -p multiraft --example counter

@@ -1,4 +1,4 @@
-//! A client loses the answer to a command and sends it again. In a session the command takes effect once.
+//! A client loses the response to a command and sends it again. In a session, the command takes effect only once.
 //!
 //! ```sh
 //! cargo run --release -p multiraft --example exactly_once
@@ -8,7 +8,7 @@ use multiraft::{InMemory, Node, Once, State};
 
 const SHOP: u32 = 1;
 
-/// All orders, one a line.
+/// All orders, one on each line.
 #[derive(Default)]
 struct Orders(String);
 
@@ -29,7 +29,8 @@ impl State for Orders {
     }
 }
 
-/// Sends a request and gives up at once, as a client does after a timeout. Returns the answer only if it was faster.
+/// Sends a request and abandons it at once, as a client does after a timeout. Returns the response only if it is
+/// already available.
 async fn abandon_at_once<T>(request: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;

@@ -39,14 +39,14 @@ impl Sequence {
     }
 }
 
-/// A copy is a frozen view.
+/// A copy of the state serves as the point-in-time view for a snapshot.
 impl SnapshotView for Sequence {
     fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()> {
         out.write_all(&self.next.to_le_bytes())
     }
 }
 
-/// All groups of a node.
+/// The state machine, which holds the sequences of all groups of a node.
 struct Sequences {
     dir: PathBuf,
     groups: Mutex<BTreeMap<GroupId, Sequence>>,
@@ -82,7 +82,7 @@ impl StateMachine for Sequences {
         Ok(self.get(group).applied)
     }
 
-    /// Memory is enough here: after a crash the engine applies again what the file lacks.
+    /// Changes only the memory. After a crash, the engine reapplies the entries that the file lacks.
     fn apply(&self, entries: &[(GroupId, Entry)]) -> io::Result<Outputs<Self::Output>> {
         let mut groups = self.groups.lock();
         let apply = |(group, entry): &_| Ok(groups.entry(*group).or_default().apply(entry));

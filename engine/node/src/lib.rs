@@ -26,19 +26,20 @@
 //! # let dir = tempfile::tempdir()?;
 //! # let dir = dir.path();
 //! let node = Node::builder(1, dir).start(InMemory::<Counter>::default()).await?;
-//! node.create(7, [(1, node.address())]).await?; // the members: with more of them, each node makes this call
-//! assert_eq!(node.call(7, "abc").await?, 3); // on the disks of a majority, and applied here
-//! assert_eq!(node.read(7, |counter| counter.0).await?, 3); // all that was acknowledged anywhere before
+//! node.create(7, [(1, node.address())]).await?; // group 7 and its members, each of which makes this call
+//! assert_eq!(node.call(7, "abc").await?, 3); // returns once a majority has stored it and this node has applied it
+//! assert_eq!(node.read(7, |counter| counter.0).await?, 3); // a linearizable read
 //! node.shut_down().await?;
 //! # Ok(())
 //! # }
 //! ```
-//! A command whose answer is lost may have taken effect. [`Once`] around a state has it take effect once, however often its session
-//! sends it. A session ends with its process: who starts anew has to look first what the last command has done.
+//! A command may take effect even though its response is lost. Wrap a state in [`Once`] to apply each command of a
+//! session at most once, however often it is sent. A session ends with its process, so a restarted client must first
+//! read the state to learn whether its last command took effect.
 //!
-//! [`State`] is the short way: the state of a group is in memory, and saved as a whole. A machine that has a store of its own
-//! implements [`StateMachine`] with the types in [`machine`]. The [`testkit`] tests both kinds. The rest of the engine is at
-//! [`Node::host`]: [`multiraft_engine`] has the details.
+//! [`State`] is the simple interface: a group's state is in memory, and is saved as a whole. A state machine with its own storage
+//! implements [`StateMachine`] with the types in [`machine`]. The [`testkit`] tests both kinds. [`Node::host`] gives
+//! access to the rest of the engine, which [`multiraft_engine`] documents.
 #![forbid(unsafe_code)]
 
 mod memory;
@@ -62,7 +63,7 @@ pub mod machine {
     pub use multiraft_engine::types::{GroupId, Index, Term};
 }
 
-/// The Rust code of the manual is compiled.
+/// Compiles the Rust examples of the manual as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/embedding.md")]
 struct Manual;

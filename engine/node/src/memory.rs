@@ -1,4 +1,4 @@
-//! The state of each group as a value in memory.
+//! A state machine that keeps each group's state as a value in memory.
 
 use std::convert::Infallible;
 use std::io::{self, ErrorKind};
@@ -15,9 +15,9 @@ use multiraft_engine::types::{GroupId, Index, Term};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
-/// What a group replicates. A new group begins with the default.
+/// The replicated state of one group. A new group starts with the default value.
 pub trait State: Default + Send + 'static {
-    /// What whoever sent a command is told.
+    /// The result of a command, which is returned to its proposer.
     type Output: Send + 'static;
 
     /// Whether commands are applied on the thread that runs Raft, which is fastest. Set it to `false` where a command or
@@ -27,14 +27,14 @@ pub trait State: Default + Send + 'static {
     /// Applies a command. It must be deterministic: no clock, no randomness, and no iteration order of a hash map.
     fn apply(&mut self, command: &[u8]) -> Self::Output;
 
-    /// All of it, for a replica that lacks old commands, and for the next start.
+    /// Serializes the whole state as a snapshot, for lagging replicas and for the next start.
     fn save(&self) -> Vec<u8>;
 
-    /// Reads what [`Self::save`] wrote; `None`: that is no such state.
+    /// Deserializes the output of [`Self::save`]. Returns `None` if the bytes are not a valid state.
     fn load(saved: &[u8]) -> Option<Self>;
 }
 
-/// Nothing: of a group whose members alone matter.
+/// The empty state, for a group in which only the membership matters.
 impl State for () {
     type Output = ();
 
@@ -49,10 +49,11 @@ impl State for () {
     }
 }
 
-/// A [`StateMachine`] whose groups are values in memory. After a restart they are read from the last snapshot and the log.
+/// A [`StateMachine`] that keeps one [`State`] for each group in memory. A restart rebuilds it from the last snapshot
+/// and the log.
 ///
-/// If [`State::apply`] panics, that group stops on this node and begins again with its last snapshot; where it panics again it
-/// waits for another version. The other groups go on.
+/// If [`State::apply`] panics, this node stops the group's replica and restarts it from its last snapshot. If the command panics
+/// again, the replica stays halted until the program is fixed. The other groups are not affected.
 pub struct InMemory<S> {
     groups: Mutex<FxHashMap<GroupId, Arc<Mutex<Group<S>>>>>,
 }
@@ -60,7 +61,7 @@ pub struct InMemory<S> {
 struct Group<S> {
     applied: Index,
     state: S,
-    /// A command has ended in a panic, and may have changed a part.
+    /// Whether a command has panicked, and may have left the state partly changed.
     has_failed: bool,
 }
 
@@ -73,23 +74,24 @@ impl<S> Default for InMemory<S> {
 }
 
 impl<S> InMemory<S> {
-    /// Looks at a group's state as it is here, which may be behind; `None`: there is none.
+    /// Calls `inspect` with a group's local state, which may be stale. Returns `None` if this node has no usable
+    /// state of the group.
     pub fn peek<T>(&self, group: GroupId, inspect: impl FnOnce(&S) -> T) -> Option<T> {
         self.read_applied(group, Index::ZERO, inspect).ok()
     }
 
-    /// The same of a group that has applied this entry.
+    /// Calls `inspect` with a group's state. Fails unless the group has applied entry `needed`.
     pub(crate) fn read_applied<T>(
         &self,
         group: GroupId,
         needed: Index,
         inspect: impl FnOnce(&S) -> T,
     ) -> Result<T, ReadError> {
-        let gone = || ReadError::UnknownGroup(group); // it was taken off this node meanwhile
+        let gone = || ReadError::UnknownGroup(group); // the group was removed from this node meanwhile
         let found = self.find(group).ok_or_else(gone)?;
         let found = found.lock();
         if found.has_failed {
-            return Err(ReadError::Stateless(group)); // half of a command may be in the state
+            return Err(ReadError::Stateless(group)); // a command may be partly applied
         }
         (needed <= found.applied)
             .then(|| inspect(&found.state))
@@ -125,7 +127,7 @@ impl<S: State> Group<S> {
         if self.has_failed {
             return Err(failed());
         }
-        // An empty one is the leader's.
+        // An empty entry is a leader's no-op.
         let is_command = entry.kind == EntryKind::Normal && !entry.payload.is_empty();
         let state = &mut self.state;
         let apply = AssertUnwindSafe(|| is_command.then(|| state.apply(&entry.payload)));
@@ -138,12 +140,12 @@ impl<S: State> Group<S> {
     }
 }
 
-/// Of one group alone: the others go on.
+/// Returns the error for a panic in the method `what` of [`State`]. It stops only the affected group.
 fn panicked(what: &str) -> StateError<Infallible> {
     GroupError::Damaged(format!("State::{what} panicked")).into()
 }
 
-/// A state that was saved.
+/// The output of [`State::save`].
 struct Saved(Vec<u8>);
 
 impl SnapshotView for Saved {
@@ -153,7 +155,7 @@ impl SnapshotView for Saved {
 }
 
 impl<S: State> StateMachine for InMemory<S> {
-    /// `None` of entries that are no commands: nobody waits for those.
+    /// The output is `None` for an entry that is not a command. No client waits for such an entry.
     type Output = Option<S::Output>;
     type Error = Infallible;
 
@@ -172,7 +174,7 @@ impl<S: State> StateMachine for InMemory<S> {
         drop(groups);
         for run in runs {
             let group = self.find_or_create(run[0].0);
-            let apply = |(_, entry): &(GroupId, Entry)| group.lock().apply(entry); // readers come in between
+            let apply = |(_, entry): &(GroupId, Entry)| group.lock().apply(entry); // readers can run between entries
             outputs.extend(run.iter().map(apply));
         }
         Ok(outputs)
@@ -183,7 +185,7 @@ impl<S: State> StateMachine for InMemory<S> {
     }
 
     fn flush(&self) -> Result<(), Infallible> {
-        Ok(()) // the log has it all
+        Ok(()) // the state is rebuilt from snapshots and the log
     }
 
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<Infallible>> {

@@ -21,9 +21,9 @@ use tokio::task::{JoinError as TaskError, spawn_blocking};
 
 use crate::memory::{InMemory, State};
 
-/// How long a node that stops waits for the next leaders of its groups.
+/// The time for which a stopping node waits for its leadership transfers.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many election timeouts a request waits for a leader, and for its result.
+/// The timeout of a request, in election timeouts. It covers the wait for a leader and for the result.
 const REQUEST_TIMEOUT_ELECTIONS: u32 = 5;
 
 /// Why a node does not start.
@@ -89,7 +89,7 @@ pub enum GroupError {
     NotJoined(Vec<(GroupId, JoinError)>),
 }
 
-/// The first failure of a batch, and the number of the others.
+/// Formats the first failure of a batch, and the number of the others.
 fn summary(failures: &[(GroupId, impl std::fmt::Display)]) -> String {
     match failures {
         [] => "no group".to_owned(),
@@ -300,8 +300,8 @@ impl<M: StateMachine> Node<M> {
     /// repeat it at each start.
     ///
     /// A node that has lost its directory rejoins after this call, once the other voters have a quorum. Reads fail until
-    /// it votes again. Acknowledged commands can be lost if wiped nodes form a majority of `members`, alone or with members that have
-    /// been absent since those nodes were added.
+    /// it votes again. Acknowledged commands can be lost if wiped nodes form a majority of `members`, alone or with
+    /// members that have been absent since those nodes were added.
     ///
     /// # Errors
     /// The members are invalid or omit this node, or the log cannot be written. A node that has left the group gets
@@ -318,7 +318,7 @@ impl<M: StateMachine> Node<M> {
         }
     }
 
-    /// As [`Self::create`] for many groups with the same members, in one batch.
+    /// Creates many groups with the same members in one batch. Each is created as by [`Self::create`].
     ///
     /// # Errors
     /// [`GroupError::NotCreated`] lists the groups that failed.
@@ -353,7 +353,7 @@ impl<M: StateMachine> Node<M> {
         Ok(self.host.join(GroupId(group), members).await?)
     }
 
-    /// As [`Self::join`] for many groups with the same members, in one batch. Waits for at most `patience`.
+    /// Joins many groups with the same members in one batch, each as by [`Self::join`]. Waits for at most `timeout`.
     ///
     /// # Errors
     /// [`GroupError::NotJoined`] lists the groups that failed or need more time. Calling again is safe.
@@ -417,7 +417,7 @@ impl<M: StateMachine> Node<M> {
         self.host.machine()
     }
 
-    /// How long a request waits for a leader, and for its result.
+    /// Returns the time for which a request waits for a leader and for its result.
     pub(crate) fn request_timeout(&self) -> Duration {
         self.request_timeout
     }
@@ -445,7 +445,7 @@ impl<M: StateMachine> Node<M> {
             log.close();
             flushed
         });
-        stopped.await.unwrap_or(Ok(())) // the runtime stops: it was dropped there
+        stopped.await.unwrap_or(Ok(())) // a stopping runtime has dropped the task
     }
 }
 
@@ -467,7 +467,7 @@ impl<S: State> Node<InMemory<S>> {
         Ok(output.ok_or(ProposeError::Unknown)?)
     }
 
-    /// Calls `look` with a group's state. The read is linearizable.
+    /// Calls `inspect` with a group's state, and returns its result. The read is linearizable.
     ///
     /// # Errors
     /// The errors are those of [`Self::read_index`].

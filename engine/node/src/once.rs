@@ -1,10 +1,10 @@
-//! Commands that take effect once, however often they are sent (Raft §8, thesis §6.3).
+//! Client sessions, whose commands take effect at most once, however often they are sent (Raft §8, thesis §6.3).
 //!
 //! ```text
-//! Session::call ─▶ session 5, command 12 ─ the answer is lost ─▶ the same again ─▶ the state knows 12: its output, no effect
+//! Session::call ─▶ session 5, command 12 ─ the response is lost ─▶ retry ─▶ 12 is a duplicate: return its stored output
 //! ```
-//! A session has one command under way at a time, so that one output is all that has to be kept of it. There are at most
-//! [`MOST_SESSIONS`] in a group: who has not been heard for longest goes first, on all replicas alike.
+//! A session has one command in flight at a time, so only its last output has to be stored. A group has at most
+//! [`MOST_SESSIONS`] sessions. Beyond that, all replicas evict the same, least recently used session.
 
 use std::collections::BTreeMap;
 
@@ -15,53 +15,54 @@ use tokio::time::Instant;
 use crate::memory::{InMemory, State};
 use crate::node::Node;
 
-/// Sessions of a group.
+/// The maximum number of sessions in a group. A further session evicts the least recently used one.
 pub const MOST_SESSIONS: usize = 10_000;
 
-/// What commands of sessions begin with, and what is saved with them; then what it is.
+/// The prefix of session commands and of snapshots with sessions. In a command, `BEGIN` or `CALL` follows it.
 const MAGIC: [u8; 8] = *b"\xffmrOnce\xff";
 const BEGIN: u8 = 0;
 const CALL: u8 = 1;
 
-/// A state with sessions. Its outputs are bytes, since they are saved with it.
+/// Wraps a [`State`] with client sessions, which deduplicate retried commands. Its outputs must be bytes, because snapshots
+/// include them.
 ///
-/// Commands that are sent without a session take effect as ever, each time that they are sent. So a group can get sessions later:
-/// all its nodes have to know of them before the first one begins.
+/// A command without a session still takes effect each time it is sent. An existing group can therefore adopt sessions, but all
+/// its nodes must use `Once` before the first session begins.
 #[derive(Default)]
 pub struct Once<S> {
     state: S,
-    /// Rises with each session and each command.
+    /// A logical clock, which advances with each new session and each session command.
     clock: u64,
     sessions: BTreeMap<u64, SessionRecord>,
-    /// By when they were heard last.
+    /// The session ids, keyed by the clock value of their last use.
     by_last_use: BTreeMap<u64, u64>,
 }
 
-/// What is kept of a session.
+/// The replicated state of one session.
 struct SessionRecord {
     last_used: u64,
-    /// Its last command, and what came of it.
+    /// The sequence number of the session's last command, whose result is `output`.
     sequence: u64,
     output: Vec<u8>,
 }
 
-/// What a client of [`Once`] is told.
+/// The response to a command that [`Once`] has applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Told {
-    /// A session begins, with this id.
+    /// A session with this id has begun.
     Begun(u64),
-    /// What [`State::apply`] returned, now or when the command came first.
+    /// The output of [`State::apply`]. A duplicate command gets the output of its first application.
     Output(Vec<u8>),
-    /// A later command of the session has taken effect: this one has not, or its output is gone.
+    /// A later command of the session has been applied. This command either never took effect, or its output was discarded.
     Overtaken,
-    /// The session is not known any more: the command has no effect.
+    /// The session has expired or never existed, so the command was not applied.
     Forgotten,
-    /// It begins like a command of a session, and is none.
+    /// The command has the prefix of a session command, but cannot be decoded.
     Malformed,
 }
 
 impl<S> Once<S> {
-    /// The state itself.
+    /// Returns the wrapped state.
     pub fn state(&self) -> &S {
         &self.state
     }
@@ -111,7 +112,7 @@ impl<S: State<Output = Vec<u8>>> Once<S> {
 
     fn read(mut saved: &[u8]) -> Result<Option<Self>, TryGetError> {
         let Some(sessions) = saved.strip_prefix(&MAGIC) else {
-            let state = S::load(saved); // from before there were sessions
+            let state = S::load(saved); // a snapshot from before the state had sessions
             return Ok(state.map(|state| Self {
                 state,
                 ..Self::default()
@@ -186,20 +187,20 @@ impl<S: State<Output = Vec<u8>>> State for Once<S> {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionError {
-    /// So many others have come since the last command. The command had no effect, unless it was sent before.
+    /// The session has expired, because newer sessions have evicted it. The command had no effect, unless an earlier attempt did.
     #[error(
         "the session is not known any more: begin another one; a command that was sent before may have taken effect"
     )]
     Forgotten,
-    /// It had no effect, and will have none.
+    /// The command was refused, and will never take effect.
     #[error(transparent)]
     Refused(ProposeError),
-    /// Nobody answered in time: it takes effect once, or not at all. [`Session::retry`] tells.
+    /// The outcome is unknown: the command takes effect once or not at all. [`Session::retry`] obtains its output.
     #[error("no answer in time: {0}")]
     Unknown(ProposeError),
 }
 
-/// Commands that take effect once. See [`Node::session`].
+/// A client session, whose commands take effect at most once. [`Node::session`] begins one.
 pub struct Session<'a, S: State<Output = Vec<u8>>> {
     node: &'a Node<InMemory<Once<S>>>,
     group: u32,
@@ -211,7 +212,7 @@ pub struct Session<'a, S: State<Output = Vec<u8>>> {
 
 struct PendingCommand {
     command: Bytes,
-    /// It may have taken effect.
+    /// Whether an attempt was made, so that the command may have taken effect.
     was_sent: bool,
 }
 
@@ -219,7 +220,7 @@ impl<S: State<Output = Vec<u8>>> Node<InMemory<Once<S>>> {
     /// Begins a session with a group.
     ///
     /// # Errors
-    /// See [`ProposeError`]. Trying again is safe.
+    /// The [`ProposeError`] of the command that begins the session. A retry is safe.
     pub async fn session(&self, group: u32) -> Result<Session<'_, S>, ProposeError> {
         let begin = [MAGIC.as_slice(), &[BEGIN]].concat();
         match self.propose(group, begin).await? {
@@ -236,12 +237,12 @@ impl<S: State<Output = Vec<u8>>> Node<InMemory<Once<S>>> {
 }
 
 impl<S: State<Output = Vec<u8>>> Session<'_, S> {
-    /// Sends a command, again and again for as long as requests wait for a leader. Gives up a command before it whose output is
-    /// not known.
+    /// Proposes a command, and returns its output. While the outcome is unknown, the call retries for up to twice the
+    /// node's request timeout. An earlier command whose outcome is still unknown is abandoned.
     ///
     /// # Errors
-    /// After [`SessionError::Unknown`], and if this future was dropped, [`Session::retry`] sends the same command again, and
-    /// it takes effect once all the same.
+    /// After [`SessionError::Unknown`], or if this future was dropped, [`Session::retry`] sends the same command again. It still
+    /// takes effect at most once.
     pub async fn call(&mut self, command: impl AsRef<[u8]>) -> Result<Vec<u8>, SessionError> {
         self.sequence += 1;
         let mut sent = MAGIC.to_vec();
@@ -256,7 +257,7 @@ impl<S: State<Output = Vec<u8>>> Session<'_, S> {
         self.send().await
     }
 
-    /// Sends the last command again; `None`: its output is known.
+    /// Sends the last command again. Returns `None` if its outcome is already known.
     ///
     /// # Errors
     /// As [`Session::call`].
@@ -271,7 +272,7 @@ impl<S: State<Output = Vec<u8>>> Session<'_, S> {
             let Some(pending) = &mut self.pending else {
                 return Err(SessionError::Unknown(ProposeError::Unknown));
             };
-            // This future may be dropped while the command is on its way.
+            // The flag is set first, because this future may be dropped while the command is in flight.
             let was_sent = std::mem::replace(&mut pending.was_sent, true);
             let command = pending.command.clone();
             match self.node.propose(self.group, command).await {

@@ -1,7 +1,8 @@
 //! Tests for your own [`StateMachine`](crate::StateMachine).
 //!
-//! A machine that breaks a rule of the trait works for weeks, until a restart, a snapshot or a slow node makes replicas differ.
-//! [`check_state_machine`] tries each rule on one machine. [`simulate`] runs a whole cluster of them through faults.
+//! A state machine that violates a rule of the trait can work for weeks, until a restart, a snapshot or a slow node
+//! makes replicas diverge. [`check_state_machine`] tests each rule on a single machine. [`simulate`] runs a whole
+//! cluster with injected faults.
 
 mod check;
 mod cluster;

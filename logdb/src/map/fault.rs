@@ -10,10 +10,10 @@ use std::os::fd::AsRawFd;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::{io, mem, ptr};
 
-/// The handler must not block on the registry, so it tries the lock this often.
+/// The handler must not block on the registry, so it tries the lock at most this many times.
 const LOCK_ATTEMPTS: usize = 100_000;
 
-/// For the first address of each map: its end, and the line that a fault in it prints.
+/// Maps the start address of each memory map to its end address, and to the message that a fault in it prints.
 type Registry = BTreeMap<usize, (usize, String)>;
 
 /// The lock of the standard library is a bare futex, which allocates nothing.

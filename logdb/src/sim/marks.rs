@@ -1,10 +1,10 @@
-//! An observer for a log whose writer is turned by hand.
+//! A log observer that records its notifications, for tests and simulators that drive the writer themselves.
 
 use multiraft_engine::traits::{LogError, LogObserver};
 use multiraft_engine::types::{GroupId, Index};
 use parking_lot::Mutex;
 
-/// What the log tells, until the next round takes it.
+/// Stores the log's notifications ("marks") until the caller takes them.
 #[derive(Default)]
 pub struct Marks {
     durable: Mutex<Vec<(u32, u64)>>,
@@ -32,22 +32,22 @@ impl LogObserver for Marks {
 }
 
 impl Marks {
-    /// Durable batches since the last time.
+    /// Returns the shard and ticket of the appends that were reported as durable since the last call.
     pub fn take_durable(&self) -> Vec<(u32, u64)> {
         std::mem::take(&mut self.durable.lock())
     }
 
-    /// Entries whose space was given back since the last time.
+    /// Returns the group and last index of the entries whose space was reclaimed since the last call.
     pub fn take_reclaimed(&self) -> Vec<(GroupId, Index)> {
         std::mem::take(&mut self.reclaimed.lock())
     }
 
-    /// Entries that the log could not read since the last time.
+    /// Returns the group and last index of the blocks that were reported as unreadable since the last call.
     pub fn take_unreadable(&self) -> Vec<(GroupId, Index)> {
         std::mem::take(&mut self.unreadable.lock())
     }
 
-    /// Whether the log was fenced since the last time.
+    /// Returns the error that has fenced (permanently stopped) the log since the last call, if any.
     pub fn take_fenced(&self) -> Option<LogError> {
         self.fenced.lock().take()
     }

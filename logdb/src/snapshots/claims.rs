@@ -1,4 +1,4 @@
-//! The claims of snapshot files on their volume's [`Account`].
+//! Reserves disk space for snapshot files. Each file holds a [`Claim`] on the [`Account`] that tracks the volume's free space.
 
 use std::sync::Arc;
 
@@ -7,13 +7,14 @@ use multiraft_engine::types::GroupId;
 
 use crate::disk::Disk;
 
-/// The size of a group's state in the store.
+/// Returns the size in bytes of a group's state in the state machine's durable store.
 type StateBytes = Box<dyn Fn(GroupId) -> u64 + Send + Sync>;
 
-/// How a directory accounts for its files.
+/// The source of the space reservations for one snapshot directory.
 pub(super) struct SpaceClaims {
     account: Arc<Account>,
-    /// A store shares the account, and the files are loans. Without one, a file may be the only durable state.
+    /// Set if a durable store shares the account. The files are then *loans*: the account can recall their space when
+    /// it runs low. Without a store, a file may be the only durable copy of the state.
     store: Option<StateBytes>,
 }
 
@@ -34,7 +35,8 @@ impl SpaceClaims {
         self.store.as_ref().map(|_| Arc::clone(&self.account))
     }
 
-    /// The claim of a file that is written here. An operator's snapshot and an import have no booking.
+    /// Reserves space for a local snapshot. The engine has usually booked it already, but not for an operator's
+    /// snapshot or an import.
     pub fn claim_own(&self, group: GroupId) -> Result<Arc<Claim>, NoRoom> {
         let Some(state_bytes) = &self.store else {
             return Ok(Arc::new(self.account.hold(0)));
@@ -48,7 +50,7 @@ impl SpaceClaims {
         Ok(claim)
     }
 
-    /// The claim of a peer's file.
+    /// Reserves space for a file of `bytes` from a peer.
     pub fn claim_received(&self, group: GroupId, bytes: u64) -> Result<Arc<Claim>, NoRoom> {
         let Some(state_bytes) = &self.store else {
             return self.account.claim(Priority::Entries, bytes).map(Arc::new);

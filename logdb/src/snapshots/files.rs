@@ -1,4 +1,4 @@
-//! Which files there are, and every change of a name.
+//! The list of snapshot files, and all operations that create, rename or delete one.
 //!
 //! ```text
 //! begin ─▶ 7-90-3.snap.tmp ─ write, sync ─▶ publish: rename, sync the directory ─▶ listed
@@ -7,9 +7,9 @@
 //!           deleted                                deleted, or 7-90.snap.damaged ◀───┘
 //! ```
 //! Invariants:
-//! - What is listed is synced, has its name durably, and its two ends were right.
-//! - A group's lock in `names` is held while its final names change, `table` for moments; `names` is taken first. Neither
-//!   is held while content is read or written.
+//! - A listed file is synced, its name is durable, and its header and trailer were valid when it was listed.
+//! - A group's lock in `names` is held while its *final* (not temporary) file names change. `table` is held only briefly, and is
+//!   taken after `names`. Neither lock is held while file content is read or written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -29,33 +29,33 @@ use super::write::Temporary;
 use super::{Limits, SnapshotMetrics, to_snapshot_error};
 use crate::disk::Disk;
 
-/// A whole snapshot.
+/// A complete and durable snapshot, which readers can open.
 #[derive(Clone)]
 pub(super) struct Listed {
     pub(super) snapshot: Snapshot,
-    /// Tells this file from a later one of the same name.
+    /// Distinguishes this file from a later one with the same name.
     serial: u64,
-    /// A file of an earlier process has none.
+    /// The file's reservation of disk space. A file from an earlier process has none.
     claim: Option<Arc<Claim>>,
 }
 
-/// A file on its way.
+/// A temporary file that is being written.
 struct Unfinished {
     group: GroupId,
-    /// The group was removed meanwhile: must not be published.
+    /// Whether the group was removed meanwhile, so that the file must not be published.
     is_cancelled: bool,
 }
 
-/// What is known of the files; everything else is read from them.
+/// The in-memory metadata of the files.
 #[derive(Default)]
 struct Table {
     listed_files: BTreeMap<(GroupId, Index), Listed>,
-    /// The file set aside of each group.
+    /// The index of each group's corrupt file that was set aside.
     damaged: BTreeMap<GroupId, Index>,
     unfinished: BTreeMap<u64, Unfinished>,
-    /// Not listed, but there under a final name: neither could it be made durable nor be deleted.
+    /// The unlisted files that have a final name, because both the directory's sync and their deletion failed.
     stray: BTreeSet<(GroupId, Index)>,
-    /// The groups of which a crash could leave a final name, because they have had one since they were last forgotten.
+    /// The groups that have had a final file name since their last removal. A crash could bring such a name back.
     named: BTreeSet<GroupId>,
     next_number: u64,
 }
@@ -86,7 +86,7 @@ pub(super) struct Files {
     table: Mutex<Table>,
 }
 
-/// Which file a reader reads: so that it can say what it found.
+/// Identifies the file that a reader has open, so that the reader can report corruption to the store.
 pub(super) struct Origin {
     files: Arc<Files>,
     group: GroupId,
@@ -96,7 +96,7 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// What a failed read means for the store.
+    /// Converts a read error into the store's error, and sets the file aside if it is corrupt.
     pub(super) fn on_read_error(&self, error: ReadError) -> SnapshotError {
         let (group, index) = (self.group, self.index);
         let what = match error {
@@ -110,7 +110,7 @@ impl Origin {
         SnapshotError::Damaged { group, index, what }
     }
 
-    /// The same for who reads a stream of bytes.
+    /// Handles a read error as [`Self::on_read_error`] does, and returns an `io::Error` for an `io::Read` implementation.
     pub(super) fn on_stream_error(&self, error: ReadError) -> io::Error {
         match self.on_read_error(error) {
             SnapshotError::Io(error) => error,
@@ -137,7 +137,7 @@ impl Files {
         self.names[group.0 as usize % self.names.len()].lock()
     }
 
-    /// Lists a file that is there, whole and durable.
+    /// Adds a complete and durable file to the list.
     pub(super) fn list(&self, header: Header, claim: Option<Arc<Claim>>) {
         let mut table = self.table.lock();
         let serial = table.number();
@@ -155,7 +155,7 @@ impl Files {
         );
     }
 
-    /// The newest of each group.
+    /// Returns the newest snapshot of each group.
     pub(super) fn newest(&self) -> Vec<(GroupId, Snapshot)> {
         let table = self.table.lock();
         let all = table.listed_files.iter();
@@ -166,7 +166,7 @@ impl Files {
             .collect()
     }
 
-    /// All of a group, by rising index.
+    /// Returns all snapshots of a group, by ascending index.
     pub(super) fn of(&self, group: GroupId) -> Vec<Snapshot> {
         let range = (group, Index::ZERO)..=(group, Index(u64::MAX));
         let table = self.table.lock();
@@ -174,8 +174,8 @@ impl Files {
         found.map(|(_, listed)| listed.snapshot.clone()).collect()
     }
 
-    /// Deletes one, if it is there; its name may come back after a crash, see
-    /// [`Files::remove_others`].
+    /// Deletes one snapshot, if it exists. The deletion is not synced, so a crash may undo it.
+    /// [`Files::remove_others`] explains why that is safe.
     pub(super) fn remove_one(&self, group: GroupId, index: Index) -> Result<(), SnapshotError> {
         let _names = self.lock_names(group);
         if self.table.lock().listed_files.contains_key(&(group, index)) {
@@ -185,7 +185,7 @@ impl Files {
         Ok(())
     }
 
-    /// Opens a listed file and checks that its two ends are still what they were.
+    /// Opens a listed file, and verifies that its header and trailer still match the list.
     pub(super) fn open(
         self: &Arc<Self>,
         group: GroupId,
@@ -220,8 +220,8 @@ impl Files {
         }
     }
 
-    /// Whether the very snapshot is there, every byte of it: then it need not be made again. One
-    /// that turns out to be damaged is set aside.
+    /// Returns whether this snapshot is already stored and intact, so that it need not be written again. Verifies every byte, and
+    /// sets a corrupt file aside.
     pub(super) fn has_intact_copy(
         self: &Arc<Self>,
         header: &Header,
@@ -241,7 +241,7 @@ impl Files {
         }
     }
 
-    /// Creates a file under a temporary name, if the account has room for it. A peer announces the length of its file.
+    /// Creates a file under a temporary name, if the volume has space for it. `announced_bytes` is the length of a peer's file.
     pub(super) fn begin(
         self: &Arc<Self>,
         header: &Header,
@@ -279,7 +279,7 @@ impl Files {
         self.table.lock().unfinished.remove(&number);
     }
 
-    /// Gives a whole, synced file its name, durably; or drops it, if this snapshot is there already.
+    /// Durably renames a complete, synced file to its final name. Deletes it instead if this snapshot is already stored.
     pub(super) fn publish(
         &self,
         mut temporary: Temporary,
@@ -295,7 +295,7 @@ impl Files {
                 return Err(SnapshotError::NotFound { group, index });
             }
             if let Some(listed) = table.listed_files.get(&(group, index)) {
-                // It came while this one was written; whoever made it has checked it.
+                // Another thread has published and verified this snapshot meanwhile.
                 return check_same(&listed.snapshot, &header);
             }
         }
@@ -304,9 +304,9 @@ impl Files {
         self.table.lock().named.insert(group);
         self.disk.rename(from, &name)?;
         temporary.name = None;
-        // Without this, 1. the log forgets the entries, 2. power fails, 3. the snapshot is gone.
+        // Without this sync: 1. the log compacts the entries; 2. power fails; 3. the snapshot is gone too.
         if let Err(error) = self.disk.sync_dir() {
-            // Should this fail too, then a whole and true snapshot may be found at the next start.
+            // If the deletion fails too, the next start may find a complete and valid snapshot, which is harmless.
             if let Err(error) = self.disk.remove(&name) {
                 tracing::warn!(%error, name, "a snapshot stays whose name may not be durable");
                 self.table.lock().stray.insert((group, index));
@@ -318,7 +318,7 @@ impl Files {
         Ok(())
     }
 
-    /// Takes a file off the list, unless it is another one by now.
+    /// Removes a file from the list, unless a newer file has replaced it. Returns whether it was removed.
     fn unlist(&self, group: GroupId, index: Index, serial: u64) -> bool {
         let listed_files = &mut self.table.lock().listed_files;
         let is_same_file = |listed: &Listed| listed.serial == serial;
@@ -326,7 +326,7 @@ impl Files {
             && listed_files.remove(&(group, index)).is_some()
     }
 
-    /// A listed file turned out to be damaged: it does not count any more.
+    /// Unlists and renames a listed file that has turned out to be corrupt.
     fn set_aside(&self, group: GroupId, index: Index, serial: u64, what: &'static str) {
         let _names = self.lock_names(group);
         if self.unlist(group, index, serial) {
@@ -334,14 +334,14 @@ impl Files {
         }
     }
 
-    /// A file found at the start is damaged.
+    /// Renames a corrupt file that was found at startup.
     pub(super) fn set_aside_found(&self, group: GroupId, index: Index, what: &'static str) {
         let _names = self.lock_names(group);
         self.rename_damaged(group, index, what);
     }
 
-    /// Keeps it for people, in place of what was kept of this group before. Its new name need not be
-    /// durable: under the old one it is found to be damaged again.
+    /// Renames a corrupt file to keep it for diagnosis, in place of the group's previous one. The rename need not be
+    /// durable: under its old name, the file is detected as corrupt again.
     fn rename_damaged(&self, group: GroupId, index: Index, what: &'static str) {
         self.metrics.damaged.inc();
         let (from, to) = (Name::Complete(group, index), Name::Damaged(group, index));
@@ -353,7 +353,7 @@ impl Files {
         }
     }
 
-    /// The file set aside at `index` is the one to keep of its group.
+    /// Records the group's corrupt file at `index`, and deletes its previous corrupt file.
     pub(super) fn keep_damaged(&self, group: GroupId, index: Index) {
         self.table.lock().named.insert(group);
         let before = self.table.lock().damaged.insert(group, index);
@@ -365,14 +365,13 @@ impl Files {
         }
     }
 
-    /// See [`multiraft_engine::snapshot::SnapshotStore::remove_others`]. If the one to keep is not
-    /// there, all others stay: who asks has not seen yet that it is damaged, and may need them.
+    /// Implements [`multiraft_engine::snapshot::SnapshotStore::remove_others`]. Deletes nothing if `keep` is not
+    /// listed: the caller has not yet learned that this file is corrupt, and may need the others.
     ///
-    /// A deletion is made durable only if something newer than what is kept goes, or all. Otherwise
-    /// a crash may bring a name back, and with it a whole, true and older snapshot: the newest
-    /// counts, and it was durable before; the next call deletes the old one again. But of a group
-    /// that is gone nothing may come back: 1. the group is removed, 2. power fails, 3. a new group of
-    /// that id finds a state that it never had.
+    /// The directory is synced only if all snapshots are deleted, or one that is newer than `keep`. In other cases a crash may
+    /// bring an older snapshot back. That is harmless, because the newest one is used and was already durable, and the next
+    /// call deletes the old one again. A removed group's snapshots must never come back. Otherwise: 1. the group is
+    /// removed; 2. power fails; 3. a new group with that id finds a state that it never had.
     pub(super) fn remove_others(
         &self,
         group: GroupId,
@@ -403,7 +402,7 @@ impl Files {
         Ok(indexes)
     }
 
-    /// Nothing that is on its way will be published, and nothing stays aside or unlisted.
+    /// Cancels the group's unfinished files, and deletes its corrupt and stray ones.
     fn purge_group(&self, group: GroupId) -> io::Result<()> {
         let (damaged, stray) = {
             let mut table = self.table.lock();
@@ -426,7 +425,7 @@ impl Files {
         Ok(())
     }
 
-    /// Deletes a file; one that is gone already is as well.
+    /// Deletes a file. A missing file is not an error.
     fn remove(&self, name: Name) -> io::Result<()> {
         match self.disk.remove(&name.file_name()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -435,7 +434,7 @@ impl Files {
     }
 }
 
-/// Two snapshots of a group at one index are the same, or one of them is not what was agreed on.
+/// Checks that two snapshots of a group at the same index are equal. If they differ, one of them is not the committed state.
 fn check_same(found: &Snapshot, header: &Header) -> Result<(), SnapshotError> {
     if *found == header.snapshot {
         return Ok(());

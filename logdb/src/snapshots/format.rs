@@ -1,4 +1,4 @@
-//! The bytes of a snapshot's file. No other file knows them.
+//! The format of a snapshot file. No other module encodes or decodes it.
 //!
 //! ```text
 //! file    = header | chunk … | trailer                                    all numbers little endian
@@ -7,16 +7,15 @@
 //!                                                         kind 2: the name of a file that begins here
 //! trailer = a chunk of kind 3: | u64 bytes of the whole file | u64 chunks before this one | u32 crc of all before it |
 //! ```
-//! - The header's checksum covers all of it but itself. The layout of the first 40 bytes and this
-//!   checksum stay as they are in all versions: so a newer file is told from a damaged one.
-//! - A chunk's checksum begins with group, index, term and the chunk's number: a chunk that is
-//!   right in another place or in another snapshot is wrong here. The trailer is such a chunk. Files
-//!   of different states at one entry, which must not exist, are told apart by the whole sum alone.
-//! - The file is the same for all nodes, byte by byte, and travels as it is.
-//! - *The checksum of a file* is the CRC-32 of all its bytes, the trailer's too. Who writes it sums
-//!   while writing; who opens it goes on from the trailer's sum over the trailer's own bytes, and
-//!   needs to read nothing else. The sum in the trailer must not directly follow what it sums: the
-//!   CRC-32 of any bytes with their own CRC-32 behind them is one and the same number.
+//! - The header's checksum covers the rest of the header. That checksum and the layout of the first 40 bytes are the same in all
+//!   versions, so that a newer file can be distinguished from a corrupt one.
+//! - A chunk's checksum is seeded with the group, index, term and chunk number, so a chunk from another position or snapshot
+//!   fails it. This includes the trailer. Two different states at the same entry, which must not exist, differ only in the
+//!   file checksum.
+//! - The file is byte for byte the same on all nodes, and is sent to peers unchanged.
+//! - The *file checksum* is the CRC-32 of all bytes, including the trailer. The writer computes it while writing. A reader
+//!   continues the trailer's CRC over the trailer's own bytes, and needs to read nothing else. The trailer's CRC must not
+//!   directly follow the bytes that it covers, because the CRC-32 of any data followed by its own CRC-32 is a constant.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -30,12 +29,11 @@ use multiraft_engine::types::{GroupId, Index, Term};
 
 /// The version of a snapshot's file, in its header.
 pub const SNAPSHOT_FORMAT_VERSION: u32 = 1;
-/// The most bytes in one chunk: what a reader has to hold in memory.
+/// The maximum content size of a chunk, which a reader must hold in memory.
 pub(crate) const MAX_CHUNK_BYTES: usize = 1 << 20;
-/// The longest name of a file beside the state, bytes.
+/// The maximum length in bytes of the name of a file that accompanies the state.
 pub(crate) const MAX_NAME_BYTES: usize = 255;
-/// The longest encoded membership. That of 64 members with host names of 255 bytes, in both halves
-/// of a change, has 34 KiB.
+/// The maximum size of an encoded membership. A joint configuration of 64 members with 255-byte host names takes 34 KiB.
 pub(crate) const MAX_MEMBERSHIP_BYTES: usize = 1 << 20;
 /// Bytes of the header before the membership.
 pub(crate) const HEADER_BYTES: usize = 40;
@@ -44,21 +42,21 @@ pub(crate) const CHUNK_HEAD_BYTES: usize = 9;
 /// Bytes of the trailer.
 pub(crate) const TRAILER_BYTES: usize = CHUNK_HEAD_BYTES + TRAILER_CONTENT_BYTES;
 const TRAILER_CONTENT_BYTES: usize = 20;
-/// The carriage return shows a copy in text mode.
+/// The carriage return reveals a file that was copied in text mode.
 const MAGIC: u64 = u64::from_le_bytes(*b"MRSNAP\r\n");
-/// Where the header's checksum is.
+/// The offset of the header's checksum.
 const CRC_AT: usize = 36;
 
-/// Why bytes are not a snapshot.
+/// The reason why some bytes cannot be decoded as a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FormatError {
-    /// What is wrong, for people.
+    /// The bytes are corrupt. The text is a human-readable description.
     Damaged(&'static str),
-    /// Whole, as far as one can tell, but written by a newer program.
+    /// The header is valid, but has this newer format version.
     Newer(u32),
 }
 
-/// What a file says of itself.
+/// A snapshot file's header: its group, and the snapshot's index, term and membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) group: GroupId,
@@ -66,7 +64,7 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// The header's bytes; `None` if the membership is too long for it.
+    /// Encodes the header. Returns `None` if the membership is too long.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         let membership = self.snapshot.membership.encode();
         if MAX_MEMBERSHIP_BYTES < membership.len() {
@@ -86,8 +84,8 @@ impl Header {
         Some(out)
     }
 
-    /// The length of the membership that the first bytes tell, within its limit. Not proven yet:
-    /// [`Header::decode`] does that.
+    /// Returns the membership's length from the fixed part of the header, after checking it against its limit. Only
+    /// [`Header::decode`] verifies the checksum.
     pub(crate) fn membership_bytes(head: &[u8; HEADER_BYTES]) -> Result<usize, FormatError> {
         if (&head[..]).get_u64_le() != MAGIC {
             return Err(FormatError::Damaged("it does not begin like a snapshot"));
@@ -98,7 +96,7 @@ impl Header {
         length.ok_or(FormatError::Damaged("its membership is too long"))
     }
 
-    /// Reads and checks a whole header.
+    /// Decodes and verifies a complete header.
     pub(crate) fn decode(
         head: &[u8; HEADER_BYTES],
         membership: &[u8],
@@ -126,7 +124,7 @@ impl Header {
         Ok(Self { group, snapshot })
     }
 
-    /// What begins the checksums of this file's chunks.
+    /// Returns the seed for the checksums of this file's chunks.
     pub(crate) fn seed(&self) -> Seed {
         Seed {
             group: self.group,
@@ -143,7 +141,7 @@ fn header_crc(head: &[u8], membership: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// What a chunk holds.
+/// The kind of a chunk's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Bytes of the state, or of the file that began last.
@@ -169,7 +167,7 @@ impl Kind {
             .find(|kind| kind.number() == number)
     }
 
-    /// Whether content of this length may follow.
+    /// Returns whether a chunk of this kind may have `length` bytes of content.
     fn allows(self, length: usize) -> bool {
         match self {
             Self::Bytes => 0 < length && length <= MAX_CHUNK_BYTES,
@@ -179,7 +177,7 @@ impl Kind {
     }
 }
 
-/// Which snapshot a chunk belongs to.
+/// Identifies the snapshot that a chunk belongs to, and seeds the chunk's checksum.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Seed {
     group: GroupId,
@@ -200,7 +198,7 @@ impl Seed {
         hasher.finalize()
     }
 
-    /// Writes a chunk's head before its content: `chunk` has room for it in front.
+    /// Fills in a chunk's head. `chunk` holds space for the head, followed by the content.
     #[expect(
         clippy::indexing_slicing,
         clippy::expect_used,
@@ -216,7 +214,7 @@ impl Seed {
     }
 }
 
-/// What a chunk says of itself, before its content is known.
+/// The fields that precede a chunk's content.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ChunkHead {
     pub(crate) length: usize,
@@ -240,7 +238,7 @@ impl ChunkHead {
         Ok(Self { length, kind, crc })
     }
 
-    /// Checks the content.
+    /// Verifies the content against the head's length and checksum.
     pub(crate) fn check(self, seed: Seed, number: u64, content: &[u8]) -> Result<(), FormatError> {
         if content.len() == self.length && self.crc == seed.crc(number, self.kind, content) {
             return Ok(());
@@ -249,7 +247,7 @@ impl ChunkHead {
     }
 }
 
-/// The end of a file: what it says of the whole.
+/// The last chunk of a file, which holds its length, chunk count and checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Trailer {
     /// Bytes of the file, header and trailer included.
@@ -261,7 +259,7 @@ pub(crate) struct Trailer {
 }
 
 impl Trailer {
-    /// The trailer's bytes.
+    /// Encodes the trailer.
     #[expect(clippy::indexing_slicing, reason = "it encodes this node's own data")]
     pub(crate) fn encode(self, seed: Seed) -> [u8; TRAILER_BYTES] {
         let mut out = [0; TRAILER_BYTES];
@@ -301,7 +299,7 @@ impl Trailer {
         }
     }
 
-    /// The checksum of the whole file: from the sum before the trailer on over its bytes.
+    /// Returns the file checksum, by continuing `crc` over the trailer's own bytes.
     pub(crate) fn checksum(self, seed: Seed) -> u32 {
         let mut hasher = Hasher::new_with_initial(self.crc);
         hasher.update(&self.encode(seed));

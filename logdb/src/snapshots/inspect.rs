@@ -1,4 +1,4 @@
-//! Looking at the snapshots of a node. Changes nothing, and may be done while the node runs.
+//! Read-only verification of a node's snapshot files. It is safe while the node runs.
 
 use std::io;
 use std::path::Path;
@@ -13,27 +13,28 @@ use super::read::{Opened, ReadError};
 use crate::disk::{Access, Disk, FsDisk};
 use crate::error::Error;
 
-/// One file of a snapshot.
+/// The result of verifying one snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct SnapshotReport {
-    /// The file.
+    /// The file's name.
     pub name: String,
-    /// The group, as the name says.
+    /// The group, according to the file's name.
     pub group: u32,
-    /// The last entry that it covers, as the name says.
+    /// The last entry that the snapshot covers, according to the file's name.
     pub index: u64,
-    /// The term of that entry; `None` if the file does not say it any more.
+    /// The term of that entry, or `None` if the header or trailer is unreadable.
     pub term: Option<u64>,
     /// Length of the file.
     pub bytes: u64,
-    /// What is wrong with it; `None`: every byte of it is right.
+    /// A description of the problem, or `None` if the file is intact.
     pub problem: Option<String>,
 }
 
-/// Lists the snapshots in a directory, also those set aside, by group and index. Reads every byte.
+/// Verifies every byte of the snapshots in a directory, including those already marked as damaged. The reports are sorted by
+/// group and index.
 ///
 /// # Errors
-/// [`Error::Io`]; damage is in the reports.
+/// [`Error::Io`]. Corruption is not an error: the reports describe it.
 pub fn inspect_snapshots(dir: &Path) -> Result<Vec<SnapshotReport>, Error> {
     let disk = FsDisk::new(dir, Access::ReadOnly);
     let names = disk.list().map_err(Error::io("listing snapshots"))?;
@@ -45,7 +46,7 @@ pub fn inspect_snapshots(dir: &Path) -> Result<Vec<SnapshotReport>, Error> {
         };
         match inspect_file(&disk, name, group, index) {
             Ok(report) => reports.push(report),
-            // Or deleted meanwhile by a running node.
+            // The name is not a file, or a running node has deleted it meanwhile.
             Err(error) if is_no_file(error.kind()) => {}
             Err(error) => return Err(Error::io("reading a snapshot")(error)),
         }

@@ -1,11 +1,11 @@
-//! Names of files: made of numbers alone, so that nothing that a peer or a machine says becomes a path.
+//! The names of snapshot files. They are built only from numbers, so no text from a peer or a state machine becomes a path.
 //!
 //! ```text
-//! 7-12345.snap            group 7, last entry 12345: whole, and durable under this name
-//! 7-12345.snap.damaged    set aside; at most one a group
-//! 7-12345-3.snap.tmp      being written, with a number of this run; deleted at the next start
+//! 7-12345.snap            group 7, last entry 12345: complete and durable
+//! 7-12345.snap.damaged    corrupt, and kept for diagnosis; at most one for each group
+//! 7-12345-3.snap.tmp      being written; 3 is unique within the process; deleted at the next start
 //! ```
-//! A group has at most one file an index, by its name. All other files are left alone.
+//! A group therefore has at most one complete file for each index. Files with other names are ignored.
 
 use multiraft_engine::types::{GroupId, Index};
 
@@ -13,7 +13,7 @@ const COMPLETE: &str = ".snap";
 const DAMAGED: &str = ".snap.damaged";
 const TEMPORARY: &str = ".snap.tmp";
 
-/// What a file's name says.
+/// A parsed file name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Name {
     Temporary(GroupId, Index, u64),
@@ -22,7 +22,7 @@ pub(crate) enum Name {
 }
 
 impl Name {
-    /// Reads a name; `None` for files that are none of ours.
+    /// Parses a file name. Returns `None` if it is not that of a snapshot file.
     pub(crate) fn from_file_name(name: &str) -> Option<Self> {
         let (stem, ending) = name.split_at_checked(name.find('.')?)?;
         let mut numbers = stem.split('-').map(str::parse::<u64>);
@@ -35,11 +35,11 @@ impl Name {
             (TEMPORARY, Some(number)) => Self::Temporary(group, index, number),
             _ => return None,
         };
-        // One spelling only: no sign, no zeros in front, nothing behind.
+        // Only the canonical spelling is accepted: no sign, no leading zeros, and no further parts.
         (read.file_name() == name).then_some(read)
     }
 
-    /// The name.
+    /// Formats the file name.
     pub(crate) fn file_name(self) -> String {
         match self {
             Self::Complete(group, index) => format!("{group}-{index}{WHOLE}"),

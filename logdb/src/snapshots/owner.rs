@@ -1,9 +1,8 @@
-//! Whose snapshots they are: those of the log of one incarnation.
+//! The file `OWNER`, which binds a snapshot directory to the incarnation (the random id) of one log.
 //!
-//! A snapshot says what a majority has agreed on, but a node may use it only beside the log that
-//! holds its votes: 1. a node loses its log, 2. it starts again with an empty one, 3. it finds its
-//! old snapshots, takes them for its state and votes without remembering its votes. The log has
-//! another incarnation then, and the directory is refused.
+//! A snapshot holds committed state, but a node may use it only together with the log that holds its votes. Otherwise: 1. a node
+//! loses its log; 2. it restarts with an empty one; 3. it restores its old snapshots, and votes without remembering its earlier
+//! votes. The empty log has a new incarnation, so the directory is refused instead.
 //!
 //! ```text
 //! OWNER = | u64 magic | u64 incarnation | u32 crc of all before it |
@@ -21,8 +20,8 @@ const OWNER_TMP: &str = "OWNER.tmp";
 const MAGIC: u64 = u64::from_le_bytes(*b"MRSOWNER");
 const OWNER_BYTES: usize = 20;
 
-/// Checks that the directory belongs to `incarnation`. One without an owner does from now on, and so does one without
-/// snapshots: an empty log draws another incarnation at each start.
+/// Checks that the directory belongs to `incarnation`, and adopts it if it has no owner. A directory without snapshots is adopted
+/// too, because an empty log gets a new incarnation at each start.
 pub(super) fn check(disk: &dyn Disk, names: &[String], incarnation: u64) -> Result<(), Error> {
     let is_there = |wanted: &str| names.iter().any(|name| name == wanted);
     let adopt = || {

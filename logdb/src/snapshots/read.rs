@@ -1,12 +1,12 @@
-//! Reading a snapshot's file: first what it says of itself, then chunk by chunk.
+//! Reads a snapshot file: first its header and trailer, and then one chunk at a time.
 //!
 //! ```text
 //! Opened::read   header, length and trailer: three reads, whatever the file's length
-//! Chunks::next   one chunk, checked before it is handed out; behind the last one the whole sum
-//! Reader         the state, then the files beside it, for the state machine
+//! Chunks::next   one chunk, verified before it is returned; after the last one, the checksum of the whole file
+//! Reader         the state, then the files that accompany it, for the state machine
 //! ```
-//! Not more than one chunk is in memory. What cannot be read at all, because the device says so or
-//! the file ends, is damage: another copy has to be fetched.
+//! At most one chunk is in memory. A device error or an early end of the file counts as corruption, so that the node fetches
+//! another copy.
 
 use std::io;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ use super::format::{
 };
 use crate::disk::DiskFile;
 
-/// Why a file cannot be read on.
+/// The reason why reading a file failed.
 #[derive(Debug)]
 pub(crate) enum ReadError {
-    /// The bytes are wrong, or lost.
+    /// The bytes are corrupt, missing, or of a newer format.
     Format(FormatError),
-    /// The disk cannot be asked now.
+    /// An I/O error that does not imply corruption.
     Io(io::Error),
 }
 
@@ -50,18 +50,18 @@ impl From<io::Error> for ReadError {
     }
 }
 
-/// A file whose header, length and trailer are right.
+/// An open file whose header, length and trailer are valid.
 pub(crate) struct Opened {
     pub(crate) header: Header,
     pub(crate) bytes: u64,
-    /// Of the whole file, as its trailer says.
+    /// The checksum of the whole file, according to its trailer.
     pub(crate) checksum: u32,
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) chunks: Chunks,
 }
 
 impl Opened {
-    /// Reads and checks the two ends of a file.
+    /// Reads and verifies a file's header and trailer.
     pub(crate) fn read(file: Arc<dyn DiskFile>) -> Result<Self, ReadError> {
         let bytes = file.len()?;
         let mut head = [0; HEADER_BYTES];
@@ -111,7 +111,7 @@ impl Opened {
     }
 }
 
-/// The chunks of a file, one after the other.
+/// A cursor over the chunks of a file.
 pub(crate) struct Chunks {
     file: Arc<dyn DiskFile>,
     seed: Seed,
@@ -120,17 +120,17 @@ pub(crate) struct Chunks {
     at: u64,
     /// Where the trailer begins.
     end: u64,
-    /// Of the next chunk.
+    /// The number of the next chunk.
     number: u64,
-    /// Of all bytes before `at`.
+    /// The running checksum of all bytes before `at`.
     sum: Hasher,
-    /// Of the chunk before.
+    /// The content of the current chunk.
     content: Vec<u8>,
 }
 
 impl Chunks {
-    /// Goes on to the next chunk, whose content is then in memory; `None` behind the last one, when
-    /// the sum of the whole file is right.
+    /// Reads the next chunk into `content`, and returns its kind. After the last chunk, verifies the checksum of the
+    /// whole file and returns `None`.
     fn next(&mut self) -> Result<Option<Kind>, ReadError> {
         self.content.clear();
         if self.at == self.end {
@@ -162,7 +162,7 @@ impl Chunks {
         Ok(Some(head.kind))
     }
 
-    /// The present chunk's content as a file's name.
+    /// Returns the current chunk's content as a file name.
     fn name(&self) -> Result<String, FormatError> {
         let name = std::str::from_utf8(&self.content);
         let name = name.map_err(|_| FormatError::Damaged("a file's name is not UTF-8"))?;
@@ -170,19 +170,19 @@ impl Chunks {
     }
 }
 
-/// Where a reader is.
+/// The position of a [`Reader`]. A snapshot's *parts* are the state, and then each file that accompanies it.
 enum Position {
-    /// In a part; this many bytes of the present chunk were handed out.
+    /// Within a part, of whose current chunk this many bytes were returned.
     Part(usize),
-    /// Behind a part: this file is next.
+    /// At the end of a part, before the file with this name.
     Before(String),
-    /// Behind all.
+    /// After the last part.
     End,
-    /// Nothing comes out any more.
+    /// A read has failed, and all later reads fail too.
     Failed,
 }
 
-/// A snapshot for the state machine. Damage that it finds is made known to the store.
+/// Streams a snapshot to the state machine, and reports any corruption to the store.
 pub(super) struct Reader {
     chunks: Chunks,
     position: Position,
@@ -265,7 +265,7 @@ impl SnapshotIn for Reader {
     }
 }
 
-/// A file on its way to a peer.
+/// A file that is being sent to a peer.
 pub(super) struct Outgoing {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) bytes: u64,

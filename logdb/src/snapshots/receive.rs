@@ -1,8 +1,7 @@
-//! A snapshot's file on its way in from a peer.
+//! Receives a snapshot file from a peer.
 //!
-//! What the peer says is trusted nowhere: the name is ours, the length is limited to what was
-//! announced and has room, and before the file counts, it is read back from the device, and every
-//! byte of it must be what was announced.
+//! The peer is not trusted. This node chooses the file's name, and limits its length to the announced one, for which it has
+//! reserved space. Before the file is published, it is read back from the device and verified against the announcement.
 
 use multiraft_engine::snapshot::{IncomingSnapshot, SnapshotError};
 
@@ -11,7 +10,7 @@ use super::read::{Opened, ReadError};
 use super::to_snapshot_error;
 use super::write::Temporary;
 
-/// See the module's documentation.
+/// A file that is being received, with the header, length and checksum that the peer has announced.
 pub(super) struct Incoming {
     temporary: Temporary,
     announced: Header,
@@ -36,7 +35,7 @@ impl Incoming {
         SnapshotError::Damaged { group, index, what }
     }
 
-    /// Reads every byte back from the device and compares with what was announced.
+    /// Reads every byte back from the device, and compares the file with the announcement.
     fn check(&self) -> Result<(), ReadError> {
         let file = &self.temporary.file;
         file.drop_cache()?;

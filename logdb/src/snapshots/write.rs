@@ -1,9 +1,9 @@
-//! Writing a file: under a temporary name, synced as it grows, deleted unless it is published.
+//! Writes a snapshot file under a temporary name. The file is synced as it grows, and deleted unless it is published.
 //!
 //! Invariants:
-//! - After an error nothing more is written to a file, nor is it synced again, nor published: a
-//!   failed sync may have dropped pages and marked them clean. Dropping a [`Temporary`] deletes it.
-//! - What is in memory of a file is one chunk.
+//! - After an error, a file is never written, synced or published, because a failed sync may have dropped pages and marked them
+//!   clean. Dropping a [`Temporary`] deletes its file.
+//! - At most one chunk of a file is in memory.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use super::files::Files;
 use super::format::{CHUNK_HEAD_BYTES, Header, Kind, MAX_NAME_BYTES, Seed, TRAILER_BYTES, Trailer};
 use crate::disk::DiskFile;
 
-/// A file that nobody sees yet.
+/// A file that is being written, and is not visible to readers yet.
 pub(super) struct Temporary {
     pub(super) files: Arc<Files>,
-    /// In [`Files`]' list of what is being written.
+    /// The file's key among the unfinished files of [`Files`].
     pub(super) number: u64,
-    /// `None`: it has been published.
+    /// The temporary name, or `None` once the file is published.
     pub(super) name: Option<String>,
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) claim: Arc<Claim>,
@@ -50,8 +50,7 @@ impl Temporary {
         }
     }
 
-    /// Writes at the end. Syncs from time to time, so that dirty pages do not pile up, to be written
-    /// in one go while the log waits for its own sync.
+    /// Appends bytes to the file. Syncs periodically, because one large flush of dirty pages would delay the log's own syncs.
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.check_not_failed()?;
         if let Err(error) = self.claim.check_recall() {
@@ -69,7 +68,7 @@ impl Temporary {
         Ok(())
     }
 
-    /// Makes all that was written durable.
+    /// Makes all written bytes durable.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         self.check_not_failed()?;
         if let Err(error) = self.file.sync_data() {
@@ -79,13 +78,13 @@ impl Temporary {
         Ok(())
     }
 
-    /// Remembers an error: there is no way back.
+    /// Marks the file as permanently failed, and returns `error`.
     pub(super) fn fail(&mut self, error: io::Error) -> io::Error {
         self.is_failed = true;
         error
     }
 
-    /// Whether everything so far went well.
+    /// Fails if an earlier operation on the file has failed.
     pub(super) fn check_not_failed(&self) -> io::Result<()> {
         if self.is_failed {
             let what = "the snapshot's file failed before";
@@ -107,20 +106,20 @@ impl Drop for Temporary {
     }
 }
 
-/// Writes a snapshot as a state machine tells it.
+/// Encodes a state machine's output as the chunks of a snapshot file.
 pub(super) struct Writer {
     out: Temporary,
     seed: Seed,
-    /// The present chunk, behind room for its head.
+    /// Space for a chunk's head, followed by the current chunk's content.
     chunk: Vec<u8>,
-    /// Content of a full chunk. The cuts depend on the state's bytes alone: equal states, equal files.
+    /// The content size of a full chunk. Chunk boundaries depend only on the state's bytes, so equal states give equal files.
     chunk_bytes: usize,
     sum: Hasher,
     chunks: u64,
 }
 
 impl Writer {
-    /// Begins with the header.
+    /// Creates a writer, and writes the header.
     pub(super) fn begin(out: Temporary, header: &Header) -> io::Result<Self> {
         let bytes = header.encode().ok_or_else(|| {
             let what = "the membership is too long for a snapshot";
@@ -141,7 +140,7 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Bytes of the file so far, and those that wait.
+    /// Returns the file's length so far, including the buffered chunk and the trailer.
     pub(super) fn bytes(&self) -> u64 {
         self.out.written + (self.chunk.len() + TRAILER_BYTES) as u64
     }
@@ -152,7 +151,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the present chunk, if there is anything in it.
+    /// Writes the current chunk, unless it is empty.
     fn end_chunk(&mut self) -> io::Result<()> {
         if self.chunk.len() == CHUNK_HEAD_BYTES {
             return Ok(());
@@ -170,7 +169,7 @@ impl Writer {
         self.put(chunk)
     }
 
-    /// Ends the file and makes it durable; it still has to be published.
+    /// Writes the trailer and syncs the file. The caller still has to publish it.
     pub(super) fn finish(mut self) -> io::Result<Temporary> {
         self.end_chunk()?;
         let trailer = Trailer {
@@ -196,7 +195,7 @@ impl Write for Writer {
         Ok(count)
     }
 
-    /// Does nothing: it must not change where chunks are cut, and a snapshot counts as a whole.
+    /// Writes nothing. A flush must not move chunk boundaries, and a partial snapshot is of no use.
     fn flush(&mut self) -> io::Result<()> {
         self.out.check_not_failed()
     }
@@ -207,7 +206,7 @@ impl SnapshotOut for Writer {
         if MAX_NAME_BYTES < name.len() {
             let what = "a file's name in a snapshot is longer than 255 bytes";
             let error = io::Error::new(io::ErrorKind::InvalidInput, what);
-            // What follows would be taken for the file before.
+            // The snapshot must fail, because the following bytes would become part of the previous file.
             return Err(self.out.fail(error));
         }
         self.end_chunk()?;

@@ -1,4 +1,4 @@
-//! Tries each rule of [`StateMachine`] on one machine.
+//! Tests each rule of [`StateMachine`] on a single state machine, without a cluster.
 
 use std::fmt::Debug;
 use std::io::{self, Read, Write};
@@ -14,8 +14,11 @@ const GROUP: GroupId = GroupId(1);
 const OTHER: GroupId = GroupId(2);
 const TERM: Term = Term(1);
 
-/// Checks a machine. `open` opens it in a directory, which may have what an earlier one has left; `look` tells what clients can
-/// see of a group; the commands are sent to groups in this order.
+/// Checks that a state machine follows the rules for batches, snapshots, restarts and the removal of groups.
+///
+/// - `open` opens the machine in a directory, which may hold the files of an earlier instance.
+/// - `inspect` returns the state of a group as its clients can see it.
+/// - `commands` are applied to each group in the given order.
 ///
 /// ```
 /// # use multiraft::{InMemory, State};
@@ -35,7 +38,7 @@ const TERM: Term = Term(1);
 /// ```
 ///
 /// # Panics
-/// With the rule that the machine breaks.
+/// Panics if the machine violates a rule. The message names the violation.
 pub fn check_state_machine<M, V, C>(
     open: impl Fn(&Path) -> M,
     inspect: impl Fn(&M, GroupId) -> V,
@@ -86,7 +89,7 @@ where
     O: Fn(&Path) -> M,
     L: Fn(&M, GroupId) -> V,
 {
-    /// Entries come in batches of any size, with those of other groups between them.
+    /// Checks that outputs and states depend neither on batch sizes, nor on interleaved entries of other groups.
     fn batches(&self, dir: &Path, entries: &[Entry], expected: [(&Vec<M::Output>, &V); 2]) {
         let [(outputs, state), (other_outputs, other_state)] = expected;
         let machine = (self.open)(dir);
@@ -121,7 +124,8 @@ where
         }
     }
 
-    /// A snapshot is the state of its moment, and a replica that begins with it goes on as the others.
+    /// Checks that a snapshot captures the state at its creation, and that a replica restored from it continues like
+    /// the original.
     fn snapshots(
         &self,
         dir: &impl Fn() -> tempfile::TempDir,
@@ -138,7 +142,7 @@ where
             let mut snapshot = Snapshot::of(view);
 
             let fresh = (self.open)(to.path());
-            apply(&fresh, GROUP, &entries[..split.div_ceil(2)], 1); // it replaces whatever is there
+            apply(&fresh, GROUP, &entries[..split.div_ceil(2)], 1); // `restore` must replace this state
             let index = entries[split - 1].index;
             let restored = fresh.restore(GROUP, index, TERM, &mut snapshot);
             restored.expect("it takes its own snapshot");
@@ -162,7 +166,7 @@ where
         }
     }
 
-    /// A crash loses at most the end, and the machine knows what it has.
+    /// Checks that a crash loses at most the last unflushed entries, and that `applied` matches the surviving state.
     fn restarts(&self, dir: &Path, machine: M, entries: &[Entry], state: &V) {
         let last = applied(&machine, GROUP);
         drop(machine); // nothing was flushed
@@ -194,7 +198,7 @@ where
         }
     }
 
-    /// A group that is removed leaves nothing, and takes nothing from others.
+    /// Checks that removing a group deletes all of its state, and affects no other group.
     fn removal(&self, dir: &Path, entries: &[Entry], [empty, state, other_state]: [&V; 3]) {
         let machine = (self.open)(dir);
         for group in [GROUP, OTHER] {
@@ -237,7 +241,7 @@ where
     }
 }
 
-/// As a log has them: the first entry of a term is no command.
+/// Returns the commands as log entries, after the no-op with which a term starts.
 fn entries<C: AsRef<[u8]>>(commands: &[C]) -> Vec<Entry> {
     let commands = commands.iter().map(|command| {
         let payload = Bytes::copy_from_slice(command.as_ref());
@@ -286,7 +290,7 @@ fn apply<M: StateMachine>(
     outputs
 }
 
-/// What a machine wrote: its state, and the files beside it.
+/// A snapshot in memory: the machine's state, and the files that accompany it.
 struct Snapshot {
     parts: std::vec::IntoIter<(String, Vec<u8>)>,
     present: io::Cursor<Vec<u8>>,

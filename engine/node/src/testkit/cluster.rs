@@ -24,10 +24,10 @@ use super::recorder::Recorder;
 use super::simulation::{Report, Rule, Simulation, Violation};
 use crate::node::membership;
 
-/// Disks are never replaced.
+/// The id of each node's data directory. It is constant, because disks are never replaced.
 const INCARNATION: u64 = 1;
 const TICK: Duration = Duration::from_millis(100);
-/// Turns of each process in a tick.
+/// The loop iterations (turns) of each process in a tick.
 const TURNS: u32 = 4;
 /// Ticks between two calls of [`StateMachine::on_time`].
 const ON_TIME_TICKS: u32 = 5;
@@ -44,7 +44,7 @@ struct Running<M: StateMachine> {
     process: Process<Recorder<M>, Client, ()>,
     apply_tasks: Vec<ApplyTask<Client>>,
     snapshot_tasks: Vec<SnapshotTask>,
-    /// The groups that it leads, and since which tick.
+    /// The groups that this node leads, each with the tick at which it became leader.
     leading: BTreeMap<GroupId, u32>,
 }
 
@@ -68,9 +68,9 @@ pub(super) struct Cluster<'a, M: StateMachine, V> {
     subject: Subject<'a, M, V>,
     oracle: Oracle<'a, M, V>,
     report: &'a mut Report,
-    /// Draws faults and commands. They stay the same even if a machine's own threads change the rest of the run.
+    /// The generator for faults and commands. They stay the same even if a machine's own threads change the rest of the run.
     plan: SmallRng,
-    /// Draws delays and losses.
+    /// The generator for delays and losses.
     rng: SmallRng,
     tick: u32,
     /// The tick at which workload and faults end.
@@ -79,7 +79,7 @@ pub(super) struct Cluster<'a, M: StateMachine, V> {
     groups: Vec<GroupId>,
     disks: BTreeMap<NodeId, Disks>,
     running: BTreeMap<NodeId, Running<M>>,
-    /// The other nodes, and the ticks at which they start.
+    /// The stopped nodes, and the ticks at which they start.
     starts: BTreeMap<NodeId, u32>,
     /// Messages in flight, and the ticks at which they arrive.
     network: Vec<(u32, Envelope)>,
@@ -128,7 +128,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         self.recover_from_blackout()
     }
 
-    /// All nodes crash. Each replica must then apply all that was committed, and the first entry of a new leader.
+    /// Crashes all nodes. Each replica must then apply all committed entries, and the first entry of a new leader.
     fn recover_from_blackout(&mut self) -> Result<(), Violation> {
         let committed = self.oracle.committed();
         self.partition.1 = self.tick;
@@ -202,7 +202,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         }
     }
 
-    /// The power fails, perhaps in the middle of a write of the log.
+    /// Cuts a node's power until tick `until`, perhaps in the middle of a log write.
     fn crash(&mut self, node: NodeId, until: u32) {
         self.starts.insert(node, until);
         let Some(mut running) = self.running.remove(&node) else {
@@ -298,7 +298,8 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         }
     }
 
-    /// The stages of a process lag at random. So batches vary, and entries are applied before a view is written.
+    /// Runs one turn of a process. Its stages lag at random, so batch sizes vary, and further entries are applied
+    /// before a snapshot's view is written.
     fn turn(&mut self, node: NodeId, running: &mut Running<M>) -> Result<(), Violation> {
         let turn = running.process.turn_shard(self.tick.into());
         let effects = turn.map_err(broken(Rule::Replication, node))?;

@@ -20,7 +20,7 @@ impl Replica {
     }
 }
 
-/// How far a replica has come, according to the calls of its machine.
+/// The progress of a replica, according to the recorded calls to its machine.
 #[derive(Default)]
 struct Position {
     applied: Index,
@@ -54,7 +54,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         self.last.clone()
     }
 
-    /// Checks that each replica has applied all committed entries, and more than those of `before`.
+    /// Checks that each replica has applied all committed entries, and at least one entry after the index in `before`.
     pub fn check_progress(&self, before: &BTreeMap<GroupId, Index>) -> Result<(), Violation> {
         for (replica, Position { applied, .. }) in &self.positions {
             let needed = self.last[&replica.1].max(before[&replica.1].next());
@@ -66,7 +66,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         Ok(())
     }
 
-    /// Checks a machine that was just opened: it may have lost a suffix of what was not flushed.
+    /// Checks a machine that was just opened. It may have lost only a suffix of its unflushed entries.
     pub fn check_opened(&mut self, node: NodeId, machine: &M) -> Result<(), Violation> {
         for group in self.committed().into_keys() {
             let replica = Replica(node, group);
@@ -149,7 +149,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         Ok(())
     }
 
-    /// The reference applies an entry that `replica` was the first to apply.
+    /// Applies an entry to the reference machine. `replica` was the first to apply it.
     fn commit(&mut self, replica: Replica, entry: &Entry) -> Result<(), Violation> {
         let (group, index) = (replica.1, entry.index);
         let outputs = self.reference.apply(&[(group, entry.clone())]);

@@ -1,4 +1,5 @@
-//! One simulated process: a real shard, apply stage and log, turned by hand in the place of a host's threads.
+//! One simulated node process. It has a real shard (the loop that runs Raft groups), apply stage and log, but no threads: the
+//! simulator steps each part.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -17,10 +18,10 @@ use multiraft_engine::types::{GroupId, Moment};
 use multiraft_logdb::sim::{Marks, SimDisk};
 use multiraft_logdb::{Identity, LogDb, Options, SnapshotDir, Turn, Writer};
 
-/// The disks of a node, which outlive its processes: for the log, and for snapshots.
+/// A node's disks for the log and for snapshots. They outlive its processes.
 pub(super) type Disks = [Arc<SimDisk>; 2];
 
-/// `P` and `R` are the clients of proposals and reads. The simulator of the control plane runs it too.
+/// A simulated process. `P` and `R` identify the clients of proposals and reads. The control plane's simulator uses it too.
 #[doc(hidden)]
 pub struct Process<M: StateMachine, P, R> {
     pub inbox: Vec<ShardInput<P, R>>,
@@ -36,7 +37,7 @@ pub struct Process<M: StateMachine, P, R> {
 }
 
 impl<M: StateMachine, P, R> Process<M, P, R> {
-    /// Starts from the disks.
+    /// Starts a process, and recovers its groups from the disks.
     pub fn start(
         config: Config,
         [log, snapshots]: Disks,
@@ -78,7 +79,8 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
         })
     }
 
-    /// One turn of the shard. Returns the effects that are not for the log, with all messages in `send`.
+    /// Runs one turn (loop iteration) of the shard, and performs its log I/O. Returns the other effects, with all
+    /// messages in `send`.
     pub fn turn_shard(&mut self, tick: u64) -> Result<TurnEffects<P, R>, LogError> {
         let time = ShardInput::Time(Moment(1 + 1000 * tick));
         let inputs = [time].into_iter().chain(self.inbox.drain(..));
@@ -93,7 +95,7 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
         Ok(effects)
     }
 
-    /// One turn of the log's writer. Returns whether it had work.
+    /// Lets the log write one batch. Returns whether a batch became durable.
     pub fn turn_writer(&mut self) -> Result<bool, LogError> {
         let has_worked = matches!(self.writer.turn(), Turn::Worked);
         for (_, ticket) in self.marks.take_durable() {

@@ -1,4 +1,4 @@
-//! A wrapper that records the engine's calls of a machine, for the oracle.
+//! A wrapper that records the engine's calls to a state machine, so that the oracle can check them.
 
 use multiraft_engine::block::Entry;
 use multiraft_engine::snapshot::{SnapshotIn, SnapshotView};

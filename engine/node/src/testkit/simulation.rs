@@ -1,4 +1,4 @@
-//! The settings of a simulation, and its outcome.
+//! The entry point of the cluster simulation, with its settings and its results.
 
 use std::fmt::{self, Debug, Display};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -27,7 +27,7 @@ pub struct Simulation {
 }
 
 impl Simulation {
-    /// Three nodes and two groups for a simulated minute.
+    /// Returns the settings for three nodes, two groups and one simulated minute.
     pub fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -38,7 +38,7 @@ impl Simulation {
     }
 }
 
-/// What a run has exercised.
+/// The statistics and the trace of a successful run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Report {
@@ -56,7 +56,7 @@ pub struct Report {
     pub trace: Vec<String>,
 }
 
-/// The rule that a run has broken. Its text says what to look at.
+/// The rule that a run has violated. Its message suggests where to look for the bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages explain the variants")]
@@ -122,11 +122,11 @@ impl Debug for Failure {
     }
 }
 
-/// Runs a cluster of your machine on this thread: the real shards, apply stage, log and snapshot files over a simulated disk,
+/// Runs a cluster of your state machine on this thread. It uses the real engine, log and snapshot files over a simulated disk,
 /// network and clock. Nodes crash, the network splits, messages are lost and reordered, and lagging replicas get snapshots.
 ///
 /// - `open` opens the machine in a directory, again after each crash.
-/// - `look` gives the state of a group, or a digest of it. It sees the state after every entry, and may assert your invariants.
+/// - `inspect` returns the state of a group, or a digest of it. It is called after every entry, and may assert your invariants.
 /// - `workload` makes a command for a group from a random number.
 ///
 /// A reference machine applies the committed entries one by one, without faults. Every output of every replica must equal the
