@@ -5,8 +5,9 @@
 //!
 //! Invariants:
 //! - **Only the oldest segment is freed**, so an item never leaves the log before the records that it supersedes. Otherwise:
-//!   1. segment 4 truncates entries of segment 3; 2. segment 4 is recycled first; 3. a restart finds the entries of segment 3
-//!   again, which undoes a conflict that Raft had resolved (atomix#553).
+//!   1. segment 4 truncates entries of segment 3;
+//!   2. segment 4 is recycled first;
+//!   3. a restart finds the entries of segment 3 again, which undoes a conflict that Raft had resolved (atomix#553).
 //! - **A segment is dead only when all items that supersede its records are durable.** Otherwise: 1. a removal is queued, and
 //!   the segment is recycled; 2. the node crashes before the removal is synced; 3. the group exists, but has lost its entries.
 //! - **A segment's file is changed only after a durable header has declared it unneeded** (the header's `oldest`). Recovery

@@ -23,8 +23,9 @@
 //!   becomes corrupt; 2. the batches before it require segment 3, which has been freed since; 3. the error asks the operator to
 //!   restore that file, and does not mention the corruption.
 //! - A discarded tail is zeroed and synced before the log is used, so that a second recovery has the same result. Otherwise:
-//!   1. a torn batch is discarded; 2. a shorter batch with the same sequence number replaces it; 3. a later recovery finds the
-//!   remainder of the old batch.
+//!   1. a torn batch is discarded;
+//!   2. a shorter batch with the same sequence number replaces it;
+//!   3. a later recovery finds the remainder of the old batch.
 
 use std::sync::Arc;
 

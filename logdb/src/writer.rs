@@ -7,7 +7,8 @@
 //! Invariants:
 //! - One batch is in flight at a time, so a crash tears at most one.
 //! - A failed write or sync *fences* the log: it refuses all appends until it is opened again. A retry would be unsafe:
-//!   1. the sync fails, and the kernel marks the lost pages clean; 2. the next sync succeeds;
+//!   1. the sync fails, and the kernel marks the lost pages clean;
+//!   2. the next sync succeeds;
 //!   3. the log acknowledges data that is not on disk.
 //! - The observer is notified of a batch only after its sync.
 
