@@ -42,7 +42,7 @@ impl Name {
     /// Formats the file name.
     pub(crate) fn file_name(self) -> String {
         match self {
-            Self::Complete(group, index) => format!("{group}-{index}{WHOLE}"),
+            Self::Complete(group, index) => format!("{group}-{index}{COMPLETE}"),
             Self::Damaged(group, index) => format!("{group}-{index}{DAMAGED}"),
             Self::Temporary(group, index, number) => {
                 format!("{group}-{index}-{number}{TEMPORARY}")
