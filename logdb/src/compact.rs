@@ -11,8 +11,8 @@
 //! - **A segment is dead only when all items that supersede its records are durable.** Otherwise: 1. a removal is queued, and
 //!   the segment is recycled; 2. the node crashes before the removal is synced; 3. the group exists, but has lost its entries.
 //! - **A segment's file is changed only after a durable header has declared it unneeded** (the header's `oldest`). Recovery
-//!   therefore knows which segments must exist, without a manifest. Otherwise: 1. the file of a needed segment is lost;
-//!   2. recovery assumes that it was recycled; 3. the node votes with an incomplete log.
+//!   therefore knows which segments must exist, without a manifest. Otherwise: 1. the file of a needed segment is
+//!   lost; 2. recovery assumes that it was recycled; 3. the node votes with an incomplete log.
 //! - **Two durable headers must declare it unneeded.** The last batch can become corrupt before a later one proves that it was
 //!   durable, and recovery then discards it as torn. Otherwise: 1. only the last batch declares segment 3 unneeded; 2. segment 3
 //!   is reused, and that batch becomes corrupt; 3. the previous header requires segment 3, so the log can be neither opened nor

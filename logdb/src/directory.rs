@@ -44,8 +44,8 @@ struct IdentityFile {
     cluster_id: u64,
     node: u32,
     incarnation: u64,
-    /// The checksum of the other fields, absent in files of early versions. Without it: 1. a bit of the incarnation flips;
-    /// 2. no batch passes its checksum; 3. a log that holds votes is mistaken for a new one.
+    /// The checksum of the other fields, absent in files of early versions. Without it: 1. a bit of the incarnation
+    /// flips; 2. no batch passes its checksum; 3. a log that holds votes is mistaken for a new one.
     checksum: Option<u32>,
 }
 
