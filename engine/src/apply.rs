@@ -79,7 +79,7 @@ pub struct Applier<M, P> {
     /// Groups whose state failed: nothing is applied to them before it is replaced.
     halted: BTreeSet<GroupId>,
     /// The entries that [`Self::try_run`] has left. The next round begins with them.
-    left: Vec<(GroupId, Entry)>,
+    deferred: Vec<(GroupId, Entry)>,
 }
 
 impl<M: StateMachine, P> Applier<M, P> {
@@ -89,15 +89,15 @@ impl<M: StateMachine, P> Applier<M, P> {
             machine,
             places: FxHashMap::default(),
             halted: BTreeSet::new(),
-            left: Vec::new(),
+            deferred: Vec::new(),
         }
     }
 
     /// Does a round of tasks: all entries of all groups in one call of the machine, or in one for
     /// each stretch between snapshots.
     pub fn run(&mut self, tasks: Vec<ApplyTask<P>>) -> Result<Applied<P, M::Output>, M::Error> {
-        let mut round = self.run_but_last(tasks)?;
-        let mut entries = std::mem::take(&mut self.left);
+        let mut round = self.run_deferring_last_entries(tasks)?;
+        let mut entries = std::mem::take(&mut self.deferred);
         self.apply(&mut entries, &mut round)?;
         Ok(round)
     }
@@ -107,8 +107,8 @@ impl<M: StateMachine, P> Applier<M, P> {
         &mut self,
         tasks: Vec<ApplyTask<P>>,
     ) -> Result<Applied<P, M::Output>, M::Error> {
-        let mut round = self.run_but_last(tasks)?;
-        let mut entries = std::mem::take(&mut self.left);
+        let mut round = self.run_deferring_last_entries(tasks)?;
+        let mut entries = std::mem::take(&mut self.deferred);
         entries.retain(|(group, _)| !self.halted.contains(group));
         if !entries.is_empty() {
             let outputs = self.machine.try_apply(&entries)?;
@@ -117,22 +117,22 @@ impl<M: StateMachine, P> Applier<M, P> {
             entries.drain(..count);
         }
         entries.shrink_to(IDLE_ITEMS);
-        self.left = entries;
+        self.deferred = entries;
         Ok(round)
     }
 
     /// A task that applies what [`Self::try_run`] has left.
     pub(crate) fn remainder(&self) -> Option<ApplyTask<P>> {
-        let (group, _) = self.left.first()?;
+        let (group, _) = self.deferred.first()?;
         Some(ApplyTask::Apply(*group, Vec::new()))
     }
 
     /// Leaves the last stretch of entries in `left`.
-    fn run_but_last(
+    fn run_deferring_last_entries(
         &mut self,
         tasks: Vec<ApplyTask<P>>,
     ) -> Result<Applied<P, M::Output>, M::Error> {
-        let mut entries = std::mem::take(&mut self.left);
+        let mut entries = std::mem::take(&mut self.deferred);
         entries.reserve(tasks.len().next_power_of_two());
         let mut round = Applied::default();
         let mut tasks = tasks.into_iter();
@@ -206,7 +206,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                 }
             }
         }
-        self.left = entries;
+        self.deferred = entries;
         Ok(round)
     }
 
@@ -334,7 +334,7 @@ impl<P> Place<P> {
             let covered = self.waiting.pop_front().into_iter();
             completions.extend(covered.map(|w| (w.2, Err(ProposeError::Unknown))));
         }
-        self.replace_older(completions);
+        self.fail_older_terms(completions);
     }
 
     /// Waiters come in index order, but a new leader may reuse an index. Those at or above it are
@@ -382,19 +382,19 @@ impl<P> Place<P> {
             completions.push((waiter, result));
         }
         if last_term < entry.term {
-            self.replace_older(completions); // else nobody older is let in
+            self.fail_older_terms(completions); // else nobody older is let in
         }
     }
 
     /// Whoever waits behind a committed entry with an older term than its own waits in vain: terms in a
     /// log never fall (Raft §5.4.3). In a quiet group nothing else would tell.
-    fn replace_older<O>(&mut self, completions: &mut Vec<Completion<P, O>>) {
+    fn fail_older_terms<O>(&mut self, completions: &mut Vec<Completion<P, O>>) {
         let (_, term) = self.applied;
         if self.waiting.iter().any(|waiter| waiter.1 < term) {
-            let (stale, rest): (SmallQueue<_>, _) = std::mem::take(&mut self.waiting)
+            let (stale, current): (SmallQueue<_>, _) = std::mem::take(&mut self.waiting)
                 .into_iter()
                 .partition(|waiter| waiter.1 < term);
-            self.waiting = rest;
+            self.waiting = current;
             let replaced = stale.into_iter();
             completions.extend(replaced.map(|w| (w.2, Err(ProposeError::Replaced))));
         }
@@ -482,23 +482,23 @@ mod tests {
 
     fn run(tasks: Vec<ApplyTask<&'static str>>) -> Vec<String> {
         let mut applier = Applier::new(Arc::new(Indexes));
-        let mut told = Vec::new();
+        let mut outcomes = Vec::new();
         for task in tasks {
             let Ok(round) = applier.run(vec![task]);
             let completions = round.completions.into_iter();
-            told.extend(completions.map(|(name, result)| match result {
+            outcomes.extend(completions.map(|(name, result)| match result {
                 Ok(index) => format!("{name} done {index}"),
                 Err(ProposeError::Unknown) => format!("{name} unknown"),
                 Err(ProposeError::Replaced) => format!("{name} replaced"),
                 Err(other) => format!("{name} {other}"),
             }));
         }
-        told
+        outcomes
     }
 
     #[test]
     fn every_waiter_is_told_what_became_of_its_entry() {
-        for (case, tasks, told) in [
+        for (case, tasks, outcomes) in [
             (
                 "in order",
                 vec![wait(1, 1, "a"), apply(1, 1)],
@@ -540,7 +540,7 @@ mod tests {
                 vec!["a unknown"],
             ),
         ] {
-            assert_eq!(run(tasks), told, "{case}");
+            assert_eq!(run(tasks), outcomes, "{case}");
         }
     }
 }

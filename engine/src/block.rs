@@ -298,9 +298,9 @@ impl Block {
 }
 
 fn copy_small(bytes: &[u8]) -> Option<Bytes> {
-    let mut room = [0; SMALL_BYTES];
-    room.get_mut(..bytes.len())?.copy_from_slice(bytes);
-    let mut copy = Bytes::from_owner(room);
+    let mut buffer = [0; SMALL_BYTES];
+    buffer.get_mut(..bytes.len())?.copy_from_slice(bytes);
+    let mut copy = Bytes::from_owner(buffer);
     copy.truncate(bytes.len());
     Some(copy)
 }

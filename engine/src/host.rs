@@ -12,10 +12,10 @@ mod clock;
 mod leadership;
 mod members;
 mod observer;
-mod patience;
-mod places;
 mod requests;
-mod saves;
+mod retries;
+mod shard_map;
+mod snapshots;
 mod stalls;
 mod status;
 mod threads;
@@ -35,12 +35,12 @@ use tokio::sync::oneshot;
 
 use self::addresses::AddressBook;
 use self::applying::ApplyStage;
-use self::balance::Worked;
+use self::balance::BusyTime;
 pub use self::leadership::HandedOver;
 use self::observer::Observer;
-use self::places::Places;
 pub use self::requests::Pending;
-use self::saves::Saves;
+use self::shard_map::ShardMap;
+use self::snapshots::SnapshotQueues;
 use self::threads::Thread;
 pub use self::timeline::{Stage, Timeline};
 use self::turns::Turns;
@@ -64,7 +64,7 @@ use crate::traits::{
 use crate::types::{GroupId, Index, Moment, NodeId};
 
 /// A turn with more messages is a batch already, so none of them is deferred.
-const MOST_DEFERRED: usize = 16;
+const MAX_DEFERRED_MESSAGES: usize = 16;
 
 /// The client that waits for a proposal's result; one that has left needs none.
 type Proposal<M> = requests::Client<<M as StateMachine>::Output>;
@@ -74,7 +74,7 @@ type ShardBox<M> = Mailbox<ShardInput<Proposal<M>, Read>>;
 type Reply<T> = Box<dyn FnOnce(T) + Send>;
 
 /// A request to a shard that has no response and can wait for a tick.
-enum Chore {
+enum TickTask {
     ShortenLog(GroupId, u64),
     Discard(GroupId),
     DiscardExported(GroupId),
@@ -121,21 +121,21 @@ struct Inner<M: StateMachine> {
     config: Config,
     parts: Parts<M>,
     /// From here on shards count time.
-    begin: Instant,
+    started_at: Instant,
     shards: Vec<ShardBox<M>>,
     turns: Vec<Turns<M>>,
-    places: Places,
-    worked: Vec<Worked>,
+    shard_map: ShardMap,
+    busy_times: Vec<BusyTime>,
     /// For each shard, what it does at its next tick.
-    chores: Vec<Mutex<Vec<Chore>>>,
+    tick_tasks: Vec<Mutex<Vec<TickTask>>>,
     appliers: Vec<ApplyStage<M>>,
-    saves: Saves,
+    snapshot_queues: SnapshotQueues,
     /// Entries that shards have no longer in memory.
     fetches: TaskQueue<Fetch>,
     addresses: AddressBook,
     leading: Leading,
     /// How many calls wait for this node to join a group or to leave it.
-    waiting: Mutex<BTreeMap<GroupId, usize>>,
+    membership_calls: Mutex<BTreeMap<GroupId, usize>>,
     /// For proposals of clients here.
     budget: Arc<Budget>,
     peer_budget: Arc<PeerBudget>,
@@ -173,20 +173,20 @@ impl<M: StateMachine> Host<M> {
         let seed = config.seed.unwrap_or_else(rand::random);
         let count = config.shards as usize;
         let inner = Arc::new(Inner {
-            begin: Instant::now(),
+            started_at: Instant::now(),
             shards: (0..count).map(|_| Mailbox::default()).collect(),
             turns: (0..count).map(|_| Turns::new()).collect(),
-            places: Places::default(),
-            chores: (0..count).map(|_| Mutex::default()).collect(),
-            worked: (0..count).map(|_| Worked::default()).collect(),
+            shard_map: ShardMap::default(),
+            tick_tasks: (0..count).map(|_| Mutex::default()).collect(),
+            busy_times: (0..count).map(|_| BusyTime::default()).collect(),
             appliers: (0..count)
                 .map(|_| ApplyStage::new(&parts.machine))
                 .collect(),
-            saves: Saves::new(),
+            snapshot_queues: SnapshotQueues::new(),
             fetches: TaskQueue::default(),
             addresses: AddressBook::default(),
             leading: Leading::default(),
-            waiting: Mutex::default(),
+            membership_calls: Mutex::default(),
             budget: Budget::new(config.queue_bytes),
             peer_budget: Arc::new(
                 parts
@@ -221,18 +221,22 @@ impl<M: StateMachine> Host<M> {
             inner,
             threads: Mutex::default(),
         };
-        for (at, shard) in shards.into_iter().enumerate() {
-            host.spawn(Thread::Shard(at), move |inner| inner.run_shard(at, shard))?;
-            host.spawn(Thread::Applier(at), move |inner| inner.run_applier(at))?;
+        for (shard_id, shard) in shards.into_iter().enumerate() {
+            host.spawn(Thread::Shard(shard_id), move |inner| {
+                inner.run_shard(shard_id, shard)
+            })?;
+            host.spawn(Thread::Applier(shard_id), move |inner| {
+                inner.run_applier(shard_id)
+            })?;
         }
-        for at in 0..host.inner.config.snapshot_threads {
-            host.spawn(Thread::Snapshots(at), |inner| inner.run_snapshots())?;
+        for index in 0..host.inner.config.snapshot_threads {
+            host.spawn(Thread::Snapshots(index), |inner| inner.run_snapshots())?;
         }
         if host.inner.parts.machine.small_snapshot_bytes() > 0 {
             host.spawn(Thread::SmallSnapshots, |inner| inner.run_small_snapshots())?;
         }
-        for at in 0..host.inner.config.reader_threads {
-            host.spawn(Thread::Reader(at), |inner| inner.run_reader())?;
+        for index in 0..host.inner.config.reader_threads {
+            host.spawn(Thread::Reader(index), |inner| inner.run_reader())?;
         }
         host.spawn(Thread::Clock, |inner| inner.run_clock())?;
         host.inner.parts.transport.set_observer(observer);
@@ -248,8 +252,8 @@ impl<M: StateMachine> Host<M> {
         change: ConfChange,
     ) -> Result<Membership, ChangeMembershipError> {
         let input = |reply| ShardInput::ChangeMembership(group, change, reply);
-        let answer = self.inner.ask(group, input).await;
-        answer.unwrap_or(Err(ChangeMembershipError::Stopped))
+        let response = self.inner.call_shard(group, input).await;
+        response.unwrap_or(Err(ChangeMembershipError::Stopped))
     }
 
     /// Asks the leader of a group to hand over to `to`, which must be a voter. Whether it does
@@ -292,7 +296,7 @@ impl<M: StateMachine> Host<M> {
 
     /// Asks for [`Shard::shorten_log`]. A group that is moving to another shard ignores the request.
     pub fn shorten_log(&self, group: GroupId, kept: u64) {
-        self.add_chore(group, Chore::ShortenLog(group, kept));
+        self.add_tick_task(group, TickTask::ShortenLog(group, kept));
     }
 
     /// The node's budget for entries that only lagging peers need.
@@ -310,8 +314,10 @@ impl<M: StateMachine> Host<M> {
     /// The replicas of these groups, and of no others, behave as on a full disk from the next tick on.
     #[doc(hidden)]
     pub fn decline_entries(&self, groups: &Arc<BTreeSet<GroupId>>) {
-        for chores in &self.inner.chores {
-            chores.lock().push(Chore::Decline(Arc::clone(groups)));
+        for tick_tasks in &self.inner.tick_tasks {
+            tick_tasks
+                .lock()
+                .push(TickTask::Decline(Arc::clone(groups)));
         }
     }
 
@@ -320,29 +326,29 @@ impl<M: StateMachine> Host<M> {
     /// Only for a group that is deleted on all its nodes, or that has long removed this one. Otherwise the group loses a copy
     /// that it counts on.
     pub fn discard(&self, group: GroupId) {
-        self.add_chore(group, Chore::Discard(group));
+        self.add_tick_task(group, TickTask::Discard(group));
     }
 
     /// Asks for [`Shard::discard_exported`].
     #[doc(hidden)]
     pub fn discard_exported(&self, group: GroupId) {
-        self.add_chore(group, Chore::DiscardExported(group));
+        self.add_tick_task(group, TickTask::DiscardExported(group));
     }
 
     /// Asks for [`Shard::cast_out`].
     #[doc(hidden)]
     pub fn cast_out(&self, group: GroupId) {
-        self.add_chore(group, Chore::CastOut(group));
+        self.add_tick_task(group, TickTask::CastOut(group));
     }
 
-    fn add_chore(&self, group: GroupId, chore: Chore) {
-        let chores = &self.inner.chores[self.inner.shard_of(group)];
-        chores.lock().push(chore);
+    fn add_tick_task(&self, group: GroupId, task: TickTask) {
+        let tick_tasks = &self.inner.tick_tasks[self.inner.shard_of(group)];
+        tick_tasks.lock().push(task);
     }
 
     /// For how long each shard and its apply stage have worked since the start.
     pub fn shard_times(&self) -> Vec<Duration> {
-        self.inner.worked.iter().map(Worked::total).collect()
+        self.inner.busy_times.iter().map(BusyTime::total).collect()
     }
 
     /// Forgets the log's entries of a group up to `index`, as far as the state here has them durably, in a snapshot
@@ -376,7 +382,7 @@ impl<M: StateMachine> Host<M> {
         for shard in &self.inner.shards {
             shard.close();
         }
-        self.inner.saves.close();
+        self.inner.snapshot_queues.close();
         self.inner.fetches.close();
         for thread in self.threads.lock().drain(..) {
             thread.thread().unpark(); // the clock waits so
@@ -406,17 +412,17 @@ fn moment(since: Duration, tick: Duration) -> Moment {
 
 impl<M: StateMachine> Inner<M> {
     fn shard_of(&self, group: GroupId) -> usize {
-        self.places.of(group, self.shards.len())
+        self.shard_map.get(group, self.shards.len())
     }
 
     /// Puts an input into the mailbox of a group's shard. An error: the host stops.
     fn push(&self, group: GroupId, input: ShardInput<Proposal<M>, Read>) -> Result<(), ()> {
-        let push = |at: usize| self.shards[at].push(input).map_err(drop);
-        self.places.with(group, self.shards.len(), push)
+        let push = |shard_id: usize| self.shards[shard_id].push(input).map_err(drop);
+        self.shard_map.with(group, self.shards.len(), push)
     }
 
     /// Sends a request to the shard of a group, and waits for its reply. `None` if the shard has stopped.
-    async fn ask<T: Send + 'static>(
+    async fn call_shard<T: Send + 'static>(
         &self,
         group: GroupId,
         request: impl FnOnce(Reply<T>) -> ShardInput<Proposal<M>, Read>,
@@ -438,9 +444,9 @@ impl<M: StateMachine> Inner<M> {
 
     /// In this order: the log first, so that what is sent is at least on its way to the disk; then watchers, and clients
     /// last: who is told that a group is not here can learn where it is. Returns the appends that were not sent.
-    fn carry_out(
+    fn execute_effects(
         &self,
-        at: usize,
+        shard_id: usize,
         shard: &Shard<Proposal<M>, Read>,
         mut effects: TurnEffects<Proposal<M>, Read>,
     ) -> Vec<Unsent> {
@@ -456,7 +462,7 @@ impl<M: StateMachine> Inner<M> {
             return Vec::new();
         }
         for (to, input) in effects.for_shards {
-            self.pass_on(at, to as usize, input);
+            self.forward_to_shard(shard_id, to as usize, input);
         }
         let transport = &self.parts.transport;
         for (group, peers) in effects.peers {
@@ -471,7 +477,7 @@ impl<M: StateMachine> Inner<M> {
         });
         let unsent = if effects.send.is_empty() {
             Vec::new()
-        } else if effects.send.len() > MOST_DEFERRED || self.turns[at].is_busy() {
+        } else if effects.send.len() > MAX_DEFERRED_MESSAGES || self.turns[shard_id].is_busy() {
             transport.send(effects.send)
         } else {
             transport.send_deferring(effects.send, &|envelope| shard.may_defer(envelope))
@@ -479,7 +485,7 @@ impl<M: StateMachine> Inner<M> {
         for envelope in effects.send_snapshots {
             transport.send_snapshot(envelope);
         }
-        let inline = self.queue_applies(at, effects.apply);
+        let inline = self.queue_applies(shard_id, effects.apply);
         for task in effects.snapshot_tasks {
             if !self.push_snapshot_task(task) {
                 break; // stopping
@@ -500,23 +506,23 @@ impl<M: StateMachine> Inner<M> {
                     _ => {}
                 }
             }
-            self.leading.follow(&effects.events, self.config.node);
+            self.leading.on_events(&effects.events, self.config.node);
             self.parts.events.on_events(effects.events);
         }
         for (waiter, error) in effects.refused {
-            drop(waiter.answer.send(Err(error)));
+            drop(waiter.response.send(Err(error)));
         }
-        self.tell(effects.reads);
-        for answer in effects.answers {
-            answer.deliver();
+        self.send_responses(effects.reads);
+        for response in effects.answers {
+            response.deliver();
         }
-        self.apply_inline(at, inline);
+        self.apply_inline(shard_id, inline);
         unsent
     }
 
     /// A shard has something for another one. A group takes along what waits for it in the old mailbox: later requests
     /// go to the new one, and would overtake that.
-    fn pass_on(&self, from: usize, to: usize, input: ShardInput<Proposal<M>, Read>) {
+    fn forward_to_shard(&self, from: usize, to: usize, input: ShardInput<Proposal<M>, Read>) {
         let push = |inputs| {
             if self.shards[to].push_all(inputs).is_err() {
                 tracing::debug!("a group moves while stopping");
@@ -526,7 +532,7 @@ impl<M: StateMachine> Inner<M> {
             return push(vec![input]);
         };
         let group = moved.group();
-        self.places.set(group, to, self.shards.len(), || {
+        self.shard_map.set(group, to, self.shards.len(), || {
             let mut inputs = vec![input];
             inputs.extend(self.shards[from].extract(|input| input.group() == Some(group)));
             push(inputs);

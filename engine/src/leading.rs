@@ -30,7 +30,7 @@ impl Leading {
     }
 
     /// Takes in what has happened to groups of this node.
-    pub(crate) fn follow(&self, events: &[GroupEvent], node: NodeId) {
+    pub(crate) fn on_events(&self, events: &[GroupEvent], node: NodeId) {
         for event in events {
             match event {
                 GroupEvent::LeaderUpdated { group, leader, .. } if *leader == Some(node) => {

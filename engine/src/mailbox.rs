@@ -31,7 +31,7 @@ enum Owner {
     Awake,
     Asleep,
     /// It sleeps while a borrower takes the items. `is_due`: its deadline has passed meanwhile.
-    Replaced {
+    Borrowed {
         is_due: bool,
     },
 }
@@ -52,8 +52,8 @@ impl Weight {
             count: self.count + other.count,
             bytes: self.bytes + other.bytes,
         };
-        let has_room = sum.bytes <= limit.bytes || self.bytes == 0;
-        (sum.count <= limit.count && has_room).then_some(sum)
+        let fits = sum.bytes <= limit.bytes || self.bytes == 0;
+        (sum.count <= limit.count && fits).then_some(sum)
     }
 }
 
@@ -183,7 +183,7 @@ impl<T> Mailbox<T> {
         let mut state = self.state.lock();
         let is_free = state.owner == Owner::Asleep;
         if is_free {
-            state.owner = Owner::Replaced { is_due: false };
+            state.owner = Owner::Borrowed { is_due: false };
         }
         is_free
     }
@@ -191,7 +191,7 @@ impl<T> Mailbox<T> {
     /// As [`Self::take_at_once`], for a borrower. False: `is_wanted` has refused the items.
     pub(crate) fn take_if(&self, items: &mut Vec<T>, is_wanted: impl FnOnce(&[T]) -> bool) -> bool {
         let mut state = self.state.lock();
-        is_wanted(&state.items) && Self::hand_over(&mut state, items)
+        is_wanted(&state.items) && Self::swap_items(&mut state, items)
     }
 
     /// Ends a borrow. The owner wakes if it has anything to do.
@@ -199,7 +199,7 @@ impl<T> Mailbox<T> {
         let mut state = self.state.lock();
         let was = std::mem::replace(&mut state.owner, Owner::Asleep);
         if has_work
-            || was == (Owner::Replaced { is_due: true })
+            || was == (Owner::Borrowed { is_due: true })
             || state.closed
             || !state.items.is_empty()
         {
@@ -214,15 +214,15 @@ impl<T> Mailbox<T> {
         let was_empty = state.items.is_empty();
         if was_empty && !state.closed {
             state.owner = Owner::Asleep;
-            give_way(&mut state);
+            yield_thread(&mut state);
         }
         let mut is_due = false;
         loop {
             match (state.owner, deadline) {
                 (Owner::Awake, _) => break,
                 (Owner::Asleep, _) if is_due => state.owner = Owner::Awake,
-                (Owner::Replaced { .. }, _) if is_due => {
-                    state.owner = Owner::Replaced { is_due };
+                (Owner::Borrowed { .. }, _) if is_due => {
+                    state.owner = Owner::Borrowed { is_due };
                     self.wake.wait(&mut state);
                 }
                 (_, None) => self.wake.wait(&mut state),
@@ -230,18 +230,18 @@ impl<T> Mailbox<T> {
             }
         }
         if was_empty {
-            give_way(&mut state);
+            yield_thread(&mut state);
         }
-        Self::hand_over(&mut state, items)
+        Self::swap_items(&mut state, items)
     }
 
     /// Swaps all that waits into `items`, which must be empty, and waits for nothing. Returns false once the mailbox is
     /// closed and empty.
     pub fn take_at_once(&self, items: &mut Vec<T>) -> bool {
-        Self::hand_over(&mut self.state.lock(), items)
+        Self::swap_items(&mut self.state.lock(), items)
     }
 
-    fn hand_over(state: &mut State<T>, items: &mut Vec<T>) -> bool {
+    fn swap_items(state: &mut State<T>, items: &mut Vec<T>) -> bool {
         std::mem::swap(&mut state.items, items);
         state.weights = [Weight::default(); 2];
         state.is_quiet = false;
@@ -271,7 +271,7 @@ impl<T> Mailbox<T> {
 
 /// Lets threads go first that wait for a processor: what they are about to put in needs no wake-up then, and is
 /// served together with the rest. Where processors are free it takes no time.
-fn give_way<T>(state: &mut MutexGuard<'_, State<T>>) {
+fn yield_thread<T>(state: &mut MutexGuard<'_, State<T>>) {
     MutexGuard::unlocked(state, std::thread::yield_now);
 }
 
@@ -284,14 +284,14 @@ mod tests {
     #[test]
     fn the_owner_returns_only_after_the_borrower_and_with_what_that_has_left() {
         // Without a deadline an item ends the owner's wait. With one, the deadline passes during the borrow.
-        for (patience, left) in [(None, vec![2]), (Some(Duration::from_millis(5)), vec![])] {
+        for (timeout, left) in [(None, vec![2]), (Some(Duration::from_millis(5)), vec![])] {
             let mailbox = Mailbox::default();
             assert!(!mailbox.borrow(), "its owner is awake");
             let (returned, returns) = std::sync::mpsc::channel();
             std::thread::scope(|scope| {
                 scope.spawn(|| {
                     let mut items = Vec::new();
-                    while mailbox.take(&mut items, patience.map(|time| Instant::now() + time)) {
+                    while mailbox.take(&mut items, timeout.map(|time| Instant::now() + time)) {
                         returned
                             .send(std::mem::take(&mut items))
                             .expect("the test listens");

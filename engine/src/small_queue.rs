@@ -15,22 +15,22 @@ pub(crate) struct SmallQueue<T> {
         clippy::box_collection,
         reason = "one word in each replica instead of four"
     )]
-    rest: Option<Box<VecDeque<T>>>,
+    tail: Option<Box<VecDeque<T>>>,
 }
 
 impl<T> Default for SmallQueue<T> {
     fn default() -> Self {
         Self {
             first: None,
-            rest: None,
+            tail: None,
         }
     }
 }
 
 impl<T> SmallQueue<T> {
     /// An empty queue does not look at the heap.
-    fn rest(&self) -> Option<&VecDeque<T>> {
-        self.first.as_ref().and(self.rest.as_deref())
+    fn tail(&self) -> Option<&VecDeque<T>> {
+        self.first.as_ref().and(self.tail.as_deref())
     }
 
     pub fn is_empty(&self) -> bool {
@@ -38,7 +38,7 @@ impl<T> SmallQueue<T> {
     }
 
     pub fn len(&self) -> usize {
-        usize::from(self.first.is_some()) + self.rest().map_or(0, VecDeque::len)
+        usize::from(self.first.is_some()) + self.tail().map_or(0, VecDeque::len)
     }
 
     pub fn front(&self) -> Option<&T> {
@@ -46,23 +46,23 @@ impl<T> SmallQueue<T> {
     }
 
     pub fn back(&self) -> Option<&T> {
-        self.rest().and_then(VecDeque::back).or(self.front())
+        self.tail().and_then(VecDeque::back).or(self.front())
     }
 
     pub fn get(&self, at: usize) -> Option<&T> {
         at.checked_sub(1)
-            .map_or(self.front(), |at| self.rest()?.get(at))
+            .map_or(self.front(), |at| self.tail()?.get(at))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.first
             .iter()
-            .chain(self.rest().map(VecDeque::iter).unwrap_or_default())
+            .chain(self.tail().map(VecDeque::iter).unwrap_or_default())
     }
 
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.first.iter_mut().chain(
-            self.rest
+            self.tail
                 .as_deref_mut()
                 .map(VecDeque::iter_mut)
                 .unwrap_or_default(),
@@ -78,25 +78,25 @@ impl<T> SmallQueue<T> {
             return 0;
         }
         1 + self
-            .rest()
-            .map_or(0, |rest| rest.partition_point(is_before))
+            .tail()
+            .map_or(0, |tail| tail.partition_point(is_before))
     }
 
     pub fn push_back(&mut self, item: T) {
         if self.first.is_none() {
             self.first = Some(item);
         } else {
-            self.rest.get_or_insert_default().push_back(item);
+            self.tail.get_or_insert_default().push_back(item);
         }
     }
 
     pub fn pop_front(&mut self) -> Option<T> {
-        let next = self.rest.as_deref_mut().and_then(VecDeque::pop_front);
+        let next = self.tail.as_deref_mut().and_then(VecDeque::pop_front);
         std::mem::replace(&mut self.first, next)
     }
 
     pub fn pop_back(&mut self) -> Option<T> {
-        self.rest
+        self.tail
             .as_deref_mut()
             .and_then(VecDeque::pop_back)
             .or_else(|| self.first.take())
@@ -104,7 +104,7 @@ impl<T> SmallQueue<T> {
 
     pub fn remove(&mut self, at: usize) -> Option<T> {
         match at.checked_sub(1) {
-            Some(at) => self.rest.as_mut()?.remove(at),
+            Some(at) => self.tail.as_mut()?.remove(at),
             None => self.pop_front(),
         }
     }
@@ -114,9 +114,9 @@ impl<T> SmallQueue<T> {
     }
 
     pub fn shrink_to_fit(&mut self) {
-        self.rest.take_if(|rest| {
-            rest.shrink_to_fit();
-            rest.is_empty()
+        self.tail.take_if(|tail| {
+            tail.shrink_to_fit();
+            tail.is_empty()
         });
     }
 }

@@ -322,10 +322,10 @@ impl SnapshotTask {
             Self::Keep(group, index, begin) => {
                 // Else the log would go ahead of the state: before, for a machine may take entries that it applies only
                 // later; after, for a state may fail that was not written yet.
-                let is_there = || machine.applied(group).is_ok_and(|applied| index <= applied);
-                let was_there = is_there();
+                let is_applied = || machine.applied(group).is_ok_and(|applied| index <= applied);
+                let was_applied = is_applied();
                 let is_flushed = index == Index::ZERO || machine.flush_group(group)?;
-                if !is_flushed || !was_there || !is_there() {
+                if !is_flushed || !was_applied || !is_applied() {
                     return Ok(SnapshotDone::NotSaved);
                 }
                 let removed = remove_older(store, group, begin);
@@ -378,7 +378,7 @@ pub fn is_worth_saving(log_bytes: u64, state_bytes: u64) -> bool {
 }
 
 /// So often a snapshot is taken over anew that found no room: the machine waits for some each time.
-const MOST_RESTORES: u32 = 10;
+const MAX_RESTORE_RETRIES: u32 = 10;
 
 /// Takes a snapshot over into the machine. False: its file cannot be used. Before its first entry a group is
 /// empty: there is no file of that.
@@ -396,15 +396,15 @@ pub fn restore<M: StateMachine>(
         machine.remove(group)?;
         return Ok(true);
     }
-    let mut restored = take_over(machine, store, group, snapshot);
-    for _ in 0..MOST_RESTORES {
+    let mut restored = load_and_restore(machine, store, group, snapshot);
+    for _ in 0..MAX_RESTORE_RETRIES {
         // The file is whole: it was the state that had no room, and may have some now.
         let is_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
         if !matches!(&restored, Err(RestoreError::Snapshot(error)) if is_full(error)) {
             break;
         }
         tracing::warn!(%group, %index, "the disk was full while a snapshot was taken over: once more");
-        restored = take_over(machine, store, group, snapshot);
+        restored = load_and_restore(machine, store, group, snapshot);
     }
     match restored {
         Ok(()) => Ok(true),
@@ -417,7 +417,7 @@ pub fn restore<M: StateMachine>(
     }
 }
 
-fn take_over<M: StateMachine>(
+fn load_and_restore<M: StateMachine>(
     machine: &M,
     store: &dyn SnapshotStore,
     group: GroupId,

@@ -48,7 +48,7 @@ impl From<NoRoom> for io::Error {
 
 /// See the module's documentation.
 pub struct Account {
-    gauge: Box<dyn Fn() -> io::Result<Volume> + Send + Sync>,
+    probe: Box<dyn Fn() -> io::Result<Volume> + Send + Sync>,
     /// The reserve of a large volume.
     full_reserve_bytes: u64,
     /// Never locked during I/O.
@@ -99,10 +99,10 @@ impl Account {
     /// `reserve_bytes` is the reserve of a large volume, usually [`RESERVE_BYTES`]. `gauge` asks the file system.
     pub fn new(
         reserve_bytes: u64,
-        gauge: impl Fn() -> io::Result<Volume> + Send + Sync + 'static,
+        probe: impl Fn() -> io::Result<Volume> + Send + Sync + 'static,
     ) -> Arc<Self> {
         let account = Self {
-            gauge: Box::new(gauge),
+            probe: Box::new(probe),
             full_reserve_bytes: reserve_bytes,
             ledger: Mutex::new(Ledger {
                 volume: Volume::UNLIMITED,
@@ -127,7 +127,7 @@ impl Account {
     /// Asks the file system, and may block. A failed measurement leaves the last one in force.
     pub fn measure(&self) -> Volume {
         let lent_before = self.ledger.lock().claims.totals().lent_bytes;
-        let measured = (self.gauge)();
+        let measured = (self.probe)();
         let mut ledger = self.ledger.lock();
         if let Ok(volume) = measured {
             ledger.volume = volume;
@@ -174,16 +174,17 @@ impl Account {
 
     /// Whether it stays so after a write of this size.
     pub fn fits(&self, priority: Priority, bytes: u64) -> bool {
-        self.level(priority) >= self.floor(priority).saturating_add(bytes)
+        self.free_bytes_for(priority) >= self.floor(priority).saturating_add(bytes)
     }
 
     /// The bytes above the floor of this priority, by the last measurement.
     pub fn room(&self, priority: Priority) -> u64 {
-        self.level(priority).saturating_sub(self.floor(priority))
+        self.free_bytes_for(priority)
+            .saturating_sub(self.floor(priority))
     }
 
     /// The free bytes as this priority sees them. The claims of other work hold up only optional work.
-    fn level(&self, priority: Priority) -> u64 {
+    fn free_bytes_for(&self, priority: Priority) -> u64 {
         match priority {
             Priority::Accepted | Priority::Control => self.volume().free_bytes,
             Priority::Freeing => self.ledger.lock().free_bytes(),
@@ -208,7 +209,7 @@ impl Account {
     }
 
     /// The bytes that a further claim of this priority can get.
-    fn room_to_claim(&self, ledger: &Ledger, priority: Priority) -> u64 {
+    fn claimable_bytes(&self, ledger: &Ledger, priority: Priority) -> u64 {
         let level = match priority {
             Priority::Accepted | Priority::Control => ledger.volume.free_bytes,
             Priority::Freeing => ledger.free_bytes(),

@@ -125,7 +125,7 @@ pub fn load<M: StateMachine>(
             is_renewed: false,
         });
     }
-    let found = of_group(group, "its state is replaced", machine.applied(group))?;
+    let found = tolerate_group_error(group, "its state is replaced", machine.applied(group))?;
     let is_damaged = found.is_none();
     let mut applied = found.unwrap_or_default();
     let last = stored.terms.last().map_or(begin, |run| run.1);
@@ -141,7 +141,7 @@ pub fn load<M: StateMachine>(
     let mut has_state = !is_damaged && begin <= applied;
     while !has_state && let Some(newest) = usable.last() {
         let restored = restore(machine, store, group, newest);
-        if of_group(group, "it cannot be replaced", restored)? == Some(true) {
+        if tolerate_group_error(group, "it cannot be replaced", restored)? == Some(true) {
             has_state = true;
             applied = newest.index;
             recovered = Some(newest.index);
@@ -150,7 +150,7 @@ pub fn load<M: StateMachine>(
         }
     }
     if is_damaged && !has_state && begin == Index::ZERO {
-        of_group(group, "it cannot be deleted", machine.remove(group))?; // the log has all entries
+        tolerate_group_error(group, "it cannot be deleted", machine.remove(group))?; // the log has all entries
     }
     let covered = usable.iter().rev().find(|s| s.index <= applied);
     let known = description.membership.index;
@@ -177,9 +177,9 @@ pub fn forget_left<M: StateMachine>(
     machine: &M,
     store: &dyn SnapshotStore,
 ) -> Result<(), StartError> {
-    let found = of_group(group, "it is deleted", machine.applied(group))?;
+    let found = tolerate_group_error(group, "it is deleted", machine.applied(group))?;
     if found != Some(Index::ZERO) {
-        of_group(
+        tolerate_group_error(
             group,
             "it stays until the next start",
             machine.remove(group),
@@ -190,15 +190,15 @@ pub fn forget_left<M: StateMachine>(
 }
 
 /// An error of one group keeps no other from starting: it is told, with what follows from it, and gives `None`.
-fn of_group<T, E: std::error::Error>(
+fn tolerate_group_error<T, E: std::error::Error>(
     group: GroupId,
-    what: &'static str,
+    consequence: &'static str,
     result: Result<T, StateError<E>>,
 ) -> Result<Option<T>, StartError> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(StateError::Group(error)) => {
-            tracing::error!(%group, %error, "the group's state cannot be used: {what}");
+            tracing::error!(%group, %error, "the group's state cannot be used: {consequence}");
             Ok(None)
         }
         Err(StateError::Machine(error)) => Err(StartError::StateMachine {
@@ -216,11 +216,11 @@ fn usable(stored: &StoredGroup, store: &dyn SnapshotStore) -> Vec<Snapshot> {
         let entry = stored.terms.iter().find(in_run).map(|run| run.2);
         entry.or((stored.compacted.0 == index).then_some(stored.compacted.1))
     };
-    let (usable, strange): (Vec<_>, Vec<_>) = store
+    let (usable, unknown): (Vec<_>, Vec<_>) = store
         .of(group)
         .into_iter()
         .partition(|snapshot| term(snapshot.index) == Some(snapshot.term));
-    for Snapshot { index, .. } in strange {
+    for Snapshot { index, .. } in unknown {
         if let Err(error) = store.remove(group, index) {
             tracing::warn!(%group, %index, %error, "a snapshot that the log does not know stays");
         }

@@ -60,11 +60,11 @@ impl<T> TaskQueue<T> {
     }
 
     /// Waits for tasks that are short, and takes half of them, at least one and at most so many. None once the queue is closed.
-    pub fn take_some(&self, most: usize) -> Vec<T> {
+    pub fn take_some(&self, max_tasks: usize) -> Vec<T> {
         let mut state = self.state.lock();
         while !state.closed {
             let State { urgent, tasks, .. } = &mut *state;
-            let count = (urgent.len() + tasks.len()).div_ceil(2).min(most);
+            let count = (urgent.len() + tasks.len()).div_ceil(2).min(max_tasks);
             if count > 0 {
                 let urgent = urgent.drain(..count.min(urgent.len()));
                 let mut taken: Vec<T> = urgent.collect();

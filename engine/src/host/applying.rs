@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::saves::Work;
+use super::snapshots::Work;
 use super::{Inner, Proposal, Stage};
 use crate::apply::{Applied, Applier};
 use crate::mailbox::Mailbox;
@@ -19,12 +19,12 @@ use crate::state_machine::StateMachine;
 use crate::traits::LogError;
 
 /// A shard applies a round itself if the last round says that this takes at most a tenth of a tick.
-const TICK_SHARE: u32 = 10;
+const INLINE_TICK_DIVISOR: u32 = 10;
 /// It never applies more bytes in one turn, however quick the last round was.
-const MOST_INLINE_BYTES: usize = 1 << 20;
+const MAX_INLINE_BYTES: usize = 1 << 20;
 /// The largest round for [`StateMachine::try_apply`] of any other machine.
-const MOST_TRIED_BYTES: usize = 128 << 10;
-const MOST_TRIED_ENTRIES: u64 = 64;
+const MAX_TRY_APPLY_BYTES: usize = 128 << 10;
+const MAX_TRY_APPLY_ENTRIES: u64 = 64;
 
 type Round<M> =
     Result<Applied<Proposal<M>, <M as StateMachine>::Output>, <M as StateMachine>::Error>;
@@ -40,7 +40,7 @@ pub(super) struct ApplyStage<M: StateMachine> {
     /// How many entries fit into the shard's share of a tick, at the pace of the last round.
     inline_entries: AtomicU64,
     /// When the present round began.
-    since: Mutex<Option<Instant>>,
+    round_start: Mutex<Option<Instant>>,
 }
 
 impl<M: StateMachine> ApplyStage<M> {
@@ -50,7 +50,7 @@ impl<M: StateMachine> ApplyStage<M> {
             applier: Mutex::new(Some(Applier::new(Arc::clone(machine)))),
             queued: AtomicUsize::new(0),
             inline_entries: AtomicU64::new(0),
-            since: Mutex::default(),
+            round_start: Mutex::default(),
         }
     }
 
@@ -68,9 +68,9 @@ impl<M: StateMachine> ApplyStage<M> {
 
     /// How long the present round has taken so far.
     pub fn busy_for(&self) -> Duration {
-        self.since
+        self.round_start
             .lock()
-            .map_or(Duration::ZERO, |since| since.elapsed())
+            .map_or(Duration::ZERO, |round_start| round_start.elapsed())
     }
 
     /// Ends the stage. Its clients learn that no answer will come.
@@ -83,11 +83,11 @@ impl<M: StateMachine> ApplyStage<M> {
 
 impl<M: StateMachine> Inner<M> {
     /// Hands the tasks of a turn to the stage's thread, or gives them back for [`Self::apply_inline`].
-    pub(super) fn queue_applies(&self, at: usize, mut tasks: Tasks<M>) -> Tasks<M> {
+    pub(super) fn queue_applies(&self, shard_id: usize, mut tasks: Tasks<M>) -> Tasks<M> {
         let (mut entries, mut bytes, mut has_other_work) = (0, 0, false);
         tasks.retain(|task| {
             match task {
-                ApplyTask::Save(group, _) if !self.saves.answers_call(*group) => {
+                ApplyTask::Save(group, _) if !self.snapshot_queues.claim_view_request(*group) => {
                     if !self.push_snapshot_work(Work::Begin(*group)) {
                         tracing::debug!(%group, "a snapshot while stopping");
                     }
@@ -103,14 +103,14 @@ impl<M: StateMachine> Inner<M> {
             true
         });
         self.metrics.committed.inc_by(entries);
-        let stage = &self.appliers[at];
+        let stage = &self.appliers[shard_id];
         let machine = &self.parts.machine;
         let is_short = if machine.applies_inline() {
-            bytes <= MOST_INLINE_BYTES && entries <= stage.inline_entries.load(Ordering::Relaxed)
+            bytes <= MAX_INLINE_BYTES && entries <= stage.inline_entries.load(Ordering::Relaxed)
         } else {
             machine.runs_on_any_thread()
-                && bytes <= MOST_TRIED_BYTES
-                && entries <= MOST_TRIED_ENTRIES
+                && bytes <= MAX_TRY_APPLY_BYTES
+                && entries <= MAX_TRY_APPLY_ENTRIES
         };
         if is_short && !has_other_work && stage.queued.load(Ordering::Acquire) == 0 {
             return tasks;
@@ -121,41 +121,45 @@ impl<M: StateMachine> Inner<M> {
     }
 
     /// Runs a round within the shard's turn. The stage's thread gets what the machine leaves.
-    pub(super) fn apply_inline(&self, at: usize, tasks: Tasks<M>) {
+    pub(super) fn apply_inline(&self, shard_id: usize, tasks: Tasks<M>) {
         if tasks.is_empty() {
             return;
         }
         let mut remainder = None;
-        self.apply_round(at, |applier| {
+        self.apply_round(shard_id, |applier| {
             let round = applier.try_run(tasks);
             remainder = applier.remainder();
             round
         });
         if let Some(task) = remainder {
-            self.appliers[at].queue(vec![task], true);
+            self.appliers[shard_id].queue(vec![task], true);
         }
     }
 
     /// The stage's thread, until its shard has ended.
-    pub(super) fn run_applier(&self, at: usize) {
-        let stage = &self.appliers[at];
+    pub(super) fn run_applier(&self, shard_id: usize) {
+        let stage = &self.appliers[shard_id];
         let mut tasks = Vec::new();
         while stage.mailbox.take(&mut tasks, None) {
             let (begin, count) = (Instant::now(), tasks.len());
-            self.apply_round(at, |applier| applier.run(std::mem::take(&mut tasks)));
+            self.apply_round(shard_id, |applier| applier.run(std::mem::take(&mut tasks)));
             stage.queued.fetch_sub(count, Ordering::Release);
-            self.worked[at].add(begin.elapsed());
+            self.busy_times[shard_id].add(begin.elapsed());
         }
         stage.abandon();
     }
 
-    fn apply_round(&self, at: usize, run: impl FnOnce(&mut Applier<M, Proposal<M>>) -> Round<M>) {
-        let stage = &self.appliers[at];
+    fn apply_round(
+        &self,
+        shard_id: usize,
+        run: impl FnOnce(&mut Applier<M, Proposal<M>>) -> Round<M>,
+    ) {
+        let stage = &self.appliers[shard_id];
         let begin = Instant::now();
-        *stage.since.lock() = Some(begin);
+        *stage.round_start.lock() = Some(begin);
         let round = stage.applier.lock().as_mut().map(run);
-        *stage.since.lock() = None;
-        let goes_on = match round {
+        *stage.round_start.lock() = None;
+        let is_running = match round {
             Some(Ok(round)) => {
                 let end = Instant::now();
                 for (client, _) in round
@@ -166,13 +170,16 @@ impl<M: StateMachine> Inner<M> {
                     client.stamp(Stage::Apply, begin);
                     client.stamp(Stage::Store, end);
                 }
-                if let Some(each) = (end - begin).as_nanos().checked_div(round.entries as u128) {
-                    let fit = (self.config.tick / TICK_SHARE).as_nanos() / each.max(1);
+                if let Some(nanos_per_entry) =
+                    (end - begin).as_nanos().checked_div(round.entries as u128)
+                {
+                    let fit = (self.config.tick / INLINE_TICK_DIVISOR).as_nanos()
+                        / nanos_per_entry.max(1);
                     stage
                         .inline_entries
                         .store(u64::try_from(fit).unwrap_or(u64::MAX), Ordering::Relaxed);
                 }
-                self.tell_round(at, round)
+                self.report_round(shard_id, round)
             }
             Some(Err(error)) => {
                 tracing::error!(%error, "the state machine failed: this node stops serving");
@@ -181,7 +188,7 @@ impl<M: StateMachine> Inner<M> {
             }
             None => false,
         };
-        if !goes_on {
+        if !is_running {
             stage.abandon();
         }
     }
@@ -189,17 +196,18 @@ impl<M: StateMachine> Inner<M> {
     /// Tells the shard, then the clients. Else: 1. a client hears that its proposal took effect, and asks for another
     /// membership; 2. the leader does not know yet that an entry of its term is applied, and refuses. Returns false
     /// when the host stops.
-    fn tell_round(&self, at: usize, round: Applied<Proposal<M>, M::Output>) -> bool {
+    fn report_round(&self, shard_id: usize, round: Applied<Proposal<M>, M::Output>) -> bool {
         self.metrics.applied.inc_by(round.entries as u64);
         let applied = (!round.marks.is_empty()).then_some(ShardInput::Applied(round.marks));
         let halted = (!round.halted.is_empty()).then_some(ShardInput::Halted(round.halted));
         let detached = round.detached.into_iter();
         let detached = detached.map(|(group, place)| ShardInput::Detached(group, place));
-        let is_open = self.shards[at].extend(applied.into_iter().chain(halted).chain(detached));
+        let is_open =
+            self.shards[shard_id].extend(applied.into_iter().chain(halted).chain(detached));
         let completions = round.completions.into_iter();
-        self.tell(
+        self.send_responses(
             completions
-                .map(|(client, result)| (client.answer, result))
+                .map(|(client, result)| (client.response, result))
                 .collect(),
         );
         let mut snapshots = round.snapshots.into_iter();

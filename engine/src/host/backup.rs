@@ -77,13 +77,13 @@ impl<M: StateMachine> Host<M> {
         };
         // A task of its own, which no caller can cut off. Else: 1. the caller leaves while the file is written; 2. nobody
         // starts the group, nor deletes the file; 3. the next import of this group begins with that old state.
-        let importing = tokio::spawn(Arc::clone(&self.inner).begin_with(group, snapshot, view));
+        let importing = tokio::spawn(Arc::clone(&self.inner).save_and_start(group, snapshot, view));
         importing.await.map_err(|_| BootstrapError::Stopped)?
     }
 }
 
 impl<M: StateMachine> Inner<M> {
-    async fn begin_with(
+    async fn save_and_start(
         self: Arc<Self>,
         group: GroupId,
         snapshot: Snapshot,
@@ -93,7 +93,7 @@ impl<M: StateMachine> Inner<M> {
         let store = Arc::clone(&self.parts.snapshots);
         let (to_save, saving) = (snapshot.clone(), Arc::clone(&store));
         let saved = tokio::task::spawn_blocking(move || {
-            let mut view = Written {
+            let mut view = TrackedView {
                 view,
                 is_written: false,
             };
@@ -105,12 +105,12 @@ impl<M: StateMachine> Inner<M> {
             let what = "an earlier import has left it, and the next start of this node deletes it";
             return Err(SnapshotError::Damaged { group, index, what }.into());
         }
-        let asked = self.ask(group, |reply| ShardInput::Import(group, snapshot, reply));
+        let response = self.call_shard(group, |reply| ShardInput::Import(group, snapshot, reply));
         // Without an answer the host is stopping. The group may have begun with the file, and the next start deletes the
         // file if it has not.
-        let started = asked.await.ok_or(BootstrapError::Stopped)?;
+        let started = response.await.ok_or(BootstrapError::Stopped)?;
         // Where the group is in the way, or was, the file is of no use; else it is the group's beginning.
-        if started.is_err() && self.lacks(group).await {
+        if started.is_err() && self.is_absent(group).await {
             let removed = tokio::task::spawn_blocking(move || store.remove(group, index));
             if !matches!(removed.await, Ok(Ok(()))) {
                 tracing::warn!(%group, "the snapshot of a failed import stays until the next start");
@@ -120,21 +120,21 @@ impl<M: StateMachine> Inner<M> {
     }
 
     /// Whether the group is not here, for certain.
-    async fn lacks(&self, group: GroupId) -> bool {
-        let moves = self.places.moves();
-        let asked = self.ask(group, |reply| ShardInput::Status(vec![group], reply));
-        let is_gone = asked.await.is_some_and(|status| status.is_empty());
-        is_gone && moves == self.places.moves()
+    async fn is_absent(&self, group: GroupId) -> bool {
+        let moves = self.shard_map.moves();
+        let response = self.call_shard(group, |reply| ShardInput::Status(vec![group], reply));
+        let is_gone = response.await.is_some_and(|status| status.is_empty());
+        is_gone && moves == self.shard_map.moves()
     }
 }
 
 /// A view that tells whether it was written. A store that has a snapshot already does not ask for it again.
-struct Written {
+struct TrackedView {
     view: Box<dyn SnapshotView>,
     is_written: bool,
 }
 
-impl SnapshotView for Written {
+impl SnapshotView for TrackedView {
     fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()> {
         self.is_written = true;
         self.view.write_to(out)

@@ -8,17 +8,17 @@ use crate::shard::ShardInput;
 use crate::state_machine::StateMachine;
 
 /// Between two looks.
-const PERIOD: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Duration::from_secs(2);
 /// Thousandths of its time that a shard has to work before it gives anything away.
-const BUSY: u64 = 500;
+const MIN_LOAD: u64 = 500;
 /// By how much it has to work more than the other one.
-const GAP: u64 = 250;
+const MIN_LOAD_GAP: u64 = 250;
 
 /// For how long a shard's two threads have worked.
 #[derive(Debug, Default)]
-pub(super) struct Worked(AtomicU64);
+pub(super) struct BusyTime(AtomicU64);
 
-impl Worked {
+impl BusyTime {
     pub fn total(&self) -> Duration {
         Duration::from_nanos(self.0.load(Ordering::Relaxed))
     }
@@ -30,38 +30,38 @@ impl Worked {
 }
 
 /// What was seen at the last look.
-pub(super) struct Balance {
-    at: Instant,
-    worked: Vec<u64>,
+pub(super) struct Balancer {
+    measured_at: Instant,
+    busy_nanos: Vec<u64>,
 }
 
-impl Balance {
+impl Balancer {
     pub fn new(shards: usize) -> Self {
         Self {
-            at: Instant::now(),
-            worked: vec![0; shards],
+            measured_at: Instant::now(),
+            busy_nanos: vec![0; shards],
         }
     }
 
     /// Has the busiest shard give something to the idlest, if that helps.
-    pub fn look<M: StateMachine>(&mut self, inner: &Inner<M>) {
-        let time = self.at.elapsed();
-        if time < PERIOD {
+    pub fn rebalance<M: StateMachine>(&mut self, inner: &Inner<M>) {
+        let time = self.measured_at.elapsed();
+        if time < INTERVAL {
             return;
         }
-        self.at = Instant::now();
-        let all = inner.worked.iter().zip(&mut self.worked);
+        self.measured_at = Instant::now();
+        let all = inner.busy_times.iter().zip(&mut self.busy_nanos);
         let loads: Vec<u64> = all
-            .map(|(worked, before)| {
-                let now = worked.0.load(Ordering::Relaxed);
+            .map(|(busy, before)| {
+                let now = busy.0.load(Ordering::Relaxed);
                 let nanos = now - std::mem::replace(before, now);
                 nanos * 1000 / u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
             })
             .collect();
-        if let Some((from, to, part)) = relief(&loads)
+        if let Some((from, to, share)) = plan_move(&loads)
 // A stage that hangs in one round looks idle.
 && inner.appliers[to as usize].busy_for() < inner.config.tick
-            && (inner.shards[from].push(ShardInput::Relieve(to, part))).is_err()
+            && (inner.shards[from].push(ShardInput::Relieve(to, share))).is_err()
         {
             tracing::debug!("shards are balanced while stopping");
         }
@@ -69,18 +69,18 @@ impl Balance {
 }
 
 /// Which shard is to relieve which other one of how many thousandths of its work, by what each has worked in thousandths of the time.
-fn relief(loads: &[u64]) -> Option<(usize, u32, u32)> {
+fn plan_move(loads: &[u64]) -> Option<(usize, u32, u32)> {
     let shards = || loads.iter().copied().zip(0..);
-    let (most, from) = shards().max_by_key(|&(load, _)| load)?;
-    let (least, to) = shards().min_by_key(|&(load, _)| load)?;
-    let gap = most - least;
-    let part = u32::try_from(gap * 500 / most.max(1)).unwrap_or(0);
-    (most >= BUSY && gap >= GAP).then_some((from as usize, to, part))
+    let (max_load, from) = shards().max_by_key(|&(load, _)| load)?;
+    let (min_load, to) = shards().min_by_key(|&(load, _)| load)?;
+    let gap = max_load - min_load;
+    let share = u32::try_from(gap * 500 / max_load.max(1)).unwrap_or(0);
+    (max_load >= MIN_LOAD && gap >= MIN_LOAD_GAP).then_some((from as usize, to, share))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::relief;
+    use super::plan_move;
 
     #[test]
     fn only_a_busy_shard_is_relieved_and_of_half_the_difference() {
@@ -92,7 +92,7 @@ mod tests {
             (vec![1000], None),
             (vec![], None),
         ] {
-            assert_eq!(relief(&loads), expected, "{loads:?}");
+            assert_eq!(plan_move(&loads), expected, "{loads:?}");
         }
     }
 }

@@ -11,11 +11,11 @@ use crate::state_machine::StateMachine;
 use crate::types::{GroupId, NodeId};
 
 /// How often it looks who leads.
-const LOOK_PERIOD: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Ticks until a peer that is there has answered a heartbeat.
-const HEARD_TICKS: u32 = 3;
+const HEARTBEAT_RESPONSE_TICKS: u32 = 3;
 /// Looks after which it asks again: a leader gives up handing over after an election timeout.
-const LOOKS_PER_REQUEST: u32 = 50;
+const POLLS_PER_ATTEMPT: u32 = 50;
 
 /// Why a group keeps its leader for the moment: what was sent to the others may only have been dropped once.
 const NOT_REACHED: &str = "no other voter with data can be reached";
@@ -45,15 +45,15 @@ impl<M: StateMachine> Host<M> {
     }
 
     /// As [`Host::hand_over_all`], for maintenance: the node asks for no group until its next start.
-    pub async fn drain(&self, patience: Duration) -> HandedOver {
+    pub async fn drain(&self, timeout: Duration) -> HandedOver {
         *self.inner.is_drained.lock() = true;
-        self.hand_over_all(patience).await
+        self.hand_over_all(timeout).await
     }
 
     /// Hands over all that this node leads, all groups at once. Returns when it leads nothing that another node could
     /// lead, and no later than `patience`. The node asks for no group until [`Host::lead_again`].
-    pub async fn hand_over_all(&self, patience: Duration) -> HandedOver {
-        self.hand_over_to(|_| true, patience).await
+    pub async fn hand_over_all(&self, timeout: Duration) -> HandedOver {
+        self.hand_over_to(|_| true, timeout).await
     }
 
     /// Whether [`Host::drain`] was called.
@@ -66,8 +66,8 @@ impl<M: StateMachine> Host<M> {
     #[doc(hidden)]
     pub async fn hand_over_to(
         &self,
-        is_fit: impl Fn(NodeId) -> bool,
-        patience: Duration,
+        is_eligible: impl Fn(NodeId) -> bool,
+        timeout: Duration,
     ) -> HandedOver {
         if self.metrics().fenced.get() != 0 {
             return HandedOver::default(); // its peers hear nothing of it, and have elected others
@@ -77,13 +77,13 @@ impl<M: StateMachine> Host<M> {
         let mut moved = 0;
         let mut kept = BTreeMap::new();
         let mut led: Option<usize> = None;
-        let mut looks = 0;
+        let mut polls = 0;
         // Empty: all groups. So at first and in the end; between, ten thousand would be told 50 times a second.
         let mut still_led = Vec::new();
-        let mut is_sure = false;
-        let handing_over = async {
+        let mut has_waited = false;
+        let transfers = async {
             loop {
-                let are_all = still_led.is_empty();
+                let is_full_scan = still_led.is_empty();
                 let groups = self.status(&still_led).await;
                 let leads = groups.iter().filter(|s| s.role == RoleName::Leader);
                 let leads: Vec<&GroupStatus> = leads.collect();
@@ -91,33 +91,33 @@ impl<M: StateMachine> Host<M> {
                 moved = led.get_or_insert(leads.len()).saturating_sub(leads.len());
                 let before = std::mem::take(&mut kept);
                 for status in leads {
-                    let heir = heir(status, &is_fit, attempt);
-                    let is_back = before.get(&status.group) == Some(&Some(NOT_REACHED));
-                    if let Ok(heir) = &heir
-                        && (looks == 0 || is_back)
+                    let target = transfer_target(status, &is_eligible, attempt);
+                    let was_unreachable = before.get(&status.group) == Some(&Some(NOT_REACHED));
+                    if let Ok(target) = &target
+                        && (polls == 0 || was_unreachable)
                     {
-                        self.transfer_leadership(status.group, *heir);
+                        self.transfer_leadership(status.group, *target);
                     }
-                    kept.insert(status.group, heir.err());
+                    kept.insert(status.group, target.err());
                 }
                 if kept.values().all(Option::is_some) {
                     let is_waiting = kept.values().any(|reason| *reason == Some(NOT_REACHED));
-                    if are_all && (is_sure || !is_waiting) {
+                    if is_full_scan && (has_waited || !is_waiting) {
                         return; // nobody is left to hand anything to
                     }
-                    if are_all {
-                        is_sure = true;
-                        tokio::time::sleep(self.inner.config.tick * HEARD_TICKS).await;
+                    if is_full_scan {
+                        has_waited = true;
+                        tokio::time::sleep(self.inner.config.tick * HEARTBEAT_RESPONSE_TICKS).await;
                     }
-                    (still_led, looks) = (Vec::new(), 0);
+                    (still_led, polls) = (Vec::new(), 0);
                     continue;
                 }
-                looks = (looks + 1) % LOOKS_PER_REQUEST;
-                attempt += usize::from(looks == 0);
-                tokio::time::sleep(LOOK_PERIOD).await;
+                polls = (polls + 1) % POLLS_PER_ATTEMPT;
+                attempt += usize::from(polls == 0);
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let in_time = tokio::time::timeout(patience, handing_over).await.is_ok();
+        let in_time = tokio::time::timeout(timeout, transfers).await.is_ok();
         if led != Some(0) {
             tracing::info!(
                 moved,
@@ -140,9 +140,9 @@ impl<M: StateMachine> Host<M> {
 /// Who is to lead a group instead of this node: a voter with data that can be reached, and of those who
 /// have all of the log another one for each group, so that one node does not get them all. Each attempt
 /// takes the next one: the last may have failed, or refused.
-fn heir(
+fn transfer_target(
     status: &GroupStatus,
-    is_fit: impl Fn(NodeId) -> bool,
+    is_eligible: impl Fn(NodeId) -> bool,
     attempt: usize,
 ) -> Result<NodeId, &'static str> {
     let members = &status.membership.members;
@@ -152,10 +152,15 @@ fn heir(
     if voters.is_empty() {
         return Err("it has no other voter with data");
     }
-    let reached = voters.iter().filter(|f| f.is_reached && is_fit(f.node));
+    let reached = voters
+        .iter()
+        .filter(|f| f.is_reached && is_eligible(f.node));
     let reached: Vec<_> = reached.collect();
-    let most = reached.iter().map(|f| f.matched).max();
-    let most = most.ok_or(NOT_REACHED)?;
-    let best: Vec<_> = reached.iter().filter(|f| f.matched == most).collect();
+    let max_matched = reached.iter().map(|f| f.matched).max();
+    let max_matched = max_matched.ok_or(NOT_REACHED)?;
+    let best: Vec<_> = reached
+        .iter()
+        .filter(|f| f.matched == max_matched)
+        .collect();
     Ok(best[(status.group.0 as usize + attempt) % best.len()].node)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-use super::patience::after;
+use super::retries::deadline_after;
 use super::{Host, Inner, Proposal, Read, Reply};
 use crate::error::{BootstrapError, JoinError, LeaveError, RecoverError};
 use crate::raft::membership::Membership;
@@ -17,27 +17,27 @@ use crate::types::{GroupId, NodeId};
 
 /// A call that waits for this node to join a group or to leave it. When the last one for a group ends
 /// without its answer, nobody wants it any more.
-struct Waiting<'a, M: StateMachine> {
+struct MembershipCall<'a, M: StateMachine> {
     inner: &'a Inner<M>,
     group: GroupId,
 }
 
-impl<'a, M: StateMachine> Waiting<'a, M> {
+impl<'a, M: StateMachine> MembershipCall<'a, M> {
     fn new(inner: &'a Inner<M>, group: GroupId) -> Self {
-        *inner.waiting.lock().entry(group).or_default() += 1;
+        *inner.membership_calls.lock().entry(group).or_default() += 1;
         Self { inner, group }
     }
 }
 
-impl<M: StateMachine> Drop for Waiting<'_, M> {
+impl<M: StateMachine> Drop for MembershipCall<'_, M> {
     fn drop(&mut self) {
-        let mut waiting = self.inner.waiting.lock();
-        let count = waiting.entry(self.group).or_default();
+        let mut calls = self.inner.membership_calls.lock();
+        let count = calls.entry(self.group).or_default();
         *count = count.saturating_sub(1);
         if *count > 0 {
             return;
         }
-        waiting.remove(&self.group);
+        calls.remove(&self.group);
         let input = ShardInput::GiveUp(self.group);
         if self.inner.push(self.group, input).is_err() {
             tracing::debug!(group = %self.group, "a request ended while stopping");
@@ -69,10 +69,10 @@ impl<M: StateMachine> Host<M> {
         &self,
         groups: Vec<(GroupId, Membership)>,
     ) -> Vec<(GroupId, BootstrapError)> {
-        let answers = self.ask_all(groups, ShardInput::Bootstrap);
+        let responses = self.call_shards(groups, ShardInput::Bootstrap);
         let mut refused = Vec::new();
-        for (group, answer) in answers {
-            if let Err(error) = answer.await.unwrap_or(Err(BootstrapError::Stopped)) {
+        for (group, response) in responses {
+            if let Err(error) = response.await.unwrap_or(Err(BootstrapError::Stopped)) {
                 refused.push((group, error));
             }
         }
@@ -89,10 +89,10 @@ impl<M: StateMachine> Host<M> {
     /// # Errors
     /// See [`JoinError`]. As long as nobody is reached there is no answer: bound the time.
     pub async fn join(&self, group: GroupId, membership: Membership) -> Result<(), JoinError> {
-        let _waiting = Waiting::new(&self.inner, group);
+        let _call = MembershipCall::new(&self.inner, group);
         let input = |reply| ShardInput::Join(group, membership, reply);
-        let answer = self.inner.ask(group, input).await;
-        answer.unwrap_or(Err(JoinError::Stopped))
+        let response = self.inner.call_shard(group, input).await;
+        response.unwrap_or(Err(JoinError::Stopped))
     }
 
     /// The same for many groups at once, which share their syncs of the log. Waits for at most `patience`, so that one group
@@ -100,15 +100,15 @@ impl<M: StateMachine> Host<M> {
     pub async fn join_all(
         &self,
         groups: Vec<(GroupId, Membership)>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Vec<(GroupId, JoinError)> {
-        let deadline = after(patience);
-        let wait = |(group, _): &(GroupId, Membership)| Waiting::new(&self.inner, *group);
-        let _waiting: Vec<_> = groups.iter().map(wait).collect();
+        let deadline = deadline_after(timeout);
+        let wait = |(group, _): &(GroupId, Membership)| MembershipCall::new(&self.inner, *group);
+        let _calls: Vec<_> = groups.iter().map(wait).collect();
         let mut refused = Vec::new();
-        for (group, answer) in self.ask_all(groups, ShardInput::Join) {
-            let joined = match timeout_at(deadline, answer).await {
-                Ok(answer) => answer.unwrap_or(Err(JoinError::Stopped)),
+        for (group, response) in self.call_shards(groups, ShardInput::Join) {
+            let joined = match timeout_at(deadline, response).await {
+                Ok(response) => response.unwrap_or(Err(JoinError::Stopped)),
                 Err(_) => Err(JoinError::TimedOut),
             };
             refused.extend(joined.err().map(|error| (group, error)));
@@ -117,24 +117,24 @@ impl<M: StateMachine> Host<M> {
     }
 
     /// Gives each shard the requests for all its groups at once: one turn takes them, and writes one batch.
-    fn ask_all<T: Send + 'static>(
+    fn call_shards<T: Send + 'static>(
         &self,
         groups: Vec<(GroupId, Membership)>,
         request: impl Fn(GroupId, Membership, Reply<T>) -> ShardInput<Proposal<M>, Read>,
     ) -> Vec<(GroupId, oneshot::Receiver<T>)> {
         let mut inputs: Vec<_> = self.inner.shards.iter().map(|_| Vec::new()).collect();
-        let mut answers = Vec::with_capacity(groups.len());
+        let mut responses = Vec::with_capacity(groups.len());
         for (group, membership) in groups {
             let (sender, receiver) = oneshot::channel();
             let reply = Box::new(move |result| drop(sender.send(result)));
             let input = request(group, membership, reply);
             inputs[self.inner.shard_of(group)].push(input);
-            answers.push((group, receiver));
+            responses.push((group, receiver));
         }
         for (shard, inputs) in self.inner.shards.iter().zip(inputs) {
             drop(shard.push_all(inputs)); // of one that stops nobody answers
         }
-        answers
+        responses
     }
 
     /// Takes this node out of a group: leadership is handed over first, then the removal is committed,
@@ -146,10 +146,10 @@ impl<M: StateMachine> Host<M> {
     /// # Errors
     /// See [`LeaveError`]. Without a quorum there is no answer: bound the time.
     pub async fn leave(&self, group: GroupId) -> Result<(), LeaveError> {
-        let _waiting = Waiting::new(&self.inner, group);
+        let _call = MembershipCall::new(&self.inner, group);
         let input = |reply| ShardInput::Leave(group, reply);
-        let answer = self.inner.ask(group, input).await;
-        answer.unwrap_or(Err(LeaveError::Stopped))
+        let response = self.inner.call_shard(group, input).await;
+        response.unwrap_or(Err(LeaveError::Stopped))
     }
 
     /// Makes this node the leader of what is left of a group that has lost its quorum for good, and removes
@@ -167,7 +167,7 @@ impl<M: StateMachine> Host<M> {
         seen: Seen,
     ) -> Result<(), RecoverError> {
         let input = |reply| ShardInput::Recover(group, survivors, seen, reply);
-        let answer = self.inner.ask(group, input).await;
-        answer.unwrap_or(Err(RecoverError::Stopped))
+        let response = self.inner.call_shard(group, input).await;
+        response.unwrap_or(Err(RecoverError::Stopped))
     }
 }

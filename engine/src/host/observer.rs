@@ -17,7 +17,7 @@ use crate::types::{GroupId, Index, NodeId};
 /// How long the offer of a snapshot waits for its shard. After a refusal the leader offers it again.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shards' own threads take a frame with more messages, in parallel.
-const MOST_RUN_MESSAGES: usize = 32;
+const MAX_INLINE_MESSAGES: usize = 32;
 
 /// What log and transport tell goes to the shards' mailboxes. Weak, so that they do not keep a host
 /// alive that they belong to.
@@ -44,9 +44,13 @@ impl<M: StateMachine> LogObserver for Observer<M> {
     }
 
     fn run_durable(&self, shard: u32, ticket: u64) {
-        let at = shard as usize;
-        if let Some(inner) = self.0.upgrade().filter(|inner| at < inner.shards.len()) {
-            inner.push_and_run(at, || self.on_durable(shard, ticket));
+        let shard_id = shard as usize;
+        if let Some(inner) = self
+            .0
+            .upgrade()
+            .filter(|inner| shard_id < inner.shards.len())
+        {
+            inner.push_and_run(shard_id, || self.on_durable(shard, ticket));
         }
     }
 
@@ -73,7 +77,7 @@ impl<M: StateMachine> Inner<M> {
             .iter()
             .map(|envelope| self.shard_of(envelope.group));
         if let Some(first) = shards.next()
-            && shards.all(|at| at == first)
+            && shards.all(|shard_id| shard_id == first)
         {
             return push(first, envelopes);
         }
@@ -86,14 +90,14 @@ impl<M: StateMachine> Inner<M> {
         for envelope in envelopes {
             by_shard[self.shard_of(envelope.group)].push(envelope);
         }
-        for (at, envelopes) in by_shard.into_iter().enumerate() {
+        for (shard_id, envelopes) in by_shard.into_iter().enumerate() {
             if !envelopes.is_empty() {
-                push(at, envelopes);
+                push(shard_id, envelopes);
             }
         }
     }
 
-    fn push_messages(&self, at: usize, envelopes: Vec<Envelope>) {
+    fn push_messages(&self, shard_id: usize, envelopes: Vec<Envelope>) {
         let limit = Weight {
             count: self.config.inbox_messages,
             bytes: self.config.queue_bytes / self.shards.len(),
@@ -102,9 +106,9 @@ impl<M: StateMachine> Inner<M> {
         let bytes = envelopes.iter().map(|e| e.message.payload_bytes()).sum();
         let (input, weight) = (ShardInput::Messages(envelopes), Weight { count, bytes });
         if let Err((ShardInput::Messages(refused), _)) =
-            self.shards[at].push_bounded(input, Lane::Messages, weight, limit)
+            self.shards[shard_id].push_bounded(input, Lane::Messages, weight, limit)
         {
-            let kept = self.turns[at].wake_ups.keep(refused);
+            let kept = self.turns[shard_id].wake_ups.keep(refused);
             self.metrics.dropped_messages.inc_by((count - kept) as u64);
         }
     }
@@ -113,19 +117,19 @@ impl<M: StateMachine> Inner<M> {
 impl<M: StateMachine> TransportObserver for Observer<M> {
     fn on_messages(&self, envelopes: Vec<Envelope>) {
         if let Some(inner) = self.0.upgrade() {
-            inner.by_shard(envelopes, |at, envelopes| {
-                inner.push_messages(at, envelopes);
+            inner.by_shard(envelopes, |shard_id, envelopes| {
+                inner.push_messages(shard_id, envelopes);
             });
         }
     }
 
     fn run_messages(&self, envelopes: Vec<Envelope>) {
-        let is_small = envelopes.len() <= MOST_RUN_MESSAGES;
+        let is_small = envelopes.len() <= MAX_INLINE_MESSAGES;
         let Some(inner) = self.0.upgrade().filter(|_| is_small) else {
             return self.on_messages(envelopes);
         };
-        inner.by_shard(envelopes, |at, envelopes| {
-            inner.push_and_run(at, || inner.push_messages(at, envelopes));
+        inner.by_shard(envelopes, |shard_id, envelopes| {
+            inner.push_and_run(shard_id, || inner.push_messages(shard_id, envelopes));
         });
     }
 
@@ -140,8 +144,8 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
             let connections = &inner.parts.connections;
             connections.on_connection(node, address, kind, state);
             if (kind, state) == (ConnectionKind::Messages, ConnectionState::Established) {
-                for chores in &inner.chores {
-                    chores.lock().push(super::Chore::PeerUp(node));
+                for tick_tasks in &inner.tick_tasks {
+                    tick_tasks.lock().push(super::TickTask::PeerUp(node));
                 }
             }
         }
@@ -155,17 +159,17 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
     /// Only members and the replica's leader may. Else: 1. a stranger stores a file under the index and term of a true
     /// entry; 2. the core drops its message; 3. a later start restores the state from that file.
     fn admits_snapshot(&self, group: GroupId, from: NodeId) -> bool {
-        let (sender, answer) = mpsc::channel();
+        let (sender, response) = mpsc::channel();
         let reply = Box::new(move |status| drop(sender.send(status)));
-        let question = ShardInput::Status(vec![group], reply);
+        let request = ShardInput::Status(vec![group], reply);
         if self
             .0
             .upgrade()
-            .is_none_or(|inner| inner.push(group, question).is_err())
+            .is_none_or(|inner| inner.push(group, request).is_err())
         {
             return false;
         }
-        let replicas = answer.recv_timeout(ADMISSION_TIMEOUT).unwrap_or_default();
+        let replicas = response.recv_timeout(ADMISSION_TIMEOUT).unwrap_or_default();
         replicas.iter().any(|replica| {
             replica.leader == Some(from) || replica.membership.members.contains_key(&from)
         })

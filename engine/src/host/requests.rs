@@ -20,7 +20,7 @@ use crate::types::{GroupId, Index};
 
 /// The client of a proposal.
 pub(super) struct Client<O> {
-    pub answer: oneshot::Sender<Result<O, ProposeError>>,
+    pub response: oneshot::Sender<Result<O, ProposeError>>,
     pub timeline: Option<Arc<Timeline>>,
 }
 
@@ -39,7 +39,7 @@ impl<O> Client<O> {
 #[must_use = "what became of the request is told here"]
 pub struct Pending<T, E> {
     /// `None`: it was refused at once.
-    answer: Option<oneshot::Receiver<Result<T, E>>>,
+    response: Option<oneshot::Receiver<Result<T, E>>>,
     /// What is told where no answer comes.
     error: Option<E>,
     /// Given back when the client goes, answered or not. Else: 1. a group loses its quorum; 2. its clients give up,
@@ -50,7 +50,7 @@ pub struct Pending<T, E> {
 impl<T, E> Pending<T, E> {
     pub(super) fn refused(error: E) -> Self {
         Self {
-            answer: None,
+            response: None,
             error: Some(error),
             charge: None,
         }
@@ -58,12 +58,12 @@ impl<T, E> Pending<T, E> {
 
     /// `stopped` is told if the host ends without an answer.
     pub(super) fn new(
-        answer: oneshot::Receiver<Result<T, E>>,
+        response: oneshot::Receiver<Result<T, E>>,
         stopped: E,
         charge: Option<Charge>,
     ) -> Self {
         Self {
-            answer: Some(answer),
+            response: Some(response),
             error: Some(stopped),
             charge,
         }
@@ -74,8 +74,8 @@ impl<T, E: Unpin> Future for Pending<T, E> {
     type Output = Result<T, E>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some(answer) = &mut self.answer
-            && let Ok(result) = ready!(Pin::new(answer).poll(context))
+        if let Some(response) = &mut self.response
+            && let Ok(result) = ready!(Pin::new(response).poll(context))
         {
             self.charge = None;
             return Poll::Ready(result);
@@ -128,7 +128,7 @@ impl<M: StateMachine> Host<M> {
             group,
             command,
             Client {
-                answer: sender,
+                response: sender,
                 timeline,
             },
         );
@@ -151,12 +151,12 @@ impl<M: StateMachine> Host<M> {
 }
 
 /// Answers that reach their clients when this is dropped: also by a runtime that has ended, and runs no task.
-struct Answers<T>(Vec<(oneshot::Sender<T>, T)>);
+struct Responses<T>(Vec<(oneshot::Sender<T>, T)>);
 
-impl<T> Drop for Answers<T> {
+impl<T> Drop for Responses<T> {
     fn drop(&mut self) {
-        for (client, answer) in self.0.drain(..) {
-            drop(client.send(answer)); // a client that has left needs none
+        for (client, response) in self.0.drain(..) {
+            drop(client.send(response)); // a client that has left needs none
         }
     }
 }
@@ -164,10 +164,13 @@ impl<T> Drop for Answers<T> {
 impl<M: StateMachine> Inner<M> {
     /// Answers clients. Many at once are told by one task of their runtime: each wake-up from another thread would take
     /// a lock there, and may wake a thread.
-    pub(super) fn tell<T: Send + 'static>(&self, answers: Vec<(oneshot::Sender<T>, T)>) {
-        let answers = Answers(answers);
-        if let Some(runtime) = self.runtime.as_ref().filter(|_| answers.0.len() > 1) {
-            runtime.spawn(async move { drop(answers) });
+    pub(super) fn send_responses<T: Send + 'static>(
+        &self,
+        responses: Vec<(oneshot::Sender<T>, T)>,
+    ) {
+        let responses = Responses(responses);
+        if let Some(runtime) = self.runtime.as_ref().filter(|_| responses.0.len() > 1) {
+            runtime.spawn(async move { drop(responses) });
         }
     }
 
@@ -187,12 +190,12 @@ impl<M: StateMachine> Inner<M> {
             _ => 0,
         };
         let one = Weight { count: 1, bytes };
-        let push = |at: usize| {
-            self.shards[at]
+        let push = |shard_id: usize| {
+            self.shards[shard_id]
                 .push_bounded(input, Lane::Requests, one, limit)
                 .map_err(|(_, is_closed)| is_closed)
         };
-        let pushed = self.places.with(group, self.shards.len(), push);
+        let pushed = self.shard_map.with(group, self.shards.len(), push);
         pushed.map_err(|is_closed| {
             if is_closed {
                 stopped

@@ -8,16 +8,16 @@ use super::{Host, Inner};
 use crate::state_machine::StateMachine;
 
 /// Election timeouts that a call of the state machine may take.
-const APPLY_ELECTIONS: u32 = 5;
+const APPLY_ELECTION_TIMEOUTS: u32 = 5;
 /// A write of the log may take an election timeout, and at least this long.
-const LEAST_LOG_PATIENCE: Duration = Duration::from_secs(1);
+const MIN_LOG_TIMEOUT: Duration = Duration::from_secs(1);
 /// A late write counts for so many times that limit. Otherwise a disk that takes seconds for each write would count as well
 /// between two of them.
-const PROBATION: u32 = 3;
+const PROBATION_TIMEOUTS: u32 = 3;
 
 /// A write is slow from this part of that limit on, and counts as such for [`SLOW_MEMORY`].
-const SLOW_PART: u32 = 2;
-const SLOW_MEMORY: Duration = Duration::from_secs(5);
+const SLOW_DIVISOR: u32 = 2;
+const SLOW_PERIOD: Duration = Duration::from_secs(5);
 
 /// What one shard has seen.
 #[derive(Default)]
@@ -35,32 +35,36 @@ impl<M: StateMachine> Host<M> {
         // A shard that hangs in an inline round has no tick.
         inner.stalled_shards.load(Ordering::Relaxed) > 0
             || (inner.parts.machine.applies_inline()
-                && inner.appliers.iter().any(|stage| inner.hangs(stage)))
+                && inner
+                    .appliers
+                    .iter()
+                    .any(|stage| inner.is_apply_stuck(stage)))
     }
 
     /// Whether a write of the log has lately come near the limit of [`Self::is_stuck`].
     #[doc(hidden)]
     pub fn is_slow(&self) -> bool {
         let slow_at = *self.inner.slow_at.lock();
-        slow_at.is_some_and(|at| at.elapsed() < SLOW_MEMORY)
+        slow_at.is_some_and(|time| time.elapsed() < SLOW_PERIOD)
     }
 }
 
 impl<M: StateMachine> Inner<M> {
     /// The log's wait is counted in ticks, so a pause of the process is no stall of the log.
-    pub(super) fn check_stall(&self, at: usize, log_wait_ticks: u64, stall: &mut Stall) {
+    pub(super) fn check_stall(&self, shard_id: usize, log_wait_ticks: u64, stall: &mut Stall) {
         let tick = self.config.tick;
         let waited = tick.saturating_mul(u32::try_from(log_wait_ticks).unwrap_or(u32::MAX));
-        let patience = self.election_timeout().max(LEAST_LOG_PATIENCE);
-        if waited >= patience / SLOW_PART {
+        let timeout = self.election_timeout().max(MIN_LOG_TIMEOUT);
+        if waited >= timeout / SLOW_DIVISOR {
             *self.slow_at.lock() = Some(Instant::now());
         }
-        stall.probation = if waited >= patience {
-            patience * PROBATION
+        stall.probation = if waited >= timeout {
+            timeout * PROBATION_TIMEOUTS
         } else {
             stall.probation.saturating_sub(tick)
         };
-        let is_stalled = !stall.probation.is_zero() || self.hangs(&self.appliers[at]);
+        let is_stalled =
+            !stall.probation.is_zero() || self.is_apply_stuck(&self.appliers[shard_id]);
         let was_stalled = std::mem::replace(&mut stall.is_counted, is_stalled);
         if is_stalled && !was_stalled {
             self.stalled_shards.fetch_add(1, Ordering::Relaxed);
@@ -69,8 +73,8 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    fn hangs(&self, stage: &ApplyStage<M>) -> bool {
-        stage.busy_for() > self.election_timeout() * APPLY_ELECTIONS
+    fn is_apply_stuck(&self, stage: &ApplyStage<M>) -> bool {
+        stage.busy_for() > self.election_timeout() * APPLY_ELECTION_TIMEOUTS
     }
 
     fn election_timeout(&self) -> Duration {

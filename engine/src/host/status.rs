@@ -10,14 +10,14 @@ use crate::types::{GroupId, NodeId};
 impl<M: StateMachine> Host<M> {
     /// The state of these groups, or of all if none is named, by id.
     pub async fn status(&self, groups: &[GroupId]) -> Vec<GroupStatus> {
-        let question = |shard, reply| {
+        let request = |shard, reply| {
             let named = groups.iter().copied();
             let named: Vec<_> = named
                 .filter(|group| self.inner.shard_of(*group) == shard)
                 .collect();
             (groups.is_empty() || !named.is_empty()).then(|| ShardInput::Status(named, reply))
         };
-        let mut all = self.gather(question).await;
+        let mut all = self.gather(request).await;
         all.sort_by_key(|status| status.group);
         all
     }
@@ -34,23 +34,23 @@ impl<M: StateMachine> Host<M> {
     /// Asks the shards, and again if a group has moved between them meanwhile.
     async fn gather<T: Send + 'static>(
         &self,
-        question: impl Fn(usize, Reply<Vec<T>>) -> Option<ShardInput<Proposal<M>, Read>>,
+        request: impl Fn(usize, Reply<Vec<T>>) -> Option<ShardInput<Proposal<M>, Read>>,
     ) -> Vec<T> {
         loop {
-            let moves = self.inner.places.moves();
-            let mut answers = Vec::new();
-            for (at, shard) in self.inner.shards.iter().enumerate() {
+            let moves = self.inner.shard_map.moves();
+            let mut responses = Vec::new();
+            for (shard_id, shard) in self.inner.shards.iter().enumerate() {
                 let (sender, receiver) = oneshot::channel();
-                let input = question(at, Box::new(move |found| drop(sender.send(found))));
+                let input = request(shard_id, Box::new(move |found| drop(sender.send(found))));
                 if input.is_some_and(|input| shard.push(input).is_ok()) {
-                    answers.push(receiver);
+                    responses.push(receiver);
                 }
             }
             let mut all = Vec::new();
-            for answer in answers {
-                all.extend(answer.await.unwrap_or_default());
+            for response in responses {
+                all.extend(response.await.unwrap_or_default());
             }
-            if moves == self.inner.places.moves() {
+            if moves == self.inner.shard_map.moves() {
                 return all;
             }
         }

@@ -30,11 +30,11 @@ pub(super) enum Thread {
 impl fmt::Display for Thread {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Shard(at) => write!(f, "shard-{at}"),
-            Self::Applier(at) => write!(f, "apply-{at}"),
-            Self::Snapshots(at) => write!(f, "snapshot-{at}"),
+            Self::Shard(shard_id) => write!(f, "shard-{shard_id}"),
+            Self::Applier(shard_id) => write!(f, "apply-{shard_id}"),
+            Self::Snapshots(index) => write!(f, "snapshot-{index}"),
             Self::SmallSnapshots => f.write_str("snapshot-small"),
-            Self::Reader(at) => write!(f, "reader-{at}"),
+            Self::Reader(index) => write!(f, "reader-{index}"),
             Self::Clock => f.write_str("clock"),
         }
     }
@@ -80,7 +80,7 @@ impl<M: StateMachine> Host<M> {
 }
 
 /// What a reader takes at a time: after a start thousands of groups want a little each, and a shard is woken for each answer.
-const MOST_FETCHES: usize = 32;
+const MAX_FETCHES: usize = 32;
 
 impl<M: StateMachine> Inner<M> {
     /// What waits for the thread is dropped, so that its callers learn that nobody answers, and all shards
@@ -88,14 +88,14 @@ impl<M: StateMachine> Inner<M> {
     pub(super) fn on_death(&self, thread: Thread) {
         tracing::error!(%thread, "a thread died of a broken invariant: this node stops serving");
         match thread {
-            Thread::Shard(at) => {
-                self.turns[at].end();
-                self.shards[at].abandon();
-                self.appliers[at].mailbox.close();
+            Thread::Shard(shard_id) => {
+                self.turns[shard_id].end();
+                self.shards[shard_id].abandon();
+                self.appliers[shard_id].mailbox.close();
                 // Its replicas make no last call: resting peers learn of it by the end of the connections.
                 self.parts.transport.shut_down();
             }
-            Thread::Applier(at) => self.appliers[at].abandon(),
+            Thread::Applier(shard_id) => self.appliers[shard_id].abandon(),
             Thread::Snapshots(_) | Thread::SmallSnapshots | Thread::Reader(_) | Thread::Clock => {}
         }
         let reason = io::Error::other(format!("the thread {thread} died"));
@@ -105,18 +105,18 @@ impl<M: StateMachine> Inner<M> {
     /// Reads entries that shards have no longer in memory.
     pub(super) fn run_reader(&self) {
         loop {
-            let fetches = self.fetches.take_some(MOST_FETCHES);
+            let fetches = self.fetches.take_some(MAX_FETCHES);
             if fetches.is_empty() {
                 return; // stopping
             }
-            let mut answers: Vec<_> = self.shards.iter().map(|_| Vec::new()).collect();
+            let mut responses: Vec<_> = self.shards.iter().map(|_| Vec::new()).collect();
             for fetch in fetches {
-                let at = fetch.shard as usize;
+                let shard_id = fetch.shard as usize;
                 let blocks = fetch.run(&*self.parts.log);
-                answers[at].push(ShardInput::Fetched(blocks));
+                responses[shard_id].push(ShardInput::Fetched(blocks));
             }
-            for (shard, answers) in self.shards.iter().zip(answers) {
-                if shard.push_all(answers).is_err() {
+            for (shard, responses) in self.shards.iter().zip(responses) {
+                if shard.push_all(responses).is_err() {
                     return; // stopping
                 }
             }

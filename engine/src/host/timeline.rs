@@ -153,7 +153,7 @@ impl Timelines {
     }
 
     /// Forgets the proposals that have ended in another way.
-    pub fn tend(&mut self) {
+    pub fn prune(&mut self) {
         self.uncommitted.retain(|_, waiting| {
             waiting.retain(|(_, timeline)| Arc::strong_count(timeline) > 1);
             !waiting.is_empty()

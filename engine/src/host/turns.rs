@@ -14,7 +14,7 @@ use super::stalls::Stall;
 use super::threads::Thread;
 use super::timeline::Timelines;
 use super::wake_ups::WakeUps;
-use super::{Chore, Inner, Proposal, Read, moment};
+use super::{Inner, Proposal, Read, TickTask, moment};
 use crate::mailbox::IDLE_ITEMS;
 use crate::raft::message::Envelope;
 use crate::shard::{Shard, ShardInput};
@@ -23,11 +23,11 @@ use crate::traits::Unsent;
 use crate::types::GroupId;
 
 /// A borrower runs at most this many turns.
-const MOST_TURNS: usize = 6;
+const MAX_BORROWED_TURNS: usize = 6;
 /// The most work in one of them: one unit for each message or other input, and one for each KiB.
-const MOST_WORK: usize = 64;
+const MAX_BORROWED_WORK: usize = 64;
 /// With more calls than this in flight, a batch saves more than a handoff costs.
-const MOST_CALLS: usize = 4;
+const MAX_CALLS_TO_BORROW: usize = 4;
 /// With more calls than this in flight, the shard is busy until its next tick. Clients that wait for one batch leave and
 /// return together, so the count alone would split each wave of them into small turns.
 const BUSY_CALLS: usize = 12;
@@ -84,21 +84,21 @@ impl Drop for Call<'_> {
 }
 
 fn is_small<P, R>(inputs: &[ShardInput<P, R>]) -> bool {
-    let of_message = |envelope: &Envelope| 1 + (envelope.message.payload_bytes() >> 10);
+    let message_work = |envelope: &Envelope| 1 + (envelope.message.payload_bytes() >> 10);
     let work = inputs.iter().map(|input| match input {
-        ShardInput::Messages(envelopes) => envelopes.iter().map(of_message).sum(),
+        ShardInput::Messages(envelopes) => envelopes.iter().map(message_work).sum(),
         ShardInput::Propose(_, command, _) => 1 + (command.len() >> 10),
         ShardInput::Applied(marks) => marks.len(),
         ShardInput::Read(..) | ShardInput::Durable(_) => 1,
-        _ => MOST_WORK + 1,
+        _ => MAX_BORROWED_WORK + 1,
     });
-    work.sum::<usize>() <= MOST_WORK
+    work.sum::<usize>() <= MAX_BORROWED_WORK
 }
 
 impl<M: StateMachine> Inner<M> {
     /// The shard's thread.
-    pub(super) fn run_shard(&self, at: usize, shard: Shard<Proposal<M>, Read>) {
-        let (turns, mailbox) = (&self.turns[at], &self.shards[at]);
+    pub(super) fn run_shard(&self, shard_id: usize, shard: Shard<Proposal<M>, Read>) {
+        let (turns, mailbox) = (&self.turns[shard_id], &self.shards[shard_id]);
         *turns.running.lock() = Some(Running {
             shard,
             unsent: Vec::new(),
@@ -116,12 +116,12 @@ impl<M: StateMachine> Inner<M> {
             if now >= next_tick {
                 inputs.push(ShardInput::Tick);
                 inputs.shrink_to(IDLE_ITEMS);
-                self.on_tick(at, running, &mut stall);
+                self.on_tick(shard_id, running, &mut stall);
                 // A pause is one tick, however long: time we did not see must not make us campaign. And two
                 // ticks are never closer than a period: followers count their promises to a leader in them.
                 next_tick = now + self.config.tick;
             }
-            let wants_turn = self.turn(at, running, &mut inputs, now);
+            let wants_turn = self.turn(shard_id, running, &mut inputs, now);
             drop(guard);
             // Also who wants a turn takes what waits. Else one group that wants them without end would stop all others.
             let is_open = if wants_turn {
@@ -133,7 +133,7 @@ impl<M: StateMachine> Inner<M> {
                 break;
             }
         }
-        self.appliers[at].mailbox.close();
+        self.appliers[shard_id].mailbox.close();
         let running = turns.running.lock().take();
         if let Some(batch) = running.and_then(|mut running| running.shard.last_write())
             && let Err(error) = self.parts.log.append(batch)
@@ -142,43 +142,47 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    fn on_tick(&self, at: usize, running: &mut Running<M>, stall: &mut Stall) {
-        for chore in std::mem::take(&mut *self.chores[at].lock()) {
-            match chore {
-                Chore::ShortenLog(group, kept) => running.shard.shorten_log(group, kept),
-                Chore::Discard(group) => running.shard.discard(group),
-                Chore::DiscardExported(group) => running.shard.discard_exported(group),
-                Chore::CastOut(group) => running.shard.cast_out(group),
-                Chore::PeerUp(node) => running.shard.on_peer_up(node),
-                Chore::Decline(groups) => running.shard.decline_entries(groups),
+    fn on_tick(&self, shard_id: usize, running: &mut Running<M>, stall: &mut Stall) {
+        for task in std::mem::take(&mut *self.tick_tasks[shard_id].lock()) {
+            match task {
+                TickTask::ShortenLog(group, kept) => running.shard.shorten_log(group, kept),
+                TickTask::Discard(group) => running.shard.discard(group),
+                TickTask::DiscardExported(group) => running.shard.discard_exported(group),
+                TickTask::CastOut(group) => running.shard.cast_out(group),
+                TickTask::PeerUp(node) => running.shard.on_peer_up(node),
+                TickTask::Decline(groups) => running.shard.decline_entries(groups),
             }
         }
         // The calls go through the mailbox, where an earlier `Rest` may wait.
-        let calls = self.turns[at].wake_ups.take();
-        if !calls.is_empty() && self.shards[at].push(ShardInput::Messages(calls)).is_err() {
+        let calls = self.turns[shard_id].wake_ups.take();
+        if !calls.is_empty()
+            && self.shards[shard_id]
+                .push(ShardInput::Messages(calls))
+                .is_err()
+        {
             tracing::debug!("wake-up calls while stopping");
         }
         running.shard.on_pulses(&self.parts.transport.pulses());
-        self.check_stall(at, running.shard.log_wait_ticks(), stall);
-        self.turns[at].is_busy.store(false, Ordering::Relaxed);
-        running.timelines.tend();
+        self.check_stall(shard_id, running.shard.log_wait_ticks(), stall);
+        self.turns[shard_id].is_busy.store(false, Ordering::Relaxed);
+        running.timelines.prune();
         running.inputs.shrink_to(IDLE_ITEMS);
-        self.shards[at].tend();
-        self.appliers[at].mailbox.tend();
+        self.shards[shard_id].tend();
+        self.appliers[shard_id].mailbox.tend();
     }
 
     /// Returns whether the shard wants another turn. `now` is read after the inputs were taken: a lease that holds then
     /// held when the requests were made.
     fn turn(
         &self,
-        at: usize,
+        shard_id: usize,
         running: &mut Running<M>,
         inputs: &mut Vec<Input<M>>,
         now: Instant,
     ) -> bool {
         running.timelines.on_inputs(inputs, now);
         self.metrics.turns.inc();
-        let time = ShardInput::Time(moment(now - self.begin, self.config.tick));
+        let time = ShardInput::Time(moment(now - self.started_at, self.config.tick));
         // Before all else: a leader must not go on behind a gap. Dropped appends cause no turn of their own.
         let first = [
             time,
@@ -190,56 +194,57 @@ impl<M: StateMachine> Inner<M> {
         self.metrics.visits.inc_by(effects.visits);
         running.timelines.on_effects(&effects, now);
         let wants_turn = effects.wants_turn;
-        running.unsent = self.carry_out(at, &running.shard, effects);
-        self.worked[at].add(now.elapsed());
+        running.unsent = self.execute_effects(shard_id, &running.shard, effects);
+        self.busy_times[shard_id].add(now.elapsed());
         wants_turn
     }
 
     /// Makes a client's request, and waits for its response.
-    pub(super) async fn call<F: Future>(
+    pub(super) async fn run_client_call<F: Future>(
         &self,
         group: GroupId,
         request: impl FnOnce() -> F,
     ) -> F::Output {
-        let at = self.shard_of(group);
-        if self.turns[at].calls.fetch_add(1, Ordering::Relaxed) >= BUSY_CALLS {
-            self.turns[at].is_busy.store(true, Ordering::Relaxed);
+        let shard_id = self.shard_of(group);
+        if self.turns[shard_id].calls.fetch_add(1, Ordering::Relaxed) >= BUSY_CALLS {
+            self.turns[shard_id].is_busy.store(true, Ordering::Relaxed);
         }
-        let _call = Call(&self.turns[at].calls);
-        self.push_and_run(at, request).await
+        let _call = Call(&self.turns[shard_id].calls);
+        self.push_and_run(shard_id, request).await
     }
 
     /// Calls `push`, which gives the shard an input, and runs the shard if it is idle. The caller holds no lock that a turn
     /// may take.
-    pub(super) fn push_and_run<T>(&self, at: usize, push: impl FnOnce() -> T) -> T {
+    pub(super) fn push_and_run<T>(&self, shard_id: usize, push: impl FnOnce() -> T) -> T {
         let is_borrowed = self.parts.machine.runs_on_any_thread()
-            && self.turns[at].calls.load(Ordering::Relaxed) <= MOST_CALLS
-            && !self.turns[at].is_busy()
-            && self.shards[at].borrow();
+            && self.turns[shard_id].calls.load(Ordering::Relaxed) <= MAX_CALLS_TO_BORROW
+            && !self.turns[shard_id].is_busy()
+            && self.shards[shard_id].borrow();
         let pushed = push();
         if is_borrowed {
-            let ran = catch_unwind(AssertUnwindSafe(|| self.run_borrowed(at)));
+            let ran = catch_unwind(AssertUnwindSafe(|| self.run_borrowed(shard_id)));
             if ran.is_err() {
-                self.on_death(Thread::Shard(at));
+                self.on_death(Thread::Shard(shard_id));
             }
-            self.shards[at].give_back(ran.unwrap_or(true));
+            self.shards[shard_id].give_back(ran.unwrap_or(true));
         }
         pushed
     }
 
     /// Returns whether the shard wants another turn.
-    fn run_borrowed(&self, at: usize) -> bool {
-        let mut running = self.turns[at].running.lock();
+    fn run_borrowed(&self, shard_id: usize) -> bool {
+        let mut running = self.turns[shard_id].running.lock();
         let Some(running) = running.as_mut() else {
             return false;
         };
         let (mut inputs, mut wants_turn) = (std::mem::take(&mut running.inputs), false);
-        for _ in 0..MOST_TURNS {
-            if !self.shards[at].take_if(&mut inputs, is_small) || (inputs.is_empty() && !wants_turn)
+        for _ in 0..MAX_BORROWED_TURNS {
+            if !self.shards[shard_id].take_if(&mut inputs, is_small)
+                || (inputs.is_empty() && !wants_turn)
             {
                 break;
             }
-            wants_turn = self.turn(at, running, &mut inputs, Instant::now());
+            wants_turn = self.turn(shard_id, running, &mut inputs, Instant::now());
         }
         running.inputs = inputs;
         wants_turn

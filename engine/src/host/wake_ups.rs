@@ -11,7 +11,7 @@ use crate::raft::message::Envelope;
 use crate::types::{GroupId, NodeId};
 
 /// The most calls that wait for one shard. A peer can name any group, also one that this node lacks.
-const MOST_CALLS: usize = 256 << 10;
+const MAX_CALLS: usize = 256 << 10;
 
 /// One call for each group and sender.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ impl WakeUps {
         let mut calls = self.0.lock();
         let mut kept = 0;
         for call in refused {
-            if calls.len() < MOST_CALLS {
+            if calls.len() < MAX_CALLS {
                 kept += usize::from(calls.insert((call.group, call.from), call).is_none());
             }
         }
@@ -56,9 +56,9 @@ mod tests {
         };
         let waiting = WakeUps::default();
         assert_eq!(waiting.keep(vec![call(0), call(0)]), 1);
-        let flood = (1..).take(MOST_CALLS).map(call).collect();
-        assert_eq!(waiting.keep(flood), MOST_CALLS - 1);
-        assert_eq!(waiting.take().len(), MOST_CALLS);
+        let flood = (1..).take(MAX_CALLS).map(call).collect();
+        assert_eq!(waiting.keep(flood), MAX_CALLS - 1);
+        assert_eq!(waiting.take().len(), MAX_CALLS);
         assert_eq!(waiting.take(), []);
     }
 }

@@ -24,8 +24,8 @@ impl Claim {
     pub fn extend(&self, priority: Priority, bytes: u64) -> Result<(), NoRoom> {
         self.account.measure();
         let mut ledger = self.account.ledger.lock();
-        let room = self.account.room_to_claim(&ledger, priority);
-        ledger.check(bytes, room)?;
+        let available = self.account.claimable_bytes(&ledger, priority);
+        ledger.check(bytes, available)?;
         ledger
             .claims
             .change(self.id, |entry| entry.unwritten_bytes += bytes);

@@ -54,8 +54,8 @@ impl Account {
         bytes: u64,
     ) -> Result<Arc<Claim>, NoRoom> {
         let mut ledger = self.ledger.lock();
-        let room = self.room_to_lend(&ledger, purpose);
-        ledger.check(bytes, room)?;
+        let available = self.lendable_bytes(&ledger, purpose);
+        ledger.check(bytes, available)?;
         let claim = Arc::new(self.lend(&mut ledger, group, bytes, 0));
         ledger.booked.insert(group, Arc::downgrade(&claim));
         Ok(claim)
@@ -78,10 +78,10 @@ impl Account {
     ) -> Result<Claim, NoRoom> {
         self.measure();
         let mut ledger = self.ledger.lock();
-        let room = self.room_to_claim(&ledger, priority);
-        ledger.check(growth_bytes, room)?;
-        let room = self.room_to_lend(&ledger, Purpose::Transfer);
-        ledger.check(bytes.saturating_add(growth_bytes), room)?;
+        let available = self.claimable_bytes(&ledger, priority);
+        ledger.check(growth_bytes, available)?;
+        let available = self.lendable_bytes(&ledger, Purpose::Transfer);
+        ledger.check(bytes.saturating_add(growth_bytes), available)?;
         Ok(self.lend(&mut ledger, group, bytes, growth_bytes))
     }
 
@@ -131,7 +131,7 @@ impl Account {
         bytes > self.small_bytes()
     }
 
-    fn room_to_lend(&self, ledger: &Ledger, purpose: Purpose) -> u64 {
+    fn lendable_bytes(&self, ledger: &Ledger, purpose: Purpose) -> u64 {
         let totals = ledger.claims.totals();
         let above = |floor| ledger.unclaimed_bytes().saturating_sub(floor);
         let small = self.small_bytes().saturating_sub(totals.small_loan_bytes);

@@ -11,11 +11,11 @@ use parking_lot::Mutex;
 use crate::types::NodeId;
 
 /// The transport sends three files to one peer at a time, and one more is written meanwhile.
-const FILES: u32 = 4;
+const MAX_FILES: u32 = 4;
 /// Small files leave faster than they are written, so more of them may wait, up to this size together.
-const AHEAD_BYTES: u64 = 16 << 20;
+const MAX_QUEUED_BYTES: u64 = 16 << 20;
 /// The least size that a file counts with.
-const FILE_BYTES: u64 = 64 << 10;
+const MIN_FILE_BYTES: u64 = 64 << 10;
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
@@ -41,10 +41,10 @@ impl Slots {
     pub fn take(self: &Arc<Self>, peer: NodeId, bytes: u64) -> Option<Slot> {
         let mut queues = self.0.lock();
         let queue = queues.entry(peer).or_default();
-        if queue.files >= FILES && queue.bytes >= AHEAD_BYTES {
+        if queue.files >= MAX_FILES && queue.bytes >= MAX_QUEUED_BYTES {
             return None;
         }
-        let bytes = bytes.clamp(FILE_BYTES, AHEAD_BYTES);
+        let bytes = bytes.clamp(MIN_FILE_BYTES, MAX_QUEUED_BYTES);
         queue.files += 1;
         queue.bytes += bytes;
         let slots = Arc::clone(self);

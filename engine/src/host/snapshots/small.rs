@@ -8,43 +8,43 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Saves, Work};
+use super::{SnapshotQueues, Work};
 use crate::host::Inner;
 use crate::host::threads::Thread;
 use crate::snapshot::SnapshotTask;
 use crate::state_machine::StateMachine;
 
 /// The small groups whose work runs at once.
-const SMALL_THREADS: usize = 64;
+const MAX_THREADS: usize = 64;
 /// So few joins at once leave the disk idle, and would only be slower in waves.
 const FEW_JOINS: usize = 8;
 /// The longest time that a restore waits for its wave.
-const WAVE_PATIENCE: Duration = Duration::from_secs(2);
+const WAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<M: StateMachine> Inner<M> {
     /// Gives the work of each small group a thread of its own, and passes the rest on. An idle node keeps none of these threads.
     pub(in crate::host) fn run_small_snapshots(&self) {
-        let (ended, ends) = mpsc::channel();
+        let (done_sender, done_receiver) = mpsc::channel();
         let mut running = 0;
         thread::scope(|scope| {
             self.sort_work(&mut |work| {
-                if running == SMALL_THREADS && ends.recv().is_ok() {
+                if running == MAX_THREADS && done_receiver.recv().is_ok() {
                     running -= 1;
                 }
-                let ((give, given), ended) = (mpsc::channel(), &ended);
+                let ((work_sender, work_receiver), done_sender) = (mpsc::channel(), &done_sender);
                 let thread = thread::Builder::new().name(Thread::SmallSnapshots.to_string());
                 let spawned = thread.spawn_scoped(scope, move || {
-                    let run = || given.recv().map(|work| self.work_on(work));
+                    let run = || work_receiver.recv().map(|work| self.work_on(work));
                     if catch_unwind(AssertUnwindSafe(run)).is_err() {
                         self.on_death(Thread::SmallSnapshots);
                     }
-                    ended.send(()).ok();
+                    done_sender.send(()).ok();
                 });
                 if spawned.is_ok() {
                     running += 1;
-                    give.send(work).ok();
+                    work_sender.send(work).ok();
                 } else {
-                    work.join(&self.saves.large); // the process may have no further thread
+                    work.enqueue(&self.snapshot_queues.large); // the process may have no further thread
                 }
             });
         });
@@ -55,25 +55,25 @@ impl<M: StateMachine> Inner<M> {
     /// Snapshots arrive one after the other, so each restore would end before the next begins, and share no commit. While many
     /// groups are joining, restores therefore start in waves.
     fn sort_work(&self, start: &mut dyn FnMut(Work)) {
-        let Saves {
+        let SnapshotQueues {
             unsorted, large, ..
-        } = &self.saves;
-        let is_called = |group| self.waiting.lock().contains_key(&group);
+        } = &self.snapshot_queues;
+        let is_awaited = |group| self.membership_calls.lock().contains_key(&group);
         let (mut wave, mut deadline) = (Vec::new(), Instant::now());
         while let Some(work) = unsorted.take() {
             match work {
-                _ if !self.is_small(&work) => drop(work.join(large)),
-                Work::Task(SnapshotTask::Restore(group, _)) if is_called(group) => {
+                _ if !self.is_small(&work) => drop(work.enqueue(large)),
+                Work::Task(SnapshotTask::Restore(group, _)) if is_awaited(group) => {
                     if wave.is_empty() {
-                        deadline = Instant::now() + WAVE_PATIENCE;
+                        deadline = Instant::now() + WAVE_TIMEOUT;
                     }
                     wave.push(work);
                 }
                 Work::Begin(_) | Work::Task(_) => start(work),
             }
             // One half of the joins gets its snapshots while the other half is restored.
-            let joins = self.waiting.lock().len().saturating_sub(FEW_JOINS);
-            let expected = (joins / 2).min(SMALL_THREADS);
+            let joins = self.membership_calls.lock().len().saturating_sub(FEW_JOINS);
+            let expected = (joins / 2).min(MAX_THREADS);
             if wave.len() >= expected || !unsorted.wait_until(deadline) {
                 wave.drain(..).for_each(&mut *start);
             }

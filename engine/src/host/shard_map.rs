@@ -9,16 +9,16 @@ use crate::types::GroupId;
 
 /// See the module's documentation. A group may just be on its way: the shard that had it sends what comes after it.
 #[derive(Debug, Default)]
-pub(super) struct Places {
+pub(super) struct ShardMap {
     /// Groups that are not where their ids say.
     moved: RwLock<BTreeMap<GroupId, usize>>,
     /// How often a group has moved.
     moves: AtomicU64,
 }
 
-impl Places {
+impl ShardMap {
     /// Where a group is, of so many shards.
-    pub fn of(&self, group: GroupId, shards: usize) -> usize {
+    pub fn get(&self, group: GroupId, shards: usize) -> usize {
         let home = group.0 as usize % shards;
         if self.moves() == 0 {
             return home;
@@ -38,9 +38,9 @@ impl Places {
     }
 
     /// The group is in this shard once `carry` has brought it there.
-    pub fn set(&self, group: GroupId, shard: usize, shards: usize, carry: impl FnOnce()) {
+    pub fn set(&self, group: GroupId, shard: usize, shards: usize, transfer: impl FnOnce()) {
         let mut moved = self.moved.write();
-        carry();
+        transfer();
         if group.0 as usize % shards == shard {
             moved.remove(&group);
         } else {

@@ -18,9 +18,9 @@ const RETRY_MIN: Duration = Duration::from_millis(10);
 const RETRY_MAX: Duration = Duration::from_millis(320);
 
 /// The end of a time, however long it is.
-pub(super) fn after(patience: Duration) -> Instant {
-    const LONGEST: Duration = Duration::from_secs(1 << 30);
-    Instant::now() + patience.min(LONGEST)
+pub(super) fn deadline_after(timeout: Duration) -> Instant {
+    const MAX_TIMEOUT: Duration = Duration::from_secs(1 << 30);
+    Instant::now() + timeout.min(MAX_TIMEOUT)
 }
 
 impl<M: StateMachine> Host<M> {
@@ -33,9 +33,9 @@ impl<M: StateMachine> Host<M> {
         &self,
         group: GroupId,
         command: Bytes,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<M::Output, ProposeError> {
-        self.propose_timed(group, command, patience, None).await
+        self.propose_timed(group, command, timeout, None).await
     }
 
     /// As [`Host::propose_within`]; the timeline learns where the time goes.
@@ -43,14 +43,14 @@ impl<M: StateMachine> Host<M> {
         &self,
         group: GroupId,
         command: Bytes,
-        patience: Duration,
+        timeout: Duration,
         timeline: Option<&Arc<Timeline>>,
     ) -> Result<M::Output, ProposeError> {
-        let deadline = after(patience);
+        let deadline = deadline_after(timeout);
         let mut backoff = Backoff::between(RETRY_MIN, RETRY_MAX);
         loop {
             let propose = || self.propose_once(group, command.clone(), timeline.cloned());
-            match timeout_at(deadline, self.inner.call(group, propose)).await {
+            match timeout_at(deadline, self.inner.run_client_call(group, propose)).await {
                 Ok(Err(
                     ProposeError::Refused(Refusal::NoLeader | Refusal::Transferring)
                     | ProposeError::Replaced,
@@ -68,12 +68,17 @@ impl<M: StateMachine> Host<M> {
     pub async fn read_index_within(
         &self,
         group: GroupId,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Index, ReadError> {
-        let deadline = after(patience);
+        let deadline = deadline_after(timeout);
         let mut backoff = Backoff::between(RETRY_MIN, RETRY_MAX);
         loop {
-            match timeout_at(deadline, self.inner.call(group, || self.read_index(group))).await {
+            match timeout_at(
+                deadline,
+                self.inner.run_client_call(group, || self.read_index(group)),
+            )
+            .await
+            {
                 Ok(Err(
                     ReadError::Refused(Refusal::NoLeader | Refusal::Transferring) | ReadError::Lost,
                 )) if Instant::now() + RETRY_MAX < deadline => backoff.pause().await,

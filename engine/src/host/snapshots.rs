@@ -34,7 +34,7 @@ pub(super) enum Work {
 
 impl Work {
     /// False: the host stops.
-    fn join(self, queue: &TaskQueue<Self>) -> bool {
+    fn enqueue(self, queue: &TaskQueue<Self>) -> bool {
         match self {
             Self::Begin(_) | Self::Task(SnapshotTask::Keep(..)) => queue.push(self).is_ok(),
             // Somebody waits for these: a group that joins or leaves, perhaps while thousands of snapshots are due.
@@ -44,50 +44,52 @@ impl Work {
 }
 
 /// A thread that has asked a shard for a group's view.
-struct Call {
+struct ViewRequest {
     /// The shard has passed the request on to the apply stage.
-    is_answered: bool,
+    is_forwarded: bool,
     /// Takes the view, or word that there is none.
     reply: mpsc::Sender<SnapshotTask>,
 }
 
 /// The snapshot work of all shards.
-pub(super) struct Saves {
+pub(super) struct SnapshotQueues {
     /// Work whose size is not known yet.
     unsorted: TaskQueue<Work>,
     large: TaskQueue<Work>,
     /// `None`: the host stops.
-    calls: Mutex<Option<BTreeMap<GroupId, Call>>>,
+    view_requests: Mutex<Option<BTreeMap<GroupId, ViewRequest>>>,
 }
 
-impl Saves {
+impl SnapshotQueues {
     pub fn new() -> Self {
         Self {
             unsorted: TaskQueue::default(),
             large: TaskQueue::default(),
-            calls: Mutex::new(Some(BTreeMap::new())),
+            view_requests: Mutex::new(Some(BTreeMap::new())),
         }
     }
 
     /// Whether a thread waits for the group's view. If not, the shard is asked again when one does.
-    pub fn answers_call(&self, group: GroupId) -> bool {
-        let mut calls = self.calls.lock();
-        let call = calls.as_mut().and_then(|calls| calls.get_mut(&group));
-        call.is_some_and(|call| !std::mem::replace(&mut call.is_answered, true))
+    pub fn claim_view_request(&self, group: GroupId) -> bool {
+        let mut view_requests = self.view_requests.lock();
+        let request = view_requests
+            .as_mut()
+            .and_then(|view_requests| view_requests.get_mut(&group));
+        request.is_some_and(|request| !std::mem::replace(&mut request.is_forwarded, true))
     }
 
     /// No thread waits any more.
     pub fn close(&self) {
         self.unsorted.close();
         self.large.close();
-        self.calls.lock().take();
+        self.view_requests.lock().take();
     }
 }
 
 impl<M: StateMachine> Inner<M> {
     /// Works on the snapshots of large groups until the host stops.
     pub(super) fn run_snapshots(&self) {
-        while let Some(work) = self.saves.large.take() {
+        while let Some(work) = self.snapshot_queues.large.take() {
             self.work_on(work);
         }
     }
@@ -121,11 +123,15 @@ impl<M: StateMachine> Inner<M> {
     fn begin_save(&self, group: GroupId) -> Option<SnapshotTask> {
         self.parts.machine.prepare_snapshot(group);
         let (reply, view) = mpsc::channel();
-        let call = Call {
-            is_answered: false,
+        let request = ViewRequest {
+            is_forwarded: false,
             reply,
         };
-        self.saves.calls.lock().as_mut()?.insert(group, call);
+        self.snapshot_queues
+            .view_requests
+            .lock()
+            .as_mut()?
+            .insert(group, request);
         self.push(group, ShardInput::BeginSnapshot(group)).ok()?;
         view.recv().ok()
     }
@@ -133,25 +139,27 @@ impl<M: StateMachine> Inner<M> {
     /// False: stopping.
     pub(super) fn push_snapshot_work(&self, work: Work) -> bool {
         if self.parts.machine.small_snapshot_bytes() == 0 {
-            work.join(&self.saves.large)
+            work.enqueue(&self.snapshot_queues.large)
         } else {
-            work.join(&self.saves.unsorted)
+            work.enqueue(&self.snapshot_queues.unsorted)
         }
     }
 
     /// Hands a task to the thread that has called for it, or to the next free one. False: stopping.
     pub(super) fn push_snapshot_task(&self, task: SnapshotTask) -> bool {
-        let call = match &task {
+        let request = match &task {
             SnapshotTask::Save(group, ..)
             | SnapshotTask::Skip(group)
             | SnapshotTask::Postpone(group) => {
-                let mut calls = self.saves.calls.lock();
-                calls.as_mut().and_then(|calls| calls.remove(group))
+                let mut view_requests = self.snapshot_queues.view_requests.lock();
+                view_requests
+                    .as_mut()
+                    .and_then(|view_requests| view_requests.remove(group))
             }
             _ => None,
         };
-        match call {
-            Some(call) => call.reply.send(task).is_ok(),
+        match request {
+            Some(request) => request.reply.send(task).is_ok(),
             None => self.push_snapshot_work(Work::Task(task)),
         }
     }
