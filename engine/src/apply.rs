@@ -1,7 +1,8 @@
-//! The apply stage: committed entries into the state machine, outputs to those who wait.
+//! The apply stage: passes committed entries to the state machine, and matches its outputs with the waiting proposals.
 //!
-//! Slow rounds run off the shard's loop, so that the machine delays no tick and no other shard. A group whose state
-//! fails is stopped here at once: nothing more of it reaches the machine before its state was replaced.
+//! The stage works in rounds, each over a batch of tasks from one shard. Slow rounds run outside the shard's loop, so that
+//! the state machine delays no tick and no other shard. A group whose state fails is halted at once: none of its entries
+//! reaches the state machine until that state has been replaced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,22 +23,22 @@ use crate::types::{GroupId, Index, Term};
 /// A proposal and its result.
 pub type Completion<P, O> = (P, Result<O, ProposeError>);
 
-/// A group that cannot go on with its state, and the entry at which it stopped.
+/// A group whose state has failed, the index at which it stopped, and the error.
 pub type Halted = (GroupId, Index, GroupError);
 
-/// What one round of the stage did.
+/// The results of one round of the apply stage.
 pub struct Applied<P, O> {
-    /// For the shard: applied up to.
+    /// The new applied index of each group, for the shard.
     pub marks: Vec<(GroupId, Index)>,
-    /// For the shard, after the marks: who stopped.
+    /// The groups that halted in this round. The shard must receive them after `marks`.
     pub halted: Vec<Halted>,
-    /// How many entries.
+    /// The number of applied entries.
     pub entries: usize,
-    /// For the clients.
+    /// The finished proposals, whose results go to their clients.
     pub completions: Vec<Completion<P, O>>,
-    /// For whoever works on snapshots.
+    /// The tasks for the snapshot threads.
     pub snapshots: Vec<SnapshotTask>,
-    /// For the shard, after the marks: what was known here of groups that go to another shard.
+    /// The apply state of the groups that are moving to another shard. The shard must receive it after `marks`.
     pub detached: Vec<(GroupId, Place<P>)>,
 }
 
@@ -54,12 +55,12 @@ impl<P, O> Default for Applied<P, O> {
     }
 }
 
-/// What the apply stage knows of a group.
+/// The apply state of one group: its last applied entry and its waiting proposals.
 #[derive(Debug)]
 pub struct Place<P> {
-    /// The last entry that went into the machine since the start.
+    /// The last entry that the state machine has applied since the node started.
     applied: (Index, Term),
-    /// By index, with the term in which the proposal was appended there.
+    /// The waiting proposals in index order, each with the index and term of its entry.
     waiting: SmallQueue<(Index, Term, P)>,
 }
 
@@ -76,14 +77,14 @@ impl<P> Default for Place<P> {
 pub struct Applier<M, P> {
     machine: Arc<M>,
     places: FxHashMap<GroupId, Place<P>>,
-    /// Groups whose state failed: nothing is applied to them before it is replaced.
+    /// The groups whose state has failed. Their entries are dropped until that state is replaced.
     halted: BTreeSet<GroupId>,
-    /// The entries that [`Self::try_run`] has left. The next round begins with them.
+    /// The entries that [`Self::try_run`] did not apply. The next round applies them first.
     deferred: Vec<(GroupId, Entry)>,
 }
 
 impl<M: StateMachine, P> Applier<M, P> {
-    /// Nobody waits yet.
+    /// Creates an apply stage without waiting proposals.
     pub fn new(machine: Arc<M>) -> Self {
         Self {
             machine,
@@ -93,8 +94,8 @@ impl<M: StateMachine, P> Applier<M, P> {
         }
     }
 
-    /// Does a round of tasks: all entries of all groups in one call of the machine, or in one for
-    /// each stretch between snapshots.
+    /// Runs one round. The entries of all groups go to the state machine in one call, unless a task between them, such as a
+    /// snapshot, needs the earlier entries to be applied first.
     pub fn run(&mut self, tasks: Vec<ApplyTask<P>>) -> Result<Applied<P, M::Output>, M::Error> {
         let mut round = self.run_deferring_last_entries(tasks)?;
         let mut entries = std::mem::take(&mut self.deferred);
@@ -102,7 +103,8 @@ impl<M: StateMachine, P> Applier<M, P> {
         Ok(round)
     }
 
-    /// The same for entries and waiters alone, as far as the machine takes them without waiting.
+    /// Like [`Self::run`], but stops at the first entry for which the state machine would block. `tasks` must contain only
+    /// entries and waiting proposals.
     pub(crate) fn try_run(
         &mut self,
         tasks: Vec<ApplyTask<P>>,
@@ -121,13 +123,13 @@ impl<M: StateMachine, P> Applier<M, P> {
         Ok(round)
     }
 
-    /// A task that applies what [`Self::try_run`] has left.
+    /// Returns a task that applies the entries deferred by [`Self::try_run`], if there are any.
     pub(crate) fn remainder(&self) -> Option<ApplyTask<P>> {
         let (group, _) = self.deferred.first()?;
         Some(ApplyTask::Apply(*group, Vec::new()))
     }
 
-    /// Leaves the last stretch of entries in `left`.
+    /// Runs the tasks, but leaves the final batch of entries in `deferred` for the caller to apply.
     fn run_deferring_last_entries(
         &mut self,
         tasks: Vec<ApplyTask<P>>,
@@ -254,7 +256,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                 }
             }
             if place.waiting.is_empty() {
-                place.waiting.clear(); // an idle group keeps no room
+                place.waiting.clear(); // frees the memory of an idle group
             }
             let (applied, _) = place.applied;
             match round.marks.last_mut().filter(|mark| mark.0 == group) {
@@ -268,7 +270,7 @@ impl<M: StateMachine, P> Applier<M, P> {
         }
     }
 
-    /// The group's state fails at this entry: told once.
+    /// Halts a group whose state failed at `index`. Only the first failure is reported.
     fn halt<O>(
         &mut self,
         group: GroupId,
@@ -284,7 +286,7 @@ impl<M: StateMachine, P> Applier<M, P> {
         }
     }
 
-    /// A snapshot of the state as it is now, to be written; or word that there is none.
+    /// Returns a task that writes a snapshot of the current state, or `Skip` if no snapshot can be taken.
     fn save<O>(
         &mut self,
         group: GroupId,
@@ -295,7 +297,7 @@ impl<M: StateMachine, P> Applier<M, P> {
             return Ok(SnapshotTask::Skip(group));
         }
         match self.machine.snapshot(group) {
-            // A machine may take entries that it applies only later, and fail with one of them.
+            // A state machine may accept entries, apply them later, and fail on one. Its applied index must therefore be checked.
             Ok(view) if self.has_applied(group, snapshot.index) => {
                 Ok(SnapshotTask::Save(group, snapshot, view))
             }
@@ -315,19 +317,19 @@ impl<M: StateMachine, P> Applier<M, P> {
 }
 
 impl<P> Place<P> {
-    /// Who waits here for the output of an entry.
+    /// Returns the waiting proposals.
     pub(crate) fn into_waiters(self) -> impl Iterator<Item = P> {
         self.waiting.into_iter().map(|(_, _, waiter)| waiter)
     }
 
-    /// Nothing here will tell what becomes of the group's entries.
+    /// Fails all waiting proposals with an unknown outcome, because this replica will not apply their entries.
     fn abandon<O>(&mut self, completions: &mut Vec<Completion<P, O>>) {
         let waiting = std::mem::take(&mut self.waiting).into_iter();
         completions.extend(waiting.map(|w| (w.2, Err(ProposeError::Unknown))));
     }
 
-    /// A snapshot takes the place of entries: those who wait for one that it covers are told that
-    /// nobody here knows what became of it.
+    /// Advances to the last entry of an installed snapshot. The proposals that the snapshot covers fail with an unknown
+    /// outcome, because their entries are never applied here.
     fn skip_to<O>(&mut self, end: (Index, Term), completions: &mut Vec<Completion<P, O>>) {
         self.applied = end;
         while self.waiting.front().is_some_and(|w| w.0 <= end.0) {
@@ -337,11 +339,13 @@ impl<P> Place<P> {
         self.fail_older_terms(completions);
     }
 
-    /// Waiters come in index order, but a new leader may reuse an index. Those at or above it are
-    /// given up as unknown: a third leader could still commit the older entries. So is one whose
-    /// index is applied already, because the leader's word was slower than the entry; and one of an
-    /// older term than what is applied waits in vain. In a quiet group nothing would ever come to
-    /// complete them.
+    /// Registers a proposal that waits for the entry with this index and term.
+    ///
+    /// Three cases are resolved at once, because in an idle group no later entry would resolve them:
+    /// - The index is already applied, because the leader's response was slower than the entry. The outcome is unknown.
+    /// - The term is older than that of the last applied entry. The proposal was replaced.
+    /// - A new leader has reused an index. The earlier proposals at or above that index fail with an unknown outcome, because
+    ///   a third leader could still commit their entries.
     fn add_waiter<O>(
         &mut self,
         (index, term, waiter): (Index, Term, P),
@@ -364,7 +368,7 @@ impl<P> Place<P> {
         }
     }
 
-    /// An entry was applied.
+    /// Records an applied entry, and completes the proposals up to its index.
     fn complete<O>(&mut self, entry: &Entry, output: O, completions: &mut Vec<Completion<P, O>>) {
         let (_, last_term) = std::mem::replace(&mut self.applied, (entry.index, entry.term));
         let mut output = Some(output);
@@ -373,7 +377,7 @@ impl<P> Place<P> {
                 break;
             };
             let result = if index < entry.index {
-                Err(ProposeError::Unknown) // its entry was cut, and another one skipped
+                Err(ProposeError::Unknown) // its entry was truncated, and the entry at its index was skipped
             } else if term == entry.term {
                 output.take().ok_or(ProposeError::Unknown)
             } else {
@@ -382,12 +386,12 @@ impl<P> Place<P> {
             completions.push((waiter, result));
         }
         if last_term < entry.term {
-            self.fail_older_terms(completions); // else nobody older is let in
+            self.fail_older_terms(completions); // within a term, `add_waiter` admits no older proposal
         }
     }
 
-    /// Whoever waits behind a committed entry with an older term than its own waits in vain: terms in a
-    /// log never fall (Raft §5.4.3). In a quiet group nothing else would tell.
+    /// Fails the waiting proposals whose term is older than that of the last applied entry. They can never commit, because
+    /// the terms in a log never decrease (Raft §5.4.3). In an idle group, no later entry would resolve them.
     fn fail_older_terms<O>(&mut self, completions: &mut Vec<Completion<P, O>>) {
         let (_, term) = self.applied;
         if self.waiting.iter().any(|waiter| waiter.1 < term) {
@@ -413,7 +417,7 @@ mod tests {
     use crate::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
     use crate::state_machine::RestoreError;
 
-    /// Tells each entry's index.
+    /// A state machine whose output is the index of each entry.
     struct Indexes;
 
     impl StateMachine for Indexes {

@@ -1,10 +1,10 @@
-//! Growing pauses between attempts: to reach a peer, or to have a request taken.
+//! Exponential backoff with jitter, for reconnecting to a peer or retrying a request.
 
 use std::time::Duration;
 
 use rand::Rng;
 
-/// Doubles from one pause to another.
+/// A delay that doubles after each attempt, up to a maximum.
 pub struct Backoff {
     min: Duration,
     max: Duration,
@@ -12,7 +12,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Starts with the shortest pause.
+    /// Creates a backoff whose delay starts at `min` and grows to `max`.
     pub fn between(min: Duration, max: Duration) -> Self {
         Self {
             min,
@@ -21,12 +21,12 @@ impl Backoff {
         }
     }
 
-    /// It went well: the next pause is the shortest again.
+    /// Resets the delay to its minimum, after a successful attempt.
     pub fn reset(&mut self) {
         self.next = self.min;
     }
 
-    /// Waits. Half of the pause is drawn, so that many do not return in step.
+    /// Sleeps for a random time between half of the delay and all of it, so that many callers do not retry together.
     pub async fn pause(&mut self) {
         let pause = self.next;
         self.next = (pause * 2).min(self.max);

@@ -1,14 +1,14 @@
-//! Entry blocks: the one encoding of log entries, on disk, on the wire and in memory.
+//! Entry blocks: the encoding of log entries on disk, on the wire and in memory.
 //!
-//! A leader encodes the entries it appends in one turn once, with one checksum; the same bytes go
-//! to its log, to every peer and into every peer's log. A replica verifies, it never encodes again.
+//! A leader encodes the entries of one loop iteration once, with one checksum. The same bytes go to its own log, to every
+//! peer, and into every peer's log. A follower verifies a block and does not encode it again.
 //!
 //! ```text
 //! 0        4        8            16           24       28        32
 //! | crc32  | bytes  | first index | term       | count  | flags  | entries …
 //!   of 4..   whole                                               each: u32 length, u8 kind, payload
 //! ```
-//! Little endian. All entries of a block have one term and rising, gapless indexes.
+//! Integers are little endian. All entries of a block have the same term and consecutive indexes.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -18,26 +18,25 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::types::{Index, Term};
 
-/// Bytes of a block's header.
+/// The size of a block's header, in bytes.
 pub const HEADER_BYTES: usize = 32;
-/// Bytes before each payload.
+/// The size of the header before each payload, in bytes.
 pub const ENTRY_HEADER_BYTES: usize = 5;
-/// The largest block that decodes, bytes. Longer lengths are refused before any allocation.
+/// The maximum size of a block, in bytes. A larger length is rejected before anything is allocated.
 pub const MAX_BLOCK_BYTES: usize = 64 << 20;
 /// A block up to this size shares one allocation, and its cache lines, with its reference count.
 const SMALL_BYTES: usize = 112;
 const FLAG_HEADERS_ONLY: u32 = 1;
-/// At least one entry is a configuration change: so that who takes a block over need not look at
-/// each of its entries.
+/// Set if at least one entry is a configuration change, so that a receiver need not scan the entries.
 const FLAG_CONF_CHANGE: u32 = 2;
 
-/// What an entry is for.
+/// The type of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum EntryKind {
     /// A command of the state machine.
     Normal = 0,
-    /// The empty entry that a new leader appends to commit its predecessors' (Raft §5.4.2, §8).
+    /// The empty entry that a new leader appends to commit the entries of earlier terms (Raft §5.4.2, §8).
     Noop = 1,
     /// A configuration change (Raft §6).
     ConfChange = 2,
@@ -54,29 +53,29 @@ impl EntryKind {
     }
 }
 
-/// One log entry, its payload a slice of its block.
+/// One log entry. Its payload shares the memory of its block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// Position in the log, from 1.
     pub index: Index,
     /// Term of the leader that appended it.
     pub term: Term,
-    /// What it is for.
+    /// The type of the entry.
     pub kind: EntryKind,
     /// The command; empty for a witness and for [`EntryKind::Noop`].
     pub payload: Bytes,
 }
 
-/// Why bytes are not a block.
+/// Why bytes do not decode as a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BlockError {
-    /// Shorter than a header or than the header's length.
+    /// The input is shorter than a header, or than the length in its header.
     #[error("block cut short")]
     Short,
-    /// A header field out of range, or entries that do not fill the block exactly.
+    /// A header field is out of range, or the entries do not fill the block exactly.
     #[error("block malformed")]
     Malformed,
-    /// The checksum is not that of the bytes.
+    /// The checksum does not match the bytes.
     #[error("block checksum mismatch")]
     Checksum,
 }
@@ -91,8 +90,10 @@ pub struct Block {
 }
 
 impl Block {
-    /// Encodes entries from index `first` on. Panics on no entries, on a payload of 4 GiB and on a
-    /// block over [`MAX_BLOCK_BYTES`]: the caller bounds proposals.
+    /// Encodes entries whose indexes start at `first`.
+    ///
+    /// Panics if there are no entries, if `first` is zero, or if the block would exceed [`MAX_BLOCK_BYTES`]. The caller must
+    /// limit the size of proposals.
     pub fn encode(first: Index, term: Term, entries: &[(EntryKind, Bytes)]) -> Self {
         Self::encode_with_flags(first, term, entries, 0)
     }
@@ -141,7 +142,7 @@ impl Block {
         }
     }
 
-    /// Checks and takes over bytes from a disk or a peer: checksum, lengths, kinds, indexes.
+    /// Decodes bytes from a disk or a peer without copying them. Validates the checksum, lengths, kinds and indexes.
     pub fn decode(mut bytes: Bytes) -> Result<Self, BlockError> {
         let length = Self::length_of(&bytes)?;
         if bytes.len() < length {
@@ -183,13 +184,13 @@ impl Block {
         })
     }
 
-    /// As [`Self::decode`], from a buffer that the block must not keep alive.
+    /// Like [`Self::decode`], but copies the bytes, so that the block does not keep their buffer alive.
     #[doc(hidden)]
     pub fn decode_copy(bytes: &[u8]) -> Result<Self, BlockError> {
         Self::decode(copy_small(bytes).unwrap_or_else(|| Bytes::copy_from_slice(bytes)))
     }
 
-    /// The whole length that a block's first bytes announce, before anything else is believed.
+    /// Returns the length in a block's header. Only its range is validated; the checksum is not.
     pub fn length_of(bytes: &[u8]) -> Result<usize, BlockError> {
         if bytes.len() < HEADER_BYTES {
             return Err(BlockError::Short);
@@ -227,7 +228,7 @@ impl Block {
         self.term
     }
 
-    /// Whether it is as a witness stores it: what clients wrote is not in it.
+    /// Whether the block is in the form that a witness stores, without the payloads of commands.
     #[inline]
     pub fn is_headers_only(&self) -> bool {
         u32_at(&self.bytes, 28) & FLAG_HEADERS_ONLY != 0
@@ -239,7 +240,7 @@ impl Block {
         u32_at(&self.bytes, 28) & FLAG_CONF_CHANGE != 0
     }
 
-    /// How many entries.
+    /// The number of entries.
     pub fn count(&self) -> u32 {
         self.count
     }
@@ -266,8 +267,8 @@ impl Block {
         })
     }
 
-    /// The part of the block from index `first` to `last`, both inside, encoded anew unless it is
-    /// the whole block. Rare: after a conflict or at a compaction point in the middle of a block.
+    /// Returns the entries `first..=last` as a block, which is encoded again unless it is the whole block. This is rare: it is
+    /// needed when a conflict or a compaction point lies inside a block.
     #[must_use]
     pub fn slice(&self, first: Index, last: Index) -> Self {
         assert!(
@@ -283,7 +284,7 @@ impl Block {
         Self::encode_with_flags(first, self.term, &entries, flags)
     }
 
-    /// The block as a witness stores it: payloads only of configuration changes.
+    /// Returns the block in the form that a witness stores. Only configuration changes keep their payloads.
     #[must_use]
     pub fn headers_only(&self) -> Self {
         let entries: Vec<_> = self

@@ -1,16 +1,16 @@
-//! Bytes counted against one limit: proposals that clients wait for, or frames that are arriving.
+//! A shared memory limit, for pending proposals or for frames that are being received.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// A limit in bytes, and what is taken of it.
+/// A limit in bytes, and the number of bytes that are reserved against it.
 #[derive(Debug)]
 pub struct Budget {
     limit: usize,
     taken: AtomicUsize,
 }
 
-/// Some bytes of a [`Budget`], given back when dropped.
+/// A reservation of bytes in a [`Budget`]. Dropping it releases them.
 #[derive(Debug)]
 pub struct Charge {
     budget: Arc<Budget>,
@@ -18,14 +18,14 @@ pub struct Charge {
 }
 
 impl Budget {
-    /// Nothing is taken yet.
+    /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Arc<Self> {
         let taken = AtomicUsize::new(0);
         Arc::new(Self { limit, taken })
     }
 
-    /// Takes `bytes`, if there are as many; an untouched budget gives any number, so that what is larger
-    /// than the limit is not refused for ever.
+    /// Reserves `bytes`, or returns `None` if that would exceed the limit. An unused budget grants any size, so that a
+    /// request above the limit is not refused for ever.
     pub fn take(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
         let with_these = |taken: usize| {
             let sum = taken.saturating_add(bytes);

@@ -1,4 +1,4 @@
-//! The engine's limits with their defaults, and what makes them wrong.
+//! The engine's settings, their defaults and their validation.
 
 use std::time::Duration;
 
@@ -8,77 +8,78 @@ use crate::raft::read_index::ReadMode;
 use crate::raft::{CommitNotice, Limits};
 use crate::types::NodeId;
 
-/// Threads of a kind at most.
+/// The maximum number of threads of each kind.
 const MAX_THREADS: u64 = 1024;
-/// A longer tick would not tell time.
+/// The maximum length of a tick. A longer tick would be useless as a unit of timeouts.
 const MAX_TICK_SECONDS: u64 = 3600;
-/// Election timeouts are sums and products of ticks, in 32 bits.
+/// Keeps election timeouts, which are sums and products of tick counts, within 32 bits.
 const MAX_TICKS: u64 = 1 << 20;
 const MAX_PRIORITY: u64 = 1000;
 const _: () = assert!(MAX_TICKS * (MAX_PRIORITY + 3) <= u32::MAX as u64);
-/// A follower forwards a proposal in one message, and peers take none of 8 MiB.
+/// A follower forwards a proposal in one message, and peers reject messages of 8 MiB or more.
 const MAX_PROPOSAL_BYTES: u64 = 7 << 20;
 const _: () = assert!(MAX_PROPOSAL_BYTES < MAX_BLOCK_BYTES as u64 / 2);
 
-/// How a [`crate::host::Host`] runs.
+/// The settings of a [`Host`](crate::host::Host). [`Config::new`] returns the defaults.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// This node.
+    /// The id of this node.
     pub node: NodeId,
-    /// What this node's data directory drew when it was made; 0 in tests that have none.
+    /// The random id that this node's data directory got when it was created; 0 in tests without a data directory.
     pub incarnation: u64,
-    /// The newest form of commands that the state machine here knows: a number of its own, from 1 on. What a group
-    /// may use is in its membership ([`crate::raft::formats`]).
+    /// The newest command format version that this node's state machine supports. The state machine defines these versions,
+    /// starting at 1. A group's membership records which version all its members support, and only that one may be used.
     pub command_format: u32,
-    /// Threads that run groups; default: the number of cores.
+    /// The number of shards, which are the event loops that run the groups. Default: the number of cores.
     pub shards: u32,
     /// The unit of all Raft timing; one heartbeat period. Default 100 ms.
     pub tick: Duration,
     /// Timing and limits of each group.
     pub limits: Limits,
-    /// Requests that may wait in a shard's inbox; more are refused as busy.
+    /// The maximum number of requests in a shard's inbox. Further requests are refused as busy.
     pub inbox_requests: usize,
-    /// Messages of peers that may wait in a shard's inbox; more are dropped, and Raft resends. Wake-up calls for quiesced
-    /// replicas wait for the next tick instead.
+    /// The maximum number of peer messages in a shard's inbox. Further messages are dropped, and Raft resends them. Wake-up
+    /// calls for quiesced replicas wait for the next tick instead.
     pub inbox_messages: usize,
-    /// Bytes that this node holds at most of each of these, in all its groups together: proposals of its
-    /// clients that have no result yet, and proposals in the logs of groups led here that are not applied
-    /// yet (beyond it the group is *busy*, and the proposal not accepted); messages of peers that wait in
-    /// inboxes (beyond it they are dropped, and Raft resends).
+    /// A memory limit in bytes for all groups of this node together. It applies separately to each of these:
+    ///
+    /// - Proposals of local clients that have no result yet. Further proposals are refused as busy.
+    /// - Unapplied proposals in the logs of the groups that this node leads. Further proposals are refused as busy.
+    /// - Peer messages in the shards' inboxes. Further messages are dropped, and Raft resends them.
     pub queue_bytes: usize,
-    /// Entries applied since a group's last snapshot after which the next is made.
+    /// A group takes a snapshot when it has applied this many entries since its last one.
     pub snapshot_entries: u64,
-    /// Bytes of entries applied since a group's last snapshot after which the next is made.
+    /// A group takes a snapshot when it has applied this many bytes of entries since its last one.
     pub snapshot_bytes: u64,
-    /// Entries kept in the log behind a snapshot, for peers slightly behind.
+    /// The number of entries covered by a snapshot that stay in the log, so that a slightly lagging peer needs no snapshot.
     pub retain_entries: u64,
-    /// Threads that write snapshots and take them over.
+    /// The number of threads that write and restore snapshots.
     pub snapshot_threads: u32,
-    /// Threads that read entries from the log for peers that catch up.
+    /// The number of threads that read entries from the log for lagging peers.
     pub reader_threads: u32,
-    /// Bytes of entries that may be on their way from the log, for all groups together.
+    /// The maximum bytes of entries that are being read from the log, for all groups together.
     pub fetch_bytes: usize,
-    /// Bytes of committed entries that may be at the apply stage, for all groups together.
+    /// The maximum bytes of committed entries that wait to be applied, for all groups together.
     pub apply_bytes: usize,
-    /// Bytes of recent entries that all groups together keep in memory, besides those that are not durable
-    /// yet; what a peer lacks beyond that is read from the log.
+    /// The maximum bytes of recent entries that stay in memory, for all groups together. Entries that are not yet durable do
+    /// not count. Older entries are read from the log when a peer needs them.
     pub entry_cache_bytes: usize,
-    /// Ticks after which a forwarded request without an answer counts as lost.
+    /// The timeout of a request that was forwarded to the leader, in ticks.
     pub forward_ticks: u32,
-    /// Ticks after which the node that is to lead a group ([`crate::raft::membership::Membership::first_candidate`]) asks for it, if
-    /// another one leads it since this one was away; 0: never.
+    /// The ticks after which a group's preferred leader asks to get the leadership back, if another node was elected in its
+    /// absence. 0 disables this request.
     pub lead_again_ticks: u32,
-    /// Seeds the election timeouts; `None` draws one. Tests set it.
+    /// The seed of the randomized election timeouts, for tests. `None` selects a random seed.
     pub seed: Option<u64>,
 }
 
-/// Why a configuration cannot work.
+/// Why a [`Config`] is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// No thread would run the groups.
     #[error("shards must be at least 1")]
     NoShard,
-    /// Time would stand still.
+    /// [`Config::tick`] is zero.
     #[error("the heartbeat period must be longer than zero")]
     ZeroTick,
     /// One lost heartbeat must not start an election (Raft §5.6).
@@ -87,31 +88,32 @@ pub enum ConfigError {
     /// Every request would be refused.
     #[error("inbox_requests must be at least 1, and queue_bytes at least the number of shards")]
     NoInbox,
-    /// Without it nobody keeps the promise that a lease counts on.
+    /// Lease reads need `check_quorum`. Without it, followers may vote for another candidate during the leader's lease.
     #[error("lease reads need check_quorum")]
     LeaseWithoutCheckQuorum,
-    /// A follower's promise is up to one period shorter than its ticks say.
+    /// `drift_ticks` is out of range. It must be at least 1, because a follower that counts ticks may wait up to one tick
+    /// less than the election timeout before it votes.
     #[error("lease reads need drift_ticks of at least 1, and fewer than election_ticks: {0}")]
     LeaseDrift(u32),
-    /// Nothing would ever be compacted, or a snapshot made after each entry.
+    /// The log would never be compacted, or a snapshot would be taken after each entry.
     #[error("snapshot_entries, snapshot_bytes and snapshot_threads must be at least 1")]
     NoSnapshots,
-    /// Nothing would move, or a sum of it with others would overflow.
+    /// A setting is so small that no work would progress, or so large that arithmetic with it would overflow.
     #[error("{name} is {value}: it must be from {least} to {most}")]
     OutOfRange {
-        /// The field.
+        /// The name of the setting.
         name: &'static str,
-        /// What it was set to.
+        /// Its value.
         value: u64,
-        /// The smallest value that works.
+        /// The minimum valid value.
         least: u64,
-        /// The largest.
+        /// The maximum valid value.
         most: u64,
     },
 }
 
 impl Config {
-    /// The defaults for a node.
+    /// Returns the default settings for a node.
     pub fn new(node: NodeId) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         Self {
@@ -142,7 +144,7 @@ impl Config {
         }
     }
 
-    /// Refuses what could not run safely.
+    /// Checks that a host can run safely with these settings.
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.shards == 0 {
             return Err(ConfigError::NoShard);
@@ -171,7 +173,7 @@ impl Config {
         Ok(())
     }
 
-    /// Limits that are counted with. The others are only compared, and may be as large as their type.
+    /// Checks the settings that have a minimum or are used in arithmetic. The others are only compared, so any value works.
     fn check_ranges(&self) -> Result<(), ConfigError> {
         let limits = &self.limits;
         let bytes = |bytes: usize| bytes as u64;
@@ -234,7 +236,7 @@ impl Config {
         Ok(())
     }
 
-    /// A shard's part of a budget of the node.
+    /// Returns one shard's share of a budget for the whole node.
     pub(crate) fn share_of(&self, budget: usize) -> usize {
         budget / self.shards.max(1) as usize
     }

@@ -1,11 +1,11 @@
-//! Which peers an enrolled node exchanges Raft messages with.
+//! The rule for the peers with which an enrolled node exchanges Raft messages.
 //!
-//! A cluster's directory binds each node id to one [incarnation](crate::raft::incarnation) for ever. A node that has
-//! stored this binding is enrolled. An enrolled node admits only peers that the same directory has bound. No voter that it
-//! counts has therefore lost its disk, which is what Raft assumes.
+//! A cluster's directory, which is its metadata group, permanently binds each node id to one incarnation: the random id of
+//! a data directory. A node that has stored this binding is *enrolled*. An enrolled node admits only peers that the same
+//! directory has bound. It therefore never counts a voter that has lost its disk, which is what Raft assumes.
 //!
-//! A group cannot establish this alone: two founders that have lost their disks hold exactly what two founders of a new
-//! group hold.
+//! A group cannot establish this alone: two initial members that have lost their disks look exactly like two initial members
+//! of a new group.
 //!
 //! Both ends of a connection check their peer in the handshake. `docs/internals/cluster.md#enrolment` lists which connections
 //! are checked, and which peers are admitted.
@@ -40,7 +40,7 @@ pub enum NotAdmitted {
 }
 
 impl Roster {
-    /// The enrolments of the directory with this id.
+    /// Creates the roster of the directory with this id.
     pub fn new(directory: NonZeroU64, incarnations: BTreeMap<NodeId, u64>) -> Self {
         Self {
             directory,
@@ -59,9 +59,9 @@ impl Roster {
         known.is_some_and(|known| *known != incarnation)
     }
 
-    /// Checks a peer. `directory` is the one that the peer says has enrolled it.
+    /// Checks whether a peer may connect. `directory` is the directory that enrolled the peer, according to the peer.
     ///
-    /// A listed peer passes without one: it was adopted while it ran, and may not know that yet.
+    /// A listed peer is admitted even if it names no directory: it was enrolled while it was running, and may not know that yet.
     pub fn admit(
         &self,
         node: NodeId,

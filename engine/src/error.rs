@@ -1,4 +1,4 @@
-//! What can fail, by what the caller should do about it.
+//! The errors of the [`Host`](crate::host::Host)'s methods. The variants tell the caller whether and where to retry.
 
 use crate::config::ConfigError;
 use crate::raft::effects::Refusal;
@@ -9,38 +9,37 @@ use crate::snapshot::SnapshotError;
 use crate::traits::LogError;
 use crate::types::GroupId;
 
-/// Why a proposal has no result.
+/// Why a proposal returned no output.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
     /// The group is not on this node.
     #[error("group {0} is not on this node")]
     UnknownGroup(GroupId),
-    /// Not accepted: a witness keeps no data, so no result could be known here. Propose at one of these.
+    /// Not accepted: this node is a witness, which has no state machine to produce the output. Propose at a listed member.
     #[error("not accepted: this node is only a witness of the group and keeps no data; ask {0}")]
     Witness(DataMembers),
-    /// Not accepted: proposing again is safe.
+    /// Not accepted. A retry is safe.
     #[error("not accepted: {0}")]
     Refused(Refusal),
-    /// Not accepted: the disk of the log, here or at the leader, has no room; proposing again is safe once
-    /// there is.
+    /// Not accepted: the log's disk is full, on this node or on the leader. A retry is safe, and can succeed once space is free.
     #[error("not accepted: the log's disk is full")]
     DiskFull,
     /// Accepted, but overwritten by a newer leader's entry: it will never take effect.
     #[error("a newer leader replaced the proposal, it did not take effect")]
     Replaced,
-    /// It may take effect or not.
+    /// The outcome is unknown: the proposal may or may not take effect.
     #[error("the outcome is unknown: the leader's answer was lost")]
     Unknown,
-    /// Not accepted: the replica here has lost its state, and gets it again. Another node can take it.
+    /// Not accepted: the local replica has lost its state and is waiting to get it back. Propose at another node.
     #[error(
         "not accepted: group {0} has no usable state on this node at the moment, ask another node"
     )]
     Stateless(GroupId),
-    /// The log is fenced; this node serves nothing until it is restarted.
+    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
     #[error("not accepted: {0}")]
     Fenced(LogError),
-    /// The node is shutting down; the proposal may take effect or not.
+    /// The node is shutting down. The proposal may or may not take effect.
     #[error("the node is stopping")]
     Stopped,
 }
@@ -56,54 +55,54 @@ impl From<Refusal> for ProposeError {
     }
 }
 
-/// Why a change of the membership has no result.
+/// Why a membership change failed, or has no known outcome.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeMembershipError {
     /// The group is not on this node.
     #[error("group {0} is not on this node")]
     UnknownGroup(GroupId),
-    /// Not accepted: asking again is safe.
+    /// Not accepted. A retry is safe.
     #[error("not accepted: {0}")]
     NotAccepted(Refusal),
-    /// It did not take effect and never will: another change was under way, it was made for another
-    /// configuration, it does not apply to this membership, or the group could not go on with it.
+    /// The change did not take effect and never will. Another change was in progress, the change expected a different
+    /// configuration, it does not apply to this membership, or the group would lack a working quorum afterwards.
     #[error(
         "the change does not apply to the present membership, another one is under way, or too few of those \
          who would vote then are reachable and up to date"
     )]
     Refused,
-    /// It may take effect or not: look at the membership.
+    /// The change may or may not take effect. Check the group's membership.
     #[error("the outcome is unknown: the leader's answer was lost")]
     Unknown,
-    /// The log is fenced; this node serves nothing until it is restarted.
+    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
     #[error("not accepted: {0}")]
     Fenced(LogError),
-    /// The node is shutting down; it may take effect or not.
+    /// The node is shutting down. The change may or may not take effect.
     #[error("the node is stopping")]
     Stopped,
 }
 
-/// Why a read has no index.
+/// Why a read index request failed.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
     /// The group is not on this node.
     #[error("group {0} is not on this node")]
     UnknownGroup(GroupId),
-    /// A witness keeps no data. Read at one of these.
+    /// This node is a witness, which stores no data. Read at a listed member.
     #[error("cannot read: this node is only a witness of the group and keeps no data; ask {0}")]
     Witness(DataMembers),
-    /// Ask again.
+    /// The request was not accepted. Retry it.
     #[error("cannot read: {0}")]
     Refused(#[from] Refusal),
-    /// Ask again: the answer was lost.
+    /// No leader confirmed the read in time. Retry it.
     #[error("no leader confirmed the read in time")]
     Lost,
-    /// The replica here has lost its state, and gets it again. Another node can answer.
+    /// The local replica has lost its state and is waiting to get it back. Read at another node.
     #[error("group {0} has no usable state on this node at the moment, ask another node")]
     Stateless(GroupId),
-    /// The log is fenced; this node serves nothing until it is restarted.
+    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
     #[error("cannot read: {0}")]
     Fenced(LogError),
     /// The node is shutting down.
@@ -121,19 +120,19 @@ pub enum BootstrapError {
     /// This node is not a member.
     #[error("this node is not among the members")]
     NotAMember,
-    /// It runs here with other members.
+    /// The group already exists on this node with different members.
     #[error("group {0} runs here with another membership")]
     Exists(GroupId),
-    /// This node was a member of it: a group that began again would know nothing of what was promised.
+    /// This node has left the group. Bootstrapping it again would discard the votes and acknowledgements that this node gave.
     #[error("this node has left group {0}: join it instead, or use another group id")]
     HasLeft(GroupId),
-    /// What is here of the group from before is being deleted; ask again.
+    /// An earlier replica of the group is still being deleted. Retry later.
     #[error("what is left of group {0} here is being deleted: try again")]
     Leaving(GroupId),
-    /// The log's disk has no room.
+    /// The log's disk is full.
     #[error("the log's disk is full")]
     DiskFull,
-    /// The log is fenced; this node serves nothing until it is restarted.
+    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
     #[error(transparent)]
     Fenced(LogError),
     /// The node is shutting down.
@@ -141,35 +140,36 @@ pub enum BootstrapError {
     Stopped,
 }
 
-/// Why this node is not a member of a group as wished.
+/// Why this node did not join a group in the requested role.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// The members that were named cannot be those of a group.
+    /// The listed members cannot form a group.
     #[error(transparent)]
     Membership(#[from] MembershipError),
-    /// This node is not among those named, so its role and address are not known.
+    /// This node is not among the listed members, so its role and address are unknown.
     #[error("this node is not among the members")]
     NotAMember,
-    /// Only this node was named.
+    /// This node is the only listed member, so there is no peer to contact.
     #[error("no member to ask is named besides this node")]
     NobodyToAsk,
-    /// The leader says that it cannot be.
+    /// The leader rejected the request.
     #[error("cannot join: {0}")]
     Refused(#[from] JoinRefusal),
-    /// What is here of the group from before is being deleted; ask again.
+    /// An earlier replica of the group is still being deleted. Retry later.
     #[error("what is left of group {0} here is being deleted: try again")]
     Leaving(GroupId),
-    /// It was taken out again meanwhile.
+    /// This node was removed from the group while it was joining.
     #[error("this node was removed from group {0} while it joined")]
     Removed(GroupId),
-    /// The time of a batch is over. A replica that a leader has reached goes on catching up.
+    /// The timeout of [`Host::join_all`](crate::host::Host::join_all) expired. A replica that a leader has already contacted
+    /// continues to catch up.
     #[error("the time is over: check that the listed members run the group, and call again")]
     TimedOut,
-    /// The log's disk has no room.
+    /// The log's disk is full.
     #[error("the log's disk is full")]
     DiskFull,
-    /// The log is fenced; this node serves nothing until it is restarted.
+    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
     #[error(transparent)]
     Fenced(LogError),
     /// The node is shutting down.
@@ -181,13 +181,13 @@ pub enum JoinError {
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaveError {
-    /// It is no member.
+    /// This node is not a member of the group.
     #[error("this node is no member of group {0}")]
     NotAMember(GroupId),
-    /// The others have no vote, or no data: make one of them a voter, or let them leave first.
+    /// The other members are all learners or witnesses. Promote a learner to voter, or let the others leave first.
     #[error("this node is the group's last voter with data, and there are other members")]
     LastVoter,
-    /// The log is fenced; this node serves nothing until it is restarted.
+    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
     #[error(transparent)]
     Fenced(LogError),
     /// The node is shutting down.
@@ -195,17 +195,17 @@ pub enum LeaveError {
     Stopped,
 }
 
-/// Why a group does not go on without its quorum.
+/// Why a quorum recovery did not start.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
     /// The group is not on this node.
     #[error("group {0} is not on this node")]
     UnknownGroup(GroupId),
-    /// This replica cannot be the one to go on.
+    /// This replica cannot lead the recovery.
     #[error(transparent)]
     Refused(RecoveryRefusal),
-    /// The log is fenced; this node serves nothing until it is restarted.
+    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
     #[error(transparent)]
     Fenced(LogError),
     /// The node is shutting down.
@@ -213,32 +213,32 @@ pub enum RecoverError {
     Stopped,
 }
 
-/// Why a group's state cannot be copied.
+/// Why a group's state cannot be exported.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExportError {
-    /// Make one first.
+    /// The group has no snapshot. Request one with [`Host::make_snapshot`](crate::host::Host::make_snapshot).
     #[error("group {0} has no snapshot on this node")]
     NoSnapshot(GroupId),
-    /// Its file cannot be used: make another one.
+    /// The snapshot's file is unusable. Request a new snapshot.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
 }
 
-/// Why a group was not started from a copy of another one's state.
+/// Why a group was not created from an exported state.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
     /// The group cannot be started here.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
-    /// Two nodes that began from copies could have begun from different ones.
+    /// This node must be the only member. Otherwise two members could start from different states.
     #[error("a group is imported on one node alone: the others join it afterwards")]
     NotAlone,
-    /// No group is there.
+    /// The index or term of the exported state is zero or out of range.
     #[error("the copy does not say after which entry of which term it was made")]
     NoPosition,
-    /// The state could not be written: nothing is left of it.
+    /// The state could not be written. No partial file remains.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
 }
@@ -247,39 +247,39 @@ pub enum ImportError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// See there.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// A stored membership does not decode.
     #[error("group {group}: {source}")]
     Membership {
-        /// Whose.
+        /// The affected group.
         group: GroupId,
-        /// Why.
+        /// The decoding error.
         source: MembershipError,
     },
-    /// The state machine knows more than the log: one of them is not this node's.
+    /// The state machine has applied entries beyond the end of the log, so one of the two does not belong to this node.
     #[error(
         "group {group}: the state machine has applied {applied}, the log ends at {last}: \
          log and state do not belong together"
     )]
     StateAhead {
-        /// Whose.
+        /// The affected group.
         group: GroupId,
-        /// What the machine says.
+        /// The state machine's applied index.
         applied: crate::types::Index,
-        /// What the log holds.
+        /// The last index in the log.
         last: crate::types::Index,
     },
-    /// The state machine could not tell what it has applied.
+    /// The state machine failed while a group was loaded.
     #[error("group {group}: the state machine failed: {reason}")]
     StateMachine {
-        /// Whose.
+        /// The affected group.
         group: GroupId,
-        /// Its words.
+        /// The state machine's error message.
         reason: String,
     },
-    /// No thread could be made.
+    /// A thread could not be spawned.
     #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),
 }

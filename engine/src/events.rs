@@ -1,4 +1,4 @@
-//! What the engine tells about its groups, in the order in which it happened.
+//! The events that the engine reports about its groups, in the order in which they occurred.
 
 use std::sync::Arc;
 
@@ -6,86 +6,86 @@ use crate::raft::membership::Membership;
 use crate::state_machine::GroupError;
 use crate::types::{GroupId, Index, NodeId, Term};
 
-/// Something that happened to a group here.
+/// An event of one group on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupEvent {
-    /// The replica has loaded its state and can serve; once a start, and again when it had lost its state.
-    /// Carries the members then.
+    /// The replica has loaded its state and can serve. Reported once after each start, and again whenever the replica has
+    /// replaced a lost state.
     MemberReady {
-        /// Whose.
+        /// The group.
         group: GroupId,
-        /// Everyone in it.
+        /// The membership at that time.
         membership: Arc<Membership>,
     },
     /// A configuration change took effect here.
     MembershipChanged {
-        /// Whose.
+        /// The group.
         group: GroupId,
-        /// Everyone in it now.
+        /// The new membership.
         membership: Arc<Membership>,
-        /// Who came, went, or has another role or address; nobody when a joint configuration was
-        /// left.
+        /// The members that were added or removed, or whose role or address changed. Empty when the group leaves a joint
+        /// configuration.
         changed: Vec<NodeId>,
     },
     /// The term or the leader known here changed.
     LeaderUpdated {
-        /// Whose.
+        /// The group.
         group: GroupId,
         /// The term.
         term: Term,
         /// `None`: no leader is known in that term.
         leader: Option<NodeId>,
     },
-    /// The replica cannot go on with its state and serves nothing, until [`GroupEvent::MemberReady`]. The
-    /// other groups are not concerned.
+    /// The replica's state has failed. The replica serves nothing until the next [`GroupEvent::MemberReady`]. Other groups are
+    /// not affected.
     Halted {
-        /// Whose.
+        /// The group.
         group: GroupId,
-        /// Why.
+        /// The cause.
         error: GroupError,
     },
-    /// This node is out of the group, and what it has of it is being deleted.
+    /// This node has left the group or was removed from it, and its replica is being deleted.
     Left {
-        /// Whose.
+        /// The group.
         group: GroupId,
     },
-    /// Something happened to a snapshot or to the log behind it.
+    /// An event of a snapshot or of log compaction.
     Snapshot {
-        /// Whose.
+        /// The group.
         group: GroupId,
-        /// The last entry that the snapshot covers; of [`SnapshotEvent::LogCompacted`] and
-        /// [`SnapshotEvent::LogDbCompacted`] the last one that is gone.
+        /// The last index that the snapshot covers. For [`SnapshotEvent::LogCompacted`] and
+        /// [`SnapshotEvent::LogDbCompacted`], the last index that was removed from the log.
         index: Index,
-        /// What.
+        /// The kind of event.
         event: SnapshotEvent,
     },
 }
 
-/// What may happen to snapshots.
+/// The kinds of [`GroupEvent::Snapshot`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotEvent {
-    /// A new local one is durable.
+    /// A snapshot taken on this node is durable.
     Created,
-    /// The files of an older one are gone.
+    /// The files of an older snapshot were deleted.
     Compacted,
-    /// The first chunk to this peer is about to leave.
+    /// The first chunk is about to be sent to this peer.
     SendStarted(NodeId),
     /// This peer has confirmed the whole file.
     SendCompleted(NodeId),
-    /// Sending to this peer was given up; in place of `SendCompleted`.
+    /// The transfer to this peer was aborted. Reported instead of `SendCompleted`.
     SendAborted(NodeId),
-    /// One from this peer is complete, checked and durable.
+    /// A snapshot from this peer is complete, verified and durable.
     Received(NodeId),
-    /// The state machine goes on from it.
+    /// The state machine was restored from the snapshot.
     Recovered,
     /// Entries up to the index can no longer be read.
     LogCompacted,
-    /// The log has given back the space of all entries up to the index.
+    /// The log has freed the disk space of all entries up to the index.
     LogDbCompacted,
 }
 
-/// Told of events on a shard's thread: must not block.
+/// Receives the events of all groups. It is called from a shard's loop, so it must not block.
 pub trait EventSink: Send + Sync + 'static {
-    /// All events of one turn, in order.
+    /// Receives the events of one loop iteration, in order.
     fn on_events(&self, events: Vec<GroupEvent>);
 }

@@ -1,8 +1,9 @@
-//! Threads around the shards and the apply stage: what an embedding service calls.
+//! [`Host`], the engine's entry point: it runs all Raft groups of a node on a fixed set of threads.
 //!
-//! Each shard has two threads: one runs [`Shard::turn`] over its mailbox (`turns`), one applies (`applying`). A few more, for all
-//! shards, work on snapshots, read old entries, and tell the state machine that time passes. A proposal takes one lock, that of its shard's mailbox,
-//! for a push.
+//! The groups are divided among *shards*. A shard is an event loop, and one iteration of that loop is a *turn*. Each shard has
+//! two threads: one runs the turns over the inputs in the shard's mailbox, and one applies committed entries. A few more
+//! threads serve all shards. They write and restore snapshots, read old entries from the log, and call
+//! [`StateMachine::on_time`]. A proposal is submitted by one push into the mailbox of its group's shard.
 
 mod addresses;
 mod applying;
@@ -63,17 +64,17 @@ use crate::traits::{
 };
 use crate::types::{GroupId, Index, Moment, NodeId};
 
-/// A turn with more messages is a batch already, so none of them is deferred.
+/// A turn with more messages than this is already a batch, so none of them is deferred.
 const MAX_DEFERRED_MESSAGES: usize = 16;
 
-/// The client that waits for a proposal's result; one that has left needs none.
+/// The client that waits for a proposal's result. The result is dropped if the client has gone.
 type Proposal<M> = requests::Client<<M as StateMachine>::Output>;
 type Read = oneshot::Sender<Result<Index, ReadError>>;
 type ShardBox<M> = Mailbox<ShardInput<Proposal<M>, Read>>;
-/// Answers a request about one group.
+/// A callback through which a shard responds to a request.
 type Reply<T> = Box<dyn FnOnce(T) + Send>;
 
-/// A request to a shard that has no response and can wait for a tick.
+/// A request to a shard that has no response and can wait for the shard's next tick.
 enum TickTask {
     ShortenLog(GroupId, u64),
     Discard(GroupId),
@@ -83,9 +84,9 @@ enum TickTask {
     Decline(Arc<BTreeSet<GroupId>>),
 }
 
-/// Told of connections on the transport's threads: must not block.
+/// Receives the state changes of peer connections. It is called on the transport's threads, so it must not block.
 pub trait ConnectionSink: Send + Sync + 'static {
-    /// The outgoing connection to `node` changed.
+    /// Called when the state of an outgoing connection to `node` has changed.
     fn on_connection(
         &self,
         node: NodeId,
@@ -95,59 +96,72 @@ pub trait ConnectionSink: Send + Sync + 'static {
     );
 }
 
-/// What a host works with.
+/// The components that a [`Host`] runs on.
 pub struct Parts<M> {
     /// The log of all groups.
     pub log: Arc<dyn Log>,
-    /// The way to the other nodes.
+    /// The connections to the other nodes.
     pub transport: Arc<dyn Transport>,
-    /// The state of all groups.
+    /// The state machine, which holds the state of all groups.
     pub machine: Arc<M>,
-    /// The files of snapshots; the same that the transport sends from and receives into.
+    /// The snapshot files. The transport must send from and receive into the same store.
     pub snapshots: Arc<dyn SnapshotStore>,
-    /// Told what happens to groups.
+    /// Receives the events of groups.
     pub events: Arc<dyn EventSink>,
-    /// Told what happens to connections.
+    /// Receives the state changes of connections.
     pub connections: Arc<dyn ConnectionSink>,
 }
 
-/// A node's groups, running.
+/// Runs all Raft groups of one node.
+///
+/// | Purpose | Methods |
+/// |---|---|
+/// | Start and stop | [`start`](Self::start), [`drain`](Self::drain), [`shut_down`](Self::shut_down) |
+/// | Create, join or leave a group | [`bootstrap`](Self::bootstrap), [`join`](Self::join), [`leave`](Self::leave) |
+/// | Write | [`propose`](Self::propose), [`propose_within`](Self::propose_within) |
+/// | Read linearizably | [`read_index`](Self::read_index), [`read_index_within`](Self::read_index_within) |
+/// | Reconfigure | [`change_membership`](Self::change_membership), [`transfer_leadership`](Self::transfer_leadership) |
+/// | Monitor | [`status`](Self::status), [`survey`](Self::survey), [`metrics`](Self::metrics) |
+///
+/// Dropping the host shuts it down.
 pub struct Host<M: StateMachine> {
     inner: Arc<Inner<M>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
+/// The state that the host shares with its threads. Each `Vec` has one element for each shard.
 struct Inner<M: StateMachine> {
     config: Config,
     parts: Parts<M>,
-    /// From here on shards count time.
+    /// The origin of the shards' clock.
     started_at: Instant,
     shards: Vec<ShardBox<M>>,
     turns: Vec<Turns<M>>,
     shard_map: ShardMap,
     busy_times: Vec<BusyTime>,
-    /// For each shard, what it does at its next tick.
+    /// The tasks that each shard runs at its next tick.
     tick_tasks: Vec<Mutex<Vec<TickTask>>>,
     appliers: Vec<ApplyStage<M>>,
     snapshot_queues: SnapshotQueues,
-    /// Entries that shards have no longer in memory.
+    /// Pending reads of log entries that the shards do not have in memory.
     fetches: TaskQueue<Fetch>,
     addresses: AddressBook,
     leading: Leading,
-    /// How many calls wait for this node to join a group or to leave it.
+    /// For each group, the number of calls that wait for this node to join or leave it.
     membership_calls: Mutex<BTreeMap<GroupId, usize>>,
-    /// For proposals of clients here.
+    /// Limits the bytes of local clients' pending proposals.
     budget: Arc<Budget>,
     peer_budget: Arc<PeerBudget>,
     supervision: Arc<Supervision>,
     metrics: Metrics,
-    /// Where the clients' tasks run, if the host was started there and the runtime has threads of its own.
+    /// The runtime of the clients' tasks, if the host was started inside a multi-threaded runtime.
     runtime: Option<Handle>,
-    /// Held while the shards are told to lead again, so that a drain has the last word.
+    /// Whether [`Host::drain`] was called. [`Host::lead_again`] holds the lock while it notifies the shards, so that it cannot
+    /// undo a concurrent drain.
     is_drained: Mutex<bool>,
-    /// Shards whose log writes or apply stage hang.
+    /// The number of shards whose log writes or apply stage are stalled.
     stalled_shards: AtomicU32,
-    /// When a write of the log was last seen to be slow.
+    /// When a log write was last observed to be slow.
     slow_at: Mutex<Option<std::time::Instant>>,
     stopping: AtomicBool,
 }
@@ -158,7 +172,7 @@ impl<M: StateMachine> Host<M> {
         Self::start_with(config, parts, Uncounted::Rejoins)
     }
 
-    /// The same for a node whose wiped replicas wait for an operator.
+    /// Like [`Host::start`], but a replica that has lost its data waits for an operator instead of rejoining its group.
     #[doc(hidden)]
     pub fn start_without_rejoins(config: Config, parts: Parts<M>) -> Result<Self, StartError> {
         Self::start_with(config, parts, Uncounted::Stays)
@@ -243,9 +257,10 @@ impl<M: StateMachine> Host<M> {
         Ok(host)
     }
 
-    /// Changes who belongs to a group; returns the membership once the change took effect here. A
-    /// follower forwards it to the leader. Set [`ConfChange::expected`] to be sure of the
-    /// configuration that is changed.
+    /// Changes a group's membership, and returns the new membership once the change has taken effect on this node.
+    ///
+    /// A follower forwards the request to the leader. Set [`ConfChange::expected`] to make the change conditional on the
+    /// current configuration.
     pub async fn change_membership(
         &self,
         group: GroupId,
@@ -256,8 +271,8 @@ impl<M: StateMachine> Host<M> {
         response.unwrap_or(Err(ChangeMembershipError::Stopped))
     }
 
-    /// Asks the leader of a group to hand over to `to`, which must be a voter. Whether it does
-    /// shows in the group's status and events: it gives up after an election timeout.
+    /// Asks a group's leader to transfer its leadership to `to`, which must be a voter. The leader aborts the transfer after an
+    /// election timeout. The outcome appears in the group's status and events.
     pub fn transfer_leadership(&self, group: GroupId, to: NodeId) {
         if (self
             .inner
@@ -268,8 +283,8 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// Asks for a snapshot of a group's state here, if anything was applied since the last one. Whether
-    /// it was made shows in the group's status and events.
+    /// Requests a snapshot of the local replica, if it has applied entries since its last snapshot. The outcome appears in the
+    /// group's status and events.
     ///
     /// With [`StateMachine::keeps_state`], the file is deleted 15 s later if another voter has the data.
     pub fn make_snapshot(&self, group: GroupId) {
@@ -278,7 +293,8 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// A reader has met damage in the group's state here: the replica gets it anew, and refuses clients meanwhile.
+    /// Reports that a read has found corruption in a group's local state. The replica rebuilds its state, and refuses clients
+    /// meanwhile. `what` describes the corruption.
     pub fn report_damage(&self, group: GroupId, what: String) {
         let damaged = ShardInput::Damaged(group, GroupError::Damaged(what));
         if self.inner.push(group, damaged).is_err() {
@@ -286,15 +302,16 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// Has another of this node's threads run a group, unless it is busy with something that takes long. The host does so
-    /// by itself where one has much more to do than another: [`Metrics::moved`].
+    /// Moves a group to another shard of this node, unless the group is busy with a long operation. The host also moves groups
+    /// automatically when the load of its shards is uneven, and counts all moves in [`Metrics::moved`].
     pub fn move_to_shard(&self, group: GroupId, shard: u32) {
         if (self.inner.push(group, ShardInput::Move(group, shard))).is_err() {
             tracing::debug!(%group, "a move while stopping");
         }
     }
 
-    /// Asks for [`Shard::shorten_log`]. A group that is moving to another shard ignores the request.
+    /// Asks a group to make its state durable, and to keep at most `kept` applied entries in its log. Entries that a live peer
+    /// still needs are kept, within the node's budget for them. A group that is moving to another shard ignores the request.
     pub fn shorten_log(&self, group: GroupId, kept: u64) {
         self.add_tick_task(group, TickTask::ShortenLog(group, kept));
     }
@@ -311,7 +328,7 @@ impl<M: StateMachine> Host<M> {
         &self.inner.supervision
     }
 
-    /// The replicas of these groups, and of no others, behave as on a full disk from the next tick on.
+    /// Makes the replicas of these groups behave as on a full disk, from the next tick on. Each call replaces the previous set.
     #[doc(hidden)]
     pub fn decline_entries(&self, groups: &Arc<BTreeSet<GroupId>>) {
         for tick_tasks in &self.inner.tick_tasks {
@@ -321,21 +338,22 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// Asks for [`Shard::discard`]. A group that is moving to another shard ignores the request.
+    /// Deletes the local replica without a membership change. Its term and vote are kept. A group that is moving to another
+    /// shard ignores the request.
     ///
-    /// Only for a group that is deleted on all its nodes, or that has long removed this one. Otherwise the group loses a copy
-    /// that it counts on.
+    /// Use this only for a group that is being deleted on all its nodes, or that removed this node long ago. Otherwise the
+    /// group loses a replica that it counts on.
     pub fn discard(&self, group: GroupId) {
         self.add_tick_task(group, TickTask::Discard(group));
     }
 
-    /// Asks for [`Shard::discard_exported`].
+    /// Deletes a replica that was kept until its data had been exported. See [`Shard::discard_exported`].
     #[doc(hidden)]
     pub fn discard_exported(&self, group: GroupId) {
         self.add_tick_task(group, TickTask::DiscardExported(group));
     }
 
-    /// Asks for [`Shard::cast_out`].
+    /// Stops a replica that is about to be exported and discarded. See [`Shard::cast_out`].
     #[doc(hidden)]
     pub fn cast_out(&self, group: GroupId) {
         self.add_tick_task(group, TickTask::CastOut(group));
@@ -346,13 +364,14 @@ impl<M: StateMachine> Host<M> {
         tick_tasks.lock().push(task);
     }
 
-    /// For how long each shard and its apply stage have worked since the start.
+    /// Returns the busy time of each shard since the start, including that of its apply stage.
     pub fn shard_times(&self) -> Vec<Duration> {
         self.inner.busy_times.iter().map(BusyTime::total).collect()
     }
 
-    /// Forgets the log's entries of a group up to `index`, as far as the state here has them durably, in a snapshot
-    /// ([`Host::make_snapshot`]) or by itself: a peer that lacks one of them is sent a snapshot. Whether it did shows in the group's status and events.
+    /// Compacts a group's log up to `index`, but no further than the local state is durable, either in a snapshot
+    /// ([`Host::make_snapshot`]) or in the state machine itself. A peer that needs a compacted entry is sent a snapshot. The
+    /// outcome appears in the group's status and events.
     pub fn compact(&self, group: GroupId, index: Index) {
         if (self.inner.push(group, ShardInput::Compact(group, index))).is_err() {
             tracing::debug!(%group, "a compaction while stopping");
@@ -364,7 +383,7 @@ impl<M: StateMachine> Host<M> {
         &self.inner.parts.machine
     }
 
-    /// Whether the log takes entries. Without room a follower gets nothing that others write.
+    /// Whether the log's disk has free space for new entries. Without it, this node's followers stop accepting entries.
     pub fn has_room(&self) -> bool {
         self.inner.parts.log.has_room()
     }
@@ -374,8 +393,8 @@ impl<M: StateMachine> Host<M> {
         &self.inner.metrics
     }
 
-    /// Stops all groups and threads and makes the machine durable. Blocks; calling again does
-    /// nothing. The log is closed by whoever opened it.
+    /// Stops all groups and threads, and flushes the state machine. Blocks, and may be called again. The log stays open: the
+    /// code that opened it must close it.
     pub fn shut_down(&self) -> Result<(), M::Error> {
         self.inner.stopping.store(true, Ordering::Release);
         self.inner.parts.transport.shut_down();
@@ -385,7 +404,7 @@ impl<M: StateMachine> Host<M> {
         self.inner.snapshot_queues.close();
         self.inner.fetches.close();
         for thread in self.threads.lock().drain(..) {
-            thread.thread().unpark(); // the clock waits so
+            thread.thread().unpark(); // the timer thread sleeps by parking
             if thread.join().is_err() {
                 tracing::error!("a thread of the host panicked");
             }
@@ -404,7 +423,7 @@ impl<M: StateMachine> Drop for Host<M> {
     }
 }
 
-/// What the clock shows `since` the beginning.
+/// Converts the time since the host's start into a reading of the shards' clock.
 fn moment(since: Duration, tick: Duration) -> Moment {
     let thousandths = since.as_nanos().saturating_mul(1000) / tick.as_nanos().max(1);
     Moment(u64::try_from(thousandths).unwrap_or(u64::MAX))
@@ -415,7 +434,7 @@ impl<M: StateMachine> Inner<M> {
         self.shard_map.get(group, self.shards.len())
     }
 
-    /// Puts an input into the mailbox of a group's shard. An error: the host stops.
+    /// Pushes an input into the mailbox of a group's shard. Fails if the host is stopping.
     fn push(&self, group: GroupId, input: ShardInput<Proposal<M>, Read>) -> Result<(), ()> {
         let push = |shard_id: usize| self.shards[shard_id].push(input).map_err(drop);
         self.shard_map.with(group, self.shards.len(), push)
@@ -442,8 +461,10 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// In this order: the log first, so that what is sent is at least on its way to the disk; then watchers, and clients
-    /// last: who is told that a group is not here can learn where it is. Returns the appends that were not sent.
+    /// Executes the effects of a turn, and returns the appends that the transport dropped.
+    ///
+    /// The order matters. The log write comes first, so that everything sent is at least queued for the disk. Events come
+    /// before responses, so that a client that is told "the group is not here" can already find out where it is.
     fn execute_effects(
         &self,
         shard_id: usize,
@@ -455,7 +476,7 @@ impl<M: StateMachine> Inner<M> {
         {
             tracing::error!(%error, "the log refused a batch: this node stops serving");
             self.fence(&error);
-            effects.send.retain(|it| it.message.is_wake_up_call()); // they promise nothing
+            effects.send.retain(|it| it.message.is_wake_up_call()); // they depend on no durable state
             if !effects.send.is_empty() {
                 self.parts.transport.send(effects.send);
             }
@@ -520,8 +541,8 @@ impl<M: StateMachine> Inner<M> {
         unsent
     }
 
-    /// A shard has something for another one. A group takes along what waits for it in the old mailbox: later requests
-    /// go to the new one, and would overtake that.
+    /// Passes an input from one shard to another. A moving group takes its pending inputs along from the old mailbox. Otherwise
+    /// later requests, which go to the new mailbox, would overtake them.
     fn forward_to_shard(&self, from: usize, to: usize, input: ShardInput<Proposal<M>, Read>) {
         let push = |inputs| {
             if self.shards[to].push_all(inputs).is_err() {
@@ -540,6 +561,7 @@ impl<M: StateMachine> Inner<M> {
         self.metrics.moved.inc();
     }
 
+    /// Stops all shards from serving ("fences" the node) after a fatal error.
     fn fence(&self, error: &LogError) {
         self.metrics.fenced.set(1);
         self.broadcast(|| ShardInput::Fence(error.clone()));

@@ -1,4 +1,4 @@
-//! One copy of equal values. Thousands of groups have the same members at the same addresses.
+//! Shares one allocation among equal values. Thousands of groups have the same members at the same addresses.
 
 use std::hash::Hash;
 use std::sync::Arc;

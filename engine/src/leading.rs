@@ -1,4 +1,4 @@
-//! The groups that this node leads, and since when: what a state machine does by itself is the leader's to propose.
+//! Tracks the groups that this node leads, so that only the leader proposes a state machine's time-driven commands.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,28 +8,30 @@ use parking_lot::Mutex;
 use crate::events::GroupEvent;
 use crate::types::{GroupId, NodeId};
 
-/// See the module's documentation.
+/// The groups that this node leads, each with the start of that leadership. The engine passes it to
+/// [`StateMachine::on_time`](crate::state_machine::StateMachine::on_time).
 #[derive(Debug, Default)]
 pub struct Leading(Mutex<BTreeMap<GroupId, Instant>>);
 
 impl Leading {
-    /// For how long this node leads the group, as far as it knows; `None`: another one does, or nobody.
+    /// Returns how long this node has led the group, as far as it knows, or `None` if it is not the leader.
     pub fn time(&self, group: GroupId) -> Option<Duration> {
         self.0.lock().get(&group).map(Instant::elapsed)
     }
 
-    /// Since when this node leads the group; see [`Self::time`].
+    /// Returns when this node became the group's leader, or `None` if it is not the leader.
     pub fn since(&self, group: GroupId) -> Option<Instant> {
         self.0.lock().get(&group).copied()
     }
 
-    /// All groups count as led from now on: for what waits until clients could speak to their leader.
+    /// Resets the start of every leadership to the current time. Call this after a period in which clients could not reach
+    /// this node, so that timeouts that are measured from that start begin again.
     pub fn begin_anew(&self) {
         let now = Instant::now();
         self.0.lock().values_mut().for_each(|since| *since = now);
     }
 
-    /// Takes in what has happened to groups of this node.
+    /// Updates the leaderships from the events of this node's groups.
     pub(crate) fn on_events(&self, events: &[GroupEvent], node: NodeId) {
         for event in events {
             match event {
@@ -45,7 +47,7 @@ impl Leading {
     }
 }
 
-/// Groups, and for how long they are led: for tests of state machines.
+/// Builds a value from groups and the durations of their leaderships, for tests of state machines.
 impl FromIterator<(GroupId, Duration)> for Leading {
     fn from_iter<I: IntoIterator<Item = (GroupId, Duration)>>(led: I) -> Self {
         let now = Instant::now();

@@ -1,14 +1,23 @@
-//! The engine of multiraft: the Raft core, the loop over many groups, the host that runs it.
+//! The engine of multiraft: a Raft core, an event loop that drives many groups, and the host that runs those loops on threads.
 //!
 //! ```text
 //! Host::propose ─▶ inbox ─▶ Shard::turn ─▶ write (Log) ─▶ send (Transport) ─▶ apply (StateMachine)
 //!                    ▲                        │ durable marks, applied marks     │
 //!                    └────────────────────────┴──────────────────────────────────┘
 //! ```
-//! Invariants: no message leaves before the state it promises is durable; a leader counts itself
-//! only by its durable log; an entry is applied only when it is committed and durable here.
+//! The engine keeps three invariants:
+//! - A message is sent only after the state that it promises is durable.
+//! - A leader counts only the durable part of its own log towards a quorum.
+//! - An entry is applied only when it is committed, and durable on this node.
 //!
-//! Read [`types`], [`block`], [`traits`], [`raft`], [`shard`], [`apply`], [`host`].
+//! | To | Read |
+//! |---|---|
+//! | Run groups, propose commands and read | [`host`], [`config`], [`error`], [`events`] |
+//! | Implement a state machine | [`state_machine`], [`snapshot`] |
+//! | Supply a log or a transport | [`traits`], [`block`], [`types`] |
+//! | Study the algorithm | [`raft`] for one group, then [`shard`] for the loop over many |
+//!
+//! The crate `multiraft` assembles this engine with a log and a transport, and is the easier way to embed it.
 #![forbid(unsafe_code)]
 
 pub mod apply;

@@ -1,13 +1,14 @@
-//! A queue into a thread: many put in, one takes all, and one wake-up serves a whole batch.
+//! A thread's input queue: many producers push items, and one consumer takes all of them after a single wake-up.
 
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// An idle mailbox keeps room for so many.
+/// The capacity that an idle mailbox keeps, in items.
 pub const IDLE_ITEMS: usize = 64;
 
-/// See the module's documentation.
+/// A queue with many producers and one consumer, its *owner*. While the owner sleeps, another thread can *borrow* the mailbox
+/// and take the items in its place.
 #[derive(Debug)]
 pub struct Mailbox<T> {
     state: Mutex<State<T>>,
@@ -17,36 +18,36 @@ pub struct Mailbox<T> {
 #[derive(Debug)]
 struct State<T> {
     items: Vec<T>,
-    /// What waits, by lane: clients' requests, peers' messages.
+    /// The total weight of the queued items in each [`Lane`].
     weights: [Weight; 2],
     closed: bool,
-    /// What waits has woken nobody.
+    /// Whether all queued items were pushed without waking the owner.
     is_quiet: bool,
     owner: Owner,
 }
 
-/// What the thread that calls [`Mailbox::take`] does.
+/// The state of the thread that calls [`Mailbox::take`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Owner {
     Awake,
     Asleep,
-    /// It sleeps while a borrower takes the items. `is_due`: its deadline has passed meanwhile.
+    /// The owner sleeps while a borrower takes the items. `is_due` is set if the owner's deadline has passed meanwhile.
     Borrowed {
         is_due: bool,
     },
 }
 
-/// What an item counts for, or a lane may hold.
+/// The size of an item, or the limit of a lane.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Weight {
-    /// Requests or messages.
+    /// The number of requests or messages.
     pub count: usize,
-    /// Their payloads.
+    /// The bytes of their payloads.
     pub bytes: usize,
 }
 
 impl Weight {
-    /// With another one, if both together are within `limit`. An empty lane takes one of any size.
+    /// Returns the sum of both weights if it is within `limit`. A lane without bytes accepts an item of any size.
     fn with(self, other: Self, limit: Self) -> Option<Self> {
         let sum = Self {
             count: self.count + other.count,
@@ -57,12 +58,12 @@ impl Weight {
     }
 }
 
-/// What an item counts against.
+/// A class of items with a limit of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
-    /// Refused when full.
+    /// Client requests, which are refused when the lane is full.
     Requests = 0,
-    /// Dropped when full.
+    /// Peer messages, which are dropped when the lane is full.
     Messages = 1,
 }
 
@@ -83,7 +84,7 @@ impl<T> Default for Mailbox<T> {
 }
 
 impl<T> Mailbox<T> {
-    /// Puts in what must not be lost. Gives it back when the mailbox is closed.
+    /// Pushes an item without a limit. Returns the item if the mailbox is closed.
     pub fn push(&self, item: T) -> Result<(), T> {
         let mut state = self.state.lock();
         if state.closed {
@@ -93,8 +94,7 @@ impl<T> Mailbox<T> {
         Ok(())
     }
 
-    /// Puts in several things at once, in their order: whoever takes them is woken once. Gives them back when the mailbox is
-    /// closed.
+    /// Pushes several items in order, and wakes the owner once. Returns the items if the mailbox is closed.
     pub fn push_all(&self, items: Vec<T>) -> Result<(), Vec<T>> {
         let mut items = items.into_iter();
         if self.extend(items.by_ref()) {
@@ -104,7 +104,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// The same from an iterator. Returns false, and takes nothing from it, when the mailbox is closed.
+    /// Like [`Self::push_all`], from an iterator. If the mailbox is closed, returns false and consumes no item.
     pub(crate) fn extend(&self, items: impl Iterator<Item = T>) -> bool {
         if items.size_hint().1 == Some(0) {
             return true;
@@ -119,8 +119,8 @@ impl<T> Mailbox<T> {
         true
     }
 
-    /// Puts in what has time until something else comes, or [`Self::tend`] is called. Gives it back when the mailbox is
-    /// closed.
+    /// Pushes items without waking the owner. They wait for the next regular push, or for [`Self::tend`]. Returns the items if
+    /// the mailbox is closed.
     pub fn push_quietly(&self, mut items: Vec<T>) -> Result<(), Vec<T>> {
         if items.is_empty() {
             return Ok(());
@@ -134,8 +134,7 @@ impl<T> Mailbox<T> {
         Ok(())
     }
 
-    /// To be called now and then: whoever takes what waits is woken, if nobody was for it, and an empty mailbox gives back the
-    /// room that a burst has taken.
+    /// Does periodic maintenance: wakes the owner for items that were pushed quietly, and shrinks an empty mailbox after a burst.
     pub fn tend(&self) {
         let mut state = self.state.lock();
         if std::mem::take(&mut state.is_quiet) {
@@ -146,8 +145,8 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Puts in one item of some weight, unless its lane would hold more than `limit`; gives it back
-    /// then, with whether the mailbox is closed.
+    /// Pushes an item of the given weight, unless its lane would exceed `limit` or the mailbox is closed. The error holds the
+    /// item, and whether the mailbox is closed.
     pub fn push_bounded(
         &self,
         item: T,
@@ -178,7 +177,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Takes the place of a sleeping owner, which then sleeps until [`Self::give_back`].
+    /// Borrows the mailbox if its owner is asleep, and returns whether it did. The owner then sleeps until [`Self::give_back`].
     pub(crate) fn borrow(&self) -> bool {
         let mut state = self.state.lock();
         let is_free = state.owner == Owner::Asleep;
@@ -188,7 +187,7 @@ impl<T> Mailbox<T> {
         is_free
     }
 
-    /// As [`Self::take_at_once`], for a borrower. False: `is_wanted` has refused the items.
+    /// Like [`Self::take_at_once`], for a borrower. Also returns false if `is_wanted` rejects the items, which then stay queued.
     pub(crate) fn take_if(&self, items: &mut Vec<T>, is_wanted: impl FnOnce(&[T]) -> bool) -> bool {
         let mut state = self.state.lock();
         is_wanted(&state.items) && Self::swap_items(&mut state, items)
@@ -207,8 +206,8 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Swaps all that waits into `items`, which must be empty; waits for something until
-    /// `deadline`. Returns false once the mailbox is closed and empty.
+    /// Swaps all queued items into `items`, which must be empty. If none is queued, waits for one until `deadline`. Returns
+    /// false once the mailbox is closed and empty.
     pub fn take(&self, items: &mut Vec<T>, deadline: Option<Instant>) -> bool {
         let mut state = self.state.lock();
         let was_empty = state.items.is_empty();
@@ -235,8 +234,7 @@ impl<T> Mailbox<T> {
         Self::swap_items(&mut state, items)
     }
 
-    /// Swaps all that waits into `items`, which must be empty, and waits for nothing. Returns false once the mailbox is
-    /// closed and empty.
+    /// Like [`Self::take`], without waiting.
     pub fn take_at_once(&self, items: &mut Vec<T>) -> bool {
         Self::swap_items(&mut self.state.lock(), items)
     }
@@ -248,19 +246,19 @@ impl<T> Mailbox<T> {
         !state.closed || !items.is_empty()
     }
 
-    /// Takes these items out, in their order.
+    /// Removes and returns the items that match `is_wanted`, in order.
     pub fn extract(&self, is_wanted: impl FnMut(&mut T) -> bool) -> Vec<T> {
         self.state.lock().items.extract_if(.., is_wanted).collect()
     }
 
-    /// Takes nothing new and drops what waits: nobody will come for it.
+    /// Closes the mailbox and drops the queued items, because the owner is gone.
     pub fn abandon(&self) {
         self.close();
         let abandoned = std::mem::take(&mut self.state.lock().items);
-        drop(abandoned); // not under the lock: somebody may be told
+        drop(abandoned); // outside the lock, because dropping an item may wake its client
     }
 
-    /// Takes nothing new; what waits can still be taken.
+    /// Refuses further pushes. The queued items can still be taken.
     pub fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
@@ -269,8 +267,8 @@ impl<T> Mailbox<T> {
     }
 }
 
-/// Lets threads go first that wait for a processor: what they are about to put in needs no wake-up then, and is
-/// served together with the rest. Where processors are free it takes no time.
+/// Yields the processor with the lock released. Producers that were waiting for a processor can then push without a wake-up,
+/// and their items join the current batch. The call returns at once if processors are free.
 fn yield_thread<T>(state: &mut MutexGuard<'_, State<T>>) {
     MutexGuard::unlocked(state, std::thread::yield_now);
 }

@@ -1,4 +1,4 @@
-//! What the engine counts.
+//! The engine's Prometheus metrics.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -9,30 +9,30 @@ use prometheus_client::registry::Registry;
 pub struct Metrics {
     /// Proposals taken into a shard's inbox.
     pub proposals: Counter,
-    /// Proposals refused before that.
+    /// Proposals refused before they reached an inbox.
     pub refused: Counter,
     /// Committed entries handed to the apply stage.
     pub committed: Counter,
     /// Entries applied.
     pub applied: Counter,
-    /// Changes of a group's leader as known here, to a leader.
+    /// New leaders that this node has learned of.
     pub leader_changes: Counter,
     /// Replicas that stopped because their state or their log failed.
     pub halted: Counter,
-    /// Turns of all shards.
+    /// Loop iterations ("turns") of all shards.
     pub turns: Counter,
-    /// How often turns looked at a replica.
+    /// Visits of a replica by a loop iteration.
     pub visits: Counter,
-    /// Groups that went to another shard, which had less to do.
+    /// Groups moved from one shard to another.
     pub moved: Counter,
     /// Messages of peers dropped at a full inbox.
     pub dropped_messages: Counter,
-    /// 1 once the log or the state machine has failed: the host serves nothing any more.
+    /// 1 once the log or the state machine has failed. The host then serves nothing.
     pub fenced: Gauge,
 }
 
 impl Metrics {
-    /// Names the counters in a registry.
+    /// Registers the metrics with the prefix `engine`.
     pub fn register(&self, registry: &mut Registry) {
         let registry = registry.sub_registry_with_prefix("engine");
         registry.register(

@@ -1,16 +1,16 @@
 //! Hints that load memory into the CPU cache before it is used. They change no result.
 //!
-//! With thousands of busy groups, a group's memory has left the cache between two visits. Each pointer then costs a miss, one after
-//! the other. A loop over groups knows which come next, so it can overlap their misses.
+//! With thousands of busy groups, a group's memory leaves the cache between two visits. Following each pointer then costs one
+//! cache miss after another. A loop over groups knows which groups come next, so it can overlap their misses.
 
 use crate::block::Block;
 use crate::raft::message::Message;
 
 const LINE_BYTES: usize = 64;
-/// A loop takes about as long for this many items as for one miss.
+/// The prefetch distance: a loop handles about this many items in the time of one cache miss.
 const STAGE_ITEMS: usize = 4;
 
-/// Loads a value, without what it points to.
+/// Prefetches a value, but not the memory that it points to.
 #[inline]
 pub fn value<T: ?Sized>(value: &T) {
     let start = std::ptr::from_ref(value).cast::<u8>();
@@ -19,9 +19,9 @@ pub fn value<T: ?Sized>(value: &T) {
     }
 }
 
-/// Loads the first block of later items, in two stages: the block, and then the start of its bytes.
+/// Prefetches the first block of upcoming items in two stages: the `Block` itself, and later the start of its bytes.
 ///
-/// `ahead` gives the blocks of the item at a distance from the loop's present one.
+/// `ahead(n)` returns the blocks of the item that is `n` positions ahead of the loop.
 #[inline]
 pub fn blocks<'a>(ahead: impl Fn(usize) -> Option<&'a [Block]>) {
     if let Some([block, ..]) = ahead(2 * STAGE_ITEMS) {
@@ -32,7 +32,7 @@ pub fn blocks<'a>(ahead: impl Fn(usize) -> Option<&'a [Block]>) {
     }
 }
 
-/// As [`blocks`], in a loop over messages.
+/// Like [`blocks`], for a loop over messages.
 #[inline]
 pub fn messages<'a>(ahead: impl Fn(usize) -> Option<&'a Message>) {
     blocks(|distance| match ahead(distance)? {

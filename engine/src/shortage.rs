@@ -1,6 +1,6 @@
-//! A shortage of file descriptors or kernel memory. Such an error passes, and says nothing about the file that was wanted.
+//! Recognizes a shortage of file descriptors or kernel memory. Such an error is transient, and says nothing about the file.
 //!
-//! Callers therefore wait, retry or fail one request, and take no file for damaged.
+//! Callers therefore wait, retry or fail one request, and do not treat the file as corrupt.
 //! `docs/internals/store.md#lack-of-descriptors-or-memory` lists the effect on each kind of work.
 
 use std::error::Error;
@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind};
 /// `ENFILE` and `EMFILE`, which have no [`ErrorKind`].
 const NO_DESCRIPTOR: [i32; 2] = [23, 24];
 
-/// Whether an error, or one of its causes, is such a lack. A caller must not repeat a failed sync for it.
+/// Whether an error, or one of its causes, is such a shortage. A failed sync must not be retried even then.
 pub fn is_shortage(error: &(dyn Error + 'static)) -> bool {
     let Some(error) = error.downcast_ref::<io::Error>() else {
         return error.source().is_some_and(is_shortage);
@@ -19,7 +19,10 @@ pub fn is_shortage(error: &(dyn Error + 'static)) -> bool {
         || error.get_ref().is_some_and(|inner| is_shortage(inner))
 }
 
-/// Whether an error is one of these of the system. The `tempfile` crate keeps only its text, and appends a path.
+/// Whether an error is an operating system error with one of these codes.
+///
+/// This compares text because of the `tempfile` crate. It wraps an error in a private type, for which `raw_os_error` returns
+/// `None` and `source` skips the original. Only the original's message remains, followed by a path.
 pub fn has_code(error: &io::Error, codes: &[i32]) -> bool {
     let text = error.to_string();
     let is_named = |code: &i32| text.starts_with(&io::Error::from_raw_os_error(*code).to_string());

@@ -1,12 +1,12 @@
-//! A queue that keeps its first item in place.
+//! A queue that stores its first item inline.
 //!
-//! A replica has several queues, and among thousands of groups each has one item or none. On the heap each would cost a cache miss at
-//! every visit, and an allocation after every quiescence.
+//! A replica has several queues, and on a node with thousands of groups most of them hold at most one item. On the heap, each
+//! would cost a cache miss at every visit, and an allocation whenever its group leaves quiescence.
 
 use std::collections::VecDeque;
 use std::ops::Index;
 
-/// The methods are those of [`VecDeque`].
+/// A queue whose methods behave like those of [`VecDeque`].
 #[derive(Debug, Clone)]
 pub(crate) struct SmallQueue<T> {
     /// `None` only in an empty queue.
@@ -28,7 +28,7 @@ impl<T> Default for SmallQueue<T> {
 }
 
 impl<T> SmallQueue<T> {
-    /// An empty queue does not look at the heap.
+    /// Returns the items after the first. For an empty queue, this does not touch the heap.
     fn tail(&self) -> Option<&VecDeque<T>> {
         self.first.as_ref().and(self.tail.as_deref())
     }

@@ -1,15 +1,17 @@
-//! Snapshots: the state of one group after some entry, in place of the log up to it (Raft §7).
+//! Snapshots: the state of one group at some log index, which replaces the log up to that index (Raft §7).
 //!
 //! ```text
-//! none made   the machine keeps its state ─ StateMachine::flush ─▶ compact the log
-//! made here   apply stage ─ StateMachine::snapshot ─▶ view ─ SnapshotStore::save ─▶ file ─▶ compact the log
-//! sent        leader's core ─ InstallSnapshot ─▶ Transport::send_snapshot ─▶ the peer's store ─▶ its core
-//! taken over  the log restarts behind it, durably ─▶ SnapshotStore::load ─▶ StateMachine::restore
+//! no file   the state machine is durable ─ StateMachine::flush ─▶ compact the log
+//! create    apply stage ─ StateMachine::snapshot ─▶ view ─ SnapshotStore::save ─▶ file ─▶ compact the log
+//! send      leader's core ─ InstallSnapshot ─▶ Transport::send_snapshot ─▶ the peer's store ─▶ its core
+//! install   the log durably restarts after the snapshot ─▶ SnapshotStore::load ─▶ StateMachine::restore
 //! ```
-//! A file is whole and durable under its name before anybody is told of it; the log forgets entries
-//! only behind such a file, or behind what the machine keeps by itself; and the state machine takes one over only when the log has restarted
-//! behind it. So after a crash at any moment the state is what the machine kept, or it is behind the
-//! log's beginning, and the file is there to start from.
+//! Three rules make this safe against crashes:
+//! - A file is complete and durable under its final name before it is announced.
+//! - The log is compacted only up to such a file, or up to the state that the state machine has made durable itself.
+//! - The state machine restores a received snapshot only after the log has restarted at the snapshot's index.
+//!
+//! After a crash, the log therefore continues either from the state machine's state or from a snapshot file.
 
 use std::io;
 use std::sync::Arc;
@@ -20,72 +22,72 @@ use crate::space::Account;
 use crate::state_machine::{GroupError, RestoreError, StateError, StateMachine};
 use crate::types::{GroupId, Index, NodeId};
 
-/// The state of one group at one moment. Later entries do not change it.
+/// A point-in-time view of one group's state. Later entries do not change it.
 pub trait SnapshotView: Send {
-    /// Writes all of it; called once, on a thread that may block.
+    /// Writes the whole state. Called once, on a thread that may block.
     ///
     /// # Errors
-    /// What `out` said, or why the state cannot be read.
+    /// Fails if `out` fails, or if the state cannot be read.
     fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()>;
 }
 
-/// Where a state machine writes its snapshot: the state first, then files that it keeps beside it.
+/// The writer of a snapshot. A state machine writes its main state first, and then any additional named files.
 pub trait SnapshotOut: io::Write {
-    /// What is written from here on is the file `name`. Names of up to 255 bytes mean something to
-    /// the machine alone: no path is ever made of them.
+    /// Starts an additional file, to which all following writes go. `name` has at most 255 bytes. Only the state machine
+    /// interprets it, and it is never used as a path.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Returns the disk's I/O error.
     fn begin_file(&mut self, name: &str) -> io::Result<()>;
 }
 
-/// A snapshot being read: the state first, then the files beside it. No byte comes out of it whose
-/// checksum was not right; damage is an [`io::ErrorKind::InvalidData`].
+/// The reader of a snapshot: the main state first, and then the additional files. It returns only bytes whose checksum is
+/// correct, and reports corruption as [`io::ErrorKind::InvalidData`].
 pub trait SnapshotIn: io::Read {
-    /// Goes on to the next file beside the state; reading then gives its bytes. What was not read
-    /// of the part before is skipped, but checked. `None`: there are no more.
+    /// Advances to the next additional file and returns its name, or `None` after the last one. Reads then return that file's
+    /// bytes. Unread bytes of the previous part are verified and skipped.
     ///
     /// # Errors
-    /// Damage, or what the disk says.
+    /// Fails on corruption or an I/O error.
     fn next_file(&mut self) -> io::Result<Option<String>>;
 }
 
-/// Why a snapshot cannot be had or kept.
+/// Why a snapshot cannot be read or stored.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum SnapshotError {
-    /// Make or fetch another one.
+    /// The snapshot does not exist. Create or fetch another one.
     #[error("group {group}: there is no snapshot at {index}")]
     NotFound { group: GroupId, index: Index },
-    /// The file is set aside: make or fetch another one.
+    /// The file is corrupt and has been set aside. Create or fetch another snapshot.
     #[error("group {group}: the snapshot at {index} is damaged: {what}")]
     Damaged {
         group: GroupId,
         index: Index,
         what: &'static str,
     },
-    /// Try again when there is room.
+    /// The disk lacks free space. Retry when it has more.
     #[error("no room for a snapshot: {bytes} bytes are needed")]
     NoRoom { bytes: u64 },
-    /// The state machine could not write or take over its state, or the disk failed.
+    /// The state machine could not write or restore its state, or the disk failed.
     #[error("a snapshot's file: {0}")]
     Io(#[from] io::Error),
 }
 
-/// The files of snapshots of all groups of a node. At most a few of each group, the newest counts.
+/// The snapshot files of all groups of a node. A group has at most a few, and its newest one is used.
 pub trait SnapshotStore: Send + Sync + 'static {
-    /// The snapshots of a group by rising index, as found when the store was opened and since then.
-    /// Their descriptions and lengths are checked, not yet every byte.
+    /// Returns a group's snapshots in ascending index order, including those found when the store was opened. Their metadata
+    /// and lengths have been checked, but not every byte.
     fn of(&self, group: GroupId) -> Vec<Snapshot>;
 
-    /// The newest snapshot of each group.
+    /// Returns the newest snapshot of each group.
     fn newest(&self) -> Vec<(GroupId, Snapshot)>;
 
-    /// Writes a snapshot; it is whole and durable under its name when this returns. Blocks.
+    /// Writes a snapshot, and blocks until it is complete and durable under its final name.
     ///
     /// # Errors
-    /// Nothing is left behind then.
+    /// A failed write leaves no file behind.
     fn save(
         &self,
         group: GroupId,
@@ -93,24 +95,24 @@ pub trait SnapshotStore: Send + Sync + 'static {
         view: &mut dyn SnapshotView,
     ) -> Result<(), SnapshotError>;
 
-    /// Opens a snapshot to take it over.
+    /// Opens a snapshot for a restore.
     ///
     /// # Errors
-    /// [`SnapshotError::NotFound`], or what is wrong with the file.
+    /// Returns [`SnapshotError::NotFound`], or the reason why the file is unusable.
     fn load(&self, group: GroupId, index: Index) -> Result<Box<dyn SnapshotIn>, SnapshotError>;
 
-    /// Deletes a snapshot, if it is there. Who still reads it goes on reading it.
+    /// Deletes a snapshot if it exists. Open readers can continue to read it.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Returns the disk's I/O error.
     fn remove(&self, group: GroupId, index: Index) -> Result<(), SnapshotError>;
 
-    /// Deletes a group's snapshots but the one at `keep`, if that is there; with `None` all of them,
-    /// durably, and what is being written or received of the group is never listed. Returns what was
-    /// deleted.
+    /// Deletes all of a group's snapshots except the one at `keep`, and returns the deleted indexes.
+    ///
+    /// With `None`, the deletion is durable, and the group's snapshots that are still being written or received are never listed.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Returns the disk's I/O error.
     fn remove_others(
         &self,
         group: GroupId,
@@ -120,20 +122,19 @@ pub trait SnapshotStore: Send + Sync + 'static {
     /// Opens a snapshot's file to send it.
     ///
     /// # Errors
-    /// [`SnapshotError::NotFound`], or what is wrong with the file.
+    /// Returns [`SnapshotError::NotFound`], or the reason why the file is unusable.
     fn open(&self, group: GroupId, index: Index) -> Result<Box<dyn SnapshotFile>, SnapshotError>;
 
-    /// Reads and checks every byte of a snapshot: after one that a peer could not use. Blocks.
+    /// Reads and verifies every byte of a snapshot. Called after a peer could not use it. Blocks.
     ///
     /// # Errors
-    /// [`SnapshotError::NotFound`], or what is wrong with the file, which does not count any more.
+    /// Returns [`SnapshotError::NotFound`], or the reason why the file is unusable. The store stops listing a corrupt file.
     fn verify(&self, group: GroupId, index: Index) -> Result<(), SnapshotError>;
 
-    /// Begins to receive a snapshot whose file has `bytes` bytes and this checksum, under a name of
-    /// the store's own making.
+    /// Starts to receive a snapshot file with this length and checksum. The store chooses the file's name.
     ///
     /// # Errors
-    /// [`SnapshotError::NoRoom`] before anything is written.
+    /// Returns [`SnapshotError::NoRoom`] before anything is written, if the file would not fit.
     fn receive(
         &self,
         group: GroupId,
@@ -142,14 +143,15 @@ pub trait SnapshotStore: Send + Sync + 'static {
         checksum: u32,
     ) -> Result<Box<dyn IncomingSnapshot>, SnapshotError>;
 
-    /// The account in which shards book their files. Its owner measures it several times a second.
+    /// Returns the free-space account in which shards reserve space for their snapshot files. The account's owner measures the
+    /// volume several times a second.
     #[doc(hidden)]
     fn account(&self) -> Option<Arc<Account>> {
         None
     }
 }
 
-/// A whole snapshot file, as it is sent.
+/// The raw bytes of a complete snapshot file, for sending it to a peer.
 pub trait SnapshotFile: Send + Sync {
     /// Its length in bytes.
     fn bytes(&self) -> u64;
@@ -157,127 +159,127 @@ pub trait SnapshotFile: Send + Sync {
     /// CRC-32 of all its bytes.
     fn checksum(&self) -> u32;
 
-    /// Fills `buffer` from `offset` on; not checked, the receiver does that.
+    /// Fills `buffer` with the bytes at `offset`. They are not verified, because the receiver verifies them.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Returns the disk's I/O error.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 }
 
-/// A snapshot file on its way in. Dropping it deletes what came.
+/// A snapshot file that is being received. Dropping it deletes the partial file.
 pub trait IncomingSnapshot: Send {
-    /// Bytes taken so far.
+    /// Returns the number of bytes appended so far.
     fn written(&self) -> u64;
 
-    /// Takes the bytes that follow.
+    /// Appends the next bytes.
     ///
     /// # Errors
-    /// What the disk says, or [`SnapshotError::Damaged`] beyond the announced length.
+    /// Returns the disk's I/O error, or [`SnapshotError::Damaged`] if the bytes exceed the announced length.
     fn append(&mut self, bytes: &[u8]) -> Result<(), SnapshotError>;
 
-    /// All bytes came: checks every one of them and that the file says of itself what was announced,
-    /// makes it durable and gives it its name.
+    /// Completes the file: verifies every byte, checks that its metadata matches the announced snapshot, and makes it durable
+    /// under its final name.
     ///
     /// # Errors
-    /// [`SnapshotError::Damaged`]: nothing is left of it. Or what the disk says.
+    /// Returns the disk's I/O error, or [`SnapshotError::Damaged`] after deleting a corrupt file.
     fn finish(self: Box<Self>) -> Result<(), SnapshotError>;
 }
 
-/// What happened to a snapshot on its way to a peer. Each has one end: one of all but `Started`.
+/// The progress of a snapshot transfer to a peer. Each transfer ends with exactly one of the variants other than `Started`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotSending {
-    /// Its first chunk is about to leave.
+    /// The first chunk is about to be sent.
     Started,
     /// The peer has confirmed the whole file.
     Completed,
-    /// It was given up: the peer was not reached, or cannot store it.
+    /// The transfer was aborted, because the peer is unreachable or cannot store the file.
     Aborted,
-    /// Nothing is wrong, but too many are on their way, from here or to the peer: ask again later.
+    /// Too many transfers are in progress, from this node or to the peer. Retry later.
     Postponed,
-    /// It was given up for the file's sake: it cannot be read here, or what arrived was damaged.
+    /// The transfer was aborted, and the file may be corrupt: it cannot be read here, or the peer received corrupt data.
     Suspect,
 }
 
-/// A snapshot that travels: whose, and up to where.
+/// Identifies a snapshot transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Travelling {
     /// The group.
     pub group: GroupId,
     /// The receiver.
     pub to: NodeId,
-    /// The last entry that it covers.
+    /// The last index that the snapshot covers.
     pub index: Index,
 }
 
-/// Work on a snapshot that may take long: off the shards' loops and off the apply stage.
+/// Snapshot work that may take long, and therefore runs outside the shards' loops and the apply stage.
 pub enum SnapshotTask {
-    /// Write this state to a file, and forget older ones.
+    /// Writes the view to a file, and deletes older snapshots.
     Save(GroupId, Snapshot, Box<dyn SnapshotView>),
-    /// Flush the state, which is to be durable up to the first index, and forget the snapshots before the second one.
+    /// Flushes the state so that it is durable up to the first index, and deletes the snapshots before the second index.
     /// A first index of zero needs no flush.
     Keep(GroupId, Index, Index),
-    /// Take this snapshot over into the state machine.
+    /// Restores the state machine from this snapshot.
     Restore(GroupId, Snapshot),
-    /// A peer did not get this one, and the file may be the reason: see whether it is whole.
+    /// Verifies the snapshot at this index, after a transfer that may have failed because of the file.
     Verify(GroupId, Index),
-    /// One came of a group that is not here: away with it.
+    /// Deletes the snapshots that were received for a group that is not on this node.
     Forget(GroupId),
-    /// Delete the state of a group and its snapshots.
+    /// Deletes a group's state and snapshots.
     Remove(GroupId),
-    /// A snapshot that was wanted cannot be made: the state has failed.
+    /// Reports that a requested snapshot cannot be taken, because the group's state has failed.
     Skip(GroupId),
-    /// A snapshot that was wanted cannot be made now, or is not needed any more.
+    /// Reports that a requested snapshot cannot be taken at the moment, or has become unnecessary.
     Postpone(GroupId),
 }
 
-/// What became of a [`SnapshotTask`]. `removed` are the older snapshots whose files are gone.
+/// The outcome of a [`SnapshotTask`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotDone {
-    /// The file is there, durably.
+    /// The snapshot's file is durable.
     Saved {
-        /// Which.
+        /// The new snapshot.
         snapshot: Snapshot,
-        /// See above.
+        /// The indexes of the older snapshots that were deleted.
         removed: Vec<Index>,
     },
-    /// The state machine keeps everything up to `index`, durably.
+    /// The state machine has made its state durable, without a snapshot file.
     Kept {
-        /// See above.
+        /// The index up to which the state is durable.
         index: Index,
-        /// See above.
+        /// The indexes of the older snapshots that were deleted.
         removed: Vec<Index>,
     },
-    /// There is none: the disk is full or failing. The older one is still there.
+    /// No snapshot was written, for example because the disk is full or failing. The previous snapshot remains.
     NotSaved,
-    /// None was begun: it is made as soon as it is due again.
+    /// No snapshot was started. One is taken as soon as it is due again.
     Postponed,
-    /// The state machine goes on from this one.
+    /// The state machine was restored from a snapshot.
     Restored {
-        /// Which.
+        /// The restored snapshot.
         snapshot: Snapshot,
-        /// See above.
+        /// The indexes of the older snapshots that were deleted.
         removed: Vec<Index>,
     },
-    /// The file of this one is damaged.
+    /// The snapshot at this index could not be restored, because its file is corrupt or unreadable.
     Lost(Index),
-    /// There is none, for the state that was to be written is damaged.
+    /// No snapshot was written, because the group's state is corrupt.
     Unsound(GroupError),
-    /// The state machine could not take this one over, whatever its file is like.
+    /// The state machine could not restore the snapshot at this index, although its file may be intact.
     NotTaken(Index, GroupError),
-    /// This one is whole.
+    /// The verification found no corruption.
     Verified,
-    /// This one is not there any more, or damaged: another has to be made.
+    /// The snapshot at this index is missing or corrupt, so a new one must be taken.
     Unusable(Index),
-    /// Nothing is left of a group that is not here.
+    /// The snapshots of a group that is not on this node were deleted.
     Forgotten,
-    /// Nothing is left of the group; with the snapshots that were deleted.
+    /// The group's state was deleted, and so were the snapshots at these indexes.
     Removed(Vec<Index>),
-    /// Something is: the group cannot begin again here before the next start has deleted it.
+    /// The group's state could not be deleted. The group cannot start here again until the node's next start has deleted it.
     NotRemoved,
 }
 
 impl SnapshotTask {
-    /// Whose it is.
+    /// Returns the task's group.
     pub fn group(&self) -> GroupId {
         match self {
             Self::Save(group, ..)
@@ -291,10 +293,10 @@ impl SnapshotTask {
         }
     }
 
-    /// Does it. Blocks.
+    /// Runs the task. Blocks.
     ///
     /// # Errors
-    /// The state machine cannot go on.
+    /// Fails if the state machine as a whole has failed.
     pub fn run<M: StateMachine>(
         self,
         machine: &M,
@@ -314,14 +316,14 @@ impl SnapshotTask {
                         return Ok(SnapshotDone::NotSaved);
                     }
                 }
-                // The log is compacted behind it next: a restart should not need the file.
+                // The log is compacted next. The state is flushed first, so that a restart does not need to restore the file.
                 machine.flush_group(group)?;
                 let removed = remove_older(store, group, snapshot.index);
                 Ok(SnapshotDone::Saved { snapshot, removed })
             }
             Self::Keep(group, index, begin) => {
-                // Else the log would go ahead of the state: before, for a machine may take entries that it applies only
-                // later; after, for a state may fail that was not written yet.
+                // The log must not be compacted beyond the state, so the applied index is checked twice. Before the flush, the
+                // state machine may have accepted entries without applying them. During the flush, its unwritten state may fail.
                 let is_applied = || machine.applied(group).is_ok_and(|applied| index <= applied);
                 let was_applied = is_applied();
                 let is_flushed = index == Index::ZERO || machine.flush_group(group)?;
@@ -369,22 +371,22 @@ impl SnapshotTask {
     }
 }
 
-/// Whether a log is long enough to justify a snapshot of the whole state: about a quarter of that state. A logged byte then
-/// costs at most four written ones, beyond 4 MiB for each snapshot.
+/// Whether a log is long enough to justify a snapshot of the whole state, which it is at about a quarter of the state's size.
+/// Snapshots then write at most four bytes for each logged byte, plus 4 MiB each.
 #[doc(hidden)]
 pub fn is_worth_saving(log_bytes: u64, state_bytes: u64) -> bool {
     const CHEAP_BYTES: u64 = 4 << 20;
     log_bytes >= state_bytes.saturating_sub(CHEAP_BYTES) / 4
 }
 
-/// So often a snapshot is taken over anew that found no room: the machine waits for some each time.
+/// How often a restore is retried after it found the disk full. The state machine waits for free space in each attempt.
 const MAX_RESTORE_RETRIES: u32 = 10;
 
-/// Takes a snapshot over into the machine. False: its file cannot be used. Before its first entry a group is
-/// empty: there is no file of that.
+/// Restores a group's state from a snapshot. Returns false if the snapshot's file is unusable. The snapshot at index zero has no
+/// file, and stands for the empty state.
 ///
 /// # Errors
-/// The state machine cannot go on, or not with this group.
+/// Fails if the state machine has failed, as a whole or for this group.
 pub fn restore<M: StateMachine>(
     machine: &M,
     store: &dyn SnapshotStore,
@@ -398,7 +400,7 @@ pub fn restore<M: StateMachine>(
     }
     let mut restored = load_and_restore(machine, store, group, snapshot);
     for _ in 0..MAX_RESTORE_RETRIES {
-        // The file is whole: it was the state that had no room, and may have some now.
+        // A full disk is no fault of the snapshot's file, and space may have been freed meanwhile.
         let is_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
         if !matches!(&restored, Err(RestoreError::Snapshot(error)) if is_full(error)) {
             break;
@@ -430,7 +432,7 @@ fn load_and_restore<M: StateMachine>(
     };
     loop {
         match attempt() {
-            // The file may be the group's only copy, and must not count as lost.
+            // A transient error must not make the file count as lost, because it may be the group's only copy.
             Err(RestoreError::Snapshot(error))
                 if (is_shortage(&error) || error.kind() == io::ErrorKind::ResourceBusy)
                     && machine.pause_for_shortage() => {}
@@ -439,8 +441,8 @@ fn load_and_restore<M: StateMachine>(
     }
 }
 
-/// Deletes the snapshots of a group that is not here, and tells which; what cannot be deleted is at the next
-/// start.
+/// Deletes the snapshots of a group that is not on this node, and returns their indexes. If that fails, the node's next start
+/// deletes them.
 pub fn forget(store: &dyn SnapshotStore, group: GroupId) -> Vec<Index> {
     match store.remove_others(group, None) {
         Ok(removed) => {
@@ -457,7 +459,7 @@ pub fn forget(store: &dyn SnapshotStore, group: GroupId) -> Vec<Index> {
     }
 }
 
-/// One that cannot be deleted now is deleted with the next.
+/// Deletes a group's snapshots before `than`, and returns their indexes. A failed deletion is retried after the next snapshot.
 fn remove_older(store: &dyn SnapshotStore, group: GroupId, than: Index) -> Vec<Index> {
     let older = store.of(group).into_iter().map(|snapshot| snapshot.index);
     let older = older.filter(|&index| index < than);

@@ -1,11 +1,14 @@
-//! The account of a volume's free space. The log, the store, snapshot files, imports and exports all ask it before they write.
+//! Accounts for a volume's free space. The log, the store, snapshot files, imports and exports all consult it before they write.
 //!
-//! Each kind of work has a [`Priority`], and each priority a floor: the free bytes that it must leave to the higher ones.
-//! A writer takes a [`Claim`] for its bytes, so that two writers do not count on the same ones.
+//! Each kind of work has a [`Priority`]. Each priority has a *floor*: the free bytes that it must leave for higher priorities.
+//! The floors are multiples of one figure, the *reserve*. A writer reserves its bytes with a [`Claim`], so that two writers do
+//! not count on the same free space.
 //!
-//! A snapshot file is a *loan* (`loans.rs`). Its bytes count as free for puts and entries, so it causes no refusal.
+//! The claim of a snapshot file is a *loan* (`loans.rs`). Its bytes still count as free for puts and log entries, so a temporary
+//! file does not cause them to be refused.
 //!
-//! The account has no clock, and does I/O only through its gauge. `docs/operations/resources.md` explains the figures.
+//! The account has no clock, and does I/O only through the probe that it is given. `docs/operations/resources.md` explains the
+//! figures.
 
 mod claim;
 mod loans;
@@ -28,7 +31,7 @@ pub use self::priority::{Priority, RESERVE_BYTES, Volume};
 pub use self::slots::{Slot, Slots};
 use crate::types::GroupId;
 
-/// Why the account refuses a claim.
+/// The error of a claim for which the volume lacks free space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "no room on the disk: {} MiB are needed, and {} MiB are free above the reserve",
@@ -46,25 +49,27 @@ impl From<NoRoom> for io::Error {
     }
 }
 
-/// See the module's documentation.
+/// The free space of one volume, and the claims on it.
 pub struct Account {
+    /// Measures the volume.
     probe: Box<dyn Fn() -> io::Result<Volume> + Send + Sync>,
-    /// The reserve of a large volume.
+    /// The reserve before it is scaled down for a small volume.
     full_reserve_bytes: u64,
     /// Never locked during I/O.
     ledger: Mutex<Ledger>,
-    /// The outcome of the last measurement, for readers on the path of a request.
+    /// The reserve as of the last measurement. Requests read this field and the next one without a lock.
     reserve_bytes: AtomicU64,
+    /// The free bytes available to puts and log entries, as of the last measurement. Loans count as free.
     balance_bytes: AtomicU64,
 }
 
 struct Ledger {
     /// The last measurement, less the bytes that claims have written since.
     volume: Volume,
-    /// Applied entries that the store has yet to write.
+    /// The bytes of applied entries that the store has yet to write.
     unstored_bytes: u64,
     claims: Claims,
-    /// The loans whose files are not begun.
+    /// The loans that were granted for files whose writing has not started.
     booked: BTreeMap<GroupId, Weak<Claim>>,
     /// The groups that cannot commit without this volume.
     needed: Arc<BTreeSet<GroupId>>,
@@ -96,7 +101,8 @@ impl Ledger {
 }
 
 impl Account {
-    /// `reserve_bytes` is the reserve of a large volume, usually [`RESERVE_BYTES`]. `gauge` asks the file system.
+    /// Creates an account. `reserve_bytes` is the reserve of a large volume, usually [`RESERVE_BYTES`]. `probe` queries the
+    /// file system.
     pub fn new(
         reserve_bytes: u64,
         probe: impl Fn() -> io::Result<Volume> + Send + Sync + 'static,
@@ -119,12 +125,12 @@ impl Account {
         Arc::new(account)
     }
 
-    /// The account of a volume that never changes.
+    /// Creates an account whose measurements always return `volume`.
     pub fn fixed(volume: Volume) -> Arc<Self> {
         Self::new(RESERVE_BYTES, move || Ok(volume))
     }
 
-    /// Asks the file system, and may block. A failed measurement leaves the last one in force.
+    /// Queries the file system, and may block. If the query fails, the previous measurement stays in force.
     pub fn measure(&self) -> Volume {
         let lent_before = self.ledger.lock().claims.totals().lent_bytes;
         let measured = (self.probe)();
@@ -153,7 +159,7 @@ impl Account {
         self.ledger.lock().unstored_bytes = bytes;
     }
 
-    /// Names the groups whose entries count as [`Priority::Freeing`]: each of their quorums has a voter that lacks room.
+    /// Sets the groups whose entries have [`Priority::Freeing`]. Every quorum of such a group includes a voter with a full disk.
     pub fn set_needed(&self, groups: Arc<BTreeSet<GroupId>>) {
         self.ledger.lock().needed = groups;
     }
@@ -172,18 +178,18 @@ impl Account {
         self.fits(priority, 0)
     }
 
-    /// Whether it stays so after a write of this size.
+    /// Whether the volume stays above the floor of this priority after a write of `bytes`.
     pub fn fits(&self, priority: Priority, bytes: u64) -> bool {
         self.free_bytes_for(priority) >= self.floor(priority).saturating_add(bytes)
     }
 
-    /// The bytes above the floor of this priority, by the last measurement.
+    /// Returns the free bytes above the floor of this priority, by the last measurement.
     pub fn room(&self, priority: Priority) -> u64 {
         self.free_bytes_for(priority)
             .saturating_sub(self.floor(priority))
     }
 
-    /// The free bytes as this priority sees them. The claims of other work hold up only optional work.
+    /// Returns the bytes that count as free for this priority. Unwritten claims are subtracted only for optional work.
     fn free_bytes_for(&self, priority: Priority) -> u64 {
         match priority {
             Priority::Accepted | Priority::Control => self.volume().free_bytes,
@@ -195,7 +201,7 @@ impl Account {
         }
     }
 
-    /// Measures the volume, and reserves bytes beside the other claims.
+    /// Measures the volume, and reserves `bytes` in addition to the existing claims.
     pub fn claim(self: &Arc<Self>, priority: Priority, bytes: u64) -> Result<Claim, NoRoom> {
         let claim = self.hold(0);
         claim.extend(priority, bytes)?;
@@ -208,7 +214,7 @@ impl Account {
         Claim::new(self, id)
     }
 
-    /// The bytes that a further claim of this priority can get.
+    /// Returns the bytes that a new claim of this priority can reserve.
     fn claimable_bytes(&self, ledger: &Ledger, priority: Priority) -> u64 {
         let level = match priority {
             Priority::Accepted | Priority::Control => ledger.volume.free_bytes,
@@ -222,8 +228,8 @@ impl Account {
         level.saturating_sub(self.floor(priority))
     }
 
-    /// The bytes that all rewrites of the store may add before they free any: half of the room for puts. A volume without
-    /// that room gives them a small part of its reserve.
+    /// Returns the bytes that all rewrites of the store together may write before they free any. This is half of the space
+    /// available to puts, or a small part of the reserve if that is more.
     pub fn room_to_rewrite(&self) -> u64 {
         let free = self.measure().free_bytes;
         let above_reserve = free.saturating_sub(self.floor(Priority::Puts));
@@ -231,8 +237,8 @@ impl Account {
         (above_reserve / 2).max(within_reserve)
     }
 
-    /// Whether spare segments and unused files should be deleted: the volume is low, or a claim was refused since the
-    /// caller's last question. `refusals` is the caller's memory of that question.
+    /// Whether spare segments and unused files should be deleted: free space is low, or a claim was refused since the caller's
+    /// previous call. `refusals` holds the number of refusals at that call, and is updated.
     pub fn wants_spares(&self, refusals: &mut u64) -> bool {
         let now = self.ledger.lock().refusals;
         std::mem::replace(refusals, now) != now || !self.admits(Priority::Spare)

@@ -1,4 +1,4 @@
-//! What a group starts from, besides its log: its state machine and its snapshots.
+//! Startup: creates the shards, and reconciles each stored group's log with its state machine and its snapshots.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::state_machine::{StateError, StateMachine};
 use crate::traits::{Log, StoredGroup};
 use crate::types::{GroupId, Index, Term};
 
-/// What the shards of a node start from.
+/// The components from which a node's shards are created.
 pub(crate) struct Start<'a, M> {
     pub config: &'a Config,
     pub log: &'a Arc<dyn Log>,
@@ -22,7 +22,7 @@ pub(crate) struct Start<'a, M> {
 }
 
 impl<M: StateMachine> Start<'_, M> {
-    /// The node's shards, without groups.
+    /// Creates the node's shards, without groups.
     pub fn new_shards<P, R>(
         &self,
         seed: u64,
@@ -50,7 +50,7 @@ impl<M: StateMachine> Start<'_, M> {
         shards
     }
 
-    /// Gives each group of the log to its shard, and deletes the snapshots of all other groups.
+    /// Restores each group in the log on its shard, and deletes the snapshots of all other groups.
     pub fn restore_groups<P, R>(
         &self,
         shards: &mut [Shard<P, R>],
@@ -87,16 +87,18 @@ impl<M: StateMachine> Start<'_, M> {
     }
 }
 
-/// Gathers what is known of a group besides its log. A state machine that ends before the log begins,
-/// because a crash came between the log's restart and the taking over of a snapshot, or before its
-/// last flush, is restored from the snapshot; if that is damaged, the replica starts all the same,
-/// and is sent another one. So does one whose state is damaged: it begins with its own snapshot, or with
-/// nothing where the log has all entries. A snapshot in the state may know a newer membership than the log's description
-/// of the group: changes in it are not applied again. Snapshots that the log does not know, because a crash came before it
-/// restarted, are deleted.
+/// Loads a group's applied index and snapshots, and repairs what a crash has left inconsistent.
+///
+/// - A state that ends before the log begins is restored from a snapshot. This happens after a crash before the state's last
+///   flush, or between the log's restart and the restore of a received snapshot.
+/// - If that snapshot is corrupt, the replica starts anyway, and the leader sends it another one.
+/// - A corrupt state is restored from the replica's own snapshot, or emptied if the log still has all entries.
+/// - A snapshot that the state includes may have a newer membership than the log's description of the group. That membership is
+///   adopted, because the configuration changes that the snapshot covers are not applied again.
+/// - Snapshots that do not match the log, because of a crash before the log's restart, are deleted.
 ///
 /// # Errors
-/// Log and state do not belong together, or the state machine as a whole failed.
+/// Fails if the state is ahead of the log, or if the state machine as a whole has failed.
 pub fn load<M: StateMachine>(
     stored: &StoredGroup,
     mut description: Description,
@@ -105,7 +107,8 @@ pub fn load<M: StateMachine>(
 ) -> Result<Loaded, StartError> {
     let has_log = !stored.terms.is_empty() || stored.compacted.0 > Index::ZERO;
     if description.standing == Standing::Lost && !has_log {
-        // State and snapshots stay until the group goes on without this replica: they may be all that is left.
+        // The state and snapshots of a quarantined replica are kept until the group continues without that replica, because they
+        // may be the only remaining copy.
         return Ok(Loaded {
             description,
             applied: Index::ZERO,
@@ -168,7 +171,7 @@ pub fn load<M: StateMachine>(
     })
 }
 
-/// Deletes what a crash has left of a group that this node has left.
+/// Finishes deleting the state and snapshots of a group that this node has left, in case a crash interrupted the deletion.
 ///
 /// # Errors
 /// The state machine failed.
@@ -189,7 +192,8 @@ pub fn forget_left<M: StateMachine>(
     Ok(())
 }
 
-/// An error of one group keeps no other from starting: it is told, with what follows from it, and gives `None`.
+/// Logs an error of one group with its `consequence`, and returns `None` for it, so that the other groups still start. An error
+/// of the whole state machine fails the start.
 fn tolerate_group_error<T, E: std::error::Error>(
     group: GroupId,
     consequence: &'static str,
@@ -208,7 +212,7 @@ fn tolerate_group_error<T, E: std::error::Error>(
     }
 }
 
-/// The snapshots that the log goes on from, by rising index.
+/// Returns the snapshots whose index and term match the log, in ascending index order, and deletes the others.
 fn usable(stored: &StoredGroup, store: &dyn SnapshotStore) -> Vec<Snapshot> {
     let group = stored.group;
     let term = |index: Index| -> Option<Term> {

@@ -1,8 +1,8 @@
-//! What a user of the engine implements: the machine that all replicas of a group run.
+//! The [`StateMachine`] trait, which an application implements to have its state replicated.
 //!
-//! An error belongs to its group. The replica that meets one stops and gets its state again, from its own
-//! snapshot or from a peer, while the other groups of the node go on ([`GroupError`]). Only what concerns all
-//! groups alike, a failing disk, ends the service of the node: that is [`StateMachine::Error`].
+//! There are two kinds of error. A [`GroupError`] affects one group: its replica halts and rebuilds its state, from its own
+//! snapshot or from a peer, while the node's other groups continue. A [`StateMachine::Error`], such as a failing disk, affects
+//! all groups and stops the node from serving.
 
 mod withdrawal;
 
@@ -15,86 +15,92 @@ use crate::leading::Leading;
 use crate::snapshot::{SnapshotIn, SnapshotView};
 use crate::types::{GroupId, Index, Term};
 
-/// The state of all groups of a node. Deterministic: equal entries, equal state and outputs.
+/// The replicated state of all groups of a node. It must be deterministic: the same entries produce the same state and outputs.
 ///
-/// The Raft log is the durability: a machine may lose what it applied last in a crash, if what
-/// [`StateMachine::applied`] then says is true; the engine applies the rest again.
+/// The Raft log provides durability. A state machine may lose its most recent entries in a crash, provided that
+/// [`StateMachine::applied`] matches the state that survives. The engine then applies the missing entries again.
 pub trait StateMachine: Send + Sync + 'static {
     /// The result of one entry, for the client that proposed it.
     type Output: Send + 'static;
-    /// Why the machine as a whole cannot go on: a failing disk. Refusing a command is an output, no error.
+    /// A failure of the whole state machine, such as a failing disk. The rejection of a command is an output, not an error.
     type Error: std::error::Error + Send + Sync + 'static;
 
-    /// The last index of `group` whose effect is in the state; zero for an unknown group.
+    /// Returns the index of the last entry of `group` that the state reflects, or zero for an unknown group.
     fn applied(&self, group: GroupId) -> Result<Index, StateError<Self::Error>>;
 
-    /// Applies entries, many groups in one batch, rising gaplessly within each; one result each.
-    /// Entries that are no commands (no-ops, configuration changes) come too: they move
-    /// [`StateMachine::applied`]. State and applied index change as one atomic unit.
+    /// Applies a batch of committed entries, and returns one result for each. A batch can contain many groups, and the indexes
+    /// within each group are consecutive.
     ///
-    /// An entry that gives a [`GroupError`] changes nothing, and neither does any later one of its group in
-    /// the same call: they give the error too. The entries of other groups are applied.
+    /// The batch includes no-ops and configuration changes, which only advance [`StateMachine::applied`]. The state and the
+    /// applied index must change atomically.
+    ///
+    /// An entry that results in a [`GroupError`] must change nothing. The later entries of its group in the same call must
+    /// also change nothing and return the error. The entries of other groups are still applied.
     fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<Self::Output>, Self::Error>;
 
     /// Makes everything applied so far durable.
     fn flush(&self) -> Result<(), Self::Error>;
 
-    /// Makes everything applied so far of one group durable. False: that is not possible now, and the engine keeps the
-    /// group's log.
+    /// Makes the applied entries of one group durable. Returns false if that is not possible at the moment, in which case the
+    /// engine keeps the group's log.
     fn flush_group(&self, group: GroupId) -> Result<bool, Self::Error> {
         let _ = group;
         self.flush().map(|()| true)
     }
 
-    /// The host stops. A machine may leave out what is cheaper to apply again at the next start.
+    /// Flushes when the host shuts down. An implementation may skip state that is cheaper to apply again at the next start.
     fn flush_before_stop(&self) -> Result<(), Self::Error> {
         self.flush()
     }
 
-    /// Whether all that was flushed is here again after a crash. Then the log is compacted behind a flush, and a snapshot
-    /// is written only for a peer or an operator who needs one. Else the log is compacted behind a snapshot, made each
-    /// [`crate::config::Config::snapshot_entries`]: the right thing for a machine that lives in memory.
+    /// Whether flushed state survives a crash.
+    ///
+    /// If true, the engine compacts the log after a flush, and writes a snapshot only when a peer or an operator needs one.
+    /// If false, which suits an in-memory state machine, it writes a snapshot every
+    /// [`snapshot_entries`](crate::config::Config::snapshot_entries) entries, and compacts the log after that.
     fn keeps_state(&self) -> bool {
         false
     }
 
-    /// About how many bytes a snapshot of a group would take; zero if that is unknown. Called on a shard's thread, so it must
-    /// not wait.
+    /// Returns the estimated size of a group's snapshot in bytes, or zero if it is unknown. Called from a shard's loop, so it
+    /// must not block.
     #[doc(hidden)]
     fn snapshot_bytes(&self, group: GroupId) -> u64 {
         let _ = group;
         0
     }
 
-    /// The size below which the snapshot work of many groups may run at once, beside
-    /// [`crate::config::Config::snapshot_threads`]. Zero: all work is left to those threads.
+    /// Returns the size below which a snapshot is small. Many small snapshots are written or restored at once, on threads in
+    /// addition to [`crate::config::Config::snapshot_threads`]. Zero leaves all work to the regular threads.
     #[doc(hidden)]
     fn small_snapshot_bytes(&self) -> u64 {
         0
     }
 
-    /// Whether nodes propose this command by themselves, and it holds no data of a client.
+    /// Whether this is a maintenance command: nodes propose it on their own, and it contains no client data.
     #[doc(hidden)]
     fn is_upkeep(&self, command: &Bytes) -> bool {
         let _ = command;
         false
     }
 
-    /// Whether [`StateMachine::apply`] touches memory only, takes microseconds for an entry, and waits for nothing. The
-    /// shard's own thread calls it then, which saves two wake-ups a write. A slow call there delays the heartbeats of
-    /// all groups of the shard. Snapshots and long backlogs stay on other threads in any case.
+    /// Whether [`StateMachine::apply`] only touches memory, takes microseconds for an entry, and never blocks.
+    ///
+    /// If true, the shard's own thread calls it, which saves two thread wake-ups for each write. A slow call then delays the
+    /// heartbeats of all groups of that shard. Snapshots and long backlogs always run on other threads.
     fn applies_inline(&self) -> bool {
         false
     }
 
-    /// Whether [`StateMachine::try_apply`] and the host's event sink may be called on any thread, also within an async
-    /// runtime. Callers then run idle shards themselves.
+    /// Whether [`StateMachine::try_apply`] and the host's event sink may be called on any thread, including those of an async
+    /// runtime. If true, a caller of the host runs an idle shard on its own thread.
     #[doc(hidden)]
     fn runs_on_any_thread(&self) -> bool {
         false
     }
 
-    /// As [`StateMachine::apply`], up to the first entry that would wait or take long. That entry and all later ones get no output.
+    /// Like [`StateMachine::apply`], but stops before the first entry that would block or take long. Returns outputs only for
+    /// the entries that it applied.
     #[doc(hidden)]
     fn try_apply(
         &self,
@@ -107,23 +113,25 @@ pub trait StateMachine: Send + Sync + 'static {
         }
     }
 
-    /// A snapshot of this group is wanted soon. Called on a thread that may wait: a machine that has to load the state first
-    /// does it here.
+    /// Announces that [`StateMachine::snapshot`] will soon be called for this group. This call may block, so a state machine
+    /// that must load the group's state first should do that here.
     fn prepare_snapshot(&self, group: GroupId) {
         let _ = group;
     }
 
-    /// The state of a group as it is now, to be written while later entries are applied. Called
-    /// between two calls of [`StateMachine::apply`]: must not take long. A view that meets damage ends with
-    /// an [`std::io::ErrorKind::InvalidData`].
+    /// Returns a view of a group's current state, which another thread writes while later entries are applied.
+    ///
+    /// This is called between two calls of [`StateMachine::apply`], so it must be fast. A view that finds corruption must fail
+    /// with [`std::io::ErrorKind::InvalidData`].
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<Self::Error>>;
 
-    /// Replaces whatever is here of a group by a snapshot's state, durably when it returns; the last
-    /// entry in it is at `index`, of term `term`. What is here may be damaged. After a crash in between
-    /// [`StateMachine::applied`] says what it said before, or zero, or `index`, and means it. No
-    /// entry of the group is applied meanwhile; those of others may be.
+    /// Replaces a group's state, which may be corrupt, with a snapshot whose last entry has this `index` and `term`. The new
+    /// state must be durable when the call returns.
     ///
-    /// An error of `from` ends it, with nothing left of the group or with its old state.
+    /// No entry of this group is applied during the call, but entries of other groups may be. After a crash during the call,
+    /// [`StateMachine::applied`] must return its previous value, zero or `index`, and the state must match that value.
+    ///
+    /// If reading `from` fails, the call must fail, and leave the group either empty or in its previous state.
     fn restore(
         &self,
         group: GroupId,
@@ -132,37 +140,38 @@ pub trait StateMachine: Send + Sync + 'static {
         from: &mut dyn SnapshotIn,
     ) -> Result<(), RestoreError<Self::Error>>;
 
-    /// A restore has found no file descriptor or memory. Pauses, and tells whether the engine is to try again.
+    /// Called when a restore has run out of file descriptors or memory. Sleeps, and returns whether the engine should retry.
     #[doc(hidden)]
     fn pause_for_shortage(&self) -> bool {
         false
     }
 
-    /// Time passes: called about twice a second, with what this node leads. The commands that it gives are proposed, for what
-    /// is to happen by itself after a while: leases that end, work that was promised for later. Nobody waits for their
-    /// outputs, and each may be lost, or come when the node leads no more: it has to be harmless then.
+    /// Returns commands for the engine to propose, such as lease expiries or deferred work. Called about twice a second, with
+    /// the groups that this node leads.
+    ///
+    /// The outputs of these commands are discarded. A command may be lost, or may be logged after this node has lost the
+    /// leadership, and must be harmless in both cases.
     fn on_time(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
         let _ = leading;
         Vec::new()
     }
 
-    /// Deletes all state of a group, damaged or not, durably when it returns. No entry of it is applied
-    /// meanwhile.
+    /// Deletes a group's whole state, even if it is corrupt. The deletion must be durable when the call returns. No entry of the
+    /// group is applied during the call.
     fn remove(&self, group: GroupId) -> Result<(), StateError<Self::Error>>;
 }
 
-/// What became of each entry of a call.
+/// The results of [`StateMachine::apply`], one for each entry.
 pub type Outputs<O> = Vec<Result<O, GroupError>>;
 
-/// Why one group cannot go on with the state that is here. The others can.
+/// A failure of one group's local state. Other groups are not affected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
-    /// What is stored of the group does not make sense, or applying an entry failed in a way that it must not:
-    /// the replica gets its state anew.
+    /// The group's stored state is corrupt, or applying an entry failed unexpectedly. The replica rebuilds its state.
     #[error("{prefix}{0}", prefix = withdrawal::prefix(.0))]
     Damaged(String),
-    /// A newer version wrote it. Skipping it would make replicas differ, so the replica waits there until it
-    /// starts in a version that knows it.
+    /// A newer version of the program wrote the entry or the state. Skipping it would make the replicas diverge, so the
+    /// replica waits at this point until its node is upgraded.
     #[error("a newer version wrote it, upgrade this node: {0}")]
     NewerVersion(String),
 }
@@ -170,24 +179,24 @@ pub enum GroupError {
 /// Why a call about one group failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError<E: std::error::Error> {
-    /// It concerns this group alone.
+    /// Only this group is affected.
     #[error(transparent)]
     Group(#[from] GroupError),
-    /// The machine as a whole cannot go on.
+    /// The whole state machine has failed.
     #[error(transparent)]
     Machine(E),
 }
 
-/// Why a snapshot was not taken over.
+/// Why [`StateMachine::restore`] failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError<E: std::error::Error> {
-    /// Its bytes are wrong, or cannot be read: fetch another one.
+    /// The snapshot is corrupt or unreadable, so the replica needs another one.
     #[error("the snapshot: {0}")]
     Snapshot(#[from] std::io::Error),
     /// This group's state cannot be replaced, or a newer version wrote the snapshot.
     #[error(transparent)]
     Group(#[from] GroupError),
-    /// The machine as a whole cannot go on.
+    /// The whole state machine has failed.
     #[error(transparent)]
     Machine(E),
 }

@@ -1,11 +1,11 @@
-//! A queue of long tasks for a few threads that share them: urgent ones go first, then the oldest.
+//! A queue of long-running tasks for a small pool of threads.
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 
-/// See the module's documentation.
+/// A blocking queue with many producers and consumers. Urgent tasks are taken first, and otherwise the oldest task.
 #[derive(Debug)]
 pub struct TaskQueue<T> {
     state: Mutex<State<T>>,
@@ -34,12 +34,12 @@ impl<T> Default for TaskQueue<T> {
 }
 
 impl<T> TaskQueue<T> {
-    /// Puts in a task. Gives it back when the queue is closed.
+    /// Queues a task. Returns the task if the queue is closed.
     pub fn push(&self, task: T) -> Result<(), T> {
         self.push_to(|state| &mut state.tasks, task)
     }
 
-    /// Puts in a task that does not wait for others, but for urgent ones.
+    /// Queues a task ahead of all tasks that are not urgent. Returns the task if the queue is closed.
     pub fn push_urgent(&self, task: T) -> Result<(), T> {
         self.push_to(|state| &mut state.urgent, task)
     }
@@ -54,12 +54,13 @@ impl<T> TaskQueue<T> {
         Ok(())
     }
 
-    /// Waits for a task. `None` once the queue is closed: what waits then is dropped.
+    /// Waits for a task. Returns `None` once the queue is closed, even if tasks remain.
     pub fn take(&self) -> Option<T> {
         self.take_some(1).pop()
     }
 
-    /// Waits for tasks that are short, and takes half of them, at least one and at most so many. None once the queue is closed.
+    /// Waits for tasks, and takes half of them, so that other threads get the rest. Takes at least one task and at most
+    /// `max_tasks`. Returns an empty list once the queue is closed. Use this only for short tasks.
     pub fn take_some(&self, max_tasks: usize) -> Vec<T> {
         let mut state = self.state.lock();
         while !state.closed {
@@ -76,7 +77,7 @@ impl<T> TaskQueue<T> {
         Vec::new()
     }
 
-    /// Waits until [`Self::take`] would return at once. False: the deadline has passed. Only for a queue with one taker.
+    /// Waits until [`Self::take`] would not block. Returns false if the deadline has passed. The queue must have one consumer.
     pub(crate) fn wait_until(&self, deadline: Instant) -> bool {
         let is_idle = |it: &mut State<T>| !it.closed && it.urgent.is_empty() && it.tasks.is_empty();
         self.wake
@@ -84,7 +85,7 @@ impl<T> TaskQueue<T> {
         Instant::now() < deadline
     }
 
-    /// Takes and gives nothing more.
+    /// Closes the queue: pushes fail, and consumers get no further tasks.
     pub fn close(&self) {
         self.state.lock().closed = true;
         self.wake.notify_all();

@@ -1,4 +1,4 @@
-//! What the engine asks of the log and the network, and what they tell the engine.
+//! The engine's interfaces to the log and the network: [`Log`], [`Transport`], and the observers through which they call back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,33 +11,31 @@ use crate::raft::message::{Envelope, Message};
 use crate::snapshot::{SnapshotSending, Travelling};
 use crate::types::{GroupId, HardState, Index, NodeId, Term};
 
-/// What one group wants made durable in one turn, as one atomic unit.
+/// The changes of one group in one loop iteration, which must become durable atomically.
 ///
-/// Applied in the order of the fields: removal, creation, restart, compaction, truncation, blocks,
-/// hard state.
+/// The log applies them in the order of the fields: removal, description, restart, compaction, truncation, blocks, hard state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupWrite {
     /// The group.
     pub group: GroupId,
-    /// Delete all that is stored of the group before the rest of this write takes effect.
+    /// Delete all stored data of the group before the other fields take effect.
     pub remove: bool,
-    /// Replace the group's description (opaque here; creates the group if it is new).
+    /// Replace the group's description, which is opaque to the log. This creates the group if it is new.
     pub meta: Option<Bytes>,
-    /// Drop all entries: the log goes on after this one, the last that an installed snapshot covers
-    /// (Raft §7).
+    /// Drop all entries, and continue the log after this index and term: the last entry of an installed snapshot (Raft §7).
     pub restart_after: Option<(Index, Term)>,
     /// Entries up to and including this index are no longer needed.
     pub compact_to: Option<Index>,
-    /// Drop all entries from this index on; the blocks below start at or before it.
+    /// Drop all entries from this index on. `blocks` starts at or before this index.
     pub truncate_from: Option<Index>,
-    /// Appended after what is there: the first starts at last + 1.
+    /// The entries to append. The first block starts directly after the last stored entry.
     pub blocks: Vec<Block>,
     /// The new hard state.
     pub hard_state: Option<HardState>,
 }
 
 impl GroupWrite {
-    /// A write that asks for nothing yet.
+    /// Creates an empty write.
     pub fn new(group: GroupId) -> Self {
         Self {
             group,
@@ -51,20 +49,20 @@ impl GroupWrite {
         }
     }
 
-    /// Whether it asks for nothing.
+    /// Whether the write changes nothing.
     pub fn is_empty(&self) -> bool {
         *self == Self::new(self.group)
     }
 }
 
-/// What one shard wants durable at the end of one turn.
+/// The writes of one loop iteration of one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteBatch {
     /// The shard, as in [`LogObserver::on_durable`].
     pub shard: u32,
-    /// Rising by one for each batch of a shard.
+    /// The batch's sequence number, which rises by one for each batch of the shard.
     pub ticket: u64,
-    /// Each group at most once.
+    /// At most one write for each group.
     pub writes: Vec<GroupWrite>,
 }
 
@@ -77,31 +75,32 @@ pub struct StoredGroup {
     pub meta: Bytes,
     /// Its hard state, as last written.
     pub hard_state: HardState,
-    /// The entry before the first one kept: what compaction removed last; zero if nothing.
+    /// The index and term of the last compacted entry, or zeros if the log was never compacted.
     pub compacted: (Index, Term),
     /// `(first index, last index, term)` of each run of entries of one term, gapless.
     pub terms: Vec<(Index, Index, Term)>,
 }
 
-/// Why the log refused.
+/// Why a log operation failed.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum LogError {
-    /// Expected: the peer needs a snapshot instead.
+    /// The entry was compacted. This is normal: the peer needs a snapshot instead.
     #[error("group {group}: entry {index} was compacted, the first kept is {first}")]
     Compacted {
         group: GroupId,
         index: Index,
         first: Index,
     },
-    /// Asked beyond the last entry, or for a group that is not stored.
+    /// The index is beyond the last entry, or the group is not stored.
     #[error("group {group}: entry {index} is not in the log")]
     NotFound { group: GroupId, index: Index },
     /// Stored bytes no longer match their checksum.
     #[error("group {group}: entry {index} is damaged on disk")]
     Damaged { group: GroupId, index: Index },
-    /// Final: a failed sync may have dropped dirty pages. Restart after the disk is mended.
+    /// The log has failed permanently ("is fenced"), because a failed sync may have dropped dirty pages. Repair the disk, and
+    /// restart the node.
     #[error("the log is fenced after a failed write or sync: {0}")]
     Fenced(Arc<std::io::Error>),
     /// Reading failed.
@@ -109,27 +108,26 @@ pub enum LogError {
     Io(Arc<std::io::Error>),
 }
 
-/// Whether the log takes new entries.
+/// Whether the log has the capacity ("room") for new entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Room {
-    /// It does.
+    /// The log accepts new entries.
     #[default]
     Free,
-    /// More is queued for the disk than it should be: soon again.
+    /// Too much data is queued for the disk. The log will accept entries again soon.
     Busy,
-    /// The disk is full. What is left is kept for hard states, truncations and compactions.
+    /// The disk is full. The remaining space is reserved for hard states, truncations and compactions.
     Full,
 }
 
 /// The durable log of all groups of a node.
 pub trait Log: Send + Sync + 'static {
-    /// Queues a batch for the writer; never waits for the disk. Batches of one shard become
-    /// durable in order, and [`LogObserver::on_durable`] tells it.
+    /// Queues a batch for the writer, without waiting for the disk. The batches of one shard become durable in order, and
+    /// [`LogObserver::on_durable`] reports that.
     fn append(&self, batch: WriteBatch) -> Result<(), LogError>;
 
-    /// Blocks that cover the entries from `first` on, in order and cut exactly at `first` and
-    /// `last`; at least one block, then no more than `max_bytes`. Sees appended batches at once,
-    /// durable or not.
+    /// Returns the entries `first..=last` as blocks in index order, trimmed to that range. The result stops early at
+    /// `max_bytes`, but always has at least one block. Appended batches are readable at once, even before they are durable.
     fn read(
         &self,
         group: GroupId,
@@ -144,14 +142,16 @@ pub trait Log: Send + Sync + 'static {
         None
     }
 
-    /// All groups found when the log was opened. Taken once, before the first append.
+    /// Returns all groups that were found when the log was opened. Called once, before the first append.
     fn take_stored_groups(&self) -> Vec<StoredGroup>;
 
-    /// Whether new entries may be appended, a leader's or a client's. The log trusts its caller here: batches stay
-    /// in order, so entries for which there is no room would hold up the compaction that makes some.
+    /// Returns whether new entries may be appended, from a leader or from a client.
+    ///
+    /// The caller must check this, because [`Log::append`] does not. Batches are written in order, so entries that do not fit
+    /// would block the compaction that frees space.
     fn room(&self) -> Room;
 
-    /// Whether the disk has room for new entries. Hard states, truncations and compactions have a reserve.
+    /// Whether the disk has free space for new entries. Hard states, truncations and compactions use a separate reserve.
     fn has_room(&self) -> bool {
         self.room() != Room::Full
     }
@@ -168,34 +168,34 @@ pub trait Log: Send + Sync + 'static {
         false
     }
 
-    /// Who is told of durable batches from now on.
+    /// Sets the observer that receives the log's notifications.
     fn set_observer(&self, observer: Arc<dyn LogObserver>);
 }
 
-/// Told by the log's writer, on its thread: must not block.
+/// Receives the log's notifications. It is called on the writer's thread, so it must not block.
 pub trait LogObserver: Send + Sync + 'static {
     /// All batches of `shard` up to `ticket` are on stable storage.
     fn on_durable(&self, shard: u32, ticket: u64);
 
-    /// The same from a writer that has nothing else to do. The observer may work briefly, and may append.
+    /// Like [`Self::on_durable`], from a writer that is otherwise idle. The observer may do brief work, and may append.
     #[doc(hidden)]
     fn run_durable(&self, shard: u32, ticket: u64) {
         self.on_durable(shard, ticket);
     }
 
-    /// A write or sync failed; nothing becomes durable any more.
+    /// A write or sync has failed, and no further batch will become durable.
     fn on_fenced(&self, error: &LogError);
 
-    /// The space of a group's entries up to this one was given back: nothing of them is left in the log. Told
-    /// some time after they were compacted, with rising indexes.
+    /// The disk space of a group's entries up to `index` was freed. Called some time after their compaction, with ascending
+    /// indexes.
     fn on_reclaimed(&self, group: GroupId, index: Index);
 
-    /// The log cannot give back the group's entries that end at this one, which it has to keep: as long as they
-    /// are needed no space of later entries is given back either, of any group. Told again while it is so.
+    /// The log must keep a run of the group's entries that ends at `index`, but cannot read it. While those entries are needed,
+    /// the log cannot free the space of later entries of any group. The call is repeated for as long as this lasts.
     fn on_unreadable(&self, group: GroupId, index: Index);
 }
 
-/// Where a node is reached for Raft: host name or IP address, and port 1..=65535.
+/// A node's address for Raft traffic: a host name or IP address, and a port from 1 to 65535.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PeerAddress {
     /// Name or address, IPv6 without brackets.
@@ -204,11 +204,11 @@ pub struct PeerAddress {
     pub port: u16,
 }
 
-/// The longest host name there is (RFC 1035), in bytes.
+/// The maximum length of a host name (RFC 1035), in bytes.
 pub const MAX_HOST_BYTES: usize = 255;
 
 impl PeerAddress {
-    /// Whether a peer's word for it may be kept and shown in logs.
+    /// Whether an address that came from a peer is safe to store and to log.
     pub fn is_well_formed(&self) -> bool {
         let is_odd = |c: char| c.is_control() || c.is_whitespace();
         self.host.len() <= MAX_HOST_BYTES && !self.host.contains(is_odd)
@@ -225,19 +225,19 @@ impl std::fmt::Display for PeerAddress {
     }
 }
 
-/// An append, or the word of a leader that rests, which this node's transport has dropped.
+/// Identifies an append, or a leader's request to quiesce ("rest"), that this node's transport has dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unsent {
     /// The group.
     pub group: GroupId,
     /// The peer.
     pub to: NodeId,
-    /// The entry before the append's first one; the commit index of who rests.
+    /// For an append, the index before its first entry. For a request to quiesce, the leader's commit index.
     pub prev: Index,
 }
 
 impl Unsent {
-    /// Describes a dropped message if its sender has to know.
+    /// Describes a dropped message, or returns `None` if its sender need not be notified.
     pub fn of(envelope: &Envelope) -> Option<Self> {
         let prev = match envelope.message {
             Message::AppendEntries { prev_index, .. } => prev_index,
@@ -252,24 +252,26 @@ impl Unsent {
     }
 }
 
-/// The longest pause between two frames of a peer that has a pulse: see [`Transport::pulses`].
+/// The maximum time between two frames from a peer that sends pings. See [`Transport::pulses`].
 #[doc(hidden)]
 pub const PULSE_PERIOD: Duration = Duration::from_millis(200);
 
-/// The way to the other nodes.
+/// The network between this node and its peers.
 pub trait Transport: Send + Sync + 'static {
-    /// Queues messages; never blocks. Appends, snapshots and forwarded proposals to one peer keep their
-    /// order among each other, and so does all else, which may overtake them: heartbeats and votes do
-    /// not wait behind data. None arrives twice. A full queue, an unknown peer or a broken connection
-    /// drops them, which Raft mends. Returns those that were dropped at once and whose
-    /// leaders need not find that out from the peer: see [`Unsent`].
+    /// Queues messages without blocking. Returns the appends and requests to quiesce that were dropped at once, so that their
+    /// leaders need not discover the loss from the peer's responses.
+    ///
+    /// - Appends, snapshots and forwarded proposals to one peer stay in order.
+    /// - All other messages also stay in order, but may overtake the first kind. Heartbeats and votes thus do not wait for data.
+    /// - No message is delivered twice.
+    /// - A full queue, an unknown peer or a broken connection drops messages, which Raft tolerates.
     ///
     /// [`Message::AmIMember`] also wakes a quiesced replica, and is then sent once. A transport should lose it only with
     /// its connection. The replica otherwise wakes at its next request, or at the end of its quiescence period.
     fn send(&self, envelopes: Vec<Envelope>) -> Vec<Unsent>;
 
-    /// The same for a light load. The messages that `may_defer` accepts may wait some milliseconds, and other groups may
-    /// overtake them. The caller's thread may write the others.
+    /// Like [`Self::send`], for a light load. The messages that `may_defer` accepts may wait a few milliseconds, and those of
+    /// other groups may overtake them. The remaining messages may be written to the socket on the caller's thread.
     #[doc(hidden)]
     fn send_deferring(
         &self,
@@ -279,77 +281,78 @@ pub trait Transport: Send + Sync + 'static {
         self.send(envelopes)
     }
 
-    /// Whether no other process with this node's id runs at `address`. Never blocks: the caller asks again.
-    /// With a call of Join, a silent address counts as vacant.
+    /// Whether it is established that no other process with this node's id runs at `address`. Never blocks, so the caller
+    /// repeats the call after false. `is_called` means that the node was explicitly told to join; an address that does not
+    /// respond then counts as vacant.
     #[doc(hidden)]
     fn may_displace(&self, _address: &PeerAddress, _is_called: bool) -> bool {
         true
     }
 
-    /// The connected peers that send a frame in each [`PULSE_PERIOD`], each with a number that changes with every frame.
+    /// Returns the connected peers that send a frame or a ping in each [`PULSE_PERIOD`], each with a counter that changes with
+    /// every frame.
     #[doc(hidden)]
     fn pulses(&self) -> BTreeMap<NodeId, u64> {
         BTreeMap::new()
     }
 
-    /// Sends the file of the snapshot that this [`crate::raft::message::Message::InstallSnapshot`]
-    /// names, on a connection of its own, and with it the message; never blocks. Always ends with
-    /// one [`TransportObserver::on_snapshot_sending`] that is not `Started`.
+    /// Sends a [`Message::InstallSnapshot`] together with the snapshot's file, on a separate connection. Never blocks. Each
+    /// transfer ends with exactly one call of [`TransportObserver::on_snapshot_sending`] whose state is not `Started`.
     fn send_snapshot(&self, envelope: Envelope);
 
-    /// Learns where a peer is reached, at least one address, in place of all that it was told before;
-    /// connects in the background, and tries them in turn. A connection that works is not left.
+    /// Replaces a peer's addresses, of which there is at least one. The transport connects in the background, and tries them
+    /// in order. It keeps a working connection.
     fn set_peer(&self, node: NodeId, addresses: Vec<PeerAddress>);
 
-    /// No group of this node names a peer any more: it is not looked for. A connection with it stays until
-    /// it ends, for the peer may still ask whether it was removed.
+    /// Stops dialling a peer that no group of this node lists. An existing connection stays open until it ends, because the peer
+    /// may still ask whether it was removed.
     fn forget_peer(&self, node: NodeId);
 
-    /// Learns where a peer may be that no group names yet: the address counts until it fails once.
+    /// Adds a tentative address for a peer that no group lists yet. The address is used until it fails once.
     fn introduce_peer(&self, node: NodeId, address: PeerAddress);
 
-    /// Who gets messages and news of connections from now on; starts the work.
+    /// Sets the observer that receives messages and connection events, and starts the transport.
     fn set_observer(&self, observer: Arc<dyn TransportObserver>);
 
-    /// Ends all connections and threads; returns when they are gone.
+    /// Closes all connections, and waits for the transport's threads to end.
     fn shut_down(&self);
 }
 
-/// A change of an outgoing connection. Each that was established ends once: broken or closed.
+/// A state change of an outgoing connection. Each `Established` is followed by exactly one `Broken` or `Closed`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnectionState {
-    /// It came up.
+    /// The connection was established.
     Established,
-    /// It could not be made; paced by the back-off.
+    /// A connection attempt failed. The reconnection backoff limits how often this is reported.
     Failed,
-    /// It was up, and broke.
+    /// An established connection broke.
     Broken,
-    /// It was up, and is not needed any more.
+    /// An established connection was closed, because it is not needed.
     Closed,
 }
 
-/// What a connection carries.
+/// The kind of traffic on a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionKind {
     /// Messages of all groups.
     Messages,
-    /// Files of snapshots.
+    /// Snapshot files.
     Snapshots,
 }
 
-/// Told by the transport, on its threads, some of it under its locks: must not block, and must not call
-/// the transport.
+/// Receives the transport's messages and notifications. It is called on the transport's threads, sometimes under the
+/// transport's locks, so it must neither block nor call the transport.
 pub trait TransportObserver: Send + Sync + 'static {
-    /// Checked messages from one peer: `from` is the connection's node, `to` is this node.
+    /// Receives validated messages from one peer. In each, `from` is the connection's peer and `to` is this node.
     fn on_messages(&self, envelopes: Vec<Envelope>);
 
-    /// The same from a caller that holds no lock. The observer may work briefly, and may call the transport.
+    /// Like [`Self::on_messages`], from a caller that holds no lock. The observer may do brief work, and may call the transport.
     #[doc(hidden)]
     fn run_messages(&self, envelopes: Vec<Envelope>) {
         self.on_messages(envelopes);
     }
 
-    /// An outgoing connection to `node` changed.
+    /// The state of an outgoing connection to `node` has changed.
     fn on_connection(
         &self,
         node: NodeId,
@@ -358,20 +361,22 @@ pub trait TransportObserver: Send + Sync + 'static {
         state: ConnectionState,
     );
 
-    /// A snapshot on its way to a peer; in order for each.
+    /// Reports the progress of a snapshot transfer to a peer. The reports of one transfer arrive in order.
     fn on_snapshot_sending(&self, snapshot: Travelling, sending: SnapshotSending);
 
-    /// Whether a snapshot of `group` from this node may be stored; asked before its first byte is written. May block.
+    /// Whether a snapshot of `group` from the node `from` may be stored. Called before its first byte is written. May block.
     fn admits_snapshot(&self, _group: GroupId, _from: NodeId) -> bool {
         true
     }
 
-    /// A snapshot has arrived: its file is whole and durable in our store. The message is that of
-    /// its leader, as checked as any other.
+    /// A snapshot has arrived, and its file is complete and durable in the local store. `envelope` holds the leader's
+    /// `InstallSnapshot`, which was validated like any other message.
     fn on_snapshot_received(&self, envelope: Envelope);
 
-    /// The process of `node` is gone or cannot be reached: its end reset or refused us. Groups
-    /// led there need not wait for a whole election timeout. A transport has to tell this whenever a connection has
-    /// ended or was replaced: resting groups send nothing, and notice the loss of a leader in no other way.
+    /// The process of `node` has ended or is unreachable: it reset or refused a connection. The groups that it led need not
+    /// wait for a whole election timeout.
+    ///
+    /// A transport must call this whenever a connection ends or is replaced. Quiesced groups exchange no messages, so they have
+    /// no other way to notice the loss of their leader.
     fn on_peer_down(&self, node: NodeId);
 }

@@ -1,4 +1,4 @@
-//! The words all crates share: ids, terms, indexes, hard state.
+//! The basic types that all crates share: ids, terms, indexes and the hard state.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -13,7 +13,7 @@ macro_rules! number {
             /// The value before the first.
             pub const ZERO: Self = Self(0);
 
-            /// The next value. Panics at `u64::MAX`: input from outside is checked at the gate.
+            /// The next value. Panics at `u64::MAX`, which cannot occur because external input is validated on arrival.
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0 + 1)
@@ -43,8 +43,8 @@ number! {
     Index
 }
 
-/// A reading of a node's monotonic clock, which also runs while the process stands still. Counts from any
-/// beginning, in thousandths of a tick. Zero: no clock was read.
+/// A reading of a node's monotonic clock, in thousandths of a tick since an arbitrary origin. The clock keeps running while the
+/// process is suspended. Zero means that no clock was read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Moment(pub u64);
 
@@ -52,7 +52,7 @@ impl Moment {
     /// No clock was read.
     pub const UNKNOWN: Self = Self(0);
 
-    /// The moment so many whole ticks after the beginning.
+    /// Returns the moment `ticks` whole ticks after the origin.
     pub fn of_tick(ticks: u64) -> Self {
         Self(ticks.saturating_mul(1000))
     }
@@ -64,7 +64,7 @@ impl Moment {
     }
 }
 
-/// The id of a Raft group. Zero is no group; the gates refuse it.
+/// The id of a Raft group. Zero is invalid, and is rejected in external input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub u32);
 
@@ -74,12 +74,12 @@ impl fmt::Display for GroupId {
     }
 }
 
-/// The id of a node, from 1. `Option<NodeId>` takes no more room than a `u32`.
+/// The id of a node, from 1. `Option<NodeId>` has the size of a `u32`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(NonZeroU32);
 
 impl NodeId {
-    /// The node with this id; `None` for 0, which stands for "no node" on every wire.
+    /// Returns the node with this id, or `None` for 0, which means "no node" in every encoding.
     pub fn new(id: u32) -> Option<Self> {
         NonZeroU32::new(id).map(Self)
     }
@@ -96,10 +96,10 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// What a replica must never forget (Raft Figure 2, persistent state), and how far it committed.
+/// A replica's persistent state (Raft Figure 2), together with its commit index.
 ///
-/// Term and vote are promises: they are durable before the message that tells of them. `commit`
-/// is only a hint that shortens a restart and may lag.
+/// The term and the vote must be durable before a message that depends on them is sent. `commit` is only a hint that speeds up
+/// a restart, and may lag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HardState {
     /// The newest term seen.

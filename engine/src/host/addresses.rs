@@ -1,8 +1,7 @@
-//! Where the groups of this node say that its peers are reached.
+//! The addresses of this node's peers, collected from the memberships of all its groups.
 //!
-//! Groups can disagree: one was begun with a wrong address, or two spell a host differently. So the
-//! transport is told all addresses of a peer, those that most groups name first, and it is told to forget a
-//! peer that no group names any more.
+//! Groups can disagree: one was created with a wrong address, or two spell a host name differently. The transport therefore
+//! gets all addresses of a peer, ordered by the number of groups that list them. It forgets a peer that no group lists.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,10 +12,10 @@ use crate::interner::Interner;
 use crate::traits::{PeerAddress, Transport};
 use crate::types::{GroupId, NodeId};
 
-/// Who is named by which groups.
+/// The peers and addresses that each group lists.
 #[derive(Default)]
 pub(super) struct AddressBook {
-    /// Held while the transport is told, so that the last word is the newest.
+    /// Stays locked while the transport is updated, so that the updates reach it in order.
     entries: Mutex<Entries>,
 }
 
@@ -24,12 +23,12 @@ pub(super) struct AddressBook {
 struct Entries {
     groups: BTreeMap<GroupId, Arc<[(NodeId, PeerAddress)]>>,
     lists: Interner<[(NodeId, PeerAddress)]>,
-    /// How many groups name a peer at an address.
+    /// The number of groups that list each address of each peer.
     peers: BTreeMap<NodeId, BTreeMap<PeerAddress, usize>>,
 }
 
 impl AddressBook {
-    /// A group names these peers from now on, and no others.
+    /// Replaces the peers of a group, and updates the transport.
     pub fn set(
         &self,
         group: GroupId,
@@ -49,7 +48,7 @@ impl AddressBook {
 }
 
 impl Entries {
-    /// Returns the peers of which an address came or went.
+    /// Replaces the peers of a group. Returns the peers that gained or lost an address.
     fn set(&mut self, group: GroupId, peers: Vec<(NodeId, PeerAddress)>) -> Vec<NodeId> {
         let old = self.groups.remove(&group).unwrap_or_default();
         if *old == *peers {
@@ -80,7 +79,7 @@ impl Entries {
         changed
     }
 
-    /// One group less names a peer there. Returns whether it was the last.
+    /// Removes one group's reference to an address. Returns whether it was the last reference.
     fn remove(&mut self, node: NodeId, address: &PeerAddress) -> bool {
         let Some(addresses) = self.peers.get_mut(&node) else {
             return false;

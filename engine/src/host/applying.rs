@@ -1,8 +1,8 @@
-//! Which thread runs a shard's apply stage.
+//! Runs a shard's apply stage, either on the stage's own thread or inline in the shard's loop iteration ("turn").
 //!
-//! The stage has a thread of its own, so that a slow state machine delays no heartbeat. The shard's turn does
-//! short rounds itself, as far as the machine [can without waiting](StateMachine::try_apply), but only while the
-//! stage's thread has nothing left: tasks keep their order.
+//! The stage has its own thread, so that a slow state machine delays no heartbeat. A short round of tasks runs inline, as far
+//! as the state machine [can apply it without blocking](StateMachine::try_apply). This happens only while the stage's thread
+//! has no pending work, so tasks keep their order.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -18,11 +18,11 @@ use crate::shard::{ApplyTask, ShardInput};
 use crate::state_machine::StateMachine;
 use crate::traits::LogError;
 
-/// A shard applies a round itself if the last round says that this takes at most a tenth of a tick.
+/// A round runs inline if it would take at most a tenth of a tick at the speed of the last round.
 const INLINE_TICK_DIVISOR: u32 = 10;
-/// It never applies more bytes in one turn, however quick the last round was.
+/// The maximum bytes that one turn applies inline, however fast the last round was.
 const MAX_INLINE_BYTES: usize = 1 << 20;
-/// The largest round for [`StateMachine::try_apply`] of any other machine.
+/// The limits of an inline round for a state machine that does not declare [`StateMachine::applies_inline`].
 const MAX_TRY_APPLY_BYTES: usize = 128 << 10;
 const MAX_TRY_APPLY_ENTRIES: u64 = 64;
 
@@ -33,13 +33,13 @@ type Tasks<M> = Vec<ApplyTask<Proposal<M>>>;
 /// The apply stage of one shard.
 pub(super) struct ApplyStage<M: StateMachine> {
     pub mailbox: Mailbox<ApplyTask<Proposal<M>>>,
-    /// `None`: the stage has ended, and its clients were told.
+    /// `None` once the stage has stopped and its clients have been notified.
     applier: Mutex<Option<Applier<M, Proposal<M>>>>,
-    /// Tasks that went into the mailbox, and whose results are not told yet.
+    /// The number of tasks that entered the mailbox and whose results have not been reported yet.
     queued: AtomicUsize,
-    /// How many entries fit into the shard's share of a tick, at the pace of the last round.
+    /// The maximum entries of an inline round, computed from the speed of the last round.
     inline_entries: AtomicU64,
-    /// When the present round began.
+    /// When the current round began. `None` between rounds.
     round_start: Mutex<Option<Instant>>,
 }
 
@@ -66,23 +66,23 @@ impl<M: StateMachine> ApplyStage<M> {
         }
     }
 
-    /// How long the present round has taken so far.
+    /// Returns how long the current round has been running.
     pub fn busy_for(&self) -> Duration {
         self.round_start
             .lock()
             .map_or(Duration::ZERO, |round_start| round_start.elapsed())
     }
 
-    /// Ends the stage. Its clients learn that no answer will come.
+    /// Stops the stage. Its clients learn that no response will come.
     pub fn abandon(&self) {
         self.mailbox.abandon();
         let applier = self.applier.lock().take();
-        drop(applier); // not under the lock: clients are woken
+        drop(applier); // outside the lock, because this wakes clients
     }
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// Hands the tasks of a turn to the stage's thread, or gives them back for [`Self::apply_inline`].
+    /// Queues a turn's tasks for the stage's thread, or returns them if they should run in [`Self::apply_inline`].
     pub(super) fn queue_applies(&self, shard_id: usize, mut tasks: Tasks<M>) -> Tasks<M> {
         let (mut entries, mut bytes, mut has_other_work) = (0, 0, false);
         tasks.retain(|task| {
@@ -115,12 +115,12 @@ impl<M: StateMachine> Inner<M> {
         if is_short && !has_other_work && stage.queued.load(Ordering::Acquire) == 0 {
             return tasks;
         }
-        // A waiter alone wakes no thread: it has time until its entry comes, or the next tick.
+        // A task that only registers a proposal does not wake the thread. It can wait for its entry or for the next tick.
         stage.queue(tasks, entries > 0 || has_other_work);
         Vec::new()
     }
 
-    /// Runs a round within the shard's turn. The stage's thread gets what the machine leaves.
+    /// Runs a round within the shard's turn. The entries that the state machine declines go to the stage's thread.
     pub(super) fn apply_inline(&self, shard_id: usize, tasks: Tasks<M>) {
         if tasks.is_empty() {
             return;
@@ -136,7 +136,7 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// The stage's thread, until its shard has ended.
+    /// The body of the stage's thread. Returns when the shard has stopped.
     pub(super) fn run_applier(&self, shard_id: usize) {
         let stage = &self.appliers[shard_id];
         let mut tasks = Vec::new();
@@ -193,9 +193,10 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Tells the shard, then the clients. Else: 1. a client hears that its proposal took effect, and asks for another
-    /// membership; 2. the leader does not know yet that an entry of its term is applied, and refuses. Returns false
-    /// when the host stops.
+    /// Reports a round's results to the shard first, and then to the clients. Returns false if the host is stopping.
+    ///
+    /// Otherwise: 1. a client learns that its proposal took effect, and requests a membership change; 2. the leader does not
+    /// know yet that an entry of its term is applied, and refuses the change.
     fn report_round(&self, shard_id: usize, round: Applied<Proposal<M>, M::Output>) -> bool {
         self.metrics.applied.inc_by(round.entries as u64);
         let applied = (!round.marks.is_empty()).then_some(ShardInput::Applied(round.marks));

@@ -16,8 +16,8 @@ use crate::state_machine::StateMachine;
 use crate::types::{GroupId, Index, Term};
 
 impl<M: StateMachine> Host<M> {
-    /// Opens the newest snapshot of a group here, to copy it elsewhere. Later snapshots do not disturb who
-    /// reads it. Blocks for a moment.
+    /// Opens a group's newest local snapshot, so that the caller can copy it. The reader stays valid when later snapshots
+    /// replace this one. Blocks briefly.
     ///
     /// # Errors
     /// See [`ExportError`].
@@ -29,15 +29,16 @@ impl<M: StateMachine> Host<M> {
         Ok((snapshot, file))
     }
 
-    /// Starts a new group on this node alone with the state that `view` writes, as it was after the entry
-    /// `index` of term `term` of the group that it comes from. Others can join it then: each gets the
-    /// state from here, so all have the same. Returns when this node would go on with it after a crash.
+    /// Creates a group from an exported state, with this node as its only member. Returns when the group is durable.
     ///
-    /// Dropping the future does not end the import: `view` decides whether the state is still wanted. It is dropped
-    /// when the group has begun, or nothing is left of it. Two imports of one group at a time are the caller's mistake.
+    /// `view` writes the state, and `position` is the index and term of the last entry that the source group had applied to it.
+    /// Other nodes can join afterwards. They receive the state from this node, so all replicas are equal.
+    ///
+    /// Dropping the future does not cancel the import; an error from `view` does. `view` is dropped when the group has started,
+    /// or when a failed import has been cleaned up. The caller must not run two imports of the same group at once.
     ///
     /// # Errors
-    /// See [`ImportError`]; nothing is left here then.
+    /// See [`ImportError`]. A failed import leaves no data behind.
     pub async fn import(
         &self,
         group: GroupId,
@@ -54,7 +55,7 @@ impl<M: StateMachine> Host<M> {
             .await
     }
 
-    /// The same for one of several initial members. The caller guarantees that all of them import the same state.
+    /// Like [`Host::import`], for one of several initial members. The caller guarantees that they all import the same state.
     #[doc(hidden)]
     pub async fn import_as_founder(
         &self,
@@ -75,8 +76,8 @@ impl<M: StateMachine> Host<M> {
             term,
             membership: Box::new(membership),
         };
-        // A task of its own, which no caller can cut off. Else: 1. the caller leaves while the file is written; 2. nobody
-        // starts the group, nor deletes the file; 3. the next import of this group begins with that old state.
+        // A separate task cannot be cancelled by the caller. Otherwise: 1. the caller goes away while the file is written; 2. the
+        // group is not started, and the file is not deleted; 3. the next import of this group starts from that old state.
         let importing = tokio::spawn(Arc::clone(&self.inner).save_and_start(group, snapshot, view));
         importing.await.map_err(|_| BootstrapError::Stopped)?
     }
@@ -106,10 +107,10 @@ impl<M: StateMachine> Inner<M> {
             return Err(SnapshotError::Damaged { group, index, what }.into());
         }
         let response = self.call_shard(group, |reply| ShardInput::Import(group, snapshot, reply));
-        // Without an answer the host is stopping. The group may have begun with the file, and the next start deletes the
-        // file if it has not.
+        // A missing response means that the host is stopping. The group may have started from the file. If it has not, the next
+        // start deletes the file.
         let started = response.await.ok_or(BootstrapError::Stopped)?;
-        // Where the group is in the way, or was, the file is of no use; else it is the group's beginning.
+        // The file is deleted only if the group is certainly absent, because an existing group may have started from it.
         if started.is_err() && self.is_absent(group).await {
             let removed = tokio::task::spawn_blocking(move || store.remove(group, index));
             if !matches!(removed.await, Ok(Ok(()))) {
@@ -119,7 +120,7 @@ impl<M: StateMachine> Inner<M> {
         Ok(started?)
     }
 
-    /// Whether the group is not here, for certain.
+    /// Returns true only if the group is certainly not on this node.
     async fn is_absent(&self, group: GroupId) -> bool {
         let moves = self.shard_map.moves();
         let response = self.call_shard(group, |reply| ShardInput::Status(vec![group], reply));
@@ -128,7 +129,7 @@ impl<M: StateMachine> Inner<M> {
     }
 }
 
-/// A view that tells whether it was written. A store that has a snapshot already does not ask for it again.
+/// A view that records whether it was written. The store skips the write if it already has a snapshot at that index.
 struct TrackedView {
     view: Box<dyn SnapshotView>,
     is_written: bool,

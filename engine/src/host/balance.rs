@@ -1,4 +1,4 @@
-//! A shard that has much more to do than another one gives it a group.
+//! Balances the load of the shards: a much busier shard moves a group to the least busy one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -7,14 +7,14 @@ use super::Inner;
 use crate::shard::ShardInput;
 use crate::state_machine::StateMachine;
 
-/// Between two looks.
+/// The time between two load measurements.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Thousandths of its time that a shard has to work before it gives anything away.
+/// The load below which a shard keeps all its groups. A load is busy time in thousandths of the elapsed time.
 const MIN_LOAD: u64 = 500;
-/// By how much it has to work more than the other one.
+/// The minimum difference between the loads of the two shards.
 const MIN_LOAD_GAP: u64 = 250;
 
-/// For how long a shard's two threads have worked.
+/// The total busy time of a shard's two threads, in nanoseconds.
 #[derive(Debug, Default)]
 pub(super) struct BusyTime(AtomicU64);
 
@@ -29,7 +29,7 @@ impl BusyTime {
     }
 }
 
-/// What was seen at the last look.
+/// The time of the last measurement, and each shard's total busy time at that point.
 pub(super) struct Balancer {
     measured_at: Instant,
     busy_nanos: Vec<u64>,
@@ -43,7 +43,7 @@ impl Balancer {
         }
     }
 
-    /// Has the busiest shard give something to the idlest, if that helps.
+    /// Asks the busiest shard to move work to the least busy one, if their loads differ enough.
     pub fn rebalance<M: StateMachine>(&mut self, inner: &Inner<M>) {
         let time = self.measured_at.elapsed();
         if time < INTERVAL {
@@ -59,7 +59,7 @@ impl Balancer {
             })
             .collect();
         if let Some((from, to, share)) = plan_move(&loads)
-// A stage that hangs in one round looks idle.
+// An apply stage that is stuck in one round looks idle.
 && inner.appliers[to as usize].busy_for() < inner.config.tick
             && (inner.shards[from].push(ShardInput::Relieve(to, share))).is_err()
         {
@@ -68,7 +68,8 @@ impl Balancer {
     }
 }
 
-/// Which shard is to relieve which other one of how many thousandths of its work, by what each has worked in thousandths of the time.
+/// Returns the source shard, the target shard, and the share of the source's work to move, in thousandths. That share is half
+/// of the difference between their loads. Returns `None` if no move is needed.
 fn plan_move(loads: &[u64]) -> Option<(usize, u32, u32)> {
     let shards = || loads.iter().copied().zip(0..);
     let (max_load, from) = shards().max_by_key(|&(load, _)| load)?;

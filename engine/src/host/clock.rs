@@ -1,9 +1,9 @@
-//! The state machine hears that time passes, and what this node leads: what it wants to happen then is proposed.
+//! The timer thread: calls [`StateMachine::on_time`] periodically, and proposes the commands that it returns.
 //!
-//! On a thread of its own, for a machine may look at thousands of groups each time.
+//! This work has its own thread, because a state machine may inspect thousands of groups in each call.
 //!
 //! A command is proposed only after a read index has shown that the group still has its quorum. Otherwise: 1. a leader loses
-//! its quorum, and a lease runs out because nobody can renew it; 2. the leader logs the lease's end; 3. the quorum returns,
+//! its quorum, and a client's lease expires because it cannot be renewed; 2. the leader logs the expiry; 3. the quorum returns,
 //! elects the same node, and commits that entry.
 
 use std::sync::atomic::Ordering;
@@ -20,9 +20,9 @@ use crate::shard::ShardInput;
 use crate::state_machine::StateMachine;
 use crate::types::{GroupId, Index};
 
-/// How often.
+/// The time between two calls of the state machine.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// A period that takes longer means that the process was stopped or starved.
+/// An interval that takes longer than this means that the process was suspended or starved.
 const STALL_THRESHOLD: Duration = Duration::from_millis(1500);
 /// How often pending read indexes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -34,14 +34,14 @@ struct Unconfirmed {
     group: GroupId,
     commands: Vec<Bytes>,
     read: oneshot::Receiver<Result<Index, ReadError>>,
-    /// When the machine was asked for them.
+    /// When the state machine was asked for the commands.
     requested_at: Instant,
-    /// Whether this node led the group then.
+    /// Whether this node led the group at that time.
     was_leading: bool,
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// Until the host stops.
+    /// The body of the timer thread. Returns when the host stops.
     pub(super) fn run_clock(&self) {
         let mut balancer = Balancer::new(self.shards.len());
         let mut unconfirmed = Vec::new();
@@ -51,7 +51,7 @@ impl<M: StateMachine> Inner<M> {
             balancer.rebalance(self);
             let (has_space, now) = (self.parts.log.has_room(), Instant::now());
             if now - began > STALL_THRESHOLD || !has_space {
-                self.leading.begin_anew(); // clients could not speak, as if nobody had led
+                self.leading.begin_anew(); // clients could not write, as if there had been no leader
                 continue;
             }
             let commands = self.parts.machine.on_time(&self.leading);
@@ -74,7 +74,7 @@ impl<M: StateMachine> Inner<M> {
         })
     }
 
-    /// Waits for a period, and meanwhile proposes the commands that are confirmed.
+    /// Waits for one interval, and meanwhile proposes the commands whose read index arrives.
     fn propose_for_one_interval(&self, unconfirmed: &mut Vec<Unconfirmed>) {
         let end = Instant::now() + INTERVAL;
         while let Some(remaining) = end.checked_duration_since(Instant::now())
@@ -93,7 +93,7 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// The commands are dropped if this node's leadership has changed since the machine gave them.
+    /// Proposes the commands, unless this node has gained or lost the leadership since the state machine returned them.
     fn propose_confirmed(&self, confirmed: &mut Unconfirmed) {
         let since = self.leading.since(confirmed.group);
         if since.map_or(confirmed.was_leading, |since| {

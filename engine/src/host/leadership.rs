@@ -1,4 +1,4 @@
-//! Handing over all that a node leads: for maintenance, before it stops, and while its disk is full or hangs.
+//! Transfers all of a node's leaderships: for maintenance, before a shutdown, or while its disk is full or stalled.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,28 +10,28 @@ use crate::shard::{GroupStatus, ShardInput};
 use crate::state_machine::StateMachine;
 use crate::types::{GroupId, NodeId};
 
-/// How often it looks who leads.
+/// The time between two checks of the groups that this node still leads.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Ticks until a peer that is there has answered a heartbeat.
+/// The ticks within which a live peer responds to a heartbeat.
 const HEARTBEAT_RESPONSE_TICKS: u32 = 3;
-/// Looks after which it asks again: a leader gives up handing over after an election timeout.
+/// The polls after which a transfer is requested again, because a leader aborts a transfer after an election timeout.
 const POLLS_PER_ATTEMPT: u32 = 50;
 
-/// Why a group keeps its leader for the moment: what was sent to the others may only have been dropped once.
+/// A reason for keeping a leadership that may be temporary: a single dropped message makes a follower look unreachable.
 const NOT_REACHED: &str = "no other voter with data can be reached";
 
-/// What became of the groups that a node led.
+/// The outcome of transferring ("handing over") all leaderships of a node.
 #[derive(Debug, Default)]
 pub struct HandedOver {
-    /// How many have another leader.
+    /// The number of groups that this node has stopped leading.
     pub moved: usize,
-    /// Those that it still leads, and why.
+    /// The groups that this node still leads, each with the reason.
     pub kept: BTreeMap<GroupId, &'static str>,
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Asks for what this node is to lead and has handed over: its disk has room again, say. A drained node does not.
-    /// After a restart a node asks by itself.
+    /// Asks to get back the leadership of the groups whose preferred leader is this node, for example once its disk has free
+    /// space again. Does nothing on a drained node. After a restart, a node makes these requests automatically.
     pub fn lead_again(&self) {
         let is_drained = self.inner.is_drained.lock();
         if !*is_drained {
@@ -39,19 +39,19 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// The node asks for no group until [`Host::lead_again`]. It keeps those that it leads.
+    /// Stops this node from requesting leaderships until [`Host::lead_again`] is called. It keeps those that it has.
     pub fn give_way(&self) {
         self.inner.broadcast(|| ShardInput::GiveWay);
     }
 
-    /// As [`Host::hand_over_all`], for maintenance: the node asks for no group until its next start.
+    /// Like [`Host::hand_over_all`], for maintenance: the node requests no leadership until it is restarted.
     pub async fn drain(&self, timeout: Duration) -> HandedOver {
         *self.inner.is_drained.lock() = true;
         self.hand_over_all(timeout).await
     }
 
-    /// Hands over all that this node leads, all groups at once. Returns when it leads nothing that another node could
-    /// lead, and no later than `patience`. The node asks for no group until [`Host::lead_again`].
+    /// Transfers all of this node's leaderships concurrently. Returns when the node leads no group that another node could
+    /// lead, or after `timeout`. The node then requests no leadership until [`Host::lead_again`] is called.
     pub async fn hand_over_all(&self, timeout: Duration) -> HandedOver {
         self.hand_over_to(|_| true, timeout).await
     }
@@ -62,7 +62,7 @@ impl<M: StateMachine> Host<M> {
         *self.inner.is_drained.lock()
     }
 
-    /// As [`Host::hand_over_all`], to the nodes that are fit.
+    /// Like [`Host::hand_over_all`], but transfers only to the nodes for which `is_eligible` returns true.
     #[doc(hidden)]
     pub async fn hand_over_to(
         &self,
@@ -70,7 +70,7 @@ impl<M: StateMachine> Host<M> {
         timeout: Duration,
     ) -> HandedOver {
         if self.metrics().fenced.get() != 0 {
-            return HandedOver::default(); // its peers hear nothing of it, and have elected others
+            return HandedOver::default(); // a failed node is silent, so its peers have elected other leaders
         }
         self.give_way();
         let mut attempt = 0;
@@ -78,7 +78,8 @@ impl<M: StateMachine> Host<M> {
         let mut kept = BTreeMap::new();
         let mut led: Option<usize> = None;
         let mut polls = 0;
-        // Empty: all groups. So at first and in the end; between, ten thousand would be told 50 times a second.
+        // An empty list queries all groups. Only the first and the final polls do that, because it is too expensive to query ten
+        // thousand groups 50 times a second.
         let mut still_led = Vec::new();
         let mut has_waited = false;
         let transfers = async {
@@ -103,7 +104,7 @@ impl<M: StateMachine> Host<M> {
                 if kept.values().all(Option::is_some) {
                     let is_waiting = kept.values().any(|reason| *reason == Some(NOT_REACHED));
                     if is_full_scan && (has_waited || !is_waiting) {
-                        return; // nobody is left to hand anything to
+                        return; // no remaining group has a transfer target
                     }
                     if is_full_scan {
                         has_waited = true;
@@ -137,9 +138,10 @@ impl<M: StateMachine> Host<M> {
     }
 }
 
-/// Who is to lead a group instead of this node: a voter with data that can be reached, and of those who
-/// have all of the log another one for each group, so that one node does not get them all. Each attempt
-/// takes the next one: the last may have failed, or refused.
+/// Chooses a group's next leader among the reachable voters with the highest match index. Witnesses do not qualify.
+///
+/// The choice rotates with the group id, so that one node does not get all groups. It also rotates with `attempt`, because the
+/// previous target may have failed or refused.
 fn transfer_target(
     status: &GroupStatus,
     is_eligible: impl Fn(NodeId) -> bool,

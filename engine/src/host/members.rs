@@ -1,4 +1,4 @@
-//! Joining groups, leaving them, and going on with what is left of one.
+//! The host's methods that create, join and leave groups, and that recover a group after the loss of its quorum.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use crate::shard::ShardInput;
 use crate::state_machine::StateMachine;
 use crate::types::{GroupId, NodeId};
 
-/// A call that waits for this node to join a group or to leave it. When the last one for a group ends
-/// without its answer, nobody wants it any more.
+/// A guard for a call that waits for this node to join or leave a group. Dropping a group's last guard cancels the operation,
+/// if it is still pending.
 struct MembershipCall<'a, M: StateMachine> {
     inner: &'a Inner<M>,
     group: GroupId,
@@ -46,12 +46,12 @@ impl<M: StateMachine> Drop for MembershipCall<'_, M> {
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Starts a new group here. Every member's node gets the same call. Returns when this node would remember it after a crash.
-    /// A repeated call changes nothing while this node is a member, whatever has joined or left since.
+    /// Creates a new group. Every initial member must get the same call. Returns when the group is durable on this node.
+    /// A repeated call has no effect while this node is a member, even if the membership has changed since.
     ///
-    /// On a node that has lost its data, the replica learns from the members that it is not counted, and rejoins. Committed
-    /// entries can be lost if wiped nodes and members that never recorded their incarnations form a majority, and elect a leader
-    /// before another member reaches them. A new node id is always safe.
+    /// On a node that has lost its data, the replica learns from the other members that it does not count towards the quorum,
+    /// and rejoins. Committed entries can be lost in one case: wiped nodes form a majority together with members that never
+    /// recorded their incarnations, and elect a leader before another member reaches them. A new node id is always safe.
     pub async fn bootstrap(
         &self,
         group: GroupId,
@@ -64,7 +64,7 @@ impl<M: StateMachine> Host<M> {
             .map_or(Ok(()), |(_, error)| Err(error))
     }
 
-    /// The same for many groups at once, with one sync of the log; gives those that did not begin.
+    /// Like [`Host::bootstrap`] for many groups, with one sync of the log. Returns the groups that failed.
     pub async fn bootstrap_all(
         &self,
         groups: Vec<(GroupId, Membership)>,
@@ -79,15 +79,17 @@ impl<M: StateMachine> Host<M> {
         refused
     }
 
-    /// Makes this node a member of a running group, in the role that it has in `membership`; the
-    /// others named there are asked for it, any one that is reached will do. Begins as a learner and
-    /// gets its vote when it keeps up (thesis §4.2.1). Returns when the membership is as wished here.
+    /// Adds this node to a running group, in the role that `membership` gives it. Returns when the local membership shows that
+    /// role.
     ///
-    /// Dropping the future gives up: a replica that no leader has spoken to is deleted, one that is a
-    /// member already goes on catching up. Calling again goes on.
+    /// The request goes to the other nodes in `membership`, and one reachable member is enough. The replica starts as a
+    /// learner, and a future voter is promoted when it has caught up (thesis §4.2.1).
+    ///
+    /// Dropping the future cancels the join. A replica that no leader has contacted is deleted, and one that is already a
+    /// member continues to catch up. Another call resumes the join.
     ///
     /// # Errors
-    /// See [`JoinError`]. As long as nobody is reached there is no answer: bound the time.
+    /// See [`JoinError`]. The call waits for as long as no member is reachable, so wrap it in a timeout.
     pub async fn join(&self, group: GroupId, membership: Membership) -> Result<(), JoinError> {
         let _call = MembershipCall::new(&self.inner, group);
         let input = |reply| ShardInput::Join(group, membership, reply);
@@ -95,8 +97,8 @@ impl<M: StateMachine> Host<M> {
         response.unwrap_or(Err(JoinError::Stopped))
     }
 
-    /// The same for many groups at once, which share their syncs of the log. Waits for at most `patience`, so that one group
-    /// without a leader does not hide the outcome of the others. Gives the groups that were not joined.
+    /// Like [`Host::join`] for many groups, which share their log syncs. Returns the groups that failed. Waits at most
+    /// `timeout`, so that one group without a leader does not hide the outcome of the others.
     pub async fn join_all(
         &self,
         groups: Vec<(GroupId, Membership)>,
@@ -116,7 +118,7 @@ impl<M: StateMachine> Host<M> {
         refused
     }
 
-    /// Gives each shard the requests for all its groups at once: one turn takes them, and writes one batch.
+    /// Sends each shard the requests for all its groups together, so that one turn handles them and writes one batch.
     fn call_shards<T: Send + 'static>(
         &self,
         groups: Vec<(GroupId, Membership)>,
@@ -132,19 +134,18 @@ impl<M: StateMachine> Host<M> {
             responses.push((group, receiver));
         }
         for (shard, inputs) in self.inner.shards.iter().zip(inputs) {
-            drop(shard.push_all(inputs)); // of one that stops nobody answers
+            drop(shard.push_all(inputs)); // a stopping shard drops the requests, which closes their channels
         }
         responses
     }
 
-    /// Takes this node out of a group: leadership is handed over first, then the removal is committed,
-    /// then what is here of the group is deleted. The last member's leaving ends the group. Returns
-    /// when nothing of it is left here; at once if it has left before.
+    /// Removes this node from a group. The node transfers its leadership, commits its removal, and deletes its replica. The
+    /// group ends when its last member leaves. Returns when the replica is deleted, or at once if the node has already left.
     ///
-    /// Dropping the future gives up: the replica goes on, unless the removal was committed.
+    /// Dropping the future cancels the operation: the replica keeps running, unless its removal is already committed.
     ///
     /// # Errors
-    /// See [`LeaveError`]. Without a quorum there is no answer: bound the time.
+    /// See [`LeaveError`]. The call waits for as long as the group has no quorum, so wrap it in a timeout.
     pub async fn leave(&self, group: GroupId) -> Result<(), LeaveError> {
         let _call = MembershipCall::new(&self.inner, group);
         let input = |reply| ShardInput::Leave(group, reply);
@@ -152,14 +153,18 @@ impl<M: StateMachine> Host<M> {
         response.unwrap_or(Err(LeaveError::Stopped))
     }
 
-    /// Makes this node the leader of what is left of a group that has lost its quorum for good, and removes
-    /// all others from it. What only the lost members had is lost, even if it was acknowledged; and lost
-    /// members must not come back with their old data. See [`crate::raft::recovery`]. `seen` is what the
-    /// operator has decided by, from [`Host::status`]. Returns when it has begun: the rest shows in the
-    /// group's status. It needs the vote of each survivor, and ends with an error in the node's log if one refuses or is silent.
+    /// Recovers a group that has permanently lost its quorum: this node becomes the leader, and all members except `survivors`
+    /// are removed.
+    ///
+    /// Entries that only the removed members had are lost, even if they were acknowledged. Those members must not return with
+    /// their old data. `seen` is the replica's state on which the operator based the decision, from [`Host::status`].
+    /// `docs/operations/recovery.md#a-group-has-no-quorum` describes the procedure.
+    ///
+    /// Returns when the recovery has started; the group's status shows its progress. The recovery needs the vote of every
+    /// survivor. If one refuses or does not respond, the recovery ends, and the node logs an error.
     ///
     /// # Errors
-    /// See [`RecoverError`]; nothing has changed then.
+    /// See [`RecoverError`]. A failed call changes nothing.
     pub async fn recover(
         &self,
         group: GroupId,

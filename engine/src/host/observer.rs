@@ -1,4 +1,4 @@
-//! What log and transport tell a host.
+//! The host's callbacks for the log and the transport. They turn notifications and messages into inputs for the shards.
 
 use std::sync::{Weak, mpsc};
 use std::time::Duration;
@@ -14,13 +14,13 @@ use crate::traits::{
 };
 use crate::types::{GroupId, Index, NodeId};
 
-/// How long the offer of a snapshot waits for its shard. After a refusal the leader offers it again.
+/// How long an incoming snapshot waits for its shard to admit it. After a refusal, the leader offers the snapshot again.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The shards' own threads take a frame with more messages, in parallel.
+/// A frame with more messages than this is left to the shards' own threads, which handle it in parallel.
 const MAX_INLINE_MESSAGES: usize = 32;
 
-/// What log and transport tell goes to the shards' mailboxes. Weak, so that they do not keep a host
-/// alive that they belong to.
+/// Forwards the notifications of the log and the transport to the shards' mailboxes. The reference is weak, because the host
+/// owns both, and a strong reference would form a cycle.
 pub(super) struct Observer<M: StateMachine>(pub Weak<Inner<M>>);
 
 impl<M: StateMachine> Observer<M> {
@@ -156,8 +156,8 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
         self.push(snapshot.group, input, "a snapshot sent");
     }
 
-    /// Only members and the replica's leader may. Else: 1. a stranger stores a file under the index and term of a true
-    /// entry; 2. the core drops its message; 3. a later start restores the state from that file.
+    /// Admits a snapshot only from a member or from the replica's leader. Otherwise: 1. a non-member stores a file under the
+    /// index and term of a real entry; 2. the Raft core drops its message; 3. a later start restores the state from that file.
     fn admits_snapshot(&self, group: GroupId, from: NodeId) -> bool {
         let (sender, response) = mpsc::channel();
         let reply = Box::new(move |status| drop(sender.send(status)));

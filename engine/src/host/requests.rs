@@ -1,4 +1,4 @@
-//! Proposals and reads: into the mailbox of their shard at once, answered later.
+//! Proposals and read index requests. Each enters its shard's mailbox at once, and returns a future for its response.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,18 +32,21 @@ impl<O> Client<O> {
     }
 }
 
-/// The result of a request. The request is on its way as soon as there is this, whether anybody waits for it or not: so one
-/// task can have many under way, and proposals made at a group's leader are logged in the order of the calls. Those that a follower
-/// forwards may be lost, and may overtake each other while the leader moves to another shard.
+/// A future for the result of a request.
+///
+/// The request is submitted when this value is created, even if it is never polled. One task can therefore have many requests
+/// in flight, and proposals made at a group's leader are logged in the order of the calls. Proposals that a follower forwards
+/// may be lost, and may be reordered while the leader moves to another shard.
 #[derive(Debug)]
 #[must_use = "what became of the request is told here"]
 pub struct Pending<T, E> {
-    /// `None`: it was refused at once.
+    /// `None` if the request was refused at once.
     response: Option<oneshot::Receiver<Result<T, E>>>,
-    /// What is told where no answer comes.
+    /// The error to return if no response arrives.
     error: Option<E>,
-    /// Given back when the client goes, answered or not. Else: 1. a group loses its quorum; 2. its clients give up,
-    /// and nobody takes their place in line; 3. no other group of this node is served any more.
+    /// The proposal's share of the node's memory budget. It is released when the client goes away, even without a response.
+    /// Otherwise: 1. a group loses its quorum; 2. its clients time out, but their proposals keep the whole budget; 3. no other
+    /// group on this node can accept a proposal.
     charge: Option<Charge>,
 }
 
@@ -56,7 +59,7 @@ impl<T, E> Pending<T, E> {
         }
     }
 
-    /// `stopped` is told if the host ends without an answer.
+    /// Creates a future that returns `stopped` if the host stops without a response.
     pub(super) fn new(
         response: oneshot::Receiver<Result<T, E>>,
         stopped: E,
@@ -86,9 +89,10 @@ impl<T, E: Unpin> Future for Pending<T, E> {
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Proposes a command; gives its output once it is applied here. A follower forwards it to
-    /// the leader. Whether it took effect is unknown after [`ProposeError::Unknown`],
-    /// [`ProposeError::Stopped`], and when the result is dropped.
+    /// Proposes a command, and returns its output once this node has applied it. A follower forwards the command to the leader.
+    ///
+    /// The command may or may not take effect after [`ProposeError::Unknown`] or [`ProposeError::Stopped`], and if the future
+    /// is dropped.
     pub fn propose(&self, group: GroupId, command: Bytes) -> Pending<M::Output, ProposeError> {
         self.propose_once(group, command, None)
     }
@@ -137,9 +141,11 @@ impl<M: StateMachine> Host<M> {
         Ok(Pending::new(receiver, ProposeError::Stopped, Some(charge)))
     }
 
-    /// Gives an index once the machine here reflects every command that was acknowledged anywhere before
-    /// this call (thesis §6.4); then read from a view of the machine that has applied at least that
-    /// index. A view that has not is of a replica that was removed meanwhile, and lacks data.
+    /// Prepares a linearizable read (thesis §6.4). Returns an index once the local state machine has applied every command
+    /// that any node acknowledged before this call.
+    ///
+    /// Then read from a view of the state machine, and check that the view has applied at least that index. If it has not, the
+    /// replica was removed meanwhile, and the view is missing data.
     pub fn read_index(&self, group: GroupId) -> Pending<Index, ReadError> {
         let (sender, receiver) = oneshot::channel();
         let input = ShardInput::Read(group, sender);
@@ -150,20 +156,21 @@ impl<M: StateMachine> Host<M> {
     }
 }
 
-/// Answers that reach their clients when this is dropped: also by a runtime that has ended, and runs no task.
+/// Responses that are sent when this value is dropped. They thus reach their clients even if a stopped runtime drops the task
+/// that holds them.
 struct Responses<T>(Vec<(oneshot::Sender<T>, T)>);
 
 impl<T> Drop for Responses<T> {
     fn drop(&mut self) {
         for (client, response) in self.0.drain(..) {
-            drop(client.send(response)); // a client that has left needs none
+            drop(client.send(response)); // the client may have gone
         }
     }
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// Answers clients. Many at once are told by one task of their runtime: each wake-up from another thread would take
-    /// a lock there, and may wake a thread.
+    /// Sends responses to clients. Several responses are sent by one task on the clients' runtime, because each wake-up from an
+    /// outside thread would take a lock in that runtime, and might wake a thread.
     pub(super) fn send_responses<T: Send + 'static>(
         &self,
         responses: Vec<(oneshot::Sender<T>, T)>,
@@ -183,7 +190,7 @@ impl<M: StateMachine> Inner<M> {
     ) -> Result<(), E> {
         let limit = Weight {
             count: self.config.inbox_requests,
-            bytes: self.config.queue_bytes, // the node's budget does not count those whose clients have gone
+            bytes: self.config.queue_bytes, // also bounds abandoned proposals, which the node's budget omits
         };
         let bytes = match &input {
             ShardInput::Propose(_, command, _) => command.len(),

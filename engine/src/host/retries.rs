@@ -1,4 +1,4 @@
-//! Requests that wait while a group elects a leader, or its leader hands over.
+//! Proposals and reads with a timeout, which are retried during an election or a leadership transfer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,22 +13,22 @@ use crate::raft::effects::Refusal;
 use crate::state_machine::StateMachine;
 use crate::types::{GroupId, Index};
 
-/// The pauses before a request is tried again while no leader takes it.
+/// The bounds of the backoff between two attempts.
 const RETRY_MIN: Duration = Duration::from_millis(10);
 const RETRY_MAX: Duration = Duration::from_millis(320);
 
-/// The end of a time, however long it is.
+/// Returns the current time plus `timeout`, without overflow.
 pub(super) fn deadline_after(timeout: Duration) -> Instant {
     const MAX_TIMEOUT: Duration = Duration::from_secs(1 << 30);
     Instant::now() + timeout.min(MAX_TIMEOUT)
 }
 
 impl<M: StateMachine> Host<M> {
-    /// As [`Host::propose`], for at most so long. A proposal that had no effect because of an election or a transfer, which
-    /// pass, is made again. What is *busy* is not: overload would feed itself.
+    /// Like [`Host::propose`], with a timeout and retries. A proposal is retried if an election or a leadership transfer kept
+    /// it from taking effect. A proposal that is refused as busy is not retried, because that would worsen the overload.
     ///
     /// # Errors
-    /// [`ProposeError::Unknown`] when the time is over while one is on its way.
+    /// Those of [`Host::propose`], and [`ProposeError::Unknown`] if the timeout expires while an attempt is in flight.
     pub async fn propose_within(
         &self,
         group: GroupId,
@@ -38,7 +38,7 @@ impl<M: StateMachine> Host<M> {
         self.propose_timed(group, command, timeout, None).await
     }
 
-    /// As [`Host::propose_within`]; the timeline learns where the time goes.
+    /// Like [`Host::propose_within`], and records the duration of each stage in `timeline`.
     pub async fn propose_timed(
         &self,
         group: GroupId,
@@ -61,10 +61,10 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// As [`Host::read_index`], for at most so long, through elections and transfers.
+    /// Like [`Host::read_index`], with a timeout. The request is retried during elections and leadership transfers.
     ///
     /// # Errors
-    /// [`ReadError::Lost`] when the time is over.
+    /// Those of [`Host::read_index`], and [`ReadError::Lost`] if the timeout expires.
     pub async fn read_index_within(
         &self,
         group: GroupId,

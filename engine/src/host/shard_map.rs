@@ -1,4 +1,4 @@
-//! Which shard has a group: by its id, until it was moved.
+//! Maps each group to its shard. The shard is the group id modulo the number of shards, unless the group has been moved.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,17 +7,17 @@ use parking_lot::RwLock;
 
 use crate::types::GroupId;
 
-/// See the module's documentation. A group may just be on its way: the shard that had it sends what comes after it.
+/// The shard of each group. A result can be out of date while a group moves; the old shard then forwards the group's inputs.
 #[derive(Debug, Default)]
 pub(super) struct ShardMap {
-    /// Groups that are not where their ids say.
+    /// The groups that are not on their default shard.
     moved: RwLock<BTreeMap<GroupId, usize>>,
-    /// How often a group has moved.
+    /// The number of moves so far.
     moves: AtomicU64,
 }
 
 impl ShardMap {
-    /// Where a group is, of so many shards.
+    /// Returns a group's shard. `shards` is the number of shards.
     pub fn get(&self, group: GroupId, shards: usize) -> usize {
         let home = group.0 as usize % shards;
         if self.moves() == 0 {
@@ -37,7 +37,7 @@ impl ShardMap {
         )
     }
 
-    /// The group is in this shard once `carry` has brought it there.
+    /// Assigns a group to `shard`. `transfer` moves the group while the map is locked.
     pub fn set(&self, group: GroupId, shard: usize, shards: usize, transfer: impl FnOnce()) {
         let mut moved = self.moved.write();
         transfer();
@@ -49,7 +49,7 @@ impl ShardMap {
         self.moves.fetch_add(1, Ordering::Release);
     }
 
-    /// Changes whenever a group has moved: who asked all shards meanwhile may have missed it.
+    /// Returns the number of moves so far. A query of all shards may have missed a group if this number changed meanwhile.
     pub fn moves(&self) -> u64 {
         self.moves.load(Ordering::Acquire)
     }

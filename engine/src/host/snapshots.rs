@@ -1,11 +1,11 @@
-//! Snapshots of the state are begun when a thread has time to write them.
+//! Schedules snapshot work. A snapshot's view of the state is taken only when a thread is free to write it.
 //!
 //! ```text
-//! shard: one is due ─▶ waits in line ─▶ a thread asks the shard for it ─▶ apply stage: a view of the state now
-//!                                          └───────── writes it ◀────────────────────────┘
+//! shard: a snapshot is due ─▶ queue ─▶ a thread requests the view from the shard ─▶ the apply stage takes the view
+//!                                         └───────────── the thread writes it ◀─────────────┘
 //! ```
-//! A view may hold memory of the whole state machine. Were it taken when a snapshot falls due: 1. thousands of groups
-//! have one due at once; 2. the last of their views waits for minutes; 3. all that any group writes meanwhile stays
+//! A view can keep memory of the whole state machine alive, so it must not wait in the queue. Otherwise: 1. snapshots of
+//! thousands of groups are due at once; 2. the last view waits for minutes; 3. everything that any group writes meanwhile stays
 //! in memory.
 
 mod small;
@@ -24,39 +24,39 @@ use crate::task_queue::TaskQueue;
 use crate::traits::LogError;
 use crate::types::GroupId;
 
-/// What waits for a thread that works on snapshots.
+/// An item in the queue of the snapshot threads.
 pub(super) enum Work {
-    /// A snapshot is due of this group.
+    /// A snapshot of this group is due, and its view has not been taken yet.
     Begin(GroupId),
-    /// All else.
+    /// Any other work.
     Task(SnapshotTask),
 }
 
 impl Work {
-    /// False: the host stops.
+    /// Adds the work to `queue`. Returns false if the host is stopping.
     fn enqueue(self, queue: &TaskQueue<Self>) -> bool {
         match self {
             Self::Begin(_) | Self::Task(SnapshotTask::Keep(..)) => queue.push(self).is_ok(),
-            // Somebody waits for these: a group that joins or leaves, perhaps while thousands of snapshots are due.
+            // A joining or leaving group may wait for such a task, so it overtakes the due snapshots, which can be thousands.
             Self::Task(_) => queue.push_urgent(self).is_ok(),
         }
     }
 }
 
-/// A thread that has asked a shard for a group's view.
+/// A snapshot thread's pending request for the view of a group.
 struct ViewRequest {
     /// The shard has passed the request on to the apply stage.
     is_forwarded: bool,
-    /// Takes the view, or word that there is none.
+    /// Delivers the task with the view, or a task that says that there is no view.
     reply: mpsc::Sender<SnapshotTask>,
 }
 
 /// The snapshot work of all shards.
 pub(super) struct SnapshotQueues {
-    /// Work whose size is not known yet.
+    /// Work that has not yet been classified as small or large.
     unsorted: TaskQueue<Work>,
     large: TaskQueue<Work>,
-    /// `None`: the host stops.
+    /// The pending request of each group. `None` once the host is stopping.
     view_requests: Mutex<Option<BTreeMap<GroupId, ViewRequest>>>,
 }
 
@@ -69,7 +69,8 @@ impl SnapshotQueues {
         }
     }
 
-    /// Whether a thread waits for the group's view. If not, the shard is asked again when one does.
+    /// Returns whether a thread is waiting for the group's view, and marks its request as forwarded. If none is waiting, the
+    /// caller queues [`Work::Begin`], and the shard is asked again when a thread is free.
     pub fn claim_view_request(&self, group: GroupId) -> bool {
         let mut view_requests = self.view_requests.lock();
         let request = view_requests
@@ -78,7 +79,7 @@ impl SnapshotQueues {
         request.is_some_and(|request| !std::mem::replace(&mut request.is_forwarded, true))
     }
 
-    /// No thread waits any more.
+    /// Closes the queues, and wakes all waiting threads.
     pub fn close(&self) {
         self.unsorted.close();
         self.large.close();
@@ -119,7 +120,7 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Asks for a group's view, and waits for it. `None`: stopping.
+    /// Requests a group's view, and waits for it. Returns `None` if the host is stopping.
     fn begin_save(&self, group: GroupId) -> Option<SnapshotTask> {
         self.parts.machine.prepare_snapshot(group);
         let (reply, view) = mpsc::channel();
@@ -136,7 +137,7 @@ impl<M: StateMachine> Inner<M> {
         view.recv().ok()
     }
 
-    /// False: stopping.
+    /// Queues work for the snapshot threads. Returns false if the host is stopping.
     pub(super) fn push_snapshot_work(&self, work: Work) -> bool {
         if self.parts.machine.small_snapshot_bytes() == 0 {
             work.enqueue(&self.snapshot_queues.large)
@@ -145,7 +146,7 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Hands a task to the thread that has called for it, or to the next free one. False: stopping.
+    /// Passes a task to the thread that requested it, or else queues it. Returns false if the host is stopping.
     pub(super) fn push_snapshot_task(&self, task: SnapshotTask) -> bool {
         let request = match &task {
             SnapshotTask::Save(group, ..)

@@ -1,4 +1,4 @@
-//! Whether the host's disk hangs. Each shard checks its log writes and its apply stage at every tick.
+//! Detects a stalled disk. Each shard checks its log writes and its apply stage at every tick.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -7,32 +7,33 @@ use super::applying::ApplyStage;
 use super::{Host, Inner};
 use crate::state_machine::StateMachine;
 
-/// Election timeouts that a call of the state machine may take.
+/// A call of the state machine is stalled after this many election timeouts.
 const APPLY_ELECTION_TIMEOUTS: u32 = 5;
-/// A write of the log may take an election timeout, and at least this long.
+/// A log write is stalled after one election timeout, or after this time if that is longer.
 const MIN_LOG_TIMEOUT: Duration = Duration::from_secs(1);
-/// A late write counts for so many times that limit. Otherwise a disk that takes seconds for each write would count as well
-/// between two of them.
+/// After a stalled write, the shard counts as stalled for this many write timeouts. Otherwise a disk that takes seconds for each
+/// write would look healthy between two of them.
 const PROBATION_TIMEOUTS: u32 = 3;
 
-/// A write is slow from this part of that limit on, and counts as such for [`SLOW_MEMORY`].
+/// A write is slow after the write timeout divided by this number. The host then counts as slow for [`SLOW_PERIOD`].
 const SLOW_DIVISOR: u32 = 2;
 const SLOW_PERIOD: Duration = Duration::from_secs(5);
 
-/// What one shard has seen.
+/// The stall state of one shard.
 #[derive(Default)]
 pub(super) struct Stall {
-    /// How much longer the last late write counts.
+    /// How much longer the shard counts as stalled because of its last stalled write.
     probation: Duration,
+    /// Whether the shard is included in the host's count of stalled shards.
     is_counted: bool,
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Whether the disk hangs: a write of the log has lately taken an election timeout, or the state machine has been at one
-    /// call for several. Groups whose entries are behind it answer nobody, though they may have a leader here.
+    /// Whether the disk is stalled: a recent log write took an election timeout, or the current call of the state machine has
+    /// taken several. Groups whose entries wait for that work cannot respond, even if this node still leads them.
     pub fn is_stuck(&self) -> bool {
         let inner = &self.inner;
-        // A shard that hangs in an inline round has no tick.
+        // A shard that is stuck in an inline apply does not tick, so it cannot report its own stall.
         inner.stalled_shards.load(Ordering::Relaxed) > 0
             || (inner.parts.machine.applies_inline()
                 && inner
@@ -41,7 +42,7 @@ impl<M: StateMachine> Host<M> {
                     .any(|stage| inner.is_apply_stuck(stage)))
     }
 
-    /// Whether a write of the log has lately come near the limit of [`Self::is_stuck`].
+    /// Whether a recent log write took half of the limit of [`Self::is_stuck`].
     #[doc(hidden)]
     pub fn is_slow(&self) -> bool {
         let slow_at = *self.inner.slow_at.lock();
@@ -50,7 +51,7 @@ impl<M: StateMachine> Host<M> {
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// The log's wait is counted in ticks, so a pause of the process is no stall of the log.
+    /// Updates a shard's stall state. The log's wait is counted in ticks, so a pause of the process is not a stall.
     pub(super) fn check_stall(&self, shard_id: usize, log_wait_ticks: u64, stall: &mut Stall) {
         let tick = self.config.tick;
         let waited = tick.saturating_mul(u32::try_from(log_wait_ticks).unwrap_or(u32::MAX));

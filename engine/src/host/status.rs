@@ -1,4 +1,4 @@
-//! The state of groups, gathered from all shards.
+//! Collects the status of groups from all shards.
 
 use tokio::sync::oneshot;
 
@@ -8,7 +8,8 @@ use crate::state_machine::StateMachine;
 use crate::types::{GroupId, NodeId};
 
 impl<M: StateMachine> Host<M> {
-    /// The state of these groups, or of all if none is named, by id.
+    /// Returns the status of these groups, sorted by id. An empty list selects all groups. Groups that are not on this node are
+    /// omitted.
     pub async fn status(&self, groups: &[GroupId]) -> Vec<GroupStatus> {
         let request = |shard, reply| {
             let named = groups.iter().copied();
@@ -22,7 +23,8 @@ impl<M: StateMachine> Host<M> {
         all
     }
 
-    /// A few figures of every group, by id: cheap enough for a monitor. The caller says which peers are reached.
+    /// Returns a summary of every group, sorted by id. This is cheap enough for periodic monitoring. `reached` lists the peers
+    /// that the caller considers reachable.
     pub async fn survey(&self, reached: &[NodeId]) -> Vec<GroupSummary> {
         let mut all = self
             .gather(|_, reply| Some(ShardInput::Survey(reached.to_vec(), reply)))
@@ -31,7 +33,7 @@ impl<M: StateMachine> Host<M> {
         all
     }
 
-    /// Asks the shards, and again if a group has moved between them meanwhile.
+    /// Queries the shards, and repeats the query if a group has moved between them meanwhile.
     async fn gather<T: Send + 'static>(
         &self,
         request: impl Fn(usize, Reply<Vec<T>>) -> Option<ShardInput<Proposal<M>, Read>>,

@@ -1,4 +1,4 @@
-//! How a host's threads begin, and what becomes of the node when one of them dies.
+//! Spawns the host's threads, and stops the node from serving ("fences" it) when one of them panics.
 
 use std::fmt;
 use std::io;
@@ -10,20 +10,20 @@ use crate::shard::ShardInput;
 use crate::state_machine::StateMachine;
 use crate::traits::LogError;
 
-/// A thread of the host, by what it does.
+/// The role of one of the host's threads.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Thread {
     /// Runs the groups of this shard.
     Shard(usize),
-    /// Applies for this shard.
+    /// Applies the committed entries of this shard.
     Applier(usize),
     /// Works on snapshots.
     Snapshots(u32),
     /// Works on the snapshots of small groups.
     SmallSnapshots,
-    /// Reads old entries.
+    /// Reads old entries from the log.
     Reader(u32),
-    /// Tells the state machine that time passes.
+    /// Calls [`StateMachine::on_time`], and balances the shards.
     Clock,
 }
 
@@ -40,9 +40,9 @@ impl fmt::Display for Thread {
     }
 }
 
-/// Fences the node if its thread ends by a panic. Else: 1. an assertion fails in one group; 2. its thread is
-/// gone, but requests for the other groups of the shard go on into its mailbox; 3. their callers wait for
-/// ever, while the node's other shards still lead.
+/// Fences the node if its thread panics. Otherwise: 1. an assertion fails in one group; 2. the shard's thread is gone, but
+/// requests for its other groups still enter its mailbox; 3. their callers wait for ever, while the node's other shards
+/// continue to lead.
 struct Guard<M: StateMachine> {
     inner: Arc<Inner<M>>,
     thread: Thread,
@@ -79,12 +79,13 @@ impl<M: StateMachine> Host<M> {
     }
 }
 
-/// What a reader takes at a time: after a start thousands of groups want a little each, and a shard is woken for each answer.
+/// The maximum fetches in a reader's batch. Batching helps after a start: thousands of groups then fetch a few entries each, and
+/// every single response would wake a shard.
 const MAX_FETCHES: usize = 32;
 
 impl<M: StateMachine> Inner<M> {
-    /// What waits for the thread is dropped, so that its callers learn that nobody answers, and all shards
-    /// stop serving.
+    /// Handles the panic of a thread. Drops its pending work, so that the callers learn that no response will come, and stops
+    /// all shards from serving.
     pub(super) fn on_death(&self, thread: Thread) {
         tracing::error!(%thread, "a thread died of a broken invariant: this node stops serving");
         match thread {
@@ -92,7 +93,7 @@ impl<M: StateMachine> Inner<M> {
                 self.turns[shard_id].end();
                 self.shards[shard_id].abandon();
                 self.appliers[shard_id].mailbox.close();
-                // Its replicas make no last call: resting peers learn of it by the end of the connections.
+                // The shard's replicas cannot send wake-up calls, so closed connections must wake the quiesced peers.
                 self.parts.transport.shut_down();
             }
             Thread::Applier(shard_id) => self.appliers[shard_id].abandon(),
@@ -102,7 +103,7 @@ impl<M: StateMachine> Inner<M> {
         self.fence(&LogError::Fenced(Arc::new(reason)));
     }
 
-    /// Reads entries that shards have no longer in memory.
+    /// The body of a reader thread, which reads the log entries that the shards do not have in memory.
     pub(super) fn run_reader(&self) {
         loop {
             let fetches = self.fetches.take_some(MAX_FETCHES);

@@ -1,6 +1,6 @@
-//! Where the time of a request goes.
+//! Breaks the latency of a proposal down into stages.
 //!
-//! The host stamps a proposal's [`Timeline`] as the proposal passes its threads. The shard itself reads no clock.
+//! The host records a timestamp in a proposal's [`Timeline`] at the end of each stage. The shard itself reads no clock.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,26 +14,26 @@ use crate::block::Block;
 use crate::shard::{ApplyTask, ShardInput, TurnEffects};
 use crate::types::{GroupId, Index};
 
-/// What a request waits for, in order.
+/// The stages of a proposal, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// The caller's own checks and quotas.
     Admission,
-    /// The turn of the group's shard.
+    /// Waiting in the mailbox of the group's shard.
     Queue,
-    /// A place in the leader's log: forwarding, or an election.
+    /// Waiting for an index in the leader's log, which includes forwarding or an election.
     Leader,
     /// The sync of this node's log.
     Log,
-    /// A majority, as far as that takes longer than the sync here.
+    /// Replication to a majority, as far as it takes longer than the local sync.
     Peers,
-    /// The turn in which the shard learns of the majority.
+    /// The shard's loop iteration that commits the entry.
     Commit,
-    /// The apply stage, which may be busy with other entries.
+    /// Waiting for the apply stage, which may be busy with other entries.
     Apply,
-    /// The state machine.
+    /// The call of the state machine.
     Store,
-    /// The way back to the caller.
+    /// Delivering the response to the caller.
     Answer,
 }
 
@@ -49,16 +49,16 @@ const STAGES: [(Stage, &str); 9] = [
     (Stage::Answer, "answer"),
 ];
 
-/// When each stage of one request has ended.
+/// The end time of each stage of one request.
 #[derive(Debug)]
 pub struct Timeline {
     begin: Instant,
-    /// Nanoseconds since the beginning; 0: the stage has not ended.
+    /// Nanoseconds since `begin`, or 0 if the stage has not ended.
     ends: [AtomicU64; STAGES.len()],
 }
 
 impl Timeline {
-    /// The timeline of a request that began then.
+    /// Creates the timeline of a request that began at `begin`.
     pub fn new(begin: Instant) -> Arc<Self> {
         let ends = [const { AtomicU64::new(0) }; STAGES.len()];
         Arc::new(Self { begin, ends })
@@ -69,7 +69,8 @@ impl Timeline {
         self.begin
     }
 
-    /// A stage has ended. The first stamp counts, so a retry adds to the stage at which the attempt failed.
+    /// Records the end of a stage. Only the first record counts, so the time of a retry is added to the stage in which the
+    /// first attempt failed.
     pub fn stamp(&self, stage: Stage, at: Instant) {
         let end = &self.ends[stage as usize];
         if end.load(Relaxed) == 0 {
@@ -78,8 +79,8 @@ impl Timeline {
         }
     }
 
-    /// Names and durations of the stages, which add up to the time until `end`. The time behind the last stamp belongs to
-    /// the next stage: a request that is given up shows what it has waited for.
+    /// Returns the name and duration of each stage. The durations add up to the time from the request's beginning to `end`. The
+    /// time after the last record is assigned to the next stage, so an abandoned request shows what it was waiting for.
     pub fn stages(&self, end: Instant) -> Vec<(&'static str, Duration)> {
         let mut stages = Vec::new();
         let (mut name, mut until) = (STAGES[0].1, end - self.begin);
@@ -103,14 +104,14 @@ impl Timeline {
 /// The timelines of the proposals in one shard.
 #[derive(Default)]
 pub(super) struct Timelines {
-    /// The shard's newest batch.
+    /// The sequence number of the shard's newest write batch.
     ticket: u64,
     unsynced: VecDeque<(u64, Arc<Timeline>)>,
     uncommitted: FxHashMap<GroupId, VecDeque<(Index, Arc<Timeline>)>>,
 }
 
 impl Timelines {
-    /// A turn begins with these inputs.
+    /// Records the stages that end when a turn begins with these inputs.
     pub fn on_inputs<O, R>(&mut self, inputs: &[ShardInput<Client<O>, R>], now: Instant) {
         for input in inputs {
             if let ShardInput::Propose(_, _, client) = input {
@@ -124,7 +125,7 @@ impl Timelines {
         }
     }
 
-    /// The turn that began then has ended.
+    /// Records the stages that ended in a turn. `begin` is the start of that turn.
     pub fn on_effects<O, R>(&mut self, effects: &TurnEffects<Client<O>, R>, begin: Instant) {
         self.ticket = effects
             .write
@@ -152,7 +153,7 @@ impl Timelines {
         }
     }
 
-    /// Forgets the proposals that have ended in another way.
+    /// Drops the timelines of proposals that ended without being committed.
     pub fn prune(&mut self) {
         self.uncommitted.retain(|_, waiting| {
             waiting.retain(|(_, timeline)| Arc::strong_count(timeline) > 1);

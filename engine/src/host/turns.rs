@@ -1,8 +1,7 @@
-//! Which thread runs a shard's turns.
+//! Runs a shard's loop iterations ("turns"), either on the shard's own thread or on a caller's thread.
 //!
-//! A shard has a thread of its own. While that thread sleeps, a caller with a small input borrows the shard and runs the
-//! turn itself, which saves a wake-up. Ticks, rare inputs and large batches are left to the shard's thread, where inputs
-//! gather under load.
+//! While the shard's thread sleeps, a caller with a small input *borrows* the shard and runs the turn itself, which saves a
+//! thread wake-up. Ticks, rare inputs and large batches are left to the shard's thread, where inputs form batches under load.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -24,20 +23,21 @@ use crate::types::GroupId;
 
 /// A borrower runs at most this many turns.
 const MAX_BORROWED_TURNS: usize = 6;
-/// The most work in one of them: one unit for each message or other input, and one for each KiB.
+/// The maximum work in a borrower's turn. Each message or other input counts as one unit, and so does each KiB of payload.
 const MAX_BORROWED_WORK: usize = 64;
-/// With more calls than this in flight, a batch saves more than a handoff costs.
+/// With more client calls than this in flight, the shard is not borrowed: batching saves more than the thread handoff costs.
 const MAX_CALLS_TO_BORROW: usize = 4;
-/// With more calls than this in flight, the shard is busy until its next tick. Clients that wait for one batch leave and
-/// return together, so the count alone would split each wave of them into small turns.
+/// With more calls than this in flight, the shard counts as busy until its next tick. The clients of one batch finish and return
+/// together, so the count drops briefly after each batch. The count alone would therefore split the next batch into small turns.
 const BUSY_CALLS: usize = 12;
 
 type Input<M> = ShardInput<Proposal<M>, Read>;
 
-/// What the runners of one shard share. The mailbox decides who runs, so the lock is never contended.
+/// The state shared by the threads that run one shard. The mailbox grants the right to run, so the lock is never contended.
 pub(super) struct Turns<M: StateMachine> {
-    /// `None`: the shard has not begun, or has ended and its clients were told.
+    /// `None` before the shard has started, and after it has stopped and its clients have been notified.
     running: Mutex<Option<Running<M>>>,
+    /// The number of client calls in flight.
     calls: AtomicUsize,
     is_busy: AtomicBool,
     pub wake_ups: WakeUps,
@@ -48,7 +48,7 @@ struct Running<M: StateMachine> {
     /// The appends that the transport dropped in the last turn.
     unsent: Vec<Unsent>,
     timelines: Timelines,
-    /// The borrowers' buffer.
+    /// The input buffer that borrowers reuse.
     inputs: Vec<Input<M>>,
 }
 
@@ -62,7 +62,7 @@ impl<M: StateMachine> Turns<M> {
         }
     }
 
-    /// Whether inputs and messages are left to gather in their queues.
+    /// Whether the shard is under load, so that inputs and outgoing messages should be queued to form batches.
     pub fn is_busy(&self) -> bool {
         self.is_busy.load(Ordering::Relaxed)
     }
@@ -74,7 +74,7 @@ impl<M: StateMachine> Turns<M> {
     }
 }
 
-/// A client's call in flight.
+/// A guard that counts a client's call as in flight.
 struct Call<'a>(&'a AtomicUsize);
 
 impl Drop for Call<'_> {
@@ -96,7 +96,7 @@ fn is_small<P, R>(inputs: &[ShardInput<P, R>]) -> bool {
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// The shard's thread.
+    /// The body of the shard's thread.
     pub(super) fn run_shard(&self, shard_id: usize, shard: Shard<Proposal<M>, Read>) {
         let (turns, mailbox) = (&self.turns[shard_id], &self.shards[shard_id]);
         *turns.running.lock() = Some(Running {
@@ -117,13 +117,14 @@ impl<M: StateMachine> Inner<M> {
                 inputs.push(ShardInput::Tick);
                 inputs.shrink_to(IDLE_ITEMS);
                 self.on_tick(shard_id, running, &mut stall);
-                // A pause is one tick, however long: time we did not see must not make us campaign. And two
-                // ticks are never closer than a period: followers count their promises to a leader in them.
+                // A pause of any length counts as one tick, so that a suspended process does not start elections when it resumes.
+                // Two ticks are never less than a period apart, because a follower measures its leader's lease in ticks.
                 next_tick = now + self.config.tick;
             }
             let wants_turn = self.turn(shard_id, running, &mut inputs, now);
             drop(guard);
-            // Also who wants a turn takes what waits. Else one group that wants them without end would stop all others.
+            // The mailbox is drained even if the shard wants another turn. Otherwise one group that always wants another turn
+            // would starve all others.
             let is_open = if wants_turn {
                 mailbox.take_at_once(&mut inputs)
             } else {
@@ -153,7 +154,7 @@ impl<M: StateMachine> Inner<M> {
                 TickTask::Decline(groups) => running.shard.decline_entries(groups),
             }
         }
-        // The calls go through the mailbox, where an earlier `Rest` may wait.
+        // Wake-up calls go through the mailbox, so that they do not overtake an earlier request to quiesce that waits there.
         let calls = self.turns[shard_id].wake_ups.take();
         if !calls.is_empty()
             && self.shards[shard_id]
@@ -171,8 +172,8 @@ impl<M: StateMachine> Inner<M> {
         self.appliers[shard_id].mailbox.tend();
     }
 
-    /// Returns whether the shard wants another turn. `now` is read after the inputs were taken: a lease that holds then
-    /// held when the requests were made.
+    /// Runs one turn, and returns whether the shard wants another. `now` must be read after the inputs were taken, so that a
+    /// lease that is valid at `now` was also valid when the requests were made.
     fn turn(
         &self,
         shard_id: usize,
@@ -183,7 +184,8 @@ impl<M: StateMachine> Inner<M> {
         running.timelines.on_inputs(inputs, now);
         self.metrics.turns.inc();
         let time = ShardInput::Time(moment(now - self.started_at, self.config.tick));
-        // Before all else: a leader must not go on behind a gap. Dropped appends cause no turn of their own.
+        // Dropped appends are reported first, so that a leader sends no further entries after the gap. They cause no turn of
+        // their own.
         let first = [
             time,
             ShardInput::Unsent(std::mem::take(&mut running.unsent)),
@@ -213,8 +215,8 @@ impl<M: StateMachine> Inner<M> {
         self.push_and_run(shard_id, request).await
     }
 
-    /// Calls `push`, which gives the shard an input, and runs the shard if it is idle. The caller holds no lock that a turn
-    /// may take.
+    /// Calls `push`, which gives the shard an input, and then runs the shard on this thread if it is idle. The caller must not
+    /// hold a lock that a turn may take.
     pub(super) fn push_and_run<T>(&self, shard_id: usize, push: impl FnOnce() -> T) -> T {
         let is_borrowed = self.parts.machine.runs_on_any_thread()
             && self.turns[shard_id].calls.load(Ordering::Relaxed) <= MAX_CALLS_TO_BORROW
@@ -231,7 +233,7 @@ impl<M: StateMachine> Inner<M> {
         pushed
     }
 
-    /// Returns whether the shard wants another turn.
+    /// Runs turns of a borrowed shard while its inputs are small. Returns whether the shard wants another turn.
     fn run_borrowed(&self, shard_id: usize) -> bool {
         let mut running = self.turns[shard_id].running.lock();
         let Some(running) = running.as_mut() else {

@@ -1,7 +1,8 @@
-//! The wake-up calls that a shard's full inbox has refused. They enter it at the shard's next tick.
+//! Keeps the wake-up calls that did not fit into a shard's full inbox, until the shard's next tick.
 //!
-//! Raft repeats every other message. Without the call: 1. a leader quiesces its followers; 2. it steps down while one follower's
-//! inbox is full; 3. that follower stays quiesced under a leader that no longer leads.
+//! A wake-up call is the message that ends a replica's quiescence. It is sent only once, whereas Raft repeats every other
+//! message. If it were dropped: 1. a leader quiesces its followers; 2. it steps down while one follower's inbox is full; 3. that
+//! follower stays quiesced although it has no leader.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +11,15 @@ use parking_lot::Mutex;
 use crate::raft::message::Envelope;
 use crate::types::{GroupId, NodeId};
 
-/// The most calls that wait for one shard. A peer can name any group, also one that this node lacks.
+/// The maximum calls kept for one shard. A limit is needed because a peer can name any group, even one that is not on this node.
 const MAX_CALLS: usize = 256 << 10;
 
-/// One call for each group and sender.
+/// The kept wake-up calls, at most one for each group and sender.
 #[derive(Debug, Default)]
 pub(super) struct WakeUps(Mutex<BTreeMap<(GroupId, NodeId), Envelope>>);
 
 impl WakeUps {
-    /// Keeps the calls among these messages, and returns their number.
+    /// Keeps the wake-up calls among these messages, and returns how many were added.
     pub fn keep(&self, mut refused: Vec<Envelope>) -> usize {
         refused.retain(|envelope| envelope.message.is_wake_up_call());
         let mut calls = self.0.lock();

@@ -1,4 +1,4 @@
-//! Bytes that one writer has reserved.
+//! Claims, by which writers reserve disk space, and the account's table of them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ impl Claim {
         Ok(())
     }
 
-    /// The file system has taken these bytes, so they are no longer reserved.
+    /// Records that `bytes` were written. They count as used instead of reserved.
     pub fn on_written(&self, bytes: u64) {
         let mut ledger = self.account.ledger.lock();
         ledger.volume.free_bytes = ledger.volume.free_bytes.saturating_sub(bytes);
@@ -42,7 +42,7 @@ impl Claim {
         });
     }
 
-    /// The file is whole. The rest of its estimate is free again.
+    /// Records that the file is complete, and releases the unused part of the reservation.
     pub fn on_finished(&self) {
         self.account.ledger.lock().claims.change(self.id, |entry| {
             entry.unwritten_bytes = entry.loan.map_or(0, |loan| loan.growth_bytes);
@@ -50,7 +50,7 @@ impl Claim {
         });
     }
 
-    /// Measures the volume, and fails if this is a loan that the account needs back.
+    /// Measures the volume, and fails if this claim is a loan that has been recalled because space is short.
     pub fn check_recall(&self) -> Result<(), NoRoom> {
         self.account.measure();
         let ledger = self.account.ledger.lock();
@@ -76,7 +76,7 @@ impl Drop for Claim {
     }
 }
 
-/// The ledger's line for one claim.
+/// The ledger's record of one claim.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Entry {
     pub unwritten_bytes: u64,

@@ -1,15 +1,15 @@
-//! Snapshot files, which borrow their space.
+//! Loans: the disk space of snapshot files, which the account can recall when the volume fills up.
 //!
-//! A loan's bytes count as free for puts and entries. Otherwise: 1. a wiped peer needs a snapshot of each group; 2. the files
-//! take the leader below its reserve; 3. it refuses puts, hands its groups over and deletes the files; 4. the next leader does
-//! the same.
+//! A loan's bytes count as free for puts and log entries. Otherwise: 1. a wiped peer needs a snapshot of each group; 2. the files
+//! take the leader's free space below its reserve; 3. the leader refuses puts, transfers its leaderships and deletes the files;
+//! 4. the next leader does the same.
 //!
-//! A file for a transfer may borrow from the reserve, because a replica could not leave a full volume otherwise:
+//! A file for a transfer may borrow from the reserve, because a replica could otherwise never move off a full volume:
 //!
-//! | Loans | Must leave | Recalled below |
+//! | Loans | Free space that they must leave | Recalled when free space is below |
 //! |---|---|---|
 //! | Any number | The floor of [`Priority::Optional`] | 3/8 of the reserve |
-//! | One large loan | Half of the reserve | The same |
+//! | One large loan | Half of the reserve | 3/8 of the reserve |
 //! | Small loans, up to 1/32 of the reserve together | The floor of [`Priority::Freeing`] | Never |
 
 use std::sync::Arc;
@@ -21,11 +21,11 @@ use crate::types::GroupId;
 /// Why a snapshot file is written here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// A peer or an operator needs it for a moment.
+    /// A peer or an operator needs the file temporarily.
     Transfer,
-    /// A sole voter keeps it in place of its log and its older file.
+    /// A sole voter keeps the file to recover from corruption. The file replaces the voter's log and its previous snapshot.
     Fallback,
-    /// The same without such a log. This file frees nothing, so it waits for ample room.
+    /// Like `Fallback`, but there is no log to replace. The file frees no space, so it is written only while space is ample.
     NewFallback,
 }
 
@@ -37,7 +37,8 @@ pub(super) struct Loan {
     pub growth_bytes: u64,
 }
 
-/// The free bytes as puts and entries see them. Loans stop counting as free if their recall has not helped.
+/// Returns the bytes that count as free for puts and log entries. Loans are included, unless free space is so low that their
+/// recall has evidently not helped.
 pub(super) fn balance(free_bytes: u64, lent_bytes: u64, reserve_bytes: u64) -> u64 {
     if free_bytes < reserve_bytes / 4 {
         return free_bytes;
@@ -46,7 +47,8 @@ pub(super) fn balance(free_bytes: u64, lent_bytes: u64, reserve_bytes: u64) -> u
 }
 
 impl Account {
-    /// Reserves a file that is written here, by the last measurement. Its writer gets the claim from [`Self::take_booked`].
+    /// Reserves space for a snapshot file that this node will write, based on the last measurement. The file's writer gets the
+    /// claim from [`Self::take_booked`].
     pub fn book(
         self: &Arc<Self>,
         group: GroupId,
@@ -61,14 +63,14 @@ impl Account {
         Ok(claim)
     }
 
-    /// The claim that was booked for this group's next file, if its holder still has it.
+    /// Takes the claim that was booked for this group's next file, unless its holder has dropped it.
     pub fn take_booked(&self, group: GroupId) -> Option<Arc<Claim>> {
         let booked = self.ledger.lock().booked.remove(&group);
         booked?.upgrade()
     }
 
-    /// Measures the volume, and reserves a peer's file together with the store's growth by it. That growth stays, so it must
-    /// fit above the floor of `priority`.
+    /// Measures the volume, and reserves space for a peer's snapshot file and for the store's growth when it installs that file.
+    /// The growth is permanent, so it must fit above the floor of `priority`.
     pub fn receive(
         self: &Arc<Self>,
         group: GroupId,
@@ -85,13 +87,13 @@ impl Account {
         Ok(self.lend(&mut ledger, group, bytes, growth_bytes))
     }
 
-    /// The store has installed a group's file, and the next measurement includes its growth.
+    /// Releases the reserved growth after the store has installed a group's file. The next measurement includes that growth.
     pub fn on_installed(&self, group: GroupId) {
         self.change_finished(group, |entry| entry.unwritten_bytes = 0);
     }
 
-    /// A group's files stay, and count as used from now on. False: a large one would cause refusals, so it remains a loan
-    /// and the caller deletes it.
+    /// Ends a group's loans, so that its files count as used space. Returns false if a large file would then cause puts to be
+    /// refused. In that case the file remains a loan, and the caller must delete it.
     pub fn settle(&self, group: GroupId) -> bool {
         let ledger = self.ledger.lock();
         let large = loans_of(&ledger, group).filter(|(_, entry)| self.is_large(entry.bytes()));
@@ -104,7 +106,7 @@ impl Account {
         fits
     }
 
-    /// Whether the account needs a file of this group back, even if it is in use.
+    /// Whether a loan of this group is recalled. Its file must then be deleted, even if it is in use.
     pub fn is_recalled(&self, group: GroupId) -> bool {
         let ledger = self.ledger.lock();
         self.is_recalling(&ledger)
@@ -112,7 +114,7 @@ impl Account {
     }
 
     pub(super) fn recalls(&self, ledger: &Ledger, entry: &Entry) -> bool {
-        // Many small loans, which were granted while there was room, count as a large one.
+        // Many small loans, which were granted while space was ample, together count as a large one.
         let bytes = entry
             .bytes()
             .max(ledger.claims.totals().small_loan_bytes / 2);

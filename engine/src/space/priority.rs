@@ -1,4 +1,4 @@
-//! The order in which work loses its right to a filling volume.
+//! Measurements of a volume, and the order in which kinds of work are refused as it fills up.
 
 /// The reserve of a large volume. Each floor is a multiple of it.
 pub const RESERVE_BYTES: u64 = 256 << 20;
@@ -8,7 +8,7 @@ const LARGE_VOLUME_BYTES: u64 = 1 << 30;
 /// One measurement of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Volume {
-    /// Zero: the file system does not say, and counts as large.
+    /// The volume's size. Zero if the file system reports none, in which case the volume counts as large.
     pub capacity_bytes: u64,
     pub free_bytes: u64,
 }
@@ -23,7 +23,7 @@ impl Volume {
         }
     }
 
-    /// From the figures of `statvfs`.
+    /// Converts the block counts of `statvfs`.
     pub fn of_blocks(all: u64, available: u64, block_bytes: u64) -> Self {
         Self {
             capacity_bytes: all.saturating_mul(block_bytes),
@@ -31,7 +31,7 @@ impl Volume {
         }
     }
 
-    /// A setting, which a small volume limits to its share of the `usual` value.
+    /// Returns `setting`. On a small volume, the result is capped at `usual` scaled to the volume's size.
     pub fn limit(self, setting: u64, usual: u64) -> u64 {
         if self.is_small() {
             setting.min(self.scale(usual))
@@ -44,7 +44,7 @@ impl Volume {
         (1..LARGE_VOLUME_BYTES).contains(&self.capacity_bytes)
     }
 
-    /// What a figure of a large volume becomes on this one.
+    /// Scales a figure for a large volume down in proportion to this volume's size.
     pub fn scale(self, figure: u64) -> u64 {
         if !self.is_small() {
             return figure;
@@ -54,10 +54,10 @@ impl Volume {
     }
 }
 
-/// A kind of work, from the first to stop to the last.
+/// A kind of work that needs disk space. As the volume fills up, the variants are refused from first to last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// Spare segments, and snapshot files that nobody uses.
+    /// Spare log segments, and unused snapshot files.
     Spare,
     /// Entries and snapshots for lagging peers, a sole voter's snapshot, and exports.
     Optional,
@@ -67,10 +67,10 @@ pub enum Priority {
     SharedEntries,
     /// The entries of any group.
     Entries,
-    /// The entries of a group that needs this node. It refuses puts, so these are deletions, compactions, renewals and
-    /// changes of members, and the entries before them.
+    /// The entries of a group that cannot commit without this node. Such a group refuses puts, so its entries are deletions,
+    /// compactions, lease renewals and membership changes, and the entries that precede them.
     Freeing,
-    /// The directory's entries.
+    /// The entries of the directory, which is the cluster's metadata group.
     Control,
     /// Writes for entries that are accepted already, and the store's merges.
     Accepted,

@@ -1,4 +1,4 @@
-//! The snapshot files that wait for their transfer to each peer.
+//! Limits the number of snapshot files that wait for their transfer to each peer.
 //!
 //! A file is written only when its transfer is about to start. A file that waited behind a thousand others would hold its
 //! space, and its group's log, for all that time.
@@ -12,12 +12,12 @@ use crate::types::NodeId;
 
 /// The transport sends three files to one peer at a time, and one more is written meanwhile.
 const MAX_FILES: u32 = 4;
-/// Small files leave faster than they are written, so more of them may wait, up to this size together.
+/// Small files are sent faster than they are written, so more of them may wait, up to this total size.
 const MAX_QUEUED_BYTES: u64 = 16 << 20;
-/// The least size that a file counts with.
+/// The minimum size with which a file is counted.
 const MIN_FILE_BYTES: u64 = 64 << 10;
 
-/// See the module's documentation.
+/// The number and total size of the waiting files for each peer.
 #[derive(Debug, Default)]
 pub struct Slots(Mutex<BTreeMap<NodeId, Queue>>);
 
@@ -27,7 +27,7 @@ struct Queue {
     bytes: u64,
 }
 
-/// One file's place in the queue of a peer, until it is dropped.
+/// A permit for one waiting file. Dropping it frees the slot.
 #[must_use]
 #[derive(Debug)]
 pub struct Slot {
@@ -37,7 +37,7 @@ pub struct Slot {
 }
 
 impl Slots {
-    /// `None`: enough files wait for this peer.
+    /// Takes a slot for a file of `bytes`, or returns `None` if enough files already wait for this peer.
     pub fn take(self: &Arc<Self>, peer: NodeId, bytes: u64) -> Option<Slot> {
         let mut queues = self.0.lock();
         let queue = queues.entry(peer).or_default();

@@ -1,7 +1,7 @@
 //! The threads for the snapshots of small groups.
 //!
-//! The work of a large group takes bandwidth and memory, so a few threads do it. The work of a small group is a chain of syncs.
-//! Many such groups run at once, because a file system gives all waiting syncs one commit of its journal.
+//! A large group's snapshot needs bandwidth and memory, so only a few threads do that work. A small group's snapshot is mostly
+//! a sequence of syncs. Many of those run at once, because a file system serves all waiting syncs with one journal commit.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc;
@@ -14,15 +14,16 @@ use crate::host::threads::Thread;
 use crate::snapshot::SnapshotTask;
 use crate::state_machine::StateMachine;
 
-/// The small groups whose work runs at once.
+/// The maximum number of small groups whose snapshot work runs at once.
 const MAX_THREADS: usize = 64;
-/// So few joins at once leave the disk idle, and would only be slower in waves.
+/// With at most this many concurrent joins the disk is mostly idle, so waves would only slow them down.
 const FEW_JOINS: usize = 8;
 /// The longest time that a restore waits for its wave.
 const WAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<M: StateMachine> Inner<M> {
-    /// Gives the work of each small group a thread of its own, and passes the rest on. An idle node keeps none of these threads.
+    /// Spawns a thread for each small work item, and passes large items to the regular snapshot threads. The spawned threads
+    /// end with their items, so an idle node has none.
     pub(in crate::host) fn run_small_snapshots(&self) {
         let (done_sender, done_receiver) = mpsc::channel();
         let mut running = 0;
@@ -44,7 +45,7 @@ impl<M: StateMachine> Inner<M> {
                     running += 1;
                     work_sender.send(work).ok();
                 } else {
-                    work.enqueue(&self.snapshot_queues.large); // the process may have no further thread
+                    work.enqueue(&self.snapshot_queues.large); // the process may be at its thread limit
                 }
             });
         });
@@ -52,8 +53,8 @@ impl<M: StateMachine> Inner<M> {
 
     /// Calls `start` with the work of each small group, until the host stops.
     ///
-    /// Snapshots arrive one after the other, so each restore would end before the next begins, and share no commit. While many
-    /// groups are joining, restores therefore start in waves.
+    /// Snapshots arrive one at a time, so each restore would finish before the next one starts, and they would share no journal
+    /// commit. While many groups are joining, restores are therefore collected and started together, as a *wave*.
     fn sort_work(&self, start: &mut dyn FnMut(Work)) {
         let SnapshotQueues {
             unsorted, large, ..
@@ -71,7 +72,7 @@ impl<M: StateMachine> Inner<M> {
                 }
                 Work::Begin(_) | Work::Task(_) => start(work),
             }
-            // One half of the joins gets its snapshots while the other half is restored.
+            // Half of the joining groups receive their snapshots while the other half is being restored.
             let joins = self.membership_calls.lock().len().saturating_sub(FEW_JOINS);
             let expected = (joins / 2).min(MAX_THREADS);
             if wave.len() >= expected || !unsorted.wait_until(deadline) {
