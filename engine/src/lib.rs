@@ -20,9 +20,14 @@
 //! The crate `multiraft` assembles this engine with a log and a transport, and is the easier way to embed it.
 #![forbid(unsafe_code)]
 
+// `#[cfg_attr(doc, doc(hidden))]` marks a released item that only exposes internals. It is left out of the rustdoc, but stays
+// under the compatibility promise and its tests. An item with a plain `#[doc(hidden)]` was never public, and may change.
+#[cfg_attr(doc, doc(hidden))]
 pub mod apply;
+#[cfg_attr(doc, doc(hidden))]
 pub mod backoff;
 pub mod block;
+#[cfg_attr(doc, doc(hidden))]
 pub mod budget;
 pub mod config;
 pub mod description;
@@ -32,6 +37,7 @@ pub mod events;
 pub mod host;
 mod interner;
 pub mod leading;
+#[cfg_attr(doc, doc(hidden))]
 pub mod mailbox;
 pub mod metrics;
 #[doc(hidden)]
@@ -44,8 +50,10 @@ mod small_queue;
 pub mod snapshot;
 #[doc(hidden)]
 pub mod space;
+#[cfg_attr(doc, doc(hidden))]
 pub mod start;
 pub mod state_machine;
+#[cfg_attr(doc, doc(hidden))]
 pub mod task_queue;
 pub mod traits;
 pub mod types;

@@ -6,8 +6,10 @@ EARLIER are the modules of earlier releases. Their checks are left out.
 The module is type-checked and never run. It names each public path, calls each function, builds each exhaustive struct,
 matches each exhaustive enum, implements each trait and asserts each trait implementation.
 Not checked: `const` of a function, the bounds of a returned `impl Trait` or future, and generated protobuf code (interface.py
-checks the messages). The input has format 57, of Rust 1.95. In a checkout of the release:
+checks the messages). The input has format 57, of Rust 1.95. Released items that the rustdoc hides are public too, so the first
+command removes their attribute. In a scratch checkout of the release:
 
+    git ls-files '*.rs' | xargs sed -i '/^ *#.cfg_attr(doc, doc(hidden)).$/d'
     RUSTC_BOOTSTRAP=1 RUSTDOCFLAGS='-Z unstable-options --output-format json' cargo doc --workspace --no-deps --lib
 """
 
@@ -201,6 +203,7 @@ def main(directory: Path, earlier: str) -> None:
             if summary["crate_id"] == 0 and number in crate.doc["index"]:
                 items[crate.canonical(number), summary["kind"]] = crate, crate.item(number)
     exported = [one for name, crate in zip(CRATES, crates) for one in crate.exports(crate.item(crate.doc["root"]), name, items)]
+    assert any(path == "multiraft_engine::mailbox" for path, _, _ in exported), "hidden public items are missing: see the usage"
     for path, canonical, _ in sorted(exported, key=lambda one: one[0] not in names.short):
         names.public.setdefault(canonical, path)
     checks: dict[tuple[str, str], list[str]] = {}

@@ -195,6 +195,13 @@ fn only_reachable_items_are_public() {
 }
 
 #[test]
+fn an_item_that_only_the_rustdoc_hides_is_public() {
+    let source = "#[cfg_attr(doc, doc(hidden))] pub mod a { pub fn f() {} }";
+    let found = surface(Path::new(""), &syn::parse_file(source).unwrap().items);
+    assert_eq!(Vec::from_iter(found), ["a", "a::f"]);
+}
+
+#[test]
 fn every_public_item_is_listed() {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
