@@ -34,7 +34,7 @@ pub fn has_code(error: &io::Error, codes: &[i32]) -> bool {
 fn a_shortage_is_recognized_inside_other_errors() {
     use crate::snapshot::SnapshotError;
 
-    for (code, passes) in [(12, true), (23, true), (24, true), (5, false), (28, false)] {
+    for (code, is_expected) in [(12, true), (23, true), (24, true), (5, false), (28, false)] {
         let error = || io::Error::from_raw_os_error(code);
         let with_path = io::Error::new(error().kind(), format!("{} at path", error()));
         for error in [
@@ -42,7 +42,7 @@ fn a_shortage_is_recognized_inside_other_errors() {
             with_path,
             io::Error::other(SnapshotError::Io(error())),
         ] {
-            assert_eq!(is_shortage(&error), passes, "{error}");
+            assert_eq!(is_shortage(&error), is_expected, "{error}");
         }
     }
 }

@@ -36,11 +36,11 @@ use crate::types::GroupId;
 #[error(
     "no room on the disk: {} MiB are needed, and {} MiB are free above the reserve",
     .needed_bytes.div_ceil(1 << 20),
-    .room_bytes >> 20
+    .available_bytes >> 20
 )]
 pub struct NoRoom {
     pub needed_bytes: u64,
-    pub room_bytes: u64,
+    pub available_bytes: u64,
 }
 
 impl From<NoRoom> for io::Error {
@@ -88,14 +88,14 @@ impl Ledger {
         self.free_bytes().saturating_sub(claimed)
     }
 
-    fn check(&mut self, needed_bytes: u64, room_bytes: u64) -> Result<(), NoRoom> {
-        if needed_bytes <= room_bytes {
+    fn check(&mut self, needed_bytes: u64, available_bytes: u64) -> Result<(), NoRoom> {
+        if needed_bytes <= available_bytes {
             return Ok(());
         }
         self.refusals += 1;
         Err(NoRoom {
             needed_bytes,
-            room_bytes,
+            available_bytes,
         })
     }
 }

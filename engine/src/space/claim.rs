@@ -58,7 +58,7 @@ impl Claim {
         if self.account.recalls(&ledger, entry) {
             return Err(NoRoom {
                 needed_bytes: entry.bytes(),
-                room_bytes: 0,
+                available_bytes: 0,
             });
         }
         Ok(())
