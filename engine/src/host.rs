@@ -237,10 +237,10 @@ impl<M: StateMachine> Host<M> {
         };
         for (shard_id, shard) in shards.into_iter().enumerate() {
             host.spawn(Thread::Shard(shard_id), move |inner| {
-                inner.run_shard(shard_id, shard)
+                inner.run_shard(shard_id, shard);
             })?;
             host.spawn(Thread::Applier(shard_id), move |inner| {
-                inner.run_applier(shard_id)
+                inner.run_applier(shard_id);
             })?;
         }
         for index in 0..host.inner.config.snapshot_threads {
