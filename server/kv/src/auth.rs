@@ -253,7 +253,7 @@ impl Auth {
                 };
                 self.bytes += bytes_of(&user.account);
                 if let Some(old) = self.users.insert(name_of(&user.account.name), user) {
-                    self.forget(&old);
+                    self.subtract_user(&old);
                 }
             }
             AuthRow::Role(role) => {
@@ -265,7 +265,7 @@ impl Auth {
     }
 
     /// A user is gone, or replaced.
-    fn forget(&mut self, user: &User) {
+    fn subtract_user(&mut self, user: &User) {
         self.bytes -= bytes_of(&user.account);
         self.granted_bytes -= user.granted_bytes;
     }

@@ -86,8 +86,8 @@ fn revision_of(key: &[u8]) -> Option<(Revision, bool)> {
         main: i64::from_be_bytes(*main),
         sub: u32::try_from(u64::from_be_bytes(*sub)).ok()?,
     };
-    let is_sound = key[8] == b'_' && revision.main > 0 && matches!(mark, [] | [DELETED]);
-    is_sound.then_some((revision, !mark.is_empty()))
+    let is_valid = key[8] == b'_' && revision.main > 0 && matches!(mark, [] | [DELETED]);
+    is_valid.then_some((revision, !mark.is_empty()))
 }
 
 /// Whether a file begins with [`PLACEHOLDER`].

@@ -33,8 +33,8 @@ impl Change {
     /// A change as the store keeps it.
     pub(crate) fn decode(revision: Revision, row: Bytes) -> Option<Self> {
         let (previous, kv) = decode_change(&row)?;
-        let is_sound = kv.mod_revision == revision.main && previous < revision;
-        is_sound.then_some(Self {
+        let is_valid = kv.mod_revision == revision.main && previous < revision;
+        is_valid.then_some(Self {
             revision,
             previous,
             kv,

@@ -76,13 +76,13 @@ pub fn check_txn(request: &TxnRequest) -> Result<(), Refusal> {
 }
 
 /// The same with another limit in place of [`MAX_TXN_OPS`].
-pub fn check_txn_within(request: &TxnRequest, most_ops: usize) -> Result<(), Refusal> {
-    let mut all = if most_ops > MAX_TXN_OPS {
+pub fn check_txn_within(request: &TxnRequest, max_ops: usize) -> Result<(), Refusal> {
+    let mut all = if max_ops > MAX_TXN_OPS {
         MAX_LARGE_TXN_OPS
     } else {
         MAX_NESTED_TXN_OPS
     };
-    check_ops(request, most_ops, &mut all)?;
+    check_ops(request, max_ops, &mut all)?;
     Changed::of(&request.success)?;
     Changed::of(&request.failure)?;
     Ok(())
@@ -118,12 +118,12 @@ fn check_key(key: &[u8]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// `most` is what is left of [`MAX_TXN_OPS`]: a transaction within another one counts for both. `all` is what is left of
+/// `max_ops` is what is left of [`MAX_TXN_OPS`]: a transaction within another one counts for both. `all` is what is left of
 /// [`MAX_NESTED_TXN_OPS`].
-fn check_ops(request: &TxnRequest, most: usize, all: &mut usize) -> Result<(), Refusal> {
+fn check_ops(request: &TxnRequest, max_ops: usize, all: &mut usize) -> Result<(), Refusal> {
     let branches = request.success.len().max(request.failure.len());
     let count = request.compare.len().max(branches);
-    let left = most.checked_sub(count).ok_or(Refusal::TooManyOps)?;
+    let left = max_ops.checked_sub(count).ok_or(Refusal::TooManyOps)?;
     let sum = request.compare.len() + request.success.len() + request.failure.len();
     *all = all.checked_sub(sum).ok_or(Refusal::TooManyOps)?;
     for compare in &request.compare {

@@ -23,12 +23,12 @@ pub struct Reading {
 
 /// This machine's two clocks.
 #[derive(Clone, Copy)]
-struct Own {
+struct LocalClocks {
     wall: Duration,
     monotonic: Instant,
 }
 
-impl Own {
+impl LocalClocks {
     fn read() -> Self {
         Self {
             wall: local(),
@@ -72,7 +72,7 @@ impl Own {
 impl Reading {
     /// Whether the peer's clock agrees with this machine's now.
     pub fn agrees(&self) -> bool {
-        let own = Own::read();
+        let own = LocalClocks::read();
         own.vote_of(self) == own.wall
     }
 }
@@ -89,12 +89,12 @@ pub fn local() -> Duration {
 
 /// The agreed time since 1970.
 pub fn agreed() -> Duration {
-    Own::read().agreed(&PEERS.read())
+    LocalClocks::read().agreed(&PEERS.read())
 }
 
 /// How far this machine's clock is ahead of most peers. It is negative if the clock is behind, and zero if they agree.
 pub fn offset_seconds() -> f64 {
-    Own::read().offset_seconds(&PEERS.read())
+    LocalClocks::read().offset_seconds(&PEERS.read())
 }
 
 #[cfg(test)]
@@ -110,7 +110,7 @@ mod tests {
             asked,
             answered: asked + seconds(2),
         };
-        let own = Own {
+        let own = LocalClocks {
             wall: seconds(500),
             monotonic: asked + seconds(10),
         };

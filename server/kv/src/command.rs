@@ -31,7 +31,7 @@ pub enum OptionChange {
 }
 
 /// What an entry asks for, in any format.
-pub(crate) enum Order {
+pub(crate) enum Operation {
     /// With the limits of format 1, unless it is a large transaction.
     Request {
         caller: Caller,
@@ -57,26 +57,22 @@ pub fn format_of(request: &Request) -> u32 {
     1 + u32::from(matches!(request, Request::Txn(txn) if is_large_txn(txn)))
 }
 
-/// Encodes a request in the format of [`format_of`]; refuses one over `most_bytes`.
+/// Encodes a request in the format of [`format_of`]; refuses one over `max_bytes`.
 ///
 /// The limits of the proposing node decide. A replica applies an entry whatever its own limits are.
-pub fn encode_within(
-    caller: Caller,
-    request: Request,
-    most_bytes: usize,
-) -> Result<Bytes, Refusal> {
+pub fn encode_within(caller: Caller, request: Request, max_bytes: usize) -> Result<Bytes, Refusal> {
     let is_large = format_of(&request) > 1;
-    encode_as(caller, request, is_large, most_bytes)
+    encode_as(caller, request, is_large, max_bytes)
 }
 
 fn encode_as(
     caller: Caller,
     request: Request,
     is_large: bool,
-    most_bytes: usize,
+    max_bytes: usize,
 ) -> Result<Bytes, Refusal> {
-    fn within(command: &impl Message, most_bytes: usize) -> Result<Bytes, Refusal> {
-        let fits = command.encoded_len() <= most_bytes;
+    fn within(command: &impl Message, max_bytes: usize) -> Result<Bytes, Refusal> {
+        let fits = command.encoded_len() <= max_bytes;
         let encoded = fits.then(|| command.encode_to_vec().into());
         encoded.ok_or(Refusal::TooLarge)
     }
@@ -88,7 +84,7 @@ fn encode_as(
                 user,
                 auth_revision,
             };
-            within(&command, most_bytes)
+            within(&command, max_bytes)
         }
         request => {
             let command = Command {
@@ -96,7 +92,7 @@ fn encode_as(
                 user,
                 auth_revision,
             };
-            within(&command, most_bytes)
+            within(&command, max_bytes)
         }
     }
 }
@@ -117,8 +113,8 @@ pub fn encode_options(change: OptionChange) -> Bytes {
 /// Whether a payload is a comparison of replicas or an automatic compaction.
 pub(crate) fn is_upkeep(payload: Bytes) -> bool {
     matches!(
-        decode_order(payload),
-        Ok(Some(Order::Request {
+        decode_operation(payload),
+        Ok(Some(Operation::Request {
             request: Request::Check(_) | Request::AutoCompact(_),
             ..
         }))
@@ -127,11 +123,11 @@ pub(crate) fn is_upkeep(payload: Bytes) -> bool {
 
 /// The same request as in a payload that was encoded here, by another caller.
 pub fn by_caller(payload: Bytes, caller: Caller) -> Result<Bytes, Refusal> {
-    match decode_order(payload)? {
-        Some(Order::Request {
+    match decode_operation(payload)? {
+        Some(Operation::Request {
             request, is_large, ..
         }) => encode_as(caller, request, is_large, MAX_LARGE_REQUEST_BYTES),
-        Some(Order::Options(_) | Order::Fence(..)) | None => Err(Refusal::Undecodable),
+        Some(Operation::Options(_) | Operation::Fence(..)) | None => Err(Refusal::Undecodable),
     }
 }
 
@@ -140,16 +136,16 @@ pub fn by_caller(payload: Bytes, caller: Caller) -> Result<Bytes, Refusal> {
 ///
 /// An empty payload is no command of any version.
 pub fn decode(payload: Bytes) -> Result<Option<(Caller, Request)>, Refusal> {
-    Ok(match decode_order(payload)? {
-        Some(Order::Request {
+    Ok(match decode_operation(payload)? {
+        Some(Operation::Request {
             caller, request, ..
         }) => Some((caller, request)),
-        Some(Order::Options(_) | Order::Fence(..)) | None => None,
+        Some(Operation::Options(_) | Operation::Fence(..)) | None => None,
     })
 }
 
 /// `None`: a command of a newer version.
-pub(crate) fn decode_order(payload: Bytes) -> Result<Option<Order>, Refusal> {
+pub(crate) fn decode_operation(payload: Bytes) -> Result<Option<Operation>, Refusal> {
     if payload.is_empty() {
         return Err(Refusal::Undecodable);
     }
@@ -158,23 +154,23 @@ pub(crate) fn decode_order(payload: Bytes) -> Result<Option<Order>, Refusal> {
         user: command.user,
         revision: command.auth_revision,
     };
-    let order = |request, is_large| Order::Request {
+    let operation = |request, is_large| Operation::Request {
         caller,
         request,
         is_large,
     };
     if let Some(request) = command.command {
-        return Ok(Some(order(request, false)));
+        return Ok(Some(operation(request, false)));
     }
     // A replica of format 1 stops at whatever has no command of its own, so no replica may skip such an entry.
     let command = Command2::decode(payload.clone()).ok();
     Ok(match command.and_then(|command| command.command) {
-        Some(Request2::LargeTxn(txn)) => Some(order(Request::Txn(txn), true)),
+        Some(Request2::LargeTxn(txn)) => Some(operation(Request::Txn(txn), true)),
         Some(Request2::SetPort(port)) => {
             let port = u16::try_from(port).ok();
-            port.map(|port| Order::Options(OptionChange::Port(port)))
+            port.map(|port| Operation::Options(OptionChange::Port(port)))
         }
-        Some(Request2::ClientAlarm(alarm)) => Some(Order::Options(OptionChange::Alarm(alarm))),
-        None => crate::fence::decode(payload).map(|(fence, name)| Order::Fence(fence, name)),
+        Some(Request2::ClientAlarm(alarm)) => Some(Operation::Options(OptionChange::Alarm(alarm))),
+        None => crate::fence::decode(payload).map(|(fence, name)| Operation::Fence(fence, name)),
     })
 }

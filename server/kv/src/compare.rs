@@ -33,11 +33,11 @@ use super::machine::{AppliedCheck, HashedPart, Part};
 
 /// The compacted revision that marks a comparison of digests. No group has it, so a version without digests finds nothing
 /// to compare and stays silent.
-const OF_DIGESTS: i64 = -1;
+const DIGEST_MARKER: i64 = -1;
 
 /// Whether an entry begins a comparison of digests.
 pub(crate) fn begins_with_digests(check: &HistoryCheck) -> bool {
-    check.begun_by == 0 && check.compacted == OF_DIGESTS
+    check.begun_by == 0 && check.compacted == DIGEST_MARKER
 }
 
 /// What one member knows of the comparisons of its groups.
@@ -45,7 +45,7 @@ pub(crate) fn begins_with_digests(check: &HistoryCheck) -> bool {
 pub struct Comparisons {
     member: u64,
     /// How long members that are not connected may decide who is right.
-    patience: Duration,
+    absence_timeout: Duration,
     groups: BTreeMap<GroupId, Comparison>,
 }
 
@@ -67,11 +67,11 @@ struct Comparison {
     attendance: Attendance,
     is_end: bool,
     /// What members have said.
-    said: BTreeMap<u64, u32>,
+    reported: BTreeMap<u64, u32>,
     /// What this one has, once it was looked for.
     own: Option<u32>,
     /// The member that began a comparison of digests, and speaks first.
-    opener: Option<u64>,
+    initiator: Option<u64>,
     /// When the newest entry of it came.
     at: Instant,
     /// Since when members differ in this part.
@@ -123,9 +123,9 @@ impl Comparison {
                 connected: check.connected,
             },
             is_end: check.is_end,
-            said: BTreeMap::new(),
+            reported: BTreeMap::new(),
             own: None,
-            opener: None,
+            initiator: None,
             at,
             differs_since,
         }
@@ -147,24 +147,28 @@ impl Comparison {
     }
 
     /// Whether members differ, and nobody is left to decide who is right.
-    fn is_undecided(&self, patience: Duration) -> bool {
+    fn is_undecided(&self, absence_timeout: Duration) -> bool {
         let Attendance { voters, connected } = self.attendance;
-        let said = self.said.len();
+        let reported = self.reported.len();
         let have_waited = self
             .differs_since
-            .is_some_and(|at| at.elapsed() >= patience);
-        self.differs() && said >= connected as usize && (said >= voters as usize || have_waited)
+            .is_some_and(|at| at.elapsed() >= absence_timeout);
+        self.differs()
+            && reported >= connected as usize
+            && (reported >= voters as usize || have_waited)
     }
 
     /// The number that a majority of the voters has. Observers have their data from one of them, and prove nothing.
     fn agreed(&self, voters: &BTreeSet<u64>) -> Option<u32> {
-        let said = || voters.iter().filter_map(|voter| self.said.get(voter));
-        let count = |hash: u32| said().filter(|said| **said == hash).count();
-        said().copied().find(|hash| 2 * count(*hash) > voters.len())
+        let reported = || voters.iter().filter_map(|voter| self.reported.get(voter));
+        let count = |hash: u32| reported().filter(|reported| **reported == hash).count();
+        reported()
+            .copied()
+            .find(|hash| 2 * count(*hash) > voters.len())
     }
 
     fn differs(&self) -> bool {
-        let mut hashes = self.said.values();
+        let mut hashes = self.reported.values();
         let first = hashes.next();
         hashes.any(|hash| Some(hash) != first)
     }
@@ -172,10 +176,10 @@ impl Comparison {
 
 impl Comparisons {
     /// Those of this member. For so long, members that are not connected may decide who is right.
-    pub fn new(member: u64, patience: Duration) -> Self {
+    pub fn new(member: u64, absence_timeout: Duration) -> Self {
         Self {
             member,
-            patience,
+            absence_timeout,
             groups: BTreeMap::new(),
         }
     }
@@ -201,9 +205,9 @@ impl Comparisons {
         }
         let known = self.groups.get_mut(&group)?;
         if begins_with_digests(check) {
-            (known.own, known.opener) = (Some(check.hash), Some(check.member));
+            (known.own, known.initiator) = (Some(check.hash), Some(check.member));
         } else {
-            known.said.insert(check.member, check.hash);
+            known.reported.insert(check.member, check.hash);
         }
         known.at = now;
         if known.differs() {
@@ -231,13 +235,13 @@ impl Comparisons {
             return Decision::Nothing; // it cannot compare
         };
         let is_alarmed = alarmed.contains(&self.member);
-        let said = &comparison.said;
-        if !said.contains_key(&self.member) {
-            let is_asked = is_alarmed
-                || comparison.opener == Some(self.member)
-                || said.values().any(|hash| *hash != own)
-                || said.keys().any(|member| alarmed.contains(member));
-            return if is_asked {
+        let reported = &comparison.reported;
+        if !reported.contains_key(&self.member) {
+            let must_report = is_alarmed
+                || comparison.initiator == Some(self.member)
+                || reported.values().any(|hash| *hash != own)
+                || reported.keys().any(|member| alarmed.contains(member));
+            return if must_report {
                 Decision::Say(comparison.check(self.member, own))
             } else {
                 Decision::Nothing
@@ -246,7 +250,7 @@ impl Comparisons {
         match comparison.agreed(voters) {
             Some(agreed) if agreed == own && is_alarmed => Decision::End,
             Some(agreed) if agreed != own && !is_alarmed => Decision::Yield,
-            None if !is_alarmed && comparison.is_undecided(self.patience) => Decision::Raise,
+            None if !is_alarmed && comparison.is_undecided(self.absence_timeout) => Decision::Raise,
             Some(_) | None => Decision::Nothing,
         }
     }
@@ -272,7 +276,7 @@ impl Comparisons {
             part: Part {
                 first: 0,
                 last: 0,
-                compacted: OF_DIGESTS,
+                compacted: DIGEST_MARKER,
             },
             hash: 0,
             is_end: true,

@@ -26,7 +26,7 @@ impl StateMachine for KvMachine {
     type Error = KvError;
 
     fn applied(&self, group: GroupId) -> Result<Index, StateError<KvError>> {
-        Ok(self.outlast_shortage(|| KvMachine::applied(self, group))?)
+        Ok(self.retry_on_shortage(|| KvMachine::applied(self, group))?)
     }
 
     fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<ApplyOutcome>, KvError> {
@@ -119,7 +119,7 @@ impl StateMachine for KvMachine {
     }
 
     fn on_time(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
-        self.tend_leases(leading)
+        self.maintain_leases(leading)
     }
 
     fn remove(&self, group: GroupId) -> Result<(), StateError<KvError>> {

@@ -73,7 +73,7 @@ impl Drop for OwnCached {
 pub(crate) struct Group {
     pub id: GroupId,
     /// Differs each time that it is built: what was read before is not mixed with what came after a restore.
-    pub build: u64,
+    pub instance: u64,
     pub state: GroupState,
     pub keys: Keys,
     pub leases: Leases,
@@ -109,10 +109,10 @@ type Version = (i64, i64, Sum);
 
 impl Group {
     fn new(id: GroupId, state: GroupState, cached: Arc<Cached>) -> Self {
-        static BUILDS: AtomicU64 = AtomicU64::new(0);
+        static INSTANCES: AtomicU64 = AtomicU64::new(0);
         Self {
             id,
-            build: BUILDS.fetch_add(1, Ordering::Relaxed),
+            instance: INSTANCES.fetch_add(1, Ordering::Relaxed),
             state,
             keys: Keys::default(),
             leases: Leases::default(),
@@ -121,8 +121,8 @@ impl Group {
             corrupt: BTreeSet::new(),
             options: GroupOptions::default(),
             activity: Activity::default(),
-            recent: Recent::behind(state.revision),
-            unstored: Unstored::behind(state.applied),
+            recent: Recent::starting_after(state.revision),
+            unstored: Unstored::starting_after(state.applied),
             settings: Settings::default(),
             dropped: Vec::new(),
             sweep: None,
@@ -315,7 +315,7 @@ impl Group {
         if start.is_none() {
             self.sweeping = compacted;
         }
-        self.unstored.note_edit();
+        self.unstored.record_edit();
         let dropped = &mut self.dropped;
         self.sweep = (self.keys).compact(start.as_deref(), STEP_KEYS, compacted, dropped);
         if self.sweep.is_none() {

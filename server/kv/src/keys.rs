@@ -32,13 +32,13 @@ pub(crate) struct Key {
     /// The checksum of that change.
     checksum: u32,
     /// The changes before, oldest first.
-    past: Vec<Past>,
+    past: Vec<PastChange>,
 }
 
 /// An earlier change of a key, in 20 bytes: a group may have millions of them.
 #[derive(Debug, Clone, Copy)]
 #[repr(C, packed(4))]
-struct Past {
+struct PastChange {
     main: i64,
     sub: u32,
     /// The upper bit: whether it is a deletion. Below it its bytes in the store.
@@ -48,7 +48,7 @@ struct Past {
 
 const DELETION: u32 = 1 << 31;
 
-impl Past {
+impl PastChange {
     fn new(revision: Revision, is_deletion: bool, bytes: u32, checksum: u32) -> Self {
         let Revision { main, sub } = revision;
         let bytes = bytes.min(DELETION - 1);
@@ -61,7 +61,7 @@ impl Past {
         }
     }
 
-    fn term(&self) -> Sum {
+    fn digest_term(&self) -> Sum {
         Sum::of_change(self.revision(), self.checksum)
     }
 
@@ -87,8 +87,8 @@ pub(crate) struct Dropped {
     pub bytes: u32,
 }
 
-impl From<Past> for Dropped {
-    fn from(past: Past) -> Self {
+impl From<PastChange> for Dropped {
+    fn from(past: PastChange) -> Self {
         Self {
             revision: past.revision(),
             bytes: past.bytes(),
@@ -118,40 +118,40 @@ impl Key {
 
     /// The change that is seen at revision `at`; `None`: there was no such key.
     pub fn at(&self, at: i64) -> Option<Revision> {
-        self.seen(at).map(|seen| seen.revision())
+        self.visible(at).map(|visible| visible.revision())
     }
 
     /// The bytes of that change in the store.
     pub fn bytes_at(&self, at: i64) -> Option<u64> {
-        self.seen(at).map(|seen| seen.bytes().into())
+        self.visible(at).map(|visible| visible.bytes().into())
     }
 
-    fn seen(&self, at: i64) -> Option<Past> {
-        let seen = if self.modified.main <= at {
+    fn visible(&self, at: i64) -> Option<PastChange> {
+        let visible = if self.modified.main <= at {
             self.newest()
         } else {
             *self.past[..self.past.partition_point(|past| past.main <= at)].last()?
         };
-        (!seen.is_deletion()).then_some(seen)
+        (!visible.is_deletion()).then_some(visible)
     }
 
     /// The change that the next one has before it; zero once compaction has forgotten it, whether it is still here or not:
     /// replicas compact at their own pace, and store the same.
     pub fn previous(&self, compacted: i64) -> Revision {
-        if self.unseen(compacted) > self.past.len() {
+        if self.obsolete_count(compacted) > self.past.len() {
             return Revision::default();
         }
         self.modified
     }
 
-    fn newest(&self) -> Past {
-        Past::new(self.modified, !self.is_live(), self.bytes, self.checksum)
+    fn newest(&self) -> PastChange {
+        PastChange::new(self.modified, !self.is_live(), self.bytes, self.checksum)
     }
 
     /// How many of its changes, from the oldest on, nobody needs who reads at `compacted` or later, or is told what has
     /// happened since: a deletion at `compacted` itself is still told, as in etcd v3.6.
-    fn unseen(&self, compacted: i64) -> usize {
-        let is_before = |past: &Past| past.main < compacted;
+    fn obsolete_count(&self, compacted: i64) -> usize {
+        let is_before = |past: &PastChange| past.main < compacted;
         let change = |at: usize| self.past.get(at).copied().unwrap_or(self.newest());
         let mut before = self.past.partition_point(is_before);
         if before == self.past.len() && is_before(&self.newest()) {
@@ -165,14 +165,14 @@ impl Key {
     }
 
     /// Whether somebody sees a change who reads at `compacted` or later, or is told what has happened since.
-    pub fn shows(&self, change: Revision, compacted: i64) -> bool {
+    pub fn is_visible(&self, change: Revision, compacted: i64) -> bool {
         let at = if change == self.modified {
             Some(self.past.len())
         } else {
-            let found = (self.past).binary_search_by_key(&change, Past::revision);
+            let found = (self.past).binary_search_by_key(&change, PastChange::revision);
             found.ok()
         };
-        at.is_some_and(|at| at >= self.unseen(compacted))
+        at.is_some_and(|at| at >= self.obsolete_count(compacted))
     }
 
     /// All changes up to `at` that it shows, each found in the other way.
@@ -181,38 +181,38 @@ impl Key {
         let all = self.past.iter().copied().chain([self.newest()]);
         let revisions = all.map(|past| past.revision());
         revisions
-            .skip(self.unseen(compacted))
-            .inspect(move |revision| assert!(self.shows(*revision, compacted)))
+            .skip(self.obsolete_count(compacted))
+            .inspect(move |revision| assert!(self.is_visible(*revision, compacted)))
             .take_while(move |revision| revision.main <= at)
     }
 
     /// The digest's terms of the changes that compaction at this revision drops.
-    fn unseen_sum(&self, compacted: i64) -> Sum {
+    fn obsolete_sum(&self, compacted: i64) -> Sum {
         let all = self.past.iter().copied().chain([self.newest()]);
         let mut sum = Sum::default();
-        for change in all.take(self.unseen(compacted)) {
-            sum += change.term();
+        for change in all.take(self.obsolete_count(compacted)) {
+            sum += change.digest_term();
         }
         sum
     }
 
     /// Drops the changes that nobody sees any more. Gives their bytes, and whether nothing is left of the key.
     fn compact(&mut self, compacted: i64, dropped: &mut Vec<Dropped>) -> (u64, bool) {
-        let unseen = self.unseen(compacted);
-        let is_forgotten = unseen > self.past.len();
+        let obsolete = self.obsolete_count(compacted);
+        let is_obsolete = obsolete > self.past.len();
         let mut bytes = 0;
-        for past in self.past.drain(..unseen.min(self.past.len())) {
+        for past in self.past.drain(..obsolete.min(self.past.len())) {
             bytes += u64::from(past.bytes());
             dropped.push(past.into());
         }
-        if unseen > 0 {
+        if obsolete > 0 {
             self.past.shrink_to_fit();
         }
-        if is_forgotten {
+        if is_obsolete {
             bytes += u64::from(self.bytes);
             dropped.push(self.newest().into());
         }
-        (bytes, is_forgotten)
+        (bytes, is_obsolete)
     }
 }
 
@@ -250,7 +250,7 @@ impl Keys {
     pub fn memory_bytes(&self) -> usize {
         let per_key = 2 * size_of::<(Box<[u8]>, Key)>();
         let changes = usize::try_from(self.changes).unwrap_or(usize::MAX);
-        self.name_bytes + self.by_name.len() * per_key + changes * size_of::<Past>()
+        self.name_bytes + self.by_name.len() * per_key + changes * size_of::<PastChange>()
     }
 
     /// The digest's sum over all changes in the index.
@@ -262,7 +262,7 @@ impl Keys {
     pub fn sum_when_compacted(&self, start: Option<&[u8]>, compacted: i64) -> Sum {
         let mut sum = self.sum;
         for (_, key) in self.by_name.range::<[u8], _>(after(start)) {
-            sum -= key.unseen_sum(compacted);
+            sum -= key.obsolete_sum(compacted);
         }
         sum
     }
@@ -312,13 +312,13 @@ impl Keys {
             let new = make(None);
             self.name_bytes += name.len();
             self.bytes += u64::from(new.bytes);
-            self.sum += new.newest().term();
+            self.sum += new.newest().digest_term();
             self.by_name.insert(name.into(), new);
             return None;
         };
         let mut new = make(Some(key));
         self.bytes += u64::from(new.bytes);
-        self.sum += new.newest().term();
+        self.sum += new.newest().digest_term();
         new.past = std::mem::take(&mut key.past);
         if new.past.len() == new.past.capacity() {
             new.past.reserve_exact(new.past.len() / 4 + 1); // twice as many would be empty for long
@@ -336,7 +336,7 @@ impl Keys {
         compacted: i64,
         dropped: &mut Vec<Dropped>,
     ) -> Option<Box<[u8]>> {
-        let mut forgotten = Vec::new();
+        let mut obsolete_keys = Vec::new();
         let (mut last, mut bytes, known) = (None, 0, dropped.len());
         for (at, (name, key)) in self
             .by_name
@@ -344,17 +344,17 @@ impl Keys {
             .take(count)
             .enumerate()
         {
-            self.sum -= key.unseen_sum(compacted);
-            let (dropped_bytes, is_forgotten) = key.compact(compacted, dropped);
+            self.sum -= key.obsolete_sum(compacted);
+            let (dropped_bytes, is_obsolete) = key.compact(compacted, dropped);
             bytes += dropped_bytes;
-            if is_forgotten {
-                forgotten.push(name.clone());
+            if is_obsolete {
+                obsolete_keys.push(name.clone());
             }
             if at + 1 == count {
                 last = Some(name.clone());
             }
         }
-        for name in forgotten {
+        for name in obsolete_keys {
             self.by_name.remove(&name);
             self.name_bytes -= name.len();
         }

@@ -12,20 +12,19 @@ use std::thread::{self, JoinHandle};
 
 use budget::Budget;
 pub use budget::Usage;
-pub use consult::Consultation;
 pub use corruption::AppliedCheck;
-use corruption::MOST_CHECKS;
-#[doc(hidden)]
-pub use displace::IndexPin;
+use corruption::MAX_PENDING_CHECKS;
+pub use cost::Reach;
 #[doc(hidden)]
 pub use figures::{Activity, Figures};
 #[doc(hidden)]
 pub use footprint::Footprint;
 pub use hash::{Hash, HashedPart, Part};
 pub use history::{Changes, CompactedAt};
+#[doc(hidden)]
+pub use index_eviction::IndexPin;
 use jobs::Jobs;
-use keeper::Keeper;
-use leases::Ending;
+use leases::PendingExpiry;
 pub use leases::{LeaseInfo, LeaseTime};
 use multiraft_engine::space::Account;
 use multiraft_engine::types::{GroupId, Index};
@@ -38,9 +37,10 @@ use names::Names;
 use options::Ports;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-pub use reach::Reach;
+pub use read_only_txn::Consultation;
 use replace::Claims;
 use scans::ScanBudget;
+use scheduler::Scheduler;
 use scrub::Scrubber;
 use slot::{Memory, Slot};
 use tokio::sync::broadcast;
@@ -53,28 +53,28 @@ mod access;
 mod apply;
 mod budget;
 mod checkpoint;
-mod consult;
 mod corruption;
-mod displace;
+mod cost;
 mod figures;
 mod footprint;
+mod free_space;
+mod gc;
 mod hash;
 mod history;
+mod index_eviction;
 mod jobs;
-mod keeper;
 mod leases;
 mod light;
 mod load;
-mod look;
 mod names;
 mod options;
-mod reach;
+mod read_only_txn;
+mod reads;
 mod replace;
-mod room;
 mod scans;
+mod scheduler;
 mod scrub;
 mod slot;
-mod tidy;
 
 /// The memory of a machine that is opened with a [`KvConfig`].
 const DEFAULT_MEMORY_BYTES: u64 = 2 << 30;
@@ -154,7 +154,7 @@ struct Inner {
     slots: RwLock<BTreeMap<GroupId, Arc<Slot>>>,
     /// Groups that are being replaced or removed.
     claims: Claims,
-    keeper: Keeper,
+    scheduler: Scheduler,
     scrubber: Scrubber,
     /// Groups whose entries wait for their index.
     loads: Jobs,
@@ -169,11 +169,11 @@ struct Inner {
     /// The groups with a check that had no receiver.
     missed_checks: corruption::MissedChecks,
     /// The ends of leases that were proposed lately, by group and id.
-    ending: Mutex<BTreeMap<(GroupId, i64), Ending>>,
+    pending_expiries: Mutex<BTreeMap<(GroupId, i64), PendingExpiry>>,
     /// Whether a group's leases stand still.
     holds_leases: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
     /// Whether the node lacks the memory for indexes of so many bytes.
-    is_too_much: OnceLock<Box<dyn Fn(u64) -> bool + Send + Sync>>,
+    exceeds_memory: OnceLock<Box<dyn Fn(u64) -> bool + Send + Sync>>,
     names: Names,
     ports: Ports,
     /// The duration of each checkpoint.
@@ -226,7 +226,7 @@ impl KvMachine {
             store,
             slots: RwLock::default(),
             claims: Claims::default(),
-            keeper: Keeper::new(budget.checkpoint_threshold(0)),
+            scheduler: Scheduler::new(budget.checkpoint_threshold(0)),
             scrubber: Scrubber::default(),
             loads: Jobs::default(),
             budget,
@@ -234,11 +234,11 @@ impl KvMachine {
             cached: Arc::default(),
             unstored_bytes: Arc::default(),
             member,
-            checks: broadcast::Sender::new(MOST_CHECKS),
+            checks: broadcast::Sender::new(MAX_PENDING_CHECKS),
             missed_checks: corruption::MissedChecks::default(),
-            ending: Mutex::default(),
+            pending_expiries: Mutex::default(),
             holds_leases: OnceLock::new(),
-            is_too_much: OnceLock::new(),
+            exceeds_memory: OnceLock::new(),
             names: Names::default(),
             ports: Ports::default(),
             checkpoint_seconds: Histogram::new(exponential_buckets(0.001, 2.0, 14)),
@@ -249,16 +249,16 @@ impl KvMachine {
             threads: Vec::new(),
         };
         let cores = thread::available_parallelism().map_or(1, NonZero::get);
-        machine.spawn("kv-keeper", 1, Inner::keep)?;
+        machine.spawn("kv-keeper", 1, Inner::run_scheduler)?;
         machine.spawn("kv-scrubber", 1, Inner::scrub)?;
         machine.spawn("kv-loader", cores.clamp(2, 8), |inner| {
             inner.loads.run(|id| inner.load_job(id));
         })?;
         machine.spawn("kv-flusher", cores.clamp(2, 16), |inner| {
-            inner.keeper.flushes.run(|id| inner.flush_job(id));
+            inner.scheduler.flushes.run(|id| inner.flush_job(id));
         })?;
         machine.spawn("kv-tidier", (cores / 2).clamp(2, 8), |inner| {
-            inner.keeper.tidies.run(|id| inner.tidy_job(id));
+            inner.scheduler.gc_jobs.run(|id| inner.gc_job(id));
         })?;
         Ok(Arc::new(machine))
     }
@@ -309,7 +309,7 @@ impl KvMachine {
 impl Drop for KvMachine {
     /// What the store lacks is in the log.
     fn drop(&mut self) {
-        self.inner.keeper.close();
+        self.inner.scheduler.close();
         self.inner.loads.close();
         self.stop_waiting();
         self.inner.scrubber.close();
@@ -363,7 +363,7 @@ impl Inner {
             return None;
         };
         let done = work(group);
-        slot.note(&memory);
+        slot.publish(&memory);
         Some(done)
     }
 }

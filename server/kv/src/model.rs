@@ -7,7 +7,7 @@ use bytes::Bytes;
 use multiraft_proto::etcdserverpb::compare::{CompareResult, TargetUnion};
 use multiraft_proto::etcdserverpb::range_request::SortTarget;
 use multiraft_proto::etcdserverpb::request_op::Request as Op;
-use multiraft_proto::etcdserverpb::response_op::Response as Answer;
+use multiraft_proto::etcdserverpb::response_op::Response as OpResponse;
 use multiraft_proto::etcdserverpb::{
     CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
     LeaseGrantResponse, LeaseKeepAliveResponse, LeaseRevokeResponse, PutRequest, PutResponse,
@@ -263,12 +263,12 @@ impl Draft<'_> {
         let ops = self.branch(request);
         let responses = ops.iter().map(|op| {
             let response = match op.request.as_ref().unwrap() {
-                Op::RequestRange(request) => Answer::ResponseRange(self.range(request)),
-                Op::RequestPut(request) => Answer::ResponsePut(self.put(request)),
+                Op::RequestRange(request) => OpResponse::ResponseRange(self.range(request)),
+                Op::RequestPut(request) => OpResponse::ResponsePut(self.put(request)),
                 Op::RequestDeleteRange(request) => {
-                    Answer::ResponseDeleteRange(self.delete(request))
+                    OpResponse::ResponseDeleteRange(self.delete(request))
                 }
-                Op::RequestTxn(request) => Answer::ResponseTxn(self.txn(request)),
+                Op::RequestTxn(request) => OpResponse::ResponseTxn(self.txn(request)),
             };
             ResponseOp {
                 response: Some(response),
@@ -312,15 +312,15 @@ impl Draft<'_> {
     }
 
     fn delete(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
-        let doomed = within(&self.keys, &request.key, &request.range_end);
-        for kv in &doomed {
+        let deleted = within(&self.keys, &request.key, &request.range_end);
+        for kv in &deleted {
             self.keys.remove(&kv.key);
             self.is_changed = true;
         }
         DeleteRangeResponse {
             header: self.header(),
-            deleted: i64::try_from(doomed.len()).unwrap(),
-            prev_kvs: if request.prev_kv { doomed } else { Vec::new() },
+            deleted: i64::try_from(deleted.len()).unwrap(),
+            prev_kvs: if request.prev_kv { deleted } else { Vec::new() },
         }
     }
 

@@ -35,9 +35,9 @@ pub(crate) fn revision_of(
 /// What an answer may still take of the memory. One that would take more is left out as a whole: the answers of all
 /// entries that are applied together are in memory at a time, on each replica.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AnswerRoom(Option<usize>);
+pub(crate) struct ResponseBudget(Option<usize>);
 
-impl AnswerRoom {
+impl ResponseBudget {
     pub fn new(bytes: usize) -> Self {
         Self(Some(bytes))
     }
@@ -65,7 +65,7 @@ pub(crate) struct Selected {
     /// The revision that is read.
     at: i64,
     /// How many keys are needed.
-    room: usize,
+    max_keys: usize,
     /// Where to go on.
     next: Option<Box<[u8]>>,
 }
@@ -96,7 +96,7 @@ pub(crate) fn select(
     current: i64,
 ) -> Result<Selected, Refusal> {
     let mut selected = Selected::begin(group, request, current)?;
-    selected.go_on(group, request, usize::MAX);
+    selected.advance(group, request, usize::MAX);
     Ok(selected)
 }
 
@@ -104,7 +104,7 @@ impl Selected {
     /// Nothing is found yet.
     pub fn begin(group: &Group, request: &RangeRequest, current: i64) -> Result<Self, Refusal> {
         check_range(request)?;
-        let room = match usize::try_from(request.limit) {
+        let max_keys = match usize::try_from(request.limit) {
             _ if request.count_only => 0,
             // One more tells whether something is left out, where the answer is sorted afterwards.
             Ok(limit) if limit > 0 && !needs_all(request) => {
@@ -116,18 +116,18 @@ impl Selected {
             found: Vec::new(),
             count: 0,
             at: revision_of(group, request, current)?,
-            room,
+            max_keys,
             next: None,
         })
     }
 
     /// Looks at so many more keys. Whether there are none left.
-    pub fn go_on(&mut self, group: &Group, request: &RangeRequest, most: usize) -> bool {
+    pub fn advance(&mut self, group: &Group, request: &RangeRequest, limit: usize) -> bool {
         let next = self.next.take();
         let start = next.as_deref().unwrap_or(&request.key);
         let span = Span::new(start, &request.range_end);
         for (looked_at, (name, key)) in group.keys.range(span).enumerate() {
-            if looked_at == most {
+            if looked_at == limit {
                 self.next = Some(name.into());
                 return false;
             }
@@ -135,7 +135,7 @@ impl Selected {
                 continue;
             };
             self.count += 1;
-            if self.found.len() < self.room {
+            if self.found.len() < self.max_keys {
                 self.found
                     .push(match group.in_memory_of(Some(key), revision) {
                         Some(change) => Found::Here(Arc::clone(change)),
@@ -147,7 +147,7 @@ impl Selected {
     }
 
     /// A lower bound for the answer's size, from the index. Zero if only the values tell.
-    pub fn least_bytes(&self, request: &RangeRequest) -> usize {
+    pub fn min_bytes(&self, request: &RangeRequest) -> usize {
         if request.keys_only || may_leave_out(request) {
             return 0;
         }
@@ -160,7 +160,7 @@ impl Selected {
 
     /// A lower bound for the memory of the read while keys are still being found. If a later step may leave keys out, only
     /// their list counts.
-    pub fn least_bytes_so_far(&self, request: &RangeRequest) -> usize {
+    pub fn min_bytes_so_far(&self, request: &RangeRequest) -> usize {
         if may_leave_out(request) {
             return self.found.capacity() * size_of::<Found>();
         }
@@ -193,12 +193,12 @@ impl Selected {
         Ok(is_there)
     }
 
-    /// The first keys, of about so many bytes, and the request for the others. `None`: `goes_on` has said no.
+    /// The first keys, of about so many bytes, and the request for the others. `None`: `should_continue` has said no.
     pub fn part(
         self,
         request: &RangeRequest,
         mut bytes: usize,
-        mut goes_on: impl FnMut(usize) -> bool,
+        mut should_continue: impl FnMut(usize) -> bool,
         mut fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<Option<Part>, StoreError> {
         let (mut kvs, mut next, mut limit) = (Vec::new(), self.next, request.limit);
@@ -209,7 +209,7 @@ impl Selected {
             if request.keys_only {
                 drop_value(&mut kv);
             }
-            if !goes_on(size(&kv)) {
+            if !should_continue(size(&kv)) {
                 return Ok(None);
             }
             if bytes == 0 && found.len() > 0 {
@@ -234,35 +234,35 @@ impl Selected {
     }
 
     /// Fetches what is missing; then filters, sorts and cuts.
-    pub fn answer(
+    pub fn build_response(
         self,
         request: &RangeRequest,
         header: ResponseHeader,
         fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<RangeResponse, StoreError> {
-        let whole = self.answer_while(|_, _| true, request, header, fetch)?;
+        let whole = self.build_response_while(|_, _| true, request, header, fetch)?;
         Ok(whole.unwrap_or_default())
     }
 
-    /// As [`Self::answer`]; without room for all there is nothing in it.
-    pub fn answer_within(
+    /// As [`Self::build_response`]; without room for all there is nothing in it.
+    pub fn build_response_within(
         self,
-        room: &mut AnswerRoom,
+        budget: &mut ResponseBudget,
         request: &RangeRequest,
         header: ResponseHeader,
         fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<RangeResponse, StoreError> {
-        let fits = |change: &Change, kept| kept == 0 || room.take(change);
+        let fits = |change: &Change, kept| kept == 0 || budget.take(change);
         Ok(self
-            .answer_while(fits, request, header, fetch)?
+            .build_response_while(fits, request, header, fetch)?
             .unwrap_or_default())
     }
 
-    /// As [`Self::answer`]. `goes_on` is told of each change, and by how many bytes the answer has grown.
+    /// As [`Self::build_response`]. `should_continue` is told of each change, and by how many bytes the answer has grown.
     /// `None`: it has said no.
-    pub fn answer_while(
+    pub fn build_response_while(
         self,
-        mut goes_on: impl FnMut(&Change, usize) -> bool,
+        mut should_continue: impl FnMut(&Change, usize) -> bool,
         request: &RangeRequest,
         header: ResponseHeader,
         mut fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
@@ -303,7 +303,7 @@ impl Selected {
                     freed += kvs.drain(best..).map(|kv| size(&kv)).sum::<usize>();
                 }
             }
-            if !goes_on(&change, kept) {
+            if !should_continue(&change, kept) {
                 return Ok(None);
             }
         }

@@ -39,7 +39,7 @@ impl Recorded {
 
 impl Recent {
     /// No change is in memory up to this revision.
-    pub fn behind(main: i64) -> Self {
+    pub fn starting_after(main: i64) -> Self {
         Self {
             changes: VecDeque::new(),
             stored: 0,
@@ -70,7 +70,7 @@ impl Recent {
     }
 
     /// Whether [`Self::age`] has work left.
-    pub fn is_young(&self) -> bool {
+    pub fn needs_aging(&self) -> bool {
         let newest = self.changes.back();
         newest.is_some_and(|newest| newest.change.revision > self.marks[0])
     }
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn previous_values_are_dropped_at_the_second_aging() {
-        let mut recent = Recent::behind(1);
+        let mut recent = Recent::starting_after(1);
         let at = |main| Revision { main, sub: 0 };
         recent.push(change(2), Some(change(1)));
         recent.age();
@@ -178,16 +178,16 @@ mod tests {
         recent.age();
         assert!(recent.before(at(2)).is_none() && recent.before(at(3)).is_some());
         recent.on_stored(2);
-        assert!(recent.is_young());
+        assert!(recent.needs_aging());
         recent.age();
-        assert!(!recent.is_young());
+        assert!(!recent.needs_aging());
         let bytes = (recent.unstored_bytes(), recent.stored_bytes());
         assert_eq!(bytes, (0, 2 * change(2).bytes()));
     }
 
     #[test]
     fn only_stored_changes_are_let_go() {
-        let mut recent = Recent::behind(1);
+        let mut recent = Recent::starting_after(1);
         for main in 2..12 {
             recent.push(change(main), None);
         }

@@ -83,7 +83,7 @@ impl GroupState {
     };
 
     /// Whether there can be such a group.
-    pub fn is_sound(self) -> bool {
+    pub fn is_valid(self) -> bool {
         self.revision >= FIRST_REVISION && (0..=self.revision).contains(&self.compacted)
     }
 
@@ -112,7 +112,7 @@ impl GroupState {
             compacted: i64_at(bytes, 25).unwrap_or(0),
         };
         let is_whole = matches!(bytes.len(), GROUP_ROW_BYTES | OLD_GROUP_ROW_BYTES);
-        (bytes[0] == STATE_PRESENT && is_whole && state.is_sound()).then_some(state)
+        (bytes[0] == STATE_PRESENT && is_whole && state.is_valid()).then_some(state)
     }
 }
 
@@ -198,8 +198,8 @@ pub(crate) fn decode_change(bytes: &Bytes) -> Option<(Revision, KeyValue)> {
         return None;
     }
     let kv = KeyValue::decode(bytes.slice(REVISION_HEADER_BYTES..)).ok()?;
-    let is_sound = bytes[0] == kind_of(&kv) && !kv.key.is_empty();
-    is_sound.then_some((previous, kv))
+    let is_valid = bytes[0] == kind_of(&kv) && !kv.key.is_empty();
+    is_valid.then_some((previous, kv))
 }
 
 /// The encoded `KeyValue` of a row of `revisions`; `None`: it is a deletion.
@@ -231,7 +231,7 @@ impl RowKind {
 
     /// Whether a row decodes, and fits a group whose newest revision is `newest`. `key` is without
     /// the group. What it points to is not looked up.
-    pub fn is_sound(self, key: &[u8], value: &[u8], newest: i64) -> bool {
+    pub fn is_valid(self, key: &[u8], value: &[u8], newest: i64) -> bool {
         match self {
             Self::Revision => revision_of(key).is_some_and(|revision| {
                 FIRST_REVISION < revision.main
@@ -315,8 +315,8 @@ impl Setting {
             SETTING_LEASE => {
                 let id = i64::from_be_bytes(name.try_into().ok()?);
                 let (ttl, renewed_by) = (i64_at(value, 0)?, Index(u64_at(value, 8)?));
-                let is_sound = id != 0 && ttl > 0 && value.len() == 16;
-                is_sound.then_some(Self::Lease {
+                let is_valid = id != 0 && ttl > 0 && value.len() == 16;
+                is_valid.then_some(Self::Lease {
                     id,
                     ttl,
                     renewed_by,
@@ -444,14 +444,14 @@ mod tests {
 
     #[test]
     fn a_group_compacted_beyond_its_newest_revision_is_damaged() {
-        for (compacted, is_sound) in [(-1, false), (0, true), (7, true), (8, false)] {
+        for (compacted, is_valid) in [(-1, false), (0, true), (7, true), (8, false)] {
             let state = GroupState {
                 revision: 7,
                 compacted,
                 ..GroupState::EMPTY
             };
             let row = GroupState::decode(&state.encode());
-            assert_eq!(row.is_some(), is_sound, "{compacted}");
+            assert_eq!(row.is_some(), is_valid, "{compacted}");
         }
     }
 
@@ -503,7 +503,7 @@ mod tests {
             (&key(6, 4), &row(6), false), // points to itself
             (&key(7, 0), &row(7)[..12], false),
         ] {
-            assert_eq!(RowKind::Revision.is_sound(key, value, 7), want, "{value:?}");
+            assert_eq!(RowKind::Revision.is_valid(key, value, 7), want, "{value:?}");
         }
     }
 

@@ -267,7 +267,7 @@ impl<'a> Reader<'a> {
             revision: from.take_i64()?,
             compacted: if version == 1 { 0 } else { from.take_i64()? },
         };
-        if !state.is_sound() {
+        if !state.is_valid() {
             return Err(invalid("a revision that no group has"));
         }
         Ok(Self {
@@ -308,7 +308,7 @@ impl<'a> Reader<'a> {
         if !is_sorted {
             return Err(invalid("rows are not in order"));
         }
-        if !kind.is_sound(&self.key, &self.value, self.state.revision) {
+        if !kind.is_valid(&self.key, &self.value, self.state.revision) {
             return Err(invalid("a row does not decode"));
         }
         self.last = Some(kind);

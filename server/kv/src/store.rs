@@ -70,7 +70,7 @@ impl Store {
     /// Opens or creates the store in `dir`, and migrates one of an earlier release. `cache_bytes` bounds the block cache.
     pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         match Self::open_or_migrate(dir, cache_bytes) {
-            Err(error) if error.is_damage() && legacy::is_in_force(dir) => {
+            Err(error) if error.is_damage() && legacy::is_unmigrated(dir) => {
                 aside::move_aside(dir, &error)?;
                 Self::open_or_migrate(dir, cache_bytes)
             }
@@ -168,7 +168,7 @@ impl Store {
 
     /// A change that an entry needs. The entry may be half applied, so this waits for file descriptors.
     pub fn fetch(&self, group: GroupId, revision: Revision) -> Result<Arc<Change>, StoreError> {
-        (self.space).outlast_shortage(|| self.view(group)?.expect_change(revision))
+        (self.space).retry_on_shortage(|| self.view(group)?.expect_change(revision))
     }
 
     /// Writes the batch that `fill` makes, atomically and durably. `bytes` estimates its size.
@@ -202,7 +202,7 @@ impl Store {
         let tree = Tree::at(group, dir, &self.caches)?;
         let older = self.trees.write().insert(group, Arc::clone(&tree));
         // A later attempt would not know the older tree.
-        self.space.outlast_shortage(|| {
+        self.space.retry_on_shortage(|| {
             self.caches
                 .sync_dir(&self.dir.join(GROUPS))
                 .map_err(|error| tree.failed(storage_error(error)))?;
@@ -215,7 +215,7 @@ impl Store {
     /// Deletes a group's tree, durably. Its files go with its last view.
     pub fn remove(&self, group: GroupId) -> Result<(), StoreError> {
         if let Some(tree) = self.tree(group) {
-            self.space.outlast_shortage(|| tree.retire())?;
+            self.space.retry_on_shortage(|| tree.retire())?;
             self.trees.write().remove(&group);
         }
         Ok(())
@@ -238,16 +238,16 @@ impl Store {
         }
     }
 
-    /// Whether [`Self::tidy`] has work to do for a group, or the tree is open although `is_loaded` is false. Never waits.
-    pub fn is_untidy(&self, group: GroupId, is_loaded: bool) -> bool {
+    /// Whether [`Self::collect_garbage`] has work to do for a group, or the tree is open although `is_loaded` is false. Never waits.
+    pub fn needs_gc(&self, group: GroupId, is_loaded: bool) -> bool {
         let tree = self.tree(group);
-        tree.is_some_and(|tree| tree.is_untidy(self.effort(), is_loaded))
+        tree.is_some_and(|tree| tree.needs_gc(self.effort(), is_loaded))
     }
 
     /// Frees the files that views have pinned, and the space of deleted rows as far as the effort allows.
-    pub fn tidy(&self, group: GroupId, effort: Effort) -> Result<(), StoreError> {
+    pub fn collect_garbage(&self, group: GroupId, effort: Effort) -> Result<(), StoreError> {
         self.tree(group)
-            .map_or(Ok(()), |tree| tree.tidy(effort, &self.space))
+            .map_or(Ok(()), |tree| tree.collect_garbage(effort, &self.space))
     }
 
     /// The effort that the free space justifies.

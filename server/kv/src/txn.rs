@@ -21,7 +21,7 @@ use multiraft_proto::mvccpb::KeyValue;
 use super::error::{KvError, Refusal, StoreError};
 use super::group::{Group, header};
 use super::keys::Key;
-use super::read::{self, AnswerRoom};
+use super::read::{self, ResponseBudget};
 use super::rows::{GroupState, Revision};
 use super::span::Span;
 use super::store::Store;
@@ -40,7 +40,7 @@ pub(crate) struct Writer<'a> {
     /// How many changes it has made.
     pub changes: u32,
     /// For all that it tells of what it has read.
-    pub room: AnswerRoom,
+    pub budget: ResponseBudget,
 }
 
 /// Which branch of a transaction is taken, and of those in it.
@@ -142,10 +142,10 @@ impl Writer<'_> {
                 lease: kept_lease.map_or(request.lease, |key| key.lease),
             }
         });
-        let told = old.filter(|old| request.prev_kv && self.room.take(old));
+        let returned = old.filter(|old| request.prev_kv && self.budget.take(old));
         Ok(PutResponse {
             header: Some(self.header()),
-            prev_kv: told.map(|old| old.kv.clone()),
+            prev_kv: returned.map(|old| old.kv.clone()),
         })
     }
 
@@ -163,10 +163,10 @@ impl Writer<'_> {
         while let Some(first) = next {
             let mut names = (self.group.keys.live(span.rest(&first)))
                 .map(|(name, _)| Bytes::copy_from_slice(name));
-            let doomed: Vec<Bytes> = names.by_ref().take(NAMES_AT_A_TIME).collect();
+            let to_delete: Vec<Bytes> = names.by_ref().take(NAMES_AT_A_TIME).collect();
             next = names.next();
             drop(names);
-            for name in doomed {
+            for name in to_delete {
                 self.delete(&name);
                 response.deleted += 1;
             }
@@ -179,11 +179,11 @@ impl Writer<'_> {
     fn before(&mut self, span: Span<'_>) -> Result<Vec<KeyValue>, StoreError> {
         let mut kvs = Vec::new();
         for (name, key) in self.group.keys.live(span) {
-            if self.room.left().is_none() {
+            if self.budget.left().is_none() {
                 break;
             }
             let old = self.group.fetch(self.store, name, key.modified)?;
-            if self.room.take(&old) {
+            if self.budget.take(&old) {
                 kvs.push(old.kv.clone());
             }
         }
@@ -201,14 +201,14 @@ impl Writer<'_> {
     }
 
     fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, KvError> {
-        if self.room.left().is_none() {
+        if self.budget.left().is_none() {
             return Ok(RangeResponse::default()); // nobody is told what it finds
         }
         let selected = read::select(self.group, request, self.revision())?;
         let (store, id) = (self.store, self.group.id);
         let fetch = |at| store.fetch(id, at);
         let header = self.header();
-        Ok(selected.answer_within(&mut self.room, request, header, fetch)?)
+        Ok(selected.build_response_within(&mut self.budget, request, header, fetch)?)
     }
 
     /// One transaction.
@@ -269,17 +269,17 @@ impl Writer<'_> {
             let response = match &op.request {
                 Some(Request::RequestRange(range)) => {
                     let mut response = self.range(range)?;
-                    keep_revision(&mut response.header);
+                    clear_term(&mut response.header);
                     Response::ResponseRange(response)
                 }
                 Some(Request::RequestPut(put)) => {
                     let mut response = self.do_put(put)?;
-                    keep_revision(&mut response.header);
+                    clear_term(&mut response.header);
                     Response::ResponsePut(response)
                 }
                 Some(Request::RequestDeleteRange(delete)) => {
                     let mut response = self.delete_range(delete)?;
-                    keep_revision(&mut response.header);
+                    clear_term(&mut response.header);
                     Response::ResponseDeleteRange(response)
                 }
                 Some(Request::RequestTxn(txn)) => {
@@ -302,7 +302,7 @@ impl Writer<'_> {
     /// Whether a comparison holds for each key of its span. No value is equal to that of a key that is not there, nor
     /// different from it.
     fn holds(&self, compare: &Compare) -> Result<bool, StoreError> {
-        if !is_of_value(compare) {
+        if !compares_value(compare) {
             return Ok(holds_by_index(self.group, compare));
         }
         let mut is_there = false;
@@ -318,7 +318,7 @@ impl Writer<'_> {
 }
 
 /// Whether a comparison needs what only the changes of its keys have.
-pub(crate) fn is_of_value(compare: &Compare) -> bool {
+pub(crate) fn compares_value(compare: &Compare) -> bool {
     compare.target == CompareTarget::Value as i32
 }
 
@@ -350,7 +350,7 @@ fn live_keys<'a>(
 }
 
 /// Answers within a transaction tell their revision alone.
-pub(crate) fn keep_revision(header: &mut Option<ResponseHeader>) {
+pub(crate) fn clear_term(header: &mut Option<ResponseHeader>) {
     if let Some(header) = header {
         header.raft_term = 0;
     }

@@ -103,10 +103,10 @@ impl Auth {
     /// The rules have changed: whoever was identified before comes again.
     fn commit(&mut self) {
         self.revision += 1;
-        self.keep(&self.rules_row());
+        self.store_row(&self.rules_row());
     }
 
-    fn keep(&mut self, row: &AuthRow) {
+    fn store_row(&mut self, row: &AuthRow) {
         self.new_rows.insert(row.key(), Some(row.encode()));
     }
 
@@ -124,7 +124,7 @@ impl Auth {
     fn set_key(&mut self, key: &[u8]) -> Result<(), Refusal> {
         let key = key.try_into().map_err(|_| Refusal::Undecodable)?;
         self.key = Some(TokenKey(key));
-        self.keep(&self.rules_row());
+        self.store_row(&self.rules_row());
         Ok(())
     }
 
@@ -156,7 +156,7 @@ impl Auth {
         }
         let user = self.users.remove(&request.name);
         let user = user.ok_or(AuthRefusal::UserNotFound)?;
-        self.forget(&user);
+        self.subtract_user(&user);
         self.new_rows.insert(user_key(&user.account.name), None);
         self.commit();
         Ok(())
@@ -289,7 +289,7 @@ impl Auth {
     fn set_user(&mut self, account: authpb::User, since: u64) {
         let name = name_of(&account.name);
         let row = AuthRow::User { account, since };
-        self.keep(&row);
+        self.store_row(&row);
         self.load(row);
         let user = self.users.get_mut(&name).expect("it was loaded");
         user.refresh(&self.roles, &mut self.granted_bytes);
@@ -299,7 +299,7 @@ impl Auth {
         check_size(&role.name, &role)?;
         let name = role.name.clone();
         let row = AuthRow::Role(role);
-        self.keep(&row);
+        self.store_row(&row);
         self.load(row);
         self.refresh(|user| user.roles.iter().any(|role| role.as_bytes() == &*name));
         self.commit();

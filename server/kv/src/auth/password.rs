@@ -74,7 +74,7 @@ impl Auth {
 }
 
 /// Whether this is the password of that hash.
-pub(crate) fn is_right(password: &str, hash: &[u8]) -> bool {
+pub(crate) fn verify(password: &str, hash: &[u8]) -> bool {
     let is_cheap = cost_of(hash).is_some_and(|cost| cost <= MAX_COST);
     let hash = std::str::from_utf8(hash).unwrap_or_default();
     is_cheap && bcrypt::verify(password, hash).unwrap_or(false)

@@ -460,7 +460,7 @@ fn what_was_stored_is_loaded() {
     );
     let ann = caller(&loaded, "ann");
     assert_eq!(loaded.check_read(&ann, b"a", b"c"), Ok(()));
-    let token = auth.give_token("ann", auth.revision, TOKEN_LIFE).unwrap();
+    let token = auth.issue_token("ann", auth.revision, TOKEN_LIFE).unwrap();
     assert_eq!(loaded.caller(&Credentials::Token(token)), Ok(ann));
 }
 
@@ -484,7 +484,7 @@ fn a_token_ends_with_its_time_password_user_and_key() {
     let known = |auth: &Auth, token: &str| auth.caller(&Credentials::Token(token.to_owned()));
     let invalid = Err(AuthRefusal::InvalidToken);
     let mut auth = rules();
-    let token = auth.give_token("ann", auth.revision, TOKEN_LIFE).unwrap();
+    let token = auth.issue_token("ann", auth.revision, TOKEN_LIFE).unwrap();
     auth.change(role("other")).unwrap();
     let ann = known(&auth, &token).unwrap();
     assert_eq!((&*ann.user, ann.revision), ("ann", auth.revision));
@@ -492,7 +492,7 @@ fn a_token_ends_with_its_time_password_user_and_key() {
     let past = auth.token_until("ann", auth.revision, Duration::from_secs(9));
     assert_eq!(known(&auth, &past.unwrap()), invalid);
     let (text, hash) = token.rsplit_once('.').unwrap();
-    let of_root = auth.give_token("root", auth.revision, TOKEN_LIFE).unwrap();
+    let of_root = auth.issue_token("root", auth.revision, TOKEN_LIFE).unwrap();
     let root = of_root.rsplit_once('.').unwrap().0;
     for forged in [
         "",
@@ -508,16 +508,16 @@ fn a_token_ends_with_its_time_password_user_and_key() {
     let before = auth.revision;
     auth.change(password("ann", HASH)).unwrap();
     assert_eq!(known(&auth, &token), invalid);
-    let late = auth.give_token("ann", before, TOKEN_LIFE).unwrap(); // for the password before
+    let late = auth.issue_token("ann", before, TOKEN_LIFE).unwrap(); // for the password before
     assert_eq!(known(&auth, &late), invalid);
 
-    let token = auth.give_token("ann", auth.revision, TOKEN_LIFE).unwrap();
+    let token = auth.issue_token("ann", auth.revision, TOKEN_LIFE).unwrap();
     auth.change(delete_user("ann")).unwrap();
     assert_eq!(known(&auth, &token), invalid);
     auth.change(user("ann")).unwrap();
     assert_eq!(known(&auth, &token), invalid);
 
-    let token = auth.give_token("ann", auth.revision, TOKEN_LIFE).unwrap();
+    let token = auth.issue_token("ann", auth.revision, TOKEN_LIFE).unwrap();
     let disable = Change::Disable(AuthDisableRequest {});
     auth.change(disable).unwrap();
     assert_eq!(known(&auth, &token), Ok(Caller::default()));
@@ -527,14 +527,14 @@ fn a_token_ends_with_its_time_password_user_and_key() {
 
 #[test]
 fn passwords_are_hashed_as_in_etcd() {
-    assert!(password::is_right("allmine", HASH.as_bytes()));
-    assert!(!password::is_right("allmines", HASH.as_bytes()));
-    assert!(!password::is_right("", b""));
+    assert!(password::verify("allmine", HASH.as_bytes()));
+    assert!(!password::verify("allmines", HASH.as_bytes()));
+    assert!(!password::verify("", b""));
     let long = "p".repeat(73);
     assert_eq!(password::hash(&long), Err(AuthRefusal::PasswordTooLong));
     let hash = password::decode(&password::hash(&long[1..]).unwrap()).unwrap();
     assert!(hash.starts_with(b"$2a$10$"));
-    assert!(password::is_right(&long[1..], &hash));
+    assert!(password::verify(&long[1..], &hash));
 }
 
 #[test]
@@ -555,7 +555,7 @@ fn a_hash_that_would_take_too_long_is_no_password() {
     assert_eq!(auth.change(password("bob", &costly)), refused);
     auth.change(password("bob", &HASH.replace("$10$", "$12$")))
         .unwrap();
-    assert!(!password::is_right("allmine", costly.as_bytes()));
+    assert!(!password::verify("allmine", costly.as_bytes()));
     let encoded = |hash: &str| base64::prelude::BASE64_STANDARD.encode(hash);
     assert_eq!(password::check(&encoded(HASH)), Ok(()));
     let long = password::check(&encoded(&"x".repeat(101)));
@@ -571,7 +571,7 @@ fn a_blank_key_opens_no_token_and_is_replaced_once() {
         })
     };
     let login = |auth: &Auth| {
-        Credentials::Token(auth.give_token("root", auth.revision, TOKEN_LIFE).unwrap())
+        Credentials::Token(auth.issue_token("root", auth.revision, TOKEN_LIFE).unwrap())
     };
     let mut auth = rules();
     auth.key = None;

@@ -83,24 +83,24 @@ impl Auth {
     }
 
     /// A token for a user who has given the password that was right at this revision.
-    pub(crate) fn give_token(
+    pub(crate) fn issue_token(
         &self,
         user: &str,
         revision: u64,
-        life: Duration,
+        lifetime: Duration,
     ) -> Result<String, AuthRefusal> {
-        self.token_until(user, revision, clock::agreed() + life)
+        self.token_until(user, revision, clock::agreed() + lifetime)
     }
 
     pub(super) fn token_until(
         &self,
         user: &str,
         revision: u64,
-        end: Duration,
+        expiry: Duration,
     ) -> Result<String, AuthRefusal> {
         let key = self.key.as_ref().ok_or(AuthRefusal::NotEnabled)?;
         let name = BASE64.encode(user);
-        Ok(key.sign(&format!("{name}.{revision}.{}", end.as_secs())))
+        Ok(key.sign(&format!("{name}.{revision}.{}", expiry.as_secs())))
     }
 
     /// Who sends a request. With auth off that is nobody, whatever it carries; it costs nothing.
@@ -134,9 +134,9 @@ impl Auth {
         let name = BASE64.decode(parts.next()?).ok()?;
         let name = String::from_utf8(name).ok()?;
         let revision: u64 = parts.next()?.parse().ok()?;
-        let end = Duration::from_secs(parts.next()?.parse().ok()?);
+        let expiry = Duration::from_secs(parts.next()?.parse().ok()?);
         let user = self.users.get(&name)?;
-        (revision >= user.since && time.map_or_else(clock::agreed, since_epoch) < end)
+        (revision >= user.since && time.map_or_else(clock::agreed, since_epoch) < expiry)
             .then_some(name)
     }
 }

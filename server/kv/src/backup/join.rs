@@ -126,7 +126,7 @@ impl Join {
         digest: Option<u64>,
         ending: Ending,
     ) -> io::Result<(i64, u64)> {
-        let mut stream = Alone(stream);
+        let mut stream = StateOnly(stream);
         let mut reader = Reader::open(&mut stream)?;
         let (state, known) = (reader.state(), self.state.map(|state| state.revision));
         if known.is_none() && self.point < state.compacted {
@@ -323,20 +323,20 @@ impl Source for Joined {
 
 /// Reads the term and the compacted revision at the end of a base or a slice, which its first bytes have.
 pub fn term_and_compaction(stream: &mut dyn Read) -> io::Result<(u64, i64)> {
-    let state = Reader::open(&mut Alone(stream))?.state();
+    let state = Reader::open(&mut StateOnly(stream))?.state();
     Ok((state.term.0, state.compacted))
 }
 
 /// A state without files beside it.
-struct Alone<'a>(&'a mut dyn Read);
+struct StateOnly<'a>(&'a mut dyn Read);
 
-impl Read for Alone<'_> {
+impl Read for StateOnly<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.read(buffer)
     }
 }
 
-impl SnapshotIn for Alone<'_> {
+impl SnapshotIn for StateOnly<'_> {
     fn next_file(&mut self) -> io::Result<Option<String>> {
         Ok(None)
     }

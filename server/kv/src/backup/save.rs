@@ -25,7 +25,9 @@ pub struct Backup {
 impl Backup {
     /// Reads the whole state, to know how long the file will be: that may take minutes, and ends early once nobody wants it.
     pub(crate) fn new(view: GroupView, is_wanted: &dyn Fn() -> bool) -> io::Result<Self> {
-        let layout = bolt::measure(&mut Measured(is_wanted), |buckets| fill(&view, buckets))?;
+        let layout = bolt::measure(&mut CancellableSink(is_wanted), |buckets| {
+            fill(&view, buckets)
+        })?;
         Ok(Self { view, layout })
     }
 
@@ -46,9 +48,9 @@ impl Backup {
 }
 
 /// Takes pages whose number is all that counts, for as long as somebody wants to know it.
-struct Measured<'a>(&'a dyn Fn() -> bool);
+struct CancellableSink<'a>(&'a dyn Fn() -> bool);
 
-impl Write for Measured<'_> {
+impl Write for CancellableSink<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if !(self.0)() {
             return Err(io::Error::other("nobody waits for the copy any more"));
@@ -126,11 +128,11 @@ fn put_change(rows: &mut Tree<'_, '_>, revision: Revision, row: &[u8]) -> io::Re
     let deletion = rows::decode_change(&Bytes::copy_from_slice(row));
     let (_, deletion) = deletion.expect("it was looked at");
     key.push(DELETED);
-    let name_alone = KeyValue {
+    let key_only = KeyValue {
         key: deletion.key,
         ..KeyValue::default()
     };
-    rows.put(&key, &name_alone.encode_to_vec())
+    rows.put(&key, &key_only.encode_to_vec())
 }
 
 /// Compaction is told as begun, not as done: rows that nobody sees any more may still be there, and whoever restores the

@@ -104,9 +104,9 @@ impl<'a> StateWriter<'a> {
     /// Writes a row of `revisions`.
     pub fn change(&mut self, revision: Revision, row: &Bytes) -> io::Result<()> {
         let key = &revision_key(revision);
-        let is_sound = row.len() <= MAX_ROW_VALUE_BYTES
-            && RowKind::Revision.is_sound(key, row, self.source.revision);
-        let Some((_, kv)) = decode_change(row).filter(|_| is_sound) else {
+        let is_valid = row.len() <= MAX_ROW_VALUE_BYTES
+            && RowKind::Revision.is_valid(key, row, self.source.revision);
+        let Some((_, kv)) = decode_change(row).filter(|_| is_valid) else {
             return Err(invalid("a change of a key is damaged"));
         };
         if is_oversized(&kv) {

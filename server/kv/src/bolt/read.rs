@@ -40,12 +40,12 @@ impl Meta {
     fn decode(page: &[u8]) -> Option<Self> {
         let content = page.get(HEADER_BYTES..HEADER_BYTES + META_BYTES)?;
         let sum = u64_at(content, META_BYTES - 8)?;
-        let is_sound = u32_at(content, 0)? == MAGIC
+        let is_valid = u32_at(content, 0)? == MAGIC
             && u32_at(content, 4)? == VERSION
             && sum == fnv1a(&content[..META_BYTES - 8]);
         let page_bytes = u64::from(u32_at(content, 8)?);
         let is_size = PAGE_BYTES.contains(&page_bytes) && page_bytes.is_power_of_two();
-        (is_sound && is_size).then_some(Self {
+        (is_valid && is_size).then_some(Self {
             page_bytes,
             root: u64_at(content, 16)?,
             pages: u64_at(content, 40)?,
@@ -58,20 +58,20 @@ impl<F: Read + Seek> Database<F> {
     /// Reads what the file, of so many bytes, says of itself.
     pub fn open(mut file: F, bytes: u64) -> io::Result<Self> {
         let mut newest: Option<Meta> = None;
-        let mut place = 0;
-        while place <= *PAGE_BYTES.end() && place < bytes {
+        let mut offset = 0;
+        while offset <= *PAGE_BYTES.end() && offset < bytes {
             let mut page = Vec::new();
-            file.seek(SeekFrom::Start(place))?;
+            file.seek(SeekFrom::Start(offset))?;
             let length = (HEADER_BYTES + META_BYTES) as u64;
             file.by_ref().take(length).read_to_end(&mut page)?;
             // The second one is a page behind the first, however long pages are.
-            let meta = Meta::decode(&page).filter(|meta| [0, meta.page_bytes].contains(&place));
+            let meta = Meta::decode(&page).filter(|meta| [0, meta.page_bytes].contains(&offset));
             let is_newer = |meta: &Meta| {
                 let newest = newest.as_ref();
                 newest.is_none_or(|newest| newest.transaction < meta.transaction)
             };
             newest = meta.filter(is_newer).or(newest);
-            place = (2 * place).max(*PAGE_BYTES.start());
+            offset = (2 * offset).max(*PAGE_BYTES.start());
         }
         let meta = newest.ok_or_else(|| damaged("it does not begin as one"))?;
         if meta.pages > bytes / meta.page_bytes {
@@ -120,13 +120,13 @@ impl<F: Read + Seek> Database<F> {
         let mut bytes = vec![0; HEADER_BYTES];
         self.file.read_exact(&mut bytes)?;
         let pages = 1 + u64::from(u32_at(&bytes, 12).unwrap_or_default());
-        let most = match u16_at(&bytes, 8) {
+        let max_bytes = match u16_at(&bytes, 8) {
             Some(KIND_LEAF) => MAX_LEAF_BYTES,
             _ => MAX_BRANCH_BYTES,
         };
         if u64_at(&bytes, 0) != Some(id)
             || pages > self.pages - id
-            || pages * self.page_bytes > most
+            || pages * self.page_bytes > max_bytes
         {
             return Err(damaged("a page is not what it should be"));
         }
@@ -259,7 +259,7 @@ impl Page {
     fn leaf(&self, at: usize) -> io::Result<Leaf<'_>> {
         let start = HEADER_BYTES + at * ELEMENT_BYTES;
         let read = || {
-            let number = |place| usize::try_from(u32_at(&self.bytes, start + place)?).ok();
+            let number = |offset| usize::try_from(u32_at(&self.bytes, start + offset)?).ok();
             let data = self.bytes.get(start.checked_add(number(4)?)?..)?;
             let (key, data) = data.split_at_checked(number(8)?)?;
             let value = data.get(..number(12)?)?;

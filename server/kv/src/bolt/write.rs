@@ -17,7 +17,7 @@ pub(super) const PAGE_BYTES: usize = 4096;
 /// Two meta pages, and the list of free pages.
 const FIRST_PAGE: u64 = 3;
 /// Children that a branch has at least, if it is not the root: bbolt relies on it when it deletes.
-const LEAST_CHILDREN: usize = 2;
+const MIN_CHILDREN: usize = 2;
 
 /// What a file is like: to be known before its first byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,12 +34,12 @@ impl Layout {
     }
 }
 
-/// The layout of a file with what `fill` puts in. `nowhere` gets the pages of buckets, and may end it with an error.
+/// The layout of a file with what `fill` puts in. `sink` gets the pages of buckets, and may end it with an error.
 pub(crate) fn measure(
-    nowhere: &mut dyn Write,
+    sink: &mut dyn Write,
     fill: impl FnOnce(&mut Buckets<'_>) -> io::Result<()>,
 ) -> io::Result<Layout> {
-    let mut buckets = Buckets::new(nowhere);
+    let mut buckets = Buckets::new(sink);
     fill(&mut buckets)?;
     buckets.finish()
 }
@@ -77,12 +77,12 @@ fn meta_page(layout: Layout, transaction: u64) -> Vec<u8> {
     page
 }
 
-fn page_header(id: u64, kind: u16, elements: u16, further: u32) -> [u8; HEADER_BYTES] {
+fn page_header(id: u64, kind: u16, elements: u16, overflow: u32) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(&id.to_le_bytes());
     header[8..10].copy_from_slice(&kind.to_le_bytes());
     header[10..12].copy_from_slice(&elements.to_le_bytes());
-    header[12..].copy_from_slice(&further.to_le_bytes());
+    header[12..].copy_from_slice(&overflow.to_le_bytes());
     header
 }
 
@@ -135,10 +135,10 @@ impl<'a> Buckets<'a> {
     fn put(&mut self, page: &Page) -> io::Result<u64> {
         let id = self.next;
         let pages = page.bytes().div_ceil(PAGE_BYTES);
-        let further = u32::try_from(pages - 1).expect("a row is shorter");
+        let overflow = u32::try_from(pages - 1).expect("a row is shorter");
         let count = u16::try_from(page.elements.len()).expect("a page has room for fewer");
         self.out
-            .write_all(&page_header(id, page.kind, count, further))?;
+            .write_all(&page_header(id, page.kind, count, overflow))?;
         self.out.write_all(&page.table())?;
         self.out.write_all(&page.data)?;
         let padding = pages * PAGE_BYTES - page.bytes();
@@ -264,8 +264,8 @@ impl Page {
 
     /// If a branch has become too long, all of it but the last children: as many as its last page must have.
     fn take_full(&mut self) -> Option<Self> {
-        let kept = self.elements.len().checked_sub(LEAST_CHILDREN)?;
-        if self.bytes() <= PAGE_BYTES || kept < LEAST_CHILDREN {
+        let kept = self.elements.len().checked_sub(MIN_CHILDREN)?;
+        if self.bytes() <= PAGE_BYTES || kept < MIN_CHILDREN {
             return None;
         }
         let rest = self.elements.split_off(kept);
@@ -283,9 +283,9 @@ impl Page {
     fn table(&self) -> Vec<u8> {
         let short = |length: usize| u32::try_from(length).expect("a row is shorter");
         let mut bytes = Vec::with_capacity(self.elements.len() * ELEMENT_BYTES);
-        let mut place = self.elements.len() * ELEMENT_BYTES;
+        let mut offset = self.elements.len() * ELEMENT_BYTES;
         for element in &self.elements {
-            let distance = short(place - bytes.len()).to_le_bytes();
+            let distance = short(offset - bytes.len()).to_le_bytes();
             let key_bytes = short(element.key_bytes).to_le_bytes();
             match element.head {
                 Head::Branch(id) => {
@@ -298,7 +298,7 @@ impl Page {
                     bytes.extend([flags, distance, key_bytes, value_bytes].concat());
                 }
             }
-            place += element.key_bytes + element.value_bytes;
+            offset += element.key_bytes + element.value_bytes;
         }
         bytes
     }

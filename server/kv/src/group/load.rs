@@ -64,11 +64,11 @@ impl Group {
 
     /// Builds the index of a group that has none. An error changes nothing.
     ///
-    /// `make_room` gets the bytes that the group takes so far.
+    /// `reserve_memory` gets the bytes that the group takes so far.
     pub fn load_keys(
         &mut self,
         view: &View,
-        make_room: impl Fn(u64) -> Result<(), StoreError>,
+        reserve_memory: impl Fn(u64) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let damaged = || damaged_row(self.id, RowKind::Revision);
         let (mut keys, mut last) = (Keys::default(), None);
@@ -87,7 +87,7 @@ impl Group {
             keys.record(&head.kv.key, key);
             last = Some(revision);
             if keys.memory_bytes() > granted_bytes {
-                make_room(keys.memory_bytes() as u64 + self.leases.memory_bytes())?;
+                reserve_memory(keys.memory_bytes() as u64 + self.leases.memory_bytes())?;
                 granted_bytes = keys.memory_bytes() + STEP_BYTES;
             }
         }
@@ -111,7 +111,10 @@ impl Group {
         self.leases.detach_all();
         self.cached.clear();
         self.evicted = None;
-        let recent = std::mem::replace(&mut self.recent, Recent::behind(self.state.revision));
+        let recent = std::mem::replace(
+            &mut self.recent,
+            Recent::starting_after(self.state.revision),
+        );
         (std::mem::replace(&mut self.keys, unloaded), recent)
     }
 }

@@ -14,7 +14,7 @@ pub(crate) struct Unstored {
 
 impl Unstored {
     /// The store has everything up to this entry.
-    pub fn behind(applied: Index) -> Self {
+    pub fn starting_after(applied: Index) -> Self {
         Self {
             edits: 0,
             urgent_edit: 0,
@@ -23,12 +23,12 @@ impl Unstored {
         }
     }
 
-    pub fn note_edit(&mut self) {
+    pub fn record_edit(&mut self) {
         self.edits += 1;
     }
 
     /// The last edit decides who gets in. After a crash it must hold before the log is applied again.
-    pub fn note_urgent(&mut self) {
+    pub fn mark_urgent(&mut self) {
         self.urgent_edit = self.edits;
     }
 

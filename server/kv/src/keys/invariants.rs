@@ -8,7 +8,7 @@ impl Keys {
         let mut counted = Self::default();
         for (name, key) in &self.by_name {
             assert!(key.modified.main <= revision, "from the future: {key:?}");
-            assert_eq!(key.unseen(swept), 0, "missed by a sweep: {key:?}");
+            assert_eq!(key.obsolete_count(swept), 0, "missed by a sweep: {key:?}");
             if let Some(cached) = &key.change {
                 assert!(key.is_live() && cached.revision == key.modified, "{key:?}");
             }
@@ -18,7 +18,7 @@ impl Keys {
                 last = Some(change.revision());
                 counted.changes += 1;
                 counted.bytes += u64::from(change.bytes());
-                counted.sum += change.term();
+                counted.sum += change.digest_term();
             }
             counted.name_bytes += name.len();
         }

@@ -42,14 +42,14 @@ struct Mark {
 impl Checkpoint {
     /// `ages` has the last renewal and the age of each lease.
     pub fn new(term: Term, ages: impl Iterator<Item = (Index, Duration)>) -> Self {
-        let mut least = BTreeMap::new();
+        let mut min_ages = BTreeMap::new();
         for (Index(index), age) in ages {
             let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-            let known = least.entry(index).or_insert(age);
+            let known = min_ages.entry(index).or_insert(age);
             *known = age.min(*known);
         }
         let mut marks = Vec::<Mark>::new();
-        for (index, age_millis) in least.into_iter().rev() {
+        for (index, age_millis) in min_ages.into_iter().rev() {
             let tolerance = RESOLUTION_MILLIS.max(age_millis / PRECISION);
             match marks.last_mut() {
                 Some(mark) if age_millis.saturating_sub(mark.age_millis) <= tolerance => {
@@ -89,8 +89,8 @@ impl Checkpoint {
 
     pub fn from_row(row: &[u8]) -> Option<Self> {
         let (message, crc) = row.split_last_chunk()?;
-        let is_sound = crc32fast::hash(message).to_le_bytes() == *crc;
-        Self::decode(message).ok().filter(|_| is_sound)
+        let is_valid = crc32fast::hash(message).to_le_bytes() == *crc;
+        Self::decode(message).ok().filter(|_| is_valid)
     }
 
     /// The age of a lease. `None`: it was renewed after the checkpoint.

@@ -12,8 +12,8 @@ use super::Lease;
 use super::checkpoint::Checkpoint;
 
 /// The range of intervals between checkpoints under a stable leader; see [`Clock::needs_checkpoint`].
-const SHORTEST_INTERVAL: Duration = Duration::from_secs(10);
-const LONGEST_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const MIN_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// Less time than this is not worth an entry.
 const NEGLIGIBLE: Duration = Duration::from_millis(50);
 
@@ -122,7 +122,7 @@ impl Clock {
     /// tenure pass, so leases age however often leaders change.
     pub fn needs_checkpoint(&self, lease: &Lease, tenure: Tenure) -> bool {
         let ttl = lease.granted();
-        let stable = (ttl / 10).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL);
+        let stable = (ttl / 10).clamp(MIN_INTERVAL, MAX_INTERVAL);
         let interval = stable.min(ttl / 2).min(tenure.length() / 3);
         let unlogged = tenure.after(lease.renewed.max(self.checkpointed));
         self.is_missed || unlogged >= interval.max(NEGLIGIBLE)

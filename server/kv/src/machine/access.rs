@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::ResponseHeader;
 
-use super::look::check_applied;
+use super::reads::check_applied;
 use super::{KvMachine, Memory};
 use crate::auth::{Auth, AuthRefusal, Caller, Credentials, Guard, Need, TOKEN_LIFE, password};
 use crate::command::Request;
@@ -17,7 +17,9 @@ use crate::group::Group;
 impl KvMachine {
     /// Who sends a request to a group. Nobody in particular where users are not asked for, or without credentials.
     pub fn caller(&self, group: GroupId, from: &Credentials) -> Result<Caller, KvError> {
-        let caller = self.inner.peek(group, |group| group.auth.caller(from))?;
+        let caller = self
+            .inner
+            .read_without_index(group, |group| group.auth.caller(from))?;
         Ok(caller.map_err(Refusal::from)?)
     }
 
@@ -37,7 +39,7 @@ impl KvMachine {
             return false;
         };
         match from {
-            _ if slot.is_open.load(Ordering::Relaxed) => true,
+            _ if slot.is_auth_disabled.load(Ordering::Relaxed) => true,
             Credentials::None => false,
             Credentials::CommonName(_) => true,
             Credentials::Token(token) => {
@@ -54,13 +56,13 @@ impl KvMachine {
     pub fn is_open(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
-        slot.is_some_and(|slot| slot.is_open.load(Ordering::Relaxed))
+        slot.is_some_and(|slot| slot.is_auth_disabled.load(Ordering::Relaxed))
     }
 
     /// Whether somebody may have what changes nothing.
     pub fn check(&self, group: GroupId, from: &Credentials, need: &Need) -> Result<(), KvError> {
         let needs_keys = matches!(need, Need::Lease(_) | Need::Leases);
-        let checked = self.inner.look_at(group, needs_keys, |group| {
+        let checked = self.inner.read_group(group, needs_keys, |group| {
             guarded(group, from, |guard| guard.check_need(need))
         });
         Ok(checked?.map_err(Refusal::from)?)
@@ -76,7 +78,7 @@ impl KvMachine {
         key: &[u8],
         range_end: &[u8],
     ) -> Result<(), KvError> {
-        let checked = self.inner.peek(group, |group| {
+        let checked = self.inner.read_without_index(group, |group| {
             let caller = group.auth.caller_at(from, Some(opened))?;
             group.auth.check_read(&caller, key, range_end)
         });
@@ -90,7 +92,7 @@ impl KvMachine {
         from: &Credentials,
         request: &Request,
     ) -> Result<(), KvError> {
-        let checked = self.inner.look(group, |group| {
+        let checked = self.inner.read_with_index(group, |group| {
             guarded(group, from, |guard| guard.check(request))
         });
         Ok(checked?.map_err(Refusal::from)?)
@@ -102,7 +104,7 @@ impl KvMachine {
             return false;
         };
         let allows = |group: &Group| guarded(group, from, |guard| guard.check(request)).is_ok();
-        slot.is_open.load(Ordering::Relaxed)
+        slot.is_auth_disabled.load(Ordering::Relaxed)
             || matches!(slot.memory.try_read().as_deref(), Some(Memory::Loaded(group)) if allows(group))
     }
 
@@ -121,25 +123,25 @@ impl KvMachine {
     /// The same for a token with this lifetime.
     pub fn authenticate_for(
         &self,
-        life: Duration,
+        lifetime: Duration,
         group: GroupId,
         needed: Index,
         name: &str,
         password: &str,
     ) -> Result<(ResponseHeader, String), KvError> {
-        let found = self.inner.peek(group, |group| {
+        let found = self.inner.read_without_index(group, |group| {
             check_applied(group, needed)?;
             Ok::<_, KvError>(group.auth.password_of(name).map_err(Refusal::from)?)
         });
         let (hash, revision) = found??;
-        if !password::is_right(password, &hash) {
+        if !password::verify(password, &hash) {
             return Err(Refusal::from(AuthRefusal::AuthFailed).into());
         }
-        let given = self.inner.peek(group, |group| {
-            let token = group.auth.give_token(name, revision, life);
+        let issued = self.inner.read_without_index(group, |group| {
+            let token = group.auth.issue_token(name, revision, lifetime);
             token.map(|token| (group.header(), token))
         });
-        Ok(given?.map_err(Refusal::from)?)
+        Ok(issued?.map_err(Refusal::from)?)
     }
 
     /// What the rules of a group that has applied at least this entry tell somebody; and the header of the answer.
@@ -150,11 +152,11 @@ impl KvMachine {
         from: &Credentials,
         ask: impl FnOnce(&Auth, &Caller) -> Result<T, AuthRefusal>,
     ) -> Result<(ResponseHeader, T), KvError> {
-        self.inner.peek(group, |group| {
+        self.inner.read_without_index(group, |group| {
             check_applied(group, needed)?;
             let caller = group.auth.caller(from).map_err(Refusal::from)?;
-            let told = ask(&group.auth, &caller).map_err(Refusal::from)?;
-            Ok((group.header(), told))
+            let value = ask(&group.auth, &caller).map_err(Refusal::from)?;
+            Ok((group.header(), value))
         })?
     }
 }

@@ -21,12 +21,12 @@ use crate::auth::{Caller, Guard};
 use crate::check::{
     MAX_LARGE_TXN_OPS, MAX_TXN_OPS, check_delete, check_lease, check_put, check_txn_within,
 };
-use crate::command::{Order, Request, decode_order};
+use crate::command::{Operation, Request, decode_operation};
 use crate::contain::contain;
 use crate::error::{KvError, Refusal};
 use crate::group::Group;
 use crate::lease::checkpoint::Checkpoint;
-use crate::read::AnswerRoom;
+use crate::read::ResponseBudget;
 use crate::rows::Setting;
 use crate::txn::Writer;
 
@@ -36,7 +36,7 @@ const RUN_ENTRIES: usize = 256;
 const RUN_BYTES: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 /// Bytes of what the entries of a group have read, of one call: all of it is in memory on each replica, and again when
 /// the entries are replayed. Tests have few keys.
-pub(super) const MAX_ANSWER_BYTES: usize = if cfg!(test) { 1 << 20 } else { 256 << 20 };
+pub(super) const MAX_RESPONSE_BYTES: usize = if cfg!(test) { 1 << 20 } else { 256 << 20 };
 
 impl KvMachine {
     /// Applies entries, of each group in index order. Returns one outcome an entry, in their order. Where one gives an
@@ -45,15 +45,15 @@ impl KvMachine {
     /// An error of the call is the store's: the machine takes nothing more, and the log has what was applied.
     pub fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<ApplyOutcome>, KvError> {
         let inner = &self.inner;
-        let (mut halted, mut rooms) = (BTreeMap::new(), BTreeMap::new());
+        let (mut halted, mut budgets) = (BTreeMap::new(), BTreeMap::new());
         let mut outcomes = Vec::with_capacity(entries.len());
         let of_groups = entries.chunk_by(|one, next| one.0 == next.0);
         for mut run in of_groups.flat_map(|entries| entries.chunks(RUN_ENTRIES)) {
-            let room = rooms.entry(run[0].0).or_insert(MAX_ANSWER_BYTES);
+            let budget = budgets.entry(run[0].0).or_insert(MAX_RESPONSE_BYTES);
             while !run.is_empty() {
-                inner.wait_for_room()?;
+                inner.limit_unstored()?;
                 let before = outcomes.len();
-                inner.apply_run(run, room, &mut halted, &mut outcomes)?;
+                inner.apply_run(run, budget, &mut halted, &mut outcomes)?;
                 run = &run[outcomes.len() - before..];
             }
         }
@@ -67,25 +67,25 @@ impl KvMachine {
     ) -> Result<Outputs<ApplyOutcome>, KvError> {
         let inner = &self.inner;
         let (mut halted, mut outcomes) = (BTreeMap::new(), Vec::with_capacity(entries.len()));
-        inner.remind_keeper();
+        inner.wake_scheduler_if_needed();
         for run in entries.chunk_by(|one, next| one.0 == next.0) {
-            let (id, end, mut room) = (run[0].0, outcomes.len() + run.len(), MAX_ANSWER_BYTES);
-            let Some(slot) = inner.find(id).filter(|_| !inner.lacks_room()) else {
+            let (id, end, mut budget) = (run[0].0, outcomes.len() + run.len(), MAX_RESPONSE_BYTES);
+            let Some(slot) = inner.find(id).filter(|_| !inner.has_too_much_unstored()) else {
                 break;
             };
             let Some(memory) = slot
                 .memory
                 .try_write()
-                .filter(|_| slot.late.lock().is_clear())
+                .filter(|_| slot.deferred.lock().is_clear())
             else {
                 break;
             };
-            Inner::change(&slot, memory, |memory| {
+            Inner::apply_and_publish(&slot, memory, |memory| {
                 for (_, entry) in run {
                     if !matches!(memory, Memory::Loaded(group) if is_light(group, entry)) {
                         break;
                     }
-                    outcomes.push(inner.outcome(id, memory, entry, &mut room, &mut halted)?);
+                    outcomes.push(inner.outcome(id, memory, entry, &mut budget, &mut halted)?);
                 }
                 Ok(())
             })?;
@@ -123,18 +123,18 @@ pub(super) struct Halt {
 pub(super) type Halted = BTreeMap<GroupId, Halt>;
 
 impl Inner {
-    /// Applies entries of one group, at least the first. Others look at it before and after, not in between. `room` is what their answers may
+    /// Applies entries of one group, at least the first. Others look at it before and after, not in between. `budget` is what their answers may
     /// take, in bytes.
     fn apply_run(
         &self,
         run: &[(GroupId, Entry)],
-        room: &mut usize,
+        budget: &mut usize,
         halted: &mut Halted,
         outcomes: &mut Outputs<ApplyOutcome>,
     ) -> Result<(), KvError> {
         let id = run[0].0;
         let slot = self.slot(id);
-        let failed = slot.late.lock().error();
+        let failed = slot.deferred.lock().error();
         if let Some(error) = failed {
             outcomes.extend(run.iter().map(|_| Err(error.clone())));
             return Ok(());
@@ -143,13 +143,13 @@ impl Inner {
             outcomes.extend(run.iter().map(|_| Err(halt.error.clone())));
             return Ok(());
         }
-        let Some(memory) = self.enter(id, &slot, run) else {
-            let late = |(group, entry): &(GroupId, Entry)| ApplyOutcome {
+        let Some(memory) = self.lock_or_defer(id, &slot, run) else {
+            let skipped = |(group, entry): &(GroupId, Entry)| ApplyOutcome {
                 group: *group,
                 index: entry.index,
                 result: Ok(Response::Skipped),
             };
-            outcomes.extend(run.iter().map(late).map(Ok));
+            outcomes.extend(run.iter().map(skipped).map(Ok));
             return Ok(());
         };
         let bytes = |memory: &Memory| {
@@ -157,10 +157,10 @@ impl Inner {
                 .known()
                 .map_or(0, |group| group.recent.unstored_bytes())
         };
-        Self::change(&slot, memory, |memory| {
+        Self::apply_and_publish(&slot, memory, |memory| {
             let (limit, began) = (bytes(memory) + RUN_BYTES, Instant::now());
             for (_, entry) in run {
-                outcomes.push(self.outcome(id, memory, entry, room, halted)?);
+                outcomes.push(self.outcome(id, memory, entry, budget, halted)?);
                 if bytes(memory) >= limit {
                     break;
                 }
@@ -175,7 +175,7 @@ impl Inner {
     }
 
     /// Calls `apply`, and publishes its changes.
-    fn change(
+    fn apply_and_publish(
         slot: &Slot,
         mut memory: RwLockWriteGuard<'_, Memory>,
         apply: impl FnOnce(&mut Memory) -> Result<(), KvError>,
@@ -189,13 +189,13 @@ impl Inner {
         if edits(&memory) != before {
             slot.touch();
         }
-        slot.note(&memory);
-        Self::tell(slot, memory);
+        slot.publish(&memory);
+        Self::notify_watchers(slot, memory);
         result
     }
 
     /// Watchers are told of what was applied.
-    pub(super) fn tell(slot: &Slot, memory: RwLockWriteGuard<'_, Memory>) {
+    pub(super) fn notify_watchers(slot: &Slot, memory: RwLockWriteGuard<'_, Memory>) {
         let Some(group) = memory.current() else {
             return;
         };
@@ -203,7 +203,7 @@ impl Inner {
         // Readers may come, but no other change: its news would be followed by these, and nobody be told of it.
         let memory = RwLockWriteGuard::downgrade(memory);
         let is_new = |known: &mut i64| std::mem::replace(known, revision) != revision;
-        slot.news.send_if_modified(is_new);
+        slot.newest_revision.send_if_modified(is_new);
         drop(memory);
     }
 
@@ -212,20 +212,20 @@ impl Inner {
         id: GroupId,
         memory: &mut Memory,
         entry: &Entry,
-        room: &mut usize,
+        budget: &mut usize,
         halted: &mut Halted,
     ) -> Result<Result<ApplyOutcome, GroupError>, KvError> {
         if let Some(halt) = halted.get(&id) {
             return Ok(Err(halt.error.clone()));
         }
-        match self.apply_one(id, memory, entry, room) {
+        match self.apply_one(id, memory, entry, budget) {
             Ok(result) => {
                 if let Ok(Response::Checked(check)) = result {
-                    self.tell_check(id, entry.index, check);
+                    self.publish_check(id, entry.index, check);
                 }
                 match (&result, memory.known()) {
-                    (Ok(Response::Named), Some(group)) => self.note_name(group),
-                    (Ok(Response::None), Some(group)) => self.ports.note(id, group.options.port),
+                    (Ok(Response::Named), Some(group)) => self.publish_name(group),
+                    (Ok(Response::None), Some(group)) => self.ports.update(id, group.options.port),
                     _ => {}
                 }
                 Ok(Ok(ApplyOutcome {
@@ -251,7 +251,7 @@ impl Inner {
         id: GroupId,
         memory: &mut Memory,
         entry: &Entry,
-        room: &mut usize,
+        budget: &mut usize,
     ) -> Result<Result<Response, Refusal>, StateError<KvError>> {
         if matches!(memory, Memory::Unknown | Memory::Loading(_)) {
             self.begin(id, memory)?;
@@ -269,14 +269,14 @@ impl Inner {
             index: entry.index,
             term: entry.term,
             changes: 0,
-            room: AnswerRoom::new(*room),
+            budget: ResponseBudget::new(*budget),
         };
         let (error, is_half_done) = match contain(|| apply_entry(&mut writer, entry)) {
             Ok(Ok(result)) => {
-                let Some(left) = writer.room.left() else {
+                let Some(left) = writer.budget.left() else {
                     return Ok(result.map(|_| Response::Unanswered));
                 };
-                *room = left;
+                *budget = left;
                 return Ok(result);
             }
             Ok(Err(error)) => (error.into(), writer.changes > 0),
@@ -289,17 +289,22 @@ impl Inner {
     }
 
     /// Whoever looks for a group by name or port finds this one. A group that begins anew knows neither yet.
-    pub(super) fn note_name(&self, group: &Group) {
+    pub(super) fn publish_name(&self, group: &Group) {
         if group.state.applied > Index::ZERO {
-            self.names.note(group.id, &group.name, group.options.fence);
-            self.ports.note(group.id, group.options.port);
+            self.names
+                .update(group.id, &group.name, group.options.fence);
+            self.ports.update(group.id, group.options.port);
         }
     }
 
     /// The memory of a group that is applied to. One that has lost its state begins anew: the log has all entries, or
     /// the first one does not follow.
     fn begin(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
-        match self.store.space.outlast_shortage(|| self.build(id, memory)) {
+        match self
+            .store
+            .space
+            .retry_on_shortage(|| self.build(id, memory))
+        {
             Err(KvError::BeingRestored(_)) => {
                 *memory = Memory::Loaded(Group::begin(id, &self.cached));
                 Ok(())
@@ -313,11 +318,11 @@ impl Inner {
 /// compactions leave it idle.
 pub(super) fn needs_keys(group: &Group, entry: &Entry) -> bool {
     let is_command = entry.kind == EntryKind::Normal;
-    match is_command.then(|| decode_order(entry.payload.clone())) {
-        Some(Ok(Some(Order::Request { request, .. }))) => {
+    match is_command.then(|| decode_operation(entry.payload.clone())) {
+        Some(Ok(Some(Operation::Request { request, .. }))) => {
             is_edit(group, &request) || group.is_unswept()
         }
-        Some(Ok(Some(Order::Options(_) | Order::Fence(..)))) => true,
+        Some(Ok(Some(Operation::Options(_) | Operation::Fence(..)))) => true,
         Some(Ok(None) | Err(_)) | None => false,
     }
 }
@@ -352,8 +357,8 @@ fn apply_entry(
     }
     let result = match entry.kind {
         EntryKind::Noop | EntryKind::ConfChange => Ok(Response::None),
-        EntryKind::Normal => match decode_order(entry.payload.clone()) {
-            Ok(Some(Order::Request {
+        EntryKind::Normal => match decode_operation(entry.payload.clone()) {
+            Ok(Some(Operation::Request {
                 request: Request::LeaseExpire(LeaseExpiry { id: 0, .. }),
                 ..
             })) => {
@@ -362,18 +367,22 @@ fn apply_entry(
                 }
                 Err(Refusal::LeaseNotFound.into()) // as in versions without checkpoints
             }
-            Ok(Some(Order::Request { request, .. }))
+            Ok(Some(Operation::Request { request, .. }))
                 if writer.is_fenced_off(&request, &entry.payload) =>
             {
                 Err(Refusal::Renamed.into())
             }
-            Ok(Some(Order::Fence(fence, name))) => writer.fence(fence, name).map_err(Into::into),
-            Ok(Some(Order::Request {
+            Ok(Some(Operation::Fence(fence, name))) => {
+                writer.fence(fence, name).map_err(Into::into)
+            }
+            Ok(Some(Operation::Request {
                 caller,
                 request,
                 is_large,
             })) => writer.request(&caller, request, is_large),
-            Ok(Some(Order::Options(change))) => writer.change_options(change).map_err(Into::into),
+            Ok(Some(Operation::Options(change))) => {
+                writer.change_options(change).map_err(Into::into)
+            }
             Ok(None) => return Err(KvError::UnknownCommand { group, index }),
             // The engine's, in place of a change of the members that was refused.
             Err(refusal) if entry.payload.is_empty() => Err(refusal.into()),
@@ -406,13 +415,13 @@ impl Writer<'_> {
         self.check_client_alarms(&request)?;
         self.check_caller(caller, &request)?;
         if is_edit(self.group, &request) {
-            self.group.unstored.note_edit();
+            self.group.unstored.record_edit();
         }
         if matches!(
             request,
             Request::Name(_) | Request::Auth(_) | Request::Alarm(_)
         ) {
-            self.group.unstored.note_urgent();
+            self.group.unstored.mark_urgent();
         }
         Ok(match request {
             Request::Put(request) => {
@@ -495,7 +504,7 @@ impl Writer<'_> {
             return Err(Refusal::LeaseExists);
         }
         self.group.leases.grant(id, ttl, self.index);
-        self.keep_lease(id);
+        self.store_lease(id);
         Ok(LeaseGrantResponse {
             header: Some(self.header()),
             id,
@@ -511,7 +520,7 @@ impl Writer<'_> {
         for name in lease.keys {
             self.delete(&Bytes::from(name));
         }
-        self.keep_lease(id);
+        self.store_lease(id);
         Ok(LeaseRevokeResponse {
             header: Some(self.header()),
         })
@@ -520,7 +529,7 @@ impl Writer<'_> {
     fn renew(&mut self, id: i64) -> LeaseKeepAliveResponse {
         let ttl = self.group.leases.renew(id, self.index);
         if ttl.is_some() {
-            self.keep_lease(id);
+            self.store_lease(id);
         }
         LeaseKeepAliveResponse {
             header: Some(self.header()),
@@ -539,7 +548,7 @@ impl Writer<'_> {
     }
 
     /// The store is to know what became of a lease.
-    fn keep_lease(&mut self, id: i64) {
+    fn store_lease(&mut self, id: i64) {
         let setting = self.group.leases.setting(id).map(Setting::encode);
         self.group.settings.put(Setting::lease_key(id), setting);
     }

@@ -19,7 +19,7 @@ pub(super) struct Budget {
     /// Changes that wait for a checkpoint.
     pub unstored: usize,
     /// Entries that wait for the index of one group. Beyond it, the apply stage waits.
-    pub late: usize,
+    pub deferred: usize,
     /// Stored changes that stay for watchers.
     pub recent: usize,
     /// Scans of stored history that watchers share.
@@ -43,7 +43,7 @@ impl Budget {
             indexes: memory / 2,
             values: memory / 8,
             unstored: memory / 8,
-            late: (memory / 4).min(64 * MIB),
+            deferred: (memory / 4).min(64 * MIB),
             recent: (memory / 32).min(16 * MIB),
             scans: (memory / 32).min(32 * MIB),
             blocks: (memory / 16).min(4 * MIB + memory / 1024),

@@ -23,16 +23,16 @@ use crate::rows::Summary;
 use crate::store::Batch;
 
 /// Stored changes that one group keeps for watchers, in bytes.
-const MOST_RECENT_BYTES: usize = 1 << 20;
+const MAX_RECENT_BYTES: usize = 1 << 20;
 /// How long a stopping node writes checkpoints. The next start applies the rest again.
-const STOP_PATIENCE: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The small groups that a stopping node stores. A node with few groups thus leaves nothing to apply again.
 const SMALL_STOP_CHECKPOINTS: usize = 32;
 /// See [`KvMachine::small_group_bytes`].
 const SMALL_BYTES: u64 = 1 << 20;
 
 /// What is new of a group.
-struct News {
+struct Delta {
     summary: Summary,
     edits: u64,
     changes: Vec<Arc<Change>>,
@@ -41,7 +41,7 @@ struct News {
     leases: Option<Checkpoint>,
 }
 
-impl News {
+impl Delta {
     fn take(group: &mut Group) -> Option<Self> {
         let applied = group.state.applied;
         (applied > Index::ZERO && group.unstored.has_any(applied)).then(|| Self {
@@ -90,7 +90,7 @@ impl News {
     }
 
     /// The store has not taken it: it is new again.
-    fn give_back(self, group: &mut Group) {
+    fn mark_unstored(self, group: &mut Group) {
         let keys = self.settings.into_iter().map(|(key, _)| key);
         group.settings.mark_unstored(keys);
         if self.leases.is_some() {
@@ -103,7 +103,7 @@ impl KvMachine {
     /// Makes all that was applied durable. Waits for room on a full disk.
     pub fn flush(&self) -> Result<(), KvError> {
         let inner = &self.inner;
-        let flush = |id| inner.store.space.wait_for_room(|| inner.checkpoint(id));
+        let flush = |id| inner.store.space.retry_while_full(|| inner.checkpoint(id));
         Ok(jobs::for_each(&inner.all_groups(), flush)?)
     }
 
@@ -144,7 +144,7 @@ impl KvMachine {
         }
         due.extend(small.into_iter().take(SMALL_STOP_CHECKPOINTS));
         let flush = |id| {
-            let has_time = began.elapsed() < STOP_PATIENCE;
+            let has_time = began.elapsed() < STOP_TIMEOUT;
             if has_time {
                 inner.checkpoint(id)
             } else {
@@ -168,17 +168,17 @@ impl Inner {
             return Ok(());
         };
         let _storing = slot.storing.lock();
-        let Some(mut news) = slot.edit(News::take).flatten() else {
+        let Some(mut delta) = slot.edit(Delta::take).flatten() else {
             return Ok(());
         };
-        match self.write_news(id, &mut news) {
+        match self.write_delta(id, &mut delta) {
             Ok(()) => {
-                let share = self.budget.recent / self.keeper.loaded_groups().max(1);
-                slot.edit(|group| news.on_stored(group, share.min(MOST_RECENT_BYTES)));
+                let share = self.budget.recent / self.scheduler.loaded_groups().max(1);
+                slot.edit(|group| delta.on_stored(group, share.min(MAX_RECENT_BYTES)));
                 Ok(())
             }
             Err(error) => {
-                slot.edit(|group| news.give_back(group));
+                slot.edit(|group| delta.mark_unstored(group));
                 halt_if_damaged(id, &slot, error)
             }
         }
@@ -186,18 +186,18 @@ impl Inner {
 
     /// As [`Self::checkpoint`], for a caller that holds `storing` and the group's memory. The next checkpoint meets damage again.
     pub(super) fn checkpoint_locked(&self, group: &mut Group) -> Result<(), StoreError> {
-        let Some(mut news) = News::take(group) else {
+        let Some(mut delta) = Delta::take(group) else {
             return Ok(());
         };
-        let written = self.write_news(group.id, &mut news);
+        let written = self.write_delta(group.id, &mut delta);
         match written {
-            Ok(()) => news.on_stored(group, 0),
-            Err(_) => news.give_back(group),
+            Ok(()) => delta.on_stored(group, 0),
+            Err(_) => delta.mark_unstored(group),
         }
         written
     }
 
-    /// As [`Self::look_at`], for a view that keeps the group's unstored changes until its stream ends.
+    /// As [`Self::read_group`], for a view that keeps the group's unstored changes until its stream ends.
     ///
     /// Changes beyond the share of all groups are stored first. Otherwise: 1. a backup keeps a large deletion in memory; 2. its
     /// checkpoint admits the next deletion; 3. the kernel kills a node whose tenant was making room.
@@ -207,14 +207,14 @@ impl Inner {
         needs_keys: bool,
         view: impl Fn(&Group) -> T,
     ) -> Result<T, KvError> {
-        let is_light = |group: &Group| group.recent.unstored_bytes() <= self.budget.unstored;
-        if let Some(view) = self.look_at(id, needs_keys, |it| is_light(it).then(|| view(it)))? {
+        let is_small = |group: &Group| group.recent.unstored_bytes() <= self.budget.unstored;
+        if let Some(view) = self.read_group(id, needs_keys, |it| is_small(it).then(|| view(it)))? {
             return Ok(view);
         }
         let stored = self.find(id).and_then(|slot| {
             let _storing = slot.storing.lock();
             self.with_loaded(id, |group| {
-                if !is_light(group)
+                if !is_small(group)
                     && let Err(error) = self.checkpoint_locked(group)
                 {
                     tracing::debug!(group = %id, %error, "a view keeps unstored changes");
@@ -222,39 +222,41 @@ impl Inner {
                 view(group)
             })
         });
-        stored.map_or_else(|| self.look_at(id, needs_keys, view), Ok)
+        stored.map_or_else(|| self.read_group(id, needs_keys, view), Ok)
     }
 
-    fn write_news(&self, id: GroupId, news: &mut News) -> Result<(), StoreError> {
+    fn write_delta(&self, id: GroupId, delta: &mut Delta) -> Result<(), StoreError> {
         let began = Instant::now();
-        let written = news.write(self, id);
-        let written = written.map_err(|error| self.store.device().judge(id, error));
+        let written = delta.write(self, id);
+        let written = written.map_err(|error| self.store.device().classify_error(id, error));
         (self.checkpoint_seconds).observe(began.elapsed().as_secs_f64());
-        (self.store.space).note_write(matches!(written, Err(StoreError::Full)));
+        (self.store.space).record_write(matches!(written, Err(StoreError::Full)));
         written
     }
 
     /// Wakes the keeper if memory cannot wait for its next round.
-    pub(super) fn remind_keeper(&self) {
-        let threshold = self.keeper.checkpoint_threshold();
+    pub(super) fn wake_scheduler_if_needed(&self) {
+        let threshold = self.scheduler.checkpoint_threshold();
         if self.unstored_bytes.load(Ordering::Relaxed) > threshold + threshold / 8
-            || self.is_very_crowded()
+            || self.is_cache_overfull()
         {
-            self.keeper.wake();
+            self.scheduler.wake();
         }
     }
 
     /// Whether too much is unstored for another entry.
-    pub(super) fn lacks_room(&self) -> bool {
+    pub(super) fn has_too_much_unstored(&self) -> bool {
         self.unstored_bytes.load(Ordering::Relaxed)
-            > self.budget.apply_limit(self.keeper.checkpoint_threshold())
+            > self
+                .budget
+                .apply_limit(self.scheduler.checkpoint_threshold())
     }
 
     /// The apply stage writes checkpoints itself while too much is unstored, and waits for room to do so.
-    pub(super) fn wait_for_room(&self) -> Result<(), StoreError> {
-        self.remind_keeper();
-        self.store.space.wait_for_room(|| {
-            while self.lacks_room() {
+    pub(super) fn limit_unstored(&self) -> Result<(), StoreError> {
+        self.wake_scheduler_if_needed();
+        self.store.space.retry_while_full(|| {
+            while self.has_too_much_unstored() {
                 let slots = self.all_slots().into_iter();
                 let largest =
                     slots.max_by_key(|(_, slot)| slot.unstored_bytes.load(Ordering::Relaxed));
@@ -278,7 +280,7 @@ pub(super) fn halt_if_damaged(
     let mut memory = slot.memory.write();
     if memory.known().is_some() {
         *memory = Memory::Damaged;
-        slot.note(&memory);
+        slot.publish(&memory);
     }
     Ok(())
 }

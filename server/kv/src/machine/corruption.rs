@@ -19,7 +19,7 @@ use crate::txn::Writer;
 
 /// Checks that wait for this node to compare them. Older ones are forgotten, as when the log is applied again after a
 /// start: there will be others. A node with 10,000 busy groups applies 1,000 a second.
-pub(super) const MOST_CHECKS: usize = 4096;
+pub(super) const MAX_PENDING_CHECKS: usize = 4096;
 
 pub(super) type MissedChecks = Mutex<BTreeSet<GroupId>>;
 
@@ -50,9 +50,9 @@ impl KvMachine {
     /// A group that nobody has used since the start has not changed since then.
     pub fn comparable(&self, groups: &[GroupId]) -> Vec<(GroupId, i64, bool)> {
         let loaded = groups.iter().filter(|group| self.inner.is_loaded(**group));
-        let look = |group: &Group| (group.id, group.state.revision, !group.corrupt.is_empty());
+        let describe = |group: &Group| (group.id, group.state.revision, !group.corrupt.is_empty());
         loaded
-            .filter_map(|group| self.inner.peek(*group, look).ok())
+            .filter_map(|group| self.inner.read_without_index(*group, describe).ok())
             .collect()
     }
 
@@ -75,7 +75,8 @@ impl KvMachine {
 
     /// The members with the alarm CORRUPT.
     pub fn corrupt_members(&self, group: GroupId) -> Result<BTreeSet<u64>, KvError> {
-        self.inner.peek(group, |group| group.corrupt.clone())
+        self.inner
+            .read_without_index(group, |group| group.corrupt.clone())
     }
 
     /// Whether any member has that alarm. Never waits.
@@ -95,7 +96,7 @@ impl KvMachine {
 
 impl Inner {
     /// Refuses to read a group of which this member's data is known to be wrong.
-    pub(super) fn check_sound(&self, group: &Group) -> Result<(), KvError> {
+    pub(super) fn check_not_corrupt(&self, group: &Group) -> Result<(), KvError> {
         if group.corrupt.contains(&self.member) {
             return Err(Refusal::Corrupt.into());
         }
@@ -103,7 +104,7 @@ impl Inner {
     }
 
     /// An entry with a check was applied.
-    pub(super) fn tell_check(&self, group: GroupId, index: Index, check: HistoryCheck) {
+    pub(super) fn publish_check(&self, group: GroupId, index: Index, check: HistoryCheck) {
         let applied = AppliedCheck {
             group,
             index,

@@ -42,8 +42,10 @@ impl KvMachine {
 
     /// Sets the test whether a sum of resident bytes is too much. Only the first call counts.
     #[doc(hidden)]
-    pub fn bound_indexes(&self, is_too_much: impl Fn(u64) -> bool + Send + Sync + 'static) {
-        self.inner.is_too_much.get_or_init(|| Box::new(is_too_much));
+    pub fn bound_indexes(&self, exceeds_memory: impl Fn(u64) -> bool + Send + Sync + 'static) {
+        self.inner
+            .exceeds_memory
+            .get_or_init(|| Box::new(exceeds_memory));
     }
 }
 
@@ -52,14 +54,14 @@ impl Inner {
     ///
     /// The error is a shortage: a read fails, and an entry waits for a later attempt. The caller holds the memory of a group that
     /// is not loaded. Only loaded groups are locked here, so two builders cannot wait for each other.
-    pub(super) fn make_room(&self, id: GroupId, built_bytes: u64) -> Result<(), StoreError> {
-        let Some((slot, is_too_much)) = self.find(id).zip(self.is_too_much.get()) else {
+    pub(super) fn reserve_memory(&self, id: GroupId, built_bytes: u64) -> Result<(), StoreError> {
+        let Some((slot, exceeds_memory)) = self.find(id).zip(self.exceeds_memory.get()) else {
             return Ok(());
         };
         slot.is_building.store(true, Relaxed);
         slot.resident_bytes.store(built_bytes, Relaxed);
         slot.loaded_bytes.fetch_max(built_bytes, Relaxed);
-        let fits = || !is_too_much(self.bytes_ahead_of(id, built_bytes));
+        let fits = || !exceeds_memory(self.bytes_ahead_of(id, built_bytes));
         if self.unload_until(Slot::is_unpinned, fits) {
             return Ok(());
         }

@@ -9,7 +9,7 @@ use multiraft_engine::types::GroupId;
 use multiraft_proto::etcdserverpb::ResponseHeader;
 
 use super::KvMachine;
-use super::look::STEP_KEYS;
+use super::reads::STEP_KEYS;
 use crate::change::Change;
 use crate::error::{KvError, Refusal, StoreError};
 use crate::rows::Revision;
@@ -60,7 +60,7 @@ struct Source {
     unstored: Vec<Arc<Change>>,
     end: Revision,
     /// The memory whose index says what can be seen.
-    build: u64,
+    instance: u64,
 }
 
 impl KvMachine {
@@ -69,7 +69,9 @@ impl KvMachine {
     pub fn hash(&self, id: GroupId, revision: i64) -> Result<Hash, KvError> {
         let _pin = self.pin(id);
         loop {
-            let (state, header) = self.inner.look(id, |group| (group.state, group.header()))?;
+            let (state, header) = self
+                .inner
+                .read_with_index(id, |group| (group.state, group.header()))?;
             let at = match revision {
                 i64::MIN..=0 => state.revision,
                 at if at > state.revision => return Err(Refusal::FutureRevision.into()),
@@ -96,7 +98,7 @@ impl KvMachine {
     /// The number of a part of a group's history, the same on all members. `None`: the group has not come that far, or is
     /// compacted at another revision.
     pub fn hash_of(&self, id: GroupId, part: Part) -> Result<Option<u32>, KvError> {
-        let hashed = self.hash_most(id, part, usize::MAX)?;
+        let hashed = self.hash_up_to(id, part, usize::MAX)?;
         Ok(hashed.map(|(hash, _)| hash))
     }
 
@@ -106,15 +108,15 @@ impl KvMachine {
         &self,
         id: GroupId,
         first: i64,
-        most_bytes: usize,
+        max_bytes: usize,
     ) -> Result<Option<HashedPart>, KvError> {
-        let state = self.inner.look(id, |group| group.state)?;
+        let state = self.inner.read_with_index(id, |group| group.state)?;
         let rest = Part {
             first,
             last: state.revision,
             compacted: state.compacted,
         };
-        let hashed = self.hash_most(id, rest, most_bytes)?;
+        let hashed = self.hash_up_to(id, rest, max_bytes)?;
         Ok(hashed.map(|(hash, last)| HashedPart {
             part: Part { last, ..rest },
             hash,
@@ -124,11 +126,11 @@ impl KvMachine {
 
     /// The number of a part, or of as many whole revisions from its beginning as have about so many bytes, and the last
     /// of them.
-    fn hash_most(
+    fn hash_up_to(
         &self,
         id: GroupId,
         part: Part,
-        most_bytes: usize,
+        max_bytes: usize,
     ) -> Result<Option<(u32, i64)>, KvError> {
         let Some(source) = self.source(id, part)? else {
             return Ok(None);
@@ -153,13 +155,13 @@ impl KvMachine {
             bytes = step
                 .iter()
                 .fold(bytes, |sum, c| sum.saturating_add(c.bytes()));
-            if !self.add(id, part, source.build, &step, &mut hasher)? {
+            if !self.add(id, part, source.instance, &step, &mut hasher)? {
                 return Ok(None);
             }
-            let goes_on = |next: &Result<Arc<Change>, _>| {
+            let continues_revision = |next: &Result<Arc<Change>, _>| {
                 (next.as_ref()).is_ok_and(|next| next.revision.main == last)
             };
-            if bytes >= most_bytes && !changes.peek().is_some_and(goes_on) {
+            if bytes >= max_bytes && !changes.peek().is_some_and(continues_revision) {
                 return Ok(Some((hasher.finalize(), last)));
             }
         }
@@ -167,7 +169,7 @@ impl KvMachine {
 
     /// `None`: the part is not to be had.
     fn source(&self, id: GroupId, part: Part) -> Result<Option<Source>, KvError> {
-        self.inner.look(id, |group| {
+        self.inner.read_with_index(id, |group| {
             let state = group.state;
             let is_here = state.compacted == part.compacted && state.revision >= part.last;
             if !is_here {
@@ -180,7 +182,7 @@ impl KvMachine {
                     .cloned()
                     .collect(),
                 end: group.first_unstored(),
-                build: group.build,
+                instance: group.instance,
             }))
         })?
     }
@@ -190,16 +192,16 @@ impl KvMachine {
         &self,
         id: GroupId,
         part: Part,
-        build: u64,
+        instance: u64,
         changes: &[Arc<Change>],
         hasher: &mut crc32fast::Hasher,
     ) -> Result<bool, KvError> {
-        let seen = self.inner.look(id, |group| {
-            let is_same = group.build == build && group.state.compacted == part.compacted;
+        let seen = self.inner.read_with_index(id, |group| {
+            let is_same = group.instance == instance && group.state.compacted == part.compacted;
             is_same.then(|| {
                 let is_seen = |change: &&Arc<Change>| {
                     let key = group.keys.get(&change.kv.key);
-                    key.is_some_and(|key| key.shows(change.revision, part.compacted))
+                    key.is_some_and(|key| key.is_visible(change.revision, part.compacted))
                 };
                 changes.iter().filter(is_seen).collect::<Vec<_>>()
             })

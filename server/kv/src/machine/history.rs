@@ -13,7 +13,7 @@ use crate::error::KvError;
 use crate::group::Group;
 
 /// About so many bytes of changes are told by a call that must not take long.
-const NOW_BYTES: usize = 4 << 20;
+const MAX_NONBLOCKING_BYTES: usize = 4 << 20;
 
 /// Changes in their order, all of each revision.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -31,18 +31,19 @@ pub struct CompactedAt(
     pub i64,
 );
 
-type Told = Result<Changes, CompactedAt>;
+type ChangesResult = Result<Changes, CompactedAt>;
 
 impl KvMachine {
     /// Changes whenever something of the group does: the newest revision, or one that is no longer there. Ends when
     /// the group is taken off this node.
     pub fn news(&self, group: GroupId) -> watch::Receiver<i64> {
-        self.inner.slot(group).news.subscribe()
+        self.inner.slot(group).newest_revision.subscribe()
     }
 
     /// The newest revision of a group.
     pub fn revision(&self, group: GroupId) -> Result<i64, KvError> {
-        self.inner.peek(group, |group| group.state.revision)
+        self.inner
+            .read_without_index(group, |group| group.state.revision)
     }
 
     /// As [`Self::revision`], but never waits: `None` while the group is being changed or loaded.
@@ -53,32 +54,45 @@ impl KvMachine {
 
     /// The changes from a revision on, if they are all in memory; the first few MiB of them. Never waits: `None` also while the group is being
     /// changed.
-    pub fn changes_now(&self, id: GroupId, from: i64) -> Option<Told> {
-        self.told_now(id, |group| begin(group, from, NOW_BYTES))
+    pub fn changes_now(&self, id: GroupId, from: i64) -> Option<ChangesResult> {
+        self.try_changes(id, |group| {
+            for_new_watcher(group, from, MAX_NONBLOCKING_BYTES)
+        })
     }
 
     /// As [`Self::changes_now`], for a watcher that was told all before: what was compacted meanwhile is told as long as it
     /// is in memory.
-    pub fn rest_now(&self, id: GroupId, from: i64) -> Option<Told> {
-        self.told_now(id, |group| go_on(group, from, NOW_BYTES))
+    pub fn rest_now(&self, id: GroupId, from: i64) -> Option<ChangesResult> {
+        self.try_changes(id, |group| {
+            for_existing_watcher(group, from, MAX_NONBLOCKING_BYTES)
+        })
     }
 
-    fn told_now(&self, id: GroupId, recent: impl Fn(&Group) -> Option<Told>) -> Option<Told> {
+    fn try_changes(
+        &self,
+        id: GroupId,
+        recent: impl Fn(&Group) -> Option<ChangesResult>,
+    ) -> Option<ChangesResult> {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
         let memory = slot.memory.try_read()?;
         let group = memory.current()?;
-        self.inner.check_sound(group).ok()?;
+        self.inner.check_not_corrupt(group).ok()?;
         recent(group)
     }
 
     /// The changes from a revision on, about so many bytes of them.
-    pub fn changes(&self, id: GroupId, from: i64, most_bytes: usize) -> Result<Told, KvError> {
-        self.changes_where(id, from, true, most_bytes, &mut |_, _, _| true)
+    pub fn changes(
+        &self,
+        id: GroupId,
+        from: i64,
+        max_bytes: usize,
+    ) -> Result<ChangesResult, KvError> {
+        self.changes_where(id, from, true, max_bytes, &mut |_, _, _| true)
     }
 
     /// As [`Self::changes`], for a watcher as in [`Self::rest_now`].
-    pub fn rest(&self, id: GroupId, from: i64, most_bytes: usize) -> Result<Told, KvError> {
-        self.changes_where(id, from, false, most_bytes, &mut |_, _, _| true)
+    pub fn rest(&self, id: GroupId, from: i64, max_bytes: usize) -> Result<ChangesResult, KvError> {
+        self.changes_where(id, from, false, max_bytes, &mut |_, _, _| true)
     }
 
     /// As [`Self::changes`] for a new watcher, or else as [`Self::rest`], with only the changes that `wants` accepts.
@@ -90,54 +104,60 @@ impl KvMachine {
         id: GroupId,
         from: i64,
         is_new: bool,
-        most_bytes: usize,
+        max_bytes: usize,
         wants: &mut dyn FnMut(i64, &Bytes, usize) -> bool,
-    ) -> Result<Told, KvError> {
-        let recent = if is_new { begin } else { go_on };
+    ) -> Result<ChangesResult, KvError> {
+        let recent = if is_new {
+            for_new_watcher
+        } else {
+            for_existing_watcher
+        };
         let store = &self.inner.store;
-        let source = self.inner.peek(id, |group| {
-            self.inner.check_sound(group)?;
-            Ok::<_, KvError>(match recent(group, from, most_bytes) {
-                Some(told) => Ok(told),
+        let source = self.inner.read_without_index(id, |group| {
+            self.inner.check_not_corrupt(group)?;
+            Ok::<_, KvError>(match recent(group, from, max_bytes) {
+                Some(batch) => Ok(batch),
                 None => Err(Stored::new(group, store.view(id)?)),
             })
         })??;
         let stored = match source {
-            Ok(mut told) => {
-                if let Ok(Changes { changes, .. }) = &mut told {
+            Ok(mut batch) => {
+                if let Ok(Changes { changes, .. }) = &mut batch {
                     changes.retain(|change| {
                         wants(change.revision.main, &change.kv.key, change.row().len())
                     });
                 }
-                return Ok(told);
+                return Ok(batch);
             }
             Err(stored) => stored,
         };
-        let mut told = Changes {
+        let mut batch = Changes {
             changes: Vec::new(),
             next: from,
         };
         let slot = self.inner.find(id).ok_or(KvError::BeingRestored(id))?;
         let mut bytes = 0;
-        while told.next < stored.end && bytes < most_bytes.max(1) {
-            let scan = slot.scans.at(&stored, told.next, &self.inner.scan_budget)?;
-            for row in scan.rows_from(told.next) {
+        while batch.next < stored.end && bytes < max_bytes.max(1) {
+            let scan = slot
+                .scans
+                .at(&stored, batch.next, &self.inner.scan_budget)?;
+            for row in scan.rows_from(batch.next) {
                 let revision = row.revision.main;
-                if bytes >= most_bytes.max(1) && revision >= told.next {
-                    return Ok(Ok(told));
+                if bytes >= max_bytes.max(1) && revision >= batch.next {
+                    return Ok(Ok(batch));
                 }
-                told.next = revision + 1;
+                batch.next = revision + 1;
                 if wants(revision, &row.key, row.bytes) {
                     let change = stored.view.complete(row.revision, row.head.clone())?;
                     bytes += change.bytes();
-                    told.changes.push(change);
+                    batch.changes.push(change);
                 } else {
                     bytes += row.memory();
                 }
             }
-            told.next = scan.revisions.end;
+            batch.next = scan.revisions.end;
         }
-        Ok(Ok(told))
+        Ok(Ok(batch))
     }
 
     /// As [`Self::before`], but never waits for the disk: `None` if it would have to.
@@ -148,7 +168,7 @@ impl KvMachine {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
         let memory = slot.memory.try_read()?;
         let group = memory.current()?;
-        if is_first(group, change) {
+        if has_no_previous(group, change) {
             return Some(None);
         }
         let before = group.before(change)?;
@@ -175,11 +195,13 @@ impl KvMachine {
     fn previous(&self, id: GroupId, change: &Change) -> Result<Option<Arc<Change>>, KvError> {
         let previous = change.previous;
         let store = &self.inner.store;
-        let found = self.inner.peek(id, |group| match group.before(change) {
-            _ if is_first(group, change) => Ok(None),
-            Some(before) => Ok(Some(Arc::clone(before))),
-            None => Err(store.view(id)),
-        })?;
+        let found = self
+            .inner
+            .read_without_index(id, |group| match group.before(change) {
+                _ if has_no_previous(group, change) => Ok(None),
+                Some(before) => Ok(Some(Arc::clone(before))),
+                None => Err(store.view(id)),
+            })?;
         match found {
             Ok(known) => Ok(known),
             Err(view) => Ok(view?.change(previous)?),
@@ -189,46 +211,46 @@ impl KvMachine {
 
 /// Whether a group knows nothing of a key before a change: of what is compacted nothing is told, as in etcd, also if it is still in
 /// memory.
-fn is_first(group: &Group, change: &Change) -> bool {
+fn has_no_previous(group: &Group, change: &Change) -> bool {
     change.previous.main == 0 || change.revision.main <= group.state.compacted
 }
 
 /// What a new watcher is told, which asks for a revision. `None`: only the store has it all.
-fn begin(group: &Group, from: i64, most_bytes: usize) -> Option<Told> {
-    let gone = gone(group, from).map(Err);
-    gone.or_else(|| recent(group, from, most_bytes).map(Ok))
+fn for_new_watcher(group: &Group, from: i64, max_bytes: usize) -> Option<ChangesResult> {
+    let compacted_at = compacted_at(group, from).map(Err);
+    compacted_at.or_else(|| recent(group, from, max_bytes).map(Ok))
 }
 
 /// What a watcher under way is told. `None`: only the store has it all.
-fn go_on(group: &Group, from: i64, most_bytes: usize) -> Option<Told> {
-    let recent = recent(group, from, most_bytes).map(Ok);
-    recent.or_else(|| gone(group, from).map(Err))
+fn for_existing_watcher(group: &Group, from: i64, max_bytes: usize) -> Option<ChangesResult> {
+    let recent = recent(group, from, max_bytes).map(Ok);
+    recent.or_else(|| compacted_at(group, from).map(Err))
 }
 
-fn gone(group: &Group, from: i64) -> Option<CompactedAt> {
+fn compacted_at(group: &Group, from: i64) -> Option<CompactedAt> {
     let compacted = group.state.compacted;
     (from < compacted).then_some(CompactedAt(compacted))
 }
 
 /// `None`: not all of them are in memory.
-fn recent(group: &Group, from: i64, most_bytes: usize) -> Option<Changes> {
+fn recent(group: &Group, from: i64, max_bytes: usize) -> Option<Changes> {
     let newest = group.state.revision;
-    let mut told = Changes {
+    let mut batch = Changes {
         changes: Vec::new(),
         next: from,
     };
     if from > newest {
-        return Some(told);
+        return Some(batch);
     }
     let mut bytes = 0;
     for change in group.recent.since(from)? {
-        if bytes >= most_bytes.max(1) && change.revision.main >= told.next {
-            return Some(told);
+        if bytes >= max_bytes.max(1) && change.revision.main >= batch.next {
+            return Some(batch);
         }
         bytes += change.bytes();
-        told.next = change.revision.main + 1;
-        told.changes.push(Arc::clone(change));
+        batch.next = change.revision.main + 1;
+        batch.changes.push(Arc::clone(change));
     }
-    told.next = newest + 1;
-    Some(told)
+    batch.next = newest + 1;
+    Some(batch)
 }

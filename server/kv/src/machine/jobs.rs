@@ -8,7 +8,7 @@ use parking_lot::{Condvar, Mutex};
 #[derive(Default)]
 pub(super) struct Jobs {
     state: Mutex<State>,
-    news: Condvar,
+    job_added: Condvar,
 }
 
 #[derive(Default)]
@@ -25,7 +25,7 @@ impl Jobs {
         let mut state = self.state.lock();
         if state.queued.insert(group) {
             state.order.push_back(group);
-            self.news.notify_one();
+            self.job_added.notify_one();
         }
     }
 
@@ -51,7 +51,7 @@ impl Jobs {
         let mut state = self.state.lock();
         while !state.is_closed {
             let Some(group) = state.order.pop_front() else {
-                self.news.wait(&mut state);
+                self.job_added.wait(&mut state);
                 continue;
             };
             state.queued.remove(&group);
@@ -63,7 +63,7 @@ impl Jobs {
 
     pub fn close(&self) {
         self.state.lock().is_closed = true;
-        self.news.notify_all();
+        self.job_added.notify_all();
     }
 
     pub fn is_closed(&self) -> bool {

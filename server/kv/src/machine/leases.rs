@@ -11,7 +11,7 @@ use multiraft_proto::etcdserverpb::ResponseHeader;
 use multiraft_proto::kv_command::LeaseExpiry;
 
 use super::KvMachine;
-use super::look::check_applied;
+use super::reads::check_applied;
 use crate::command::{Request, encode_command};
 use crate::error::KvError;
 use crate::group::Group;
@@ -22,13 +22,13 @@ use crate::lease::clock::Tenure;
 /// The time that owners get to reach a new leader. A lease ends within it only if it is overdue by as much.
 const NEW_LEADER_GRACE: Duration = Duration::from_secs(2);
 /// How long the end of a lease may take until it is proposed again.
-const PATIENCE: Duration = Duration::from_secs(5);
+const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Ends of leases that are proposed at a time, for each group: as many in a second as with etcd.
-pub(super) const MOST_ENDS: usize = 500;
+pub(super) const MAX_EXPIRIES: usize = 500;
 
 /// The end of a lease that is under way.
 #[derive(Debug)]
-pub(super) struct Ending {
+pub(super) struct PendingExpiry {
     /// The renewal behind which it counts.
     renewed_by: u64,
     since: Instant,
@@ -94,25 +94,25 @@ impl KvMachine {
         self.lease_while(group, needed, id, Some(&mut |_| true))
     }
 
-    /// As [`Self::lease`]. `goes_on` is told the bytes of each key before it is copied, and may end the read. Without it the
+    /// As [`Self::lease`]. `should_continue` is told the bytes of each key before it is copied, and may end the read. Without it the
     /// keys are left out.
     pub fn lease_while(
         &self,
         group: GroupId,
         needed: Index,
         id: i64,
-        goes_on: Option<&mut dyn FnMut(usize) -> bool>,
+        should_continue: Option<&mut dyn FnMut(usize) -> bool>,
     ) -> Result<(ResponseHeader, Option<LeaseInfo>), KvError> {
-        self.inner.look(group, |group| {
-            self.inner.check_sound(group)?;
+        self.inner.read_with_index(group, |group| {
+            self.inner.check_not_corrupt(group)?;
             check_applied(group, needed)?;
             let Some(lease) = group.leases.get(id) else {
                 return Ok((group.header(), None));
             };
             let mut keys = Vec::new();
-            if let Some(goes_on) = goes_on {
+            if let Some(should_continue) = should_continue {
                 for key in &lease.keys {
-                    if !goes_on(size_of::<Bytes>() + key.len()) {
+                    if !should_continue(size_of::<Bytes>() + key.len()) {
                         return Err(KvError::Interrupted);
                     }
                     keys.push(Bytes::copy_from_slice(key));
@@ -136,8 +136,8 @@ impl KvMachine {
         group: GroupId,
         needed: Index,
     ) -> Result<(ResponseHeader, Vec<i64>), KvError> {
-        self.inner.peek(group, |group| {
-            self.inner.check_sound(group)?;
+        self.inner.read_without_index(group, |group| {
+            self.inner.check_not_corrupt(group)?;
             check_applied(group, needed)?;
             let ids = group.leases.iter().map(|(id, _)| id).collect();
             Ok((group.header(), ids))
@@ -148,9 +148,9 @@ impl KvMachine {
     pub fn largest_leases(
         &self,
         group: GroupId,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(usize, i64, i64)>, KvError> {
-        let mut all: Vec<_> = self.inner.look(group, |group| {
+        let mut all: Vec<_> = self.inner.read_with_index(group, |group| {
             group
                 .leases
                 .iter()
@@ -158,7 +158,7 @@ impl KvMachine {
                 .collect()
         })?;
         all.sort_unstable_by(|a, b| b.cmp(a));
-        all.truncate(most);
+        all.truncate(limit);
         Ok(all)
     }
 
@@ -177,7 +177,7 @@ impl KvMachine {
 
     /// The expiries and checkpoints that are due in the groups that this node leads. An expiry is given again if its lease
     /// has not ended after a while.
-    pub(crate) fn tend_leases(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
+    pub(crate) fn maintain_leases(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
         // Owners cannot renew while this node takes no requests, so that time does not count.
         if self.lacks_room() || self.is_stopped() {
             leading.begin_anew();
@@ -194,23 +194,28 @@ impl KvMachine {
                 slot.edit(|group| group.leases.clock.on_term());
             }
         }
-        let mut ending = self.inner.ending.lock();
-        ending.retain(|_, ending| ending.since.elapsed() < PATIENCE);
+        let mut pending = self.inner.pending_expiries.lock();
+        pending.retain(|_, pending| pending.since.elapsed() < EXPIRY_RETRY_INTERVAL);
         let mut commands = Vec::new();
         for due in all_due {
             let is_new = |&LeaseExpiry { id, renewed_by }: &LeaseExpiry| {
-                let before = ending.get(&(due.group, id));
+                let before = pending.get(&(due.group, id));
                 let is_new = before.is_none_or(|before| before.renewed_by != renewed_by);
                 if is_new {
                     let since = Instant::now();
-                    ending.insert((due.group, id), Ending { renewed_by, since });
+                    pending.insert((due.group, id), PendingExpiry { renewed_by, since });
                 }
                 is_new
             };
-            let ends = due.expired.into_iter().filter(is_new).take(MOST_ENDS);
-            let ends = ends.filter_map(|expiry| encode_command(Request::LeaseExpire(expiry)).ok());
+            let expiries = due.expired.into_iter().filter(is_new).take(MAX_EXPIRIES);
+            let expiries =
+                expiries.filter_map(|expiry| encode_command(Request::LeaseExpire(expiry)).ok());
             let checkpoint = due.checkpoint.as_ref().map(Checkpoint::to_command);
-            commands.extend(ends.chain(checkpoint).map(|command| (due.group, command)));
+            commands.extend(
+                expiries
+                    .chain(checkpoint)
+                    .map(|command| (due.group, command)),
+            );
         }
         commands
     }
@@ -223,8 +228,8 @@ impl KvMachine {
             let since = leading.since(id)?;
             let memory = slot.memory.try_read()?;
             let group = memory.current();
-            let sound = group.filter(|_| !slot.is_corrupt.load(Ordering::Relaxed));
-            due_in(sound?, Tenure { since, now })
+            let intact = group.filter(|_| !slot.is_corrupt.load(Ordering::Relaxed));
+            due_in(intact?, Tenure { since, now })
         });
         due.collect()
     }

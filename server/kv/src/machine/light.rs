@@ -5,19 +5,20 @@ use multiraft_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op,
 };
 
-use crate::command::{Order, Request, decode_order};
+use crate::command::{Operation, Request, decode_operation};
 use crate::group::Group;
-use crate::txn::{holds_by_index, is_of_value};
+use crate::txn::{compares_value, holds_by_index};
 
 /// The most comparisons and operations of a light transaction.
-const MOST_PARTS: usize = 16;
+const MAX_TXN_PARTS: usize = 16;
 
 /// Whether this entry is light as the next one of a loaded group.
 pub(super) fn is_light(group: &Group, entry: &Entry) -> bool {
     if entry.kind != EntryKind::Normal || entry.term != group.state.term {
         return false;
     }
-    let Ok(Some(Order::Request { request, .. })) = decode_order(entry.payload.clone()) else {
+    let Ok(Some(Operation::Request { request, .. })) = decode_operation(entry.payload.clone())
+    else {
         return false;
     };
     match &request {
@@ -48,8 +49,8 @@ fn is_light_delete(group: &Group, delete: &DeleteRangeRequest) -> bool {
 }
 
 fn is_light_txn(group: &Group, txn: &TxnRequest) -> bool {
-    let is_indexed = |compare: &Compare| compare.range_end.is_empty() && !is_of_value(compare);
-    if txn.compare.len() + txn.success.len() + txn.failure.len() > MOST_PARTS
+    let is_indexed = |compare: &Compare| compare.range_end.is_empty() && !compares_value(compare);
+    if txn.compare.len() + txn.success.len() + txn.failure.len() > MAX_TXN_PARTS
         || !txn.compare.iter().all(is_indexed)
     {
         return false;

@@ -29,13 +29,13 @@ use crate::group::Group;
 /// Rows of a group for which others do not wait. To build as many takes some ten milliseconds.
 pub(super) const MANY_ROWS: u64 = 2_000;
 /// How long the apply stage waits for a group that somebody looks at or builds.
-const PATIENCE: Duration = Duration::from_millis(50);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(50);
 /// Between two tries to build a group while the store fails.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// Entries that wait until their group is in memory.
 #[derive(Default)]
-pub(super) struct Late {
+pub(super) struct Deferred {
     /// `Some` while somebody builds it, or is to.
     entries: Option<Vec<Entry>>,
     bytes: usize,
@@ -43,7 +43,7 @@ pub(super) struct Late {
     error: Option<GroupError>,
 }
 
-impl Late {
+impl Deferred {
     /// Whether no entry waits, and none has failed.
     pub fn is_clear(&self) -> bool {
         self.entries.is_none() && self.error().is_none()
@@ -67,7 +67,7 @@ impl KvMachine {
         let slots = self.inner.slots.read();
         slots
             .get(&group)
-            .is_some_and(|slot| slot.late.lock().entries.is_some())
+            .is_some_and(|slot| slot.deferred.lock().entries.is_some())
     }
 
     /// Whether a group's index is in memory. If so, it stays there for some seconds, unless memory is short. Never waits.
@@ -77,38 +77,38 @@ impl KvMachine {
 
     /// Brings a group into memory, if there is anything of it. Takes as long as it is large.
     pub fn load(&self, group: GroupId) -> Result<(), KvError> {
-        self.inner.look(group, |_| ())
+        self.inner.read_with_index(group, |_| ())
     }
 }
 
 impl Inner {
     /// Looks at a group, of which nothing changes meanwhile. One of which there is nothing looks as if it had just begun,
     /// and nothing is kept of it: anybody may ask for any id.
-    pub(super) fn look<T>(
+    pub(super) fn read_with_index<T>(
         &self,
         id: GroupId,
-        look: impl FnOnce(&Group) -> T,
+        read: impl FnOnce(&Group) -> T,
     ) -> Result<T, KvError> {
-        self.look_at(id, true, look)
+        self.read_group(id, true, read)
     }
 
-    /// As [`Self::look`], for a caller that needs neither the keys nor those of the leases. An idle group stays unloaded.
-    pub(super) fn peek<T>(
+    /// As [`Self::read_with_index`], for a caller that needs neither the keys nor those of the leases. An idle group stays unloaded.
+    pub(super) fn read_without_index<T>(
         &self,
         id: GroupId,
-        look: impl FnOnce(&Group) -> T,
+        read: impl FnOnce(&Group) -> T,
     ) -> Result<T, KvError> {
-        self.look_at(id, false, look)
+        self.read_group(id, false, read)
     }
 
-    pub(super) fn look_at<T>(
+    pub(super) fn read_group<T>(
         &self,
         id: GroupId,
         needs_keys: bool,
-        look: impl FnOnce(&Group) -> T,
+        read: impl FnOnce(&Group) -> T,
     ) -> Result<T, KvError> {
         let Some(slot) = self.find(id) else {
-            return Ok(look(&Group::begin(id, &self.cached)));
+            return Ok(read(&Group::begin(id, &self.cached)));
         };
         let mut pin = None;
         loop {
@@ -116,15 +116,15 @@ impl Inner {
                 slot.touch();
             }
             match &*slot.memory.read() {
-                Memory::Loaded(group) => return Ok(look(group)),
-                Memory::Idle(group) if !needs_keys => return Ok(look(group)),
+                Memory::Loaded(group) => return Ok(read(group)),
+                Memory::Idle(group) if !needs_keys => return Ok(read(group)),
                 Memory::Broken => return Err(KvError::BeingRestored(id)),
                 Memory::Damaged => return Err(damaged(id)),
                 Memory::Unknown | Memory::Idle(_) | Memory::Loading(_) => {}
             }
             pin.get_or_insert_with(|| self.pin(id));
-            slot.on_wanted();
-            self.displace(slot.keys.load(Ordering::Relaxed));
+            slot.on_load_requested();
+            self.evict_indexes(slot.keys.load(Ordering::Relaxed));
             self.load(id, &slot)?;
         }
     }
@@ -143,10 +143,10 @@ impl Inner {
         }
         match stored {
             Ok(Some(group)) => {
-                self.note_name(&group);
+                self.publish_name(&group);
                 let mut memory = slot.memory.write();
                 *memory = Memory::Idle(group);
-                slot.note(&memory);
+                slot.publish(&memory);
             }
             Err(error) if !error.is_damage() => return Err(error),
             Ok(None) | Err(_) => {}
@@ -165,23 +165,23 @@ impl Inner {
             return Ok(());
         }
         let storing = slot.storing.try_lock(); // waiting would break the order of locks
-        memory.turn(Memory::Loading);
-        slot.note(&memory);
-        slot.late.lock().entries.get_or_insert_default();
+        memory.transition(Memory::Loading);
+        slot.publish(&memory);
+        slot.deferred.lock().entries.get_or_insert_default();
         if let Err(error) = self.build(id, &mut memory) {
-            slot.note(&memory);
-            let mut late = slot.late.lock();
-            late.fail(&error);
-            if !late.is_empty() {
+            slot.publish(&memory);
+            let mut deferred = slot.deferred.lock();
+            deferred.fail(&error);
+            if !deferred.is_empty() {
                 self.loads.add(id); // who asks for the group now may never do so again
             }
             return Err(error);
         }
         slot.touch();
-        let is_changed = self.catch_up(id, slot, &mut memory, storing);
-        slot.note(&memory);
+        let is_changed = self.apply_deferred(id, slot, &mut memory, storing);
+        slot.publish(&memory);
         if is_changed {
-            Self::tell(slot, memory);
+            Self::notify_watchers(slot, memory);
         }
         Ok(())
     }
@@ -195,12 +195,14 @@ impl Inner {
                 return Ok(());
             }
             let group = self.read_stored(id)?.ok_or(KvError::BeingRestored(id))?;
-            self.note_name(&group);
+            self.publish_name(&group);
             *memory = Memory::Loading(group);
         }
         if let Memory::Idle(group) | Memory::Loading(group) = memory {
-            group.load_keys(&self.store.view(id)?, |bytes| self.make_room(id, bytes))?;
-            memory.turn(Memory::Loaded);
+            group.load_keys(&self.store.view(id)?, |bytes| {
+                self.reserve_memory(id, bytes)
+            })?;
+            memory.transition(Memory::Loaded);
         }
         Ok(())
     }
@@ -220,10 +222,10 @@ impl Inner {
             && !group.is_unswept();
         let freed = is_idle.then(|| group.unload_keys());
         if is_idle {
-            memory.turn(Memory::Idle);
+            memory.transition(Memory::Idle);
             *slot.unloaded_at.lock() = Some(Instant::now());
         }
-        slot.note(&memory);
+        slot.publish(&memory);
         drop((memory, storing));
         if freed.is_some() {
             self.store.close(id);
@@ -235,7 +237,7 @@ impl Inner {
     ///
     /// With `storing`, it writes checkpoints on the way. Otherwise: 1. a few small entries delete all keys; 2. their changes fill
     /// the memory; 3. the kernel kills the node, and again at each replay.
-    fn catch_up(
+    fn apply_deferred(
         &self,
         id: GroupId,
         slot: &Slot,
@@ -246,20 +248,20 @@ impl Inner {
         let mut is_changed = false;
         loop {
             let entries = {
-                let mut late = slot.late.lock();
-                let entries = late.entries.take().unwrap_or_default();
+                let mut deferred = slot.deferred.lock();
+                let entries = deferred.entries.take().unwrap_or_default();
                 if entries.is_empty() {
                     return is_changed;
                 }
-                late.entries = Some(Vec::new());
-                late.bytes = 0;
+                deferred.entries = Some(Vec::new());
+                deferred.bytes = 0;
                 entries
             };
             is_changed = true;
             for entry in entries {
                 if storing.is_some()
                     && let Memory::Loaded(group) = memory
-                    && group.recent.unstored_bytes() > self.keeper.checkpoint_threshold()
+                    && group.recent.unstored_bytes() > self.scheduler.checkpoint_threshold()
                     && let Err(error) = self.checkpoint_locked(group)
                 {
                     tracing::warn!(group = %id, %error, "a checkpoint has failed");
@@ -271,13 +273,13 @@ impl Inner {
                     Err(error) => GroupError::Damaged(error.to_string()),
                 };
                 tracing::error!(group = %id, index = %entry.index, error = %failed, "a late entry is not applied");
-                slot.late.lock().error.get_or_insert(failed);
+                slot.deferred.lock().error.get_or_insert(failed);
             }
         }
     }
 
     /// A group's memory, to apply entries to it. `None`: others would wait too long, and the entries are kept for it.
-    pub(super) fn enter<'a>(
+    pub(super) fn lock_or_defer<'a>(
         &self,
         id: GroupId,
         slot: &'a Slot,
@@ -286,15 +288,15 @@ impl Inner {
         let mut has_waited = false;
         loop {
             {
-                let mut late = slot.late.lock();
-                let is_built = late.entries.is_some() && (has_waited || !late.is_empty());
-                if is_built && late.bytes < self.budget.late {
-                    late.push(run);
+                let mut deferred = slot.deferred.lock();
+                let is_loading = deferred.entries.is_some() && (has_waited || !deferred.is_empty());
+                if is_loading && deferred.bytes < self.budget.deferred {
+                    deferred.push(run);
                     return None;
                 }
             }
             has_waited = true;
-            let Some(mut memory) = slot.memory.try_write_for(PATIENCE) else {
+            let Some(mut memory) = slot.memory.try_write_for(LOCK_TIMEOUT) else {
                 continue;
             };
             let changes = match &*memory {
@@ -307,14 +309,14 @@ impl Inner {
                     return Some(memory);
                 }
             };
-            memory.turn(Memory::Loading);
-            slot.note(&memory);
-            slot.on_wanted();
-            if slot.late.lock().entries.is_some() {
+            memory.transition(Memory::Loading);
+            slot.publish(&memory);
+            slot.on_load_requested();
+            if slot.deferred.lock().entries.is_some() {
                 drop(memory);
-                thread::sleep(PATIENCE); // too much is late, or the store fails
+                thread::sleep(LOCK_TIMEOUT); // too much is late, or the store fails
             } else if changes > MANY_ROWS || !self.load_inline(id, &mut memory) {
-                slot.late.lock().push(run);
+                slot.deferred.lock().push(run);
                 self.loads.add(id);
                 return None;
             } else {
@@ -329,7 +331,7 @@ impl Inner {
         if matches!(memory, Memory::Unknown) {
             return true;
         }
-        if self.is_crowded_by(0) {
+        if self.exceeds_index_limit(0) {
             self.loads.add(id); // displacing may take checkpoints
         }
         !self
@@ -340,26 +342,30 @@ impl Inner {
     /// A loader's work. A group of which nothing is here any more has no late entries either.
     pub(super) fn load_job(&self, id: GroupId) {
         let _pin = self.pin(id);
-        while let Err(error) = self.store.space.outlast_shortage(|| self.look(id, |_| ())) {
+        while let Err(error) = self
+            .store
+            .space
+            .retry_on_shortage(|| self.read_with_index(id, |_| ()))
+        {
             tracing::error!(group = %id, %error, "the group does not come into memory");
             let is_awaited = self
                 .find(id)
-                .is_some_and(|slot| !slot.late.lock().is_empty());
+                .is_some_and(|slot| !slot.deferred.lock().is_empty());
             if !is_awaited || self.loads.is_closed() {
                 return;
             }
             thread::sleep(RETRY_PERIOD);
         }
-        self.displace(0);
+        self.evict_indexes(0);
     }
 }
 
-impl Late {
+impl Deferred {
     /// The group is not built. If that is the store's trouble it is tried again, else its state is replaced.
     fn fail(&mut self, error: &KvError) {
         let is_awaited = !self.is_empty();
-        let is_the_nodes = matches!(error, KvError::Store(_)) && !error.is_damage();
-        if is_awaited && is_the_nodes {
+        let is_node_failure = matches!(error, KvError::Store(_)) && !error.is_damage();
+        if is_awaited && is_node_failure {
             return;
         }
         self.entries = None;

@@ -31,7 +31,7 @@ struct Index {
 
 impl Names {
     /// The group is called so now; by an empty name: not at all.
-    pub fn note(&self, group: GroupId, name: &str, fence: Option<Fence>) {
+    pub fn update(&self, group: GroupId, name: &str, fence: Option<Fence>) {
         if self.0.read().is_known(group, name, fence) {
             return;
         }
@@ -47,7 +47,7 @@ impl Names {
     }
 
     /// The group's state is gone from here. Whoever asks for it by name is still led to it, and learns where to go.
-    pub fn forget(&self, group: GroupId) {
+    pub fn mark_removed(&self, group: GroupId) {
         let index = &mut *self.0.write();
         if let Some(name) = index.take(group) {
             index.gone.insert(name, group);
@@ -98,10 +98,10 @@ impl KvMachine {
 
     /// Looks at a group's fence and name. They may be behind the engine while the group [is loading](Self::is_loading).
     #[doc(hidden)]
-    pub fn with_fence<T>(&self, group: GroupId, look: impl FnOnce(Option<Fence>, &str) -> T) -> T {
+    pub fn with_fence<T>(&self, group: GroupId, read: impl FnOnce(Option<Fence>, &str) -> T) -> T {
         let index = self.inner.names.0.read();
         let name = index.names.get(&group).map_or("", String::as_str);
-        look(index.fences.get(&group).copied(), name)
+        read(index.fences.get(&group).copied(), name)
     }
 
     /// The names of all groups here that have one.

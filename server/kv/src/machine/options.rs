@@ -17,7 +17,7 @@ use crate::rows::Setting;
 use crate::txn::Writer;
 
 /// The most alarms of clients that a group keeps.
-const MOST_ALARMS: usize = 64;
+const MAX_ALARMS: usize = 64;
 
 /// A copy of the ports of all groups, for the listeners.
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ pub(super) struct Ports(watch::Sender<BTreeMap<GroupId, u16>>);
 
 impl Ports {
     /// 0: the group has no port, or is gone.
-    pub fn note(&self, group: GroupId, port: u32) {
+    pub fn update(&self, group: GroupId, port: u32) {
         let port = u16::try_from(port).ok().filter(|port| *port != 0);
         self.0.send_if_modified(|ports| {
             port != match port {
@@ -44,7 +44,8 @@ impl KvMachine {
 
     /// The alarms that clients have raised and not disarmed.
     pub fn client_alarms(&self, group: GroupId) -> Result<Vec<AlarmMember>, KvError> {
-        self.inner.peek(group, |group| group.options.alarms.clone())
+        self.inner
+            .read_without_index(group, |group| group.options.alarms.clone())
     }
 
     /// The groups whose puts such an alarm stops. Never waits.
@@ -79,8 +80,8 @@ impl Writer<'_> {
         let options = options.filter(|options| *options != GroupOptions::default());
         let row = options.map(|options| Setting::Options(options).encode());
         self.group.settings.put(Setting::OPTIONS_KEY.to_vec(), row);
-        self.group.unstored.note_edit();
-        self.group.unstored.note_urgent();
+        self.group.unstored.record_edit();
+        self.group.unstored.mark_urgent();
     }
 
     /// Returns the alarm if it is raised now, or was raised until now.
@@ -96,7 +97,7 @@ impl Writer<'_> {
         let known = alarms.iter().position(|known| *known == alarm);
         Ok(match (request.action(), known) {
             (AlarmAction::Activate, _) if request.alarm == AlarmType::None as i32 => None,
-            (AlarmAction::Activate, None) if alarms.len() >= MOST_ALARMS => {
+            (AlarmAction::Activate, None) if alarms.len() >= MAX_ALARMS => {
                 return Err(Refusal::TooManyAlarms);
             }
             (AlarmAction::Activate, _) => {

@@ -12,7 +12,7 @@ use multiraft_engine::state_machine::{GroupError, RestoreError, StateError};
 use multiraft_engine::types::{GroupId, Index, Term};
 use parking_lot::{Condvar, Mutex};
 
-use super::load::Late;
+use super::load::Deferred;
 use super::{Inner, KvMachine, Memory, Slot};
 use crate::error::{KvError, StoreError};
 use crate::rows::Summary;
@@ -27,7 +27,7 @@ impl KvMachine {
         inner.discard(group);
         inner.store.remove(group)?;
         inner.slots.write().remove(&group);
-        inner.ports.note(group, 0);
+        inner.ports.update(group, 0);
         Ok(())
     }
 
@@ -64,12 +64,12 @@ impl KvMachine {
         *slot.memory.write() = Memory::Unknown;
         written.map_err(|failure| match failure {
             Failure::Snapshot(error) => RestoreError::Snapshot(error),
-            Failure::Store(error) => fatal(inner.store.device().judge(group, error)),
+            Failure::Store(error) => fatal(inner.store.device().classify_error(group, error)),
         })?;
-        slot.news.send_replace(state.revision);
-        inner.displace(summary.changes);
+        slot.newest_revision.send_replace(state.revision);
+        inner.evict_indexes(summary.changes);
         // The load checks the stored rows against the snapshot's. Here nobody waits for it; where entries are applied, all groups would.
-        (inner.store.space.outlast_shortage(|| self.load(group))).map_err(fatal)
+        (inner.store.space.retry_on_shortage(|| self.load(group))).map_err(fatal)
     }
 }
 
@@ -93,11 +93,11 @@ impl Inner {
             let _storing = slot.storing.lock();
             let mut memory = slot.memory.write();
             let discarded = std::mem::replace(&mut *memory, Memory::Broken);
-            *slot.late.lock() = Late::default();
-            slot.note(&memory);
+            *slot.deferred.lock() = Deferred::default();
+            slot.publish(&memory);
             discarded
         };
-        self.names.forget(group);
+        self.names.mark_removed(group);
         drop(discarded);
         slot
     }

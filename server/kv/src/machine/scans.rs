@@ -27,7 +27,7 @@ pub(super) struct Stored {
     /// The first revision that the view lacks.
     pub end: i64,
     id: GroupId,
-    build: u64,
+    instance: u64,
     compacted: i64,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Row {
 pub(super) struct Scan {
     pub revisions: Range<i64>,
     rows: Vec<Row>,
-    build: u64,
+    instance: u64,
     bytes: usize,
     all_bytes: Arc<AtomicUsize>,
 }
@@ -65,7 +65,7 @@ impl Stored {
             view,
             end: group.first_unstored().main,
             id: group.id,
-            build: group.build,
+            instance: group.instance,
             compacted: group.state.compacted,
         }
     }
@@ -100,7 +100,7 @@ impl Stored {
         Ok(Scan {
             revisions: from..end,
             rows,
-            build: self.build,
+            instance: self.instance,
             bytes,
             all_bytes: Arc::clone(&budget.bytes),
         })
@@ -149,7 +149,7 @@ impl Scans {
         let mut scans = self.0.lock();
         // A sweep may still drop rows of the compacted revision itself.
         let fits = |scan: &&Arc<Scan>| {
-            scan.build == stored.build
+            scan.instance == stored.instance
                 && from > stored.compacted
                 && scan.revisions.contains(&from)
                 && scan.revisions.end <= stored.end

@@ -8,7 +8,7 @@ use multiraft_proto::etcdserverpb::AlarmType;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
-use super::load::Late;
+use super::load::Deferred;
 use super::scans::Scans;
 use crate::auth::TokenKey;
 use crate::group::Group;
@@ -52,7 +52,7 @@ impl Memory {
     }
 
     /// Moves a known group to another variant.
-    pub fn turn(&mut self, variant: fn(Box<Group>) -> Self) {
+    pub fn transition(&mut self, variant: fn(Box<Group>) -> Self) {
         *self = match std::mem::replace(self, Self::Unknown) {
             Self::Idle(group) | Self::Loading(group) | Self::Loaded(group) => variant(group),
             other => other,
@@ -64,11 +64,11 @@ impl Memory {
 pub(super) struct Slot {
     pub memory: RwLock<Memory>,
     /// Locked after the memory, or without it.
-    pub late: Mutex<Late>,
+    pub deferred: Mutex<Deferred>,
     /// Held for a checkpoint, and to discard the memory. Locked before the memory.
     pub storing: Mutex<()>,
     /// The newest revision, for watchers. Whoever borrows it does not wait for the memory meanwhile.
-    pub news: watch::Sender<i64>,
+    pub newest_revision: watch::Sender<i64>,
     pub scans: Scans,
     /// Whether the index is in memory.
     pub is_loaded: AtomicBool,
@@ -98,7 +98,7 @@ pub(super) struct Slot {
     /// Whether it has values in memory that can be evicted.
     pub has_values: AtomicBool,
     /// Whether it is known not to ask for users.
-    pub is_open: AtomicBool,
+    pub is_auth_disabled: AtomicBool,
     /// The key of its tokens, if it asks for users.
     pub token_key: Mutex<Option<TokenKey>>,
     /// Whether this member's data is known to be wrong.
@@ -120,9 +120,9 @@ impl Slot {
     pub fn new(member: u64, all_unstored_bytes: Arc<AtomicUsize>) -> Self {
         Self {
             memory: RwLock::new(Memory::Unknown),
-            late: Mutex::default(),
+            deferred: Mutex::default(),
             storing: Mutex::default(),
-            news: watch::Sender::new(0),
+            newest_revision: watch::Sender::new(0),
             scans: Scans::default(),
             is_loaded: AtomicBool::new(false),
             is_used: AtomicBool::new(false),
@@ -139,7 +139,7 @@ impl Slot {
             loaded_bytes: AtomicU64::new(0),
             is_building: AtomicBool::new(false),
             has_values: AtomicBool::new(false),
-            is_open: AtomicBool::new(false),
+            is_auth_disabled: AtomicBool::new(false),
             token_key: Mutex::default(),
             is_corrupt: AtomicBool::new(false),
             is_uncompared: AtomicBool::new(false),
@@ -168,11 +168,11 @@ impl Slot {
     }
 
     /// Updates the copies. The caller holds the write lock.
-    pub fn note(&self, memory: &Memory) {
+    pub fn publish(&self, memory: &Memory) {
         let group = memory.known();
         let loaded = group.filter(|_| matches!(memory, Memory::Loaded(_)));
-        let set = |flag: &AtomicBool, is_so: &dyn Fn(&Group) -> bool| {
-            flag.store(group.is_some_and(is_so), Ordering::Relaxed);
+        let set = |flag: &AtomicBool, predicate: &dyn Fn(&Group) -> bool| {
+            flag.store(group.is_some_and(predicate), Ordering::Relaxed);
         };
         set(&self.is_unverified, &Group::is_unverified);
         set(&self.is_uncompared, &Group::is_uncompared);
@@ -186,10 +186,11 @@ impl Slot {
             group.corrupt.contains(&self.member)
         });
         // A late entry may enable authentication.
-        let is_open = memory
+        let is_auth_disabled = memory
             .current()
             .is_some_and(|group| !group.auth.is_enabled());
-        self.is_open.store(is_open, Ordering::Relaxed);
+        self.is_auth_disabled
+            .store(is_auth_disabled, Ordering::Relaxed);
         *self.token_key.lock() = group.and_then(|group| group.auth.token_key());
         self.is_loaded.store(loaded.is_some(), Ordering::Release);
         (self.bytes).store(group.map_or(0, Group::bytes), Ordering::Relaxed);
@@ -200,13 +201,13 @@ impl Slot {
             group.keys.memory_bytes() + group.recent.stored_bytes()
         });
         self.index_bytes.store(index, Ordering::Relaxed);
-        self.note_footprint(memory);
+        self.publish_footprint(memory);
         let unstored = group.map_or(0, |group| group.recent.unstored_bytes());
         let before = self.unstored_bytes.swap(unstored, Ordering::Relaxed);
         (self.all_unstored_bytes).fetch_add(unstored.wrapping_sub(before), Ordering::Relaxed);
     }
 
-    fn note_footprint(&self, memory: &Memory) {
+    fn publish_footprint(&self, memory: &Memory) {
         let leases = memory
             .known()
             .map_or(0, |group| group.leases.memory_bytes());
@@ -230,7 +231,7 @@ impl Slot {
     pub fn edit<T>(&self, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let mut memory = self.memory.write();
         let done = memory.known_mut().map(work);
-        self.note(&memory);
+        self.publish(&memory);
         done
     }
 }

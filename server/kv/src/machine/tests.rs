@@ -176,7 +176,7 @@ pub(super) fn open(dir: &Path) -> Arc<KvMachine> {
 pub(super) fn settle(machine: &KvMachine) {
     let slot = machine.inner.slot(GROUP);
     let effort = machine.inner.store.effort();
-    machine.inner.tidy(GROUP, &slot, effort).unwrap();
+    machine.inner.collect_garbage(GROUP, &slot, effort).unwrap();
     machine.flush().unwrap();
 }
 

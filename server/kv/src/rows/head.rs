@@ -10,7 +10,7 @@ use multiraft_proto::mvccpb::KeyValue;
 use super::{Revision, checksum, decode_change, encode_change, u32_at};
 
 /// The longest change that is stored as one row, bytes.
-pub(crate) const MOST_WHOLE_BYTES: usize = 1024;
+pub(crate) const MAX_INLINE_BYTES: usize = 1024;
 
 const KIND_HEAD: u8 = 3;
 /// Bytes of a head before the change that it is of, without its value.
@@ -52,8 +52,8 @@ impl Head {
 }
 
 /// The head and the value of a long change; `None`: it is stored as it is.
-pub(crate) fn take_apart(change: &[u8]) -> Option<(Bytes, Bytes)> {
-    if change.len() <= MOST_WHOLE_BYTES {
+pub(crate) fn split_change(change: &[u8]) -> Option<(Bytes, Bytes)> {
+    if change.len() <= MAX_INLINE_BYTES {
         return None;
     }
     let whole_bytes = u32::try_from(change.len()).ok()?;
@@ -74,7 +74,7 @@ pub(crate) fn is_head(row: &[u8]) -> bool {
 }
 
 /// The whole change; `None`: these do not belong together.
-pub(crate) fn put_together(head: &[u8], value: Bytes) -> Option<Bytes> {
+pub(crate) fn join_change(head: &[u8], value: Bytes) -> Option<Bytes> {
     let whole_bytes = head_bytes(head)?;
     let rest = Bytes::copy_from_slice(head.get(HEADER_BYTES..)?);
     let (previous, mut kv) = decode_change(&rest)?;
@@ -109,16 +109,16 @@ mod tests {
 
     #[test]
     fn long_changes_come_back_as_they_were() {
-        for value_bytes in [MOST_WHOLE_BYTES, 2 << 20] {
+        for value_bytes in [MAX_INLINE_BYTES, 2 << 20] {
             let (previous, kv) = change(value_bytes, 2);
             let whole = encode_change(previous, &kv);
-            let (head, value) = take_apart(&whole).unwrap();
+            let (head, value) = split_change(&whole).unwrap();
             assert!(is_head(&head) && head.len() < 64 && value == kv.value);
             let known = Head::decode(&head).unwrap();
             assert_eq!((known.previous, known.bytes), (previous, whole.len()));
             assert_eq!(known.checksum, Some(checksum(&whole)));
             assert_eq!((known.kv.lease, known.kv.version), (5, 2));
-            assert_eq!(put_together(&head, value), Some(whole));
+            assert_eq!(join_change(&head, value), Some(whole));
         }
     }
 
@@ -126,7 +126,7 @@ mod tests {
     fn short_changes_are_whole() {
         let (previous, kv) = change(100, 2);
         let whole = encode_change(previous, &kv);
-        assert_eq!(take_apart(&whole), None);
+        assert_eq!(split_change(&whole), None);
         assert!(!is_head(&whole));
         let known = Head::decode(&whole).unwrap();
         assert_eq!((known.kv, known.bytes), (kv, whole.len()));
@@ -135,13 +135,13 @@ mod tests {
     #[test]
     fn parts_that_do_not_belong_together_are_no_change() {
         let (previous, kv) = change(5000, 2);
-        let (head, value) = take_apart(&encode_change(previous, &kv)).unwrap();
-        assert_eq!(put_together(&head, value.slice(1..)), None);
-        assert_eq!(put_together(&head, vec![2; 5000].into()), None);
-        assert_eq!(put_together(&head[..4], value.clone()), None);
-        assert_eq!(put_together(&head[..20], value), None);
+        let (head, value) = split_change(&encode_change(previous, &kv)).unwrap();
+        assert_eq!(join_change(&head, value.slice(1..)), None);
+        assert_eq!(join_change(&head, vec![2; 5000].into()), None);
+        assert_eq!(join_change(&head[..4], value.clone()), None);
+        assert_eq!(join_change(&head[..20], value), None);
         assert_eq!(Head::decode(&head.slice(..4)), None);
         // What does not decode is stored as it is, and found damaged by whoever reads it.
-        assert_eq!(take_apart(&[9; 5000]), None);
+        assert_eq!(split_change(&[9; 5000]), None);
     }
 }

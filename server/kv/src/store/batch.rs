@@ -8,7 +8,7 @@ use crate::digest::Sum;
 use crate::error::StoreError;
 use crate::keys::Dropped;
 use crate::lease::checkpoint::Checkpoint;
-use crate::rows::head::{MOST_WHOLE_BYTES, take_apart};
+use crate::rows::head::{MAX_INLINE_BYTES, split_change};
 use crate::rows::key::{self, Part};
 use crate::rows::{Revision, RowKind, Summary, revision_of};
 
@@ -35,7 +35,7 @@ impl<'a> Batch<'a> {
     /// Writes a change. A long one becomes a head and a value.
     pub fn put_change(&mut self, revision: Revision, row: &[u8]) -> Result<(), StoreError> {
         let head_key = key::change(revision, Part::Head);
-        let Some((head, value)) = take_apart(row) else {
+        let Some((head, value)) = split_change(row) else {
             return self.put_raw(&head_key, Some(row));
         };
         self.put_raw(&head_key, Some(&head))?;
@@ -68,7 +68,7 @@ impl<'a> Batch<'a> {
     pub fn remove_change(&mut self, change: Dropped) -> Result<(), StoreError> {
         self.deleted_bytes += u64::from(change.bytes);
         self.put_raw(&key::change(change.revision, Part::Head), None)?;
-        if change.bytes as usize > MOST_WHOLE_BYTES {
+        if change.bytes as usize > MAX_INLINE_BYTES {
             self.put_raw(&key::change(change.revision, Part::Value), None)?;
         }
         Ok(())
@@ -81,7 +81,7 @@ impl<'a> Batch<'a> {
 
     /// Writes any row, or deletes it.
     pub fn put_raw(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), StoreError> {
-        self.has_long_rows |= value.is_some_and(|value| value.len() >= MOST_WHOLE_BYTES);
+        self.has_long_rows |= value.is_some_and(|value| value.len() >= MAX_INLINE_BYTES);
         let written = match value {
             Some(value) => self.rows.write(key, value),
             None => self.rows.write_tombstone(key),

@@ -23,15 +23,15 @@ use super::manifest::invalid;
 use crate::error::{StoreError, is_outage};
 
 /// The time for which a group's files fail on a working device before they count as damaged.
-const LASTING: Duration = Duration::from_secs(10);
+const DAMAGE_DELAY: Duration = Duration::from_secs(10);
 /// The same for a replica that no other member would refill. Its failing applies hold up other groups.
-const LASTING_ALONE: Duration = Duration::from_secs(120);
+const DAMAGE_DELAY_ALONE: Duration = Duration::from_secs(120);
 /// Two errors with this time between them are unrelated.
-const UNRELATED: Duration = Duration::from_secs(60);
+const MAX_ERROR_GAP: Duration = Duration::from_secs(60);
 /// The device is slow if so many of the last 16 looks found a read that was open at the look before.
-const LATE_LOOKS: u32 = 5;
+const SLOW_POLLS: u32 = 5;
 /// A probe fails if its read takes this long.
-const LATE_READ: Duration = Duration::from_millis(200);
+const SLOW_READ: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 pub(crate) struct Device {
@@ -43,14 +43,14 @@ pub(crate) struct Device {
     open_reads: [AtomicUsize; 2],
     round: AtomicUsize,
     /// One bit for each look.
-    late_looks: AtomicU16,
+    slow_polls: AtomicU16,
 }
 
 struct Suspect {
     first_error: Instant,
     last_error: Instant,
     /// The other member that leads the group, and since when.
-    source: (Option<NodeId>, Instant),
+    other_leader: (Option<NodeId>, Instant),
     /// A look has found no such member. A starting node does not look yet, and gives up no state.
     is_alone: bool,
 }
@@ -84,30 +84,30 @@ impl Device {
     }
 
     /// Looks for late reads. Never waits.
-    pub fn look(&self) {
+    pub fn poll(&self) {
         let before = 1 - self.round.load(Relaxed);
-        let is_late = self.open_reads[before].load(Relaxed) > 0;
-        if !is_late {
+        let is_stalled = self.open_reads[before].load(Relaxed) > 0;
+        if !is_stalled {
             self.round.store(before, Relaxed);
         }
-        let looks = (self.late_looks.load(Relaxed) << 1) | u16::from(is_late);
-        self.late_looks.store(looks, Relaxed);
+        let polls = (self.slow_polls.load(Relaxed) << 1) | u16::from(is_stalled);
+        self.slow_polls.store(polls, Relaxed);
         self.is_failing.fetch_or(self.is_slow(), Relaxed);
     }
 
     /// Notes which other member leads each group with errors. Returns those that have lacked one for long.
-    pub fn note_sources(
+    pub fn record_leaders(
         &self,
         now: Instant,
-        source: impl Fn(GroupId) -> Option<NodeId>,
+        other_leader: impl Fn(GroupId) -> Option<NodeId>,
     ) -> Vec<GroupId> {
         let mut overdue = Vec::new();
         for (&group, suspect) in self.suspects.lock().iter_mut() {
-            let (leader, (former, since)) = (source(group), suspect.source);
+            let (leader, (former, since)) = (other_leader(group), suspect.other_leader);
             suspect.is_alone = leader.is_none();
-            let is_overdue = suspect.is_alone && suspect.last_error >= since + LASTING;
+            let is_overdue = suspect.is_alone && suspect.last_error >= since + DAMAGE_DELAY;
             if leader != former || is_overdue {
-                suspect.source = (leader, now);
+                suspect.other_leader = (leader, now);
             }
             overdue.extend((is_overdue && leader == former).then_some(group));
         }
@@ -115,7 +115,7 @@ impl Device {
     }
 
     fn is_slow(&self) -> bool {
-        self.late_looks.load(Relaxed).count_ones() >= LATE_LOOKS
+        self.slow_polls.load(Relaxed).count_ones() >= SLOW_POLLS
     }
 
     /// Probes a failing device, which no client's call reaches any more.
@@ -126,7 +126,7 @@ impl Device {
     }
 
     /// Turns a lasting I/O error of a group's files into damage.
-    pub fn judge(&self, group: GroupId, error: StoreError) -> StoreError {
+    pub fn classify_error(&self, group: GroupId, error: StoreError) -> StoreError {
         if !error.is_outage() {
             return error;
         }
@@ -135,29 +135,29 @@ impl Device {
                 tracing::error!(%error, "the store's disk fails: the node tries again until it works");
             }
             self.suspects.lock().clear();
-        } else if self.has_lasted(group, Instant::now()) {
+        } else if self.is_persistent(group, Instant::now()) {
             return invalid(error.to_string());
         }
         error
     }
 
-    fn has_lasted(&self, group: GroupId, now: Instant) -> bool {
+    fn is_persistent(&self, group: GroupId, now: Instant) -> bool {
         let mut suspects = self.suspects.lock();
-        suspects.retain(|_, suspect| now - suspect.last_error < UNRELATED);
+        suspects.retain(|_, suspect| now - suspect.last_error < MAX_ERROR_GAP);
         let suspect = suspects.entry(group).or_insert(Suspect {
             first_error: now,
             last_error: now,
-            source: (None, now),
+            other_leader: (None, now),
             is_alone: false,
         });
         suspect.last_error = now;
-        (!suspect.is_alone && now >= suspect.source.1 + LASTING)
-            || now >= suspect.first_error + LASTING_ALONE
+        (!suspect.is_alone && now >= suspect.other_leader.1 + DAMAGE_DELAY)
+            || now >= suspect.first_error + DAMAGE_DELAY_ALONE
     }
 
     /// A lack of space or descriptors is no fault of the device.
     fn works(&self) -> bool {
-        probe(&self.dir).map_or_else(|error| !is_outage(&error), |time| time < LATE_READ)
+        probe(&self.dir).map_or_else(|error| !is_outage(&error), |time| time < SLOW_READ)
     }
 }
 
@@ -186,7 +186,7 @@ mod tests {
         let (device, start) = (Device::default(), Instant::now());
         for (second, want) in [(0, false), (9, false), (70, false), (80, true)] {
             let now = start + Duration::from_secs(second);
-            assert_eq!(device.has_lasted(GROUP, now), want, "{second}");
+            assert_eq!(device.is_persistent(GROUP, now), want, "{second}");
         }
     }
 
@@ -202,13 +202,13 @@ mod tests {
             let (device, start, mut asked) = (Device::default(), Instant::now(), 0);
             let mut leaders = leaders.chars().map(|id| NodeId::new(id.to_digit(10)?));
             let mut leader = None;
-            device.has_lasted(GROUP, start);
+            device.is_persistent(GROUP, start);
             let found = (0..200).step_by(5).find(|second| {
                 let now = start + Duration::from_secs(*second);
                 leader = leaders.next().unwrap_or(leader);
-                device.note_sources(now, |_| leader);
-                let is_damage = device.has_lasted(GROUP, now);
-                asked += device.note_sources(now, |_| leader).len() * usize::from(!is_damage);
+                device.record_leaders(now, |_| leader);
+                let is_damage = device.is_persistent(GROUP, now);
+                asked += device.record_leaders(now, |_| leader).len() * usize::from(!is_damage);
                 is_damage
             });
             assert_eq!((found, asked), (Some(damage), requests));
@@ -218,11 +218,11 @@ mod tests {
     #[test]
     fn an_error_of_a_failing_device_passes_however_long_it_has_lasted() {
         let (device, start) = (Device::default(), Instant::now());
-        device.has_lasted(GROUP, start);
-        device.late_looks.store(u16::MAX, Relaxed);
-        let error = device.judge(GROUP, storage_error(Errno::IO.into()));
+        device.is_persistent(GROUP, start);
+        device.slow_polls.store(u16::MAX, Relaxed);
+        let error = device.classify_error(GROUP, storage_error(Errno::IO.into()));
         assert!(error.passes() && !error.is_damage(), "{error}");
-        assert!(!device.has_lasted(GROUP, start + LASTING));
+        assert!(!device.is_persistent(GROUP, start + DAMAGE_DELAY));
     }
 
     #[test]
@@ -231,15 +231,15 @@ mod tests {
         let device = Device::new(dir.path().to_owned());
         for _ in 0..32 {
             let _short = device.reading();
-            device.look();
+            device.poll();
         }
         assert!(!device.is_failing());
         let hung = device.reading();
-        (0..=LATE_LOOKS).for_each(|_| device.look());
+        (0..=SLOW_POLLS).for_each(|_| device.poll());
         device.check_again();
         assert!(device.is_failing());
         drop(hung);
-        (0..16).for_each(|_| device.look());
+        (0..16).for_each(|_| device.poll());
         assert!(device.is_failing());
         (0..16).for_each(|_| device.check_again());
         assert!(!device.is_failing());

@@ -36,13 +36,13 @@ impl ListedFile {
     /// Checks the table of contents. Otherwise: 1. a bit flips in its number of sections; 2. the library allocates for
     /// that number before it looks at the checksum; 3. the allocation fails, which ends the process at each start.
     pub fn check_tail(&self) -> Result<(), StoreError> {
-        self.judge(
-            self.has_sound_tail(),
+        self.to_result(
+            self.has_valid_tail(),
             "the file is cut off, or its end is damaged",
         )
     }
 
-    fn has_sound_tail(&self) -> io::Result<bool> {
+    fn has_valid_tail(&self) -> io::Result<bool> {
         let file = File::open(&self.path)?;
         let bytes = file.metadata()?.len();
         let start = bytes.saturating_sub(TAIL_BYTES);
@@ -58,26 +58,26 @@ impl ListedFile {
         Ok(contents.map(xxh3_128) == Some(checksum))
     }
 
-    /// Checks every byte. `goes_on` is asked after each piece, and may end the check without a finding.
-    pub fn check_whole(&self, goes_on: &dyn Fn() -> bool) -> Result<(), StoreError> {
-        let is_sound = self
-            .sum(goes_on)
+    /// Checks every byte. `should_continue` is asked after each piece, and may end the check without a finding.
+    pub fn check_whole(&self, should_continue: &dyn Fn() -> bool) -> Result<(), StoreError> {
+        let is_valid = self
+            .sum(should_continue)
             .map(|sum| sum.is_none_or(|sum| sum == self.checksum));
-        self.judge(is_sound, "the file does not match its checksum")
+        self.to_result(is_valid, "the file does not match its checksum")
     }
 
-    fn sum(&self, goes_on: &dyn Fn() -> bool) -> io::Result<Option<u128>> {
+    fn sum(&self, should_continue: &dyn Fn() -> bool) -> io::Result<Option<u128>> {
         let file = File::open(&self.path)?;
         // The page cache would hide the disk's damage, and would lose the pages of active groups.
         let mut is_direct = fcntl_setfl(&file, OFlags::DIRECT).is_ok();
-        let mut room = vec![0; PIECE_BYTES + PAGE_BYTES];
-        let aligned = room.as_ptr().align_offset(PAGE_BYTES);
-        let piece = &mut room[aligned..][..PIECE_BYTES];
+        let mut buffer = vec![0; PIECE_BYTES + PAGE_BYTES];
+        let aligned = buffer.as_ptr().align_offset(PAGE_BYTES);
+        let piece = &mut buffer[aligned..][..PIECE_BYTES];
         let (mut sum, mut offset) = (Xxh3Default::new(), 0);
         loop {
             match file.read_at(piece, offset) {
                 Ok(0) => return Ok(Some(sum.digest128())),
-                Ok(_) if !goes_on() => return Ok(None),
+                Ok(_) if !should_continue() => return Ok(None),
                 Ok(bytes) => {
                     sum.update(&piece[..bytes]);
                     offset += bytes as u64;
@@ -91,8 +91,8 @@ impl ListedFile {
         }
     }
 
-    fn judge(&self, is_sound: io::Result<bool>, flaw: &str) -> Result<(), StoreError> {
-        match is_sound {
+    fn to_result(&self, is_valid: io::Result<bool>, flaw: &str) -> Result<(), StoreError> {
+        match is_valid {
             Ok(true) => Ok(()),
             Ok(false) => Err(invalid(flaw).at(&self.path)),
             Err(error) => Err(storage_error(error).at(&self.path)),

@@ -73,7 +73,7 @@ fn row_key(group: GroupId, key: &[u8]) -> Vec<u8> {
 }
 
 /// Whether a directory holds a database that was not migrated.
-pub(super) fn is_in_force(dir: &Path) -> bool {
+pub(super) fn is_unmigrated(dir: &Path) -> bool {
     has_files(dir) && !matches!(super::format::read(dir), Ok(super::format::Format::Current))
 }
 

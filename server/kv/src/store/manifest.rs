@@ -33,7 +33,7 @@ pub(super) fn files(dir: &Path) -> Result<Vec<ListedFile>, StoreError> {
 }
 
 /// Makes [`CURRENT`] name this manifest, durably.
-pub(super) fn put_in_force(dir: &Path, number: u64) -> Result<(), StoreError> {
+pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), StoreError> {
     if read_current(dir)?.is_none_or(|(current, _)| current == number) {
         return Ok(());
     }

@@ -16,15 +16,15 @@ use super::manifest::{guarded, invalid};
 use super::space::Space;
 use super::tree::{TABLE_BYTES, Tree, VALUE_FILE_BYTES};
 use crate::error::StoreError;
-use crate::rows::head::MOST_WHOLE_BYTES;
+use crate::rows::head::MAX_INLINE_BYTES;
 use crate::rows::key;
 
 /// The most bytes of one step. The group's checkpoints wait for a step.
 const STEP_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 128 << 20 };
 /// How long a rewrite waits for the readers of the files that it has replaced.
-const VIEW_PATIENCE: Duration = Duration::from_secs(1);
+const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 /// Less garbage than this is left alone, unless the effort is complete.
-const LEAST_BYTES: u64 = 64 << 10;
+const MIN_GARBAGE_BYTES: u64 = 64 << 10;
 
 /// How much garbage justifies a rewrite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,8 +88,10 @@ impl Waste {
         let total = self.table_bytes + self.value_bytes;
         match effort {
             Effort::Complete => garbage > 0 || self.unmerged > 0,
-            Effort::Eager => garbage >= LEAST_BYTES.max(total / 16),
-            Effort::Amortized => garbage >= LEAST_BYTES.max(total / 3) || self.is_fragmented(),
+            Effort::Eager => garbage >= MIN_GARBAGE_BYTES.max(total / 16),
+            Effort::Amortized => {
+                garbage >= MIN_GARBAGE_BYTES.max(total / 3) || self.is_fragmented()
+            }
         }
     }
 
@@ -120,16 +122,16 @@ impl Tree {
         let mut next = Some(Slice::empty());
         while next.is_some() && !self.is_retired() && !space.is_stopping() {
             let _reserved = space.reserve(self.disk_bytes());
-            let mut room = space.account.room_to_rewrite().max(1);
-            while room > 0
+            let mut free_bytes = space.account.room_to_rewrite().max(1);
+            while free_bytes > 0
                 && let Some(first) = next.take()
             {
-                let bytes = room.min(STEP_BYTES);
+                let bytes = free_bytes.min(STEP_BYTES);
                 next = self.ingest(|lsm| copy_values(lsm, &first, bytes))?;
-                room = (room - bytes).min(space.account.room_to_rewrite());
+                free_bytes = (free_bytes - bytes).min(space.account.room_to_rewrite());
             }
             self.purge(space)?;
-            if next.is_some() && !self.outlasts_old_views() {
+            if next.is_some() && !self.wait_for_old_views() {
                 break; // a backup keeps the old files, so further steps would only fill the disk
             }
         }
@@ -137,10 +139,10 @@ impl Tree {
     }
 
     /// Waits for short reads, and deletes the files that they have kept.
-    fn outlasts_old_views(&self) -> bool {
+    fn wait_for_old_views(&self) -> bool {
         let began = Instant::now();
-        while self.has_old_views() && began.elapsed() < VIEW_PATIENCE {
-            thread::sleep(VIEW_PATIENCE / 100);
+        while self.has_old_views() && began.elapsed() < VIEW_TIMEOUT {
+            thread::sleep(VIEW_TIMEOUT / 100);
         }
         !self.has_old_views() && self.change(|_, _| Ok::<_, StoreError>(())).is_ok()
     }
@@ -180,7 +182,7 @@ fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Sl
             break;
         }
         let (key, value) = row.into_inner()?;
-        if value.len() >= MOST_WHOLE_BYTES {
+        if value.len() >= MAX_INLINE_BYTES {
             // The length in a value file has no checksum, and the copy would get a valid one.
             if lsm.size_of(&key, SeqNo::MAX)? != u32::try_from(value.len()).ok() {
                 return Err(invalid("a value has another length than its table says"));

@@ -9,12 +9,16 @@ use super::tree::Tree;
 use crate::error::StoreError;
 
 impl Store {
-    /// Checks a group's files, and keeps any damage for [`Self::take_finding`]. `goes_on` is asked after each read.
-    pub fn scrub(&self, group: GroupId, goes_on: &dyn Fn() -> bool) -> Result<(), StoreError> {
+    /// Checks a group's files, and keeps any damage for [`Self::take_finding`]. `should_continue` is asked after each read.
+    pub fn scrub(
+        &self,
+        group: GroupId,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<(), StoreError> {
         let Some(tree) = self.tree(group).filter(|tree| tree.is_created()) else {
             return Ok(());
         };
-        let checked = self.check_files(&tree, &|| !tree.is_retired() && goes_on());
+        let checked = self.check_files(&tree, &|| !tree.is_retired() && should_continue());
         if tree.is_retired() {
             return Ok(());
         }
@@ -25,17 +29,21 @@ impl Store {
         })
     }
 
-    fn check_files(&self, tree: &Tree, goes_on: &dyn Fn() -> bool) -> Result<(), StoreError> {
-        let files = || self.space.outlast_shortage(|| tree.files());
+    fn check_files(
+        &self,
+        tree: &Tree,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<(), StoreError> {
+        let files = || self.space.retry_on_shortage(|| tree.files());
         for file in files()? {
             if tree.is_retired() || self.space.is_stopping() {
                 break;
             }
             let check = || {
-                file.check_whole(goes_on)
+                file.check_whole(should_continue)
                     .map_err(|error| tree.failed(error))
             };
-            let checked = self.space.outlast_shortage(check);
+            let checked = self.space.retry_on_shortage(check);
             // A merge may have deleted the file meanwhile.
             if checked.is_err() && files()?.contains(&file) {
                 return checked;

@@ -111,7 +111,7 @@ impl Space {
     }
 
     /// Notes whether a checkpoint found room.
-    pub fn note_write(&self, is_full: bool) {
+    pub fn record_write(&self, is_full: bool) {
         if self.is_full.swap(is_full, Ordering::Relaxed) != is_full && is_full {
             let free_mib = self.free_bytes() >> 20;
             tracing::error!(dir = %self.dir.display(), free_mib, "the key-value store waits for room");
@@ -144,12 +144,12 @@ impl Space {
     }
 
     /// Repeats a write until it finds room and descriptors, or the node stops.
-    pub fn wait_for_room(
+    pub fn retry_while_full(
         &self,
         mut write: impl FnMut() -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         loop {
-            match self.outlast_shortage(&mut write) {
+            match self.retry_on_shortage(&mut write) {
                 Err(StoreError::Full) if self.pause() => {}
                 done => return done,
             }
@@ -157,7 +157,7 @@ impl Space {
     }
 
     /// Repeats a call until it finds file descriptors, memory and a working device, or the node stops.
-    pub fn outlast_shortage<T, E: std::error::Error + 'static>(
+    pub fn retry_on_shortage<T, E: std::error::Error + 'static>(
         &self,
         mut call: impl FnMut() -> Result<T, E>,
     ) -> Result<T, E> {
@@ -176,11 +176,11 @@ impl Space {
 
     /// Waits before another attempt. False: the node stops.
     pub fn pause(&self) -> bool {
-        let goes_on = !self.is_stopping();
-        if goes_on {
+        let is_running = !self.is_stopping();
+        if is_running {
             thread::sleep(RETRY_PERIOD);
         }
-        goes_on
+        is_running
     }
 
     /// Ends all waiting for room, and all work that can be left to the next start.

@@ -154,16 +154,16 @@ fn a_view_keeps_its_rows_and_their_files_go_with_it() {
     put(&store, 1..=100, 10_000).unwrap();
     let view = store.view(GROUP).unwrap();
     delete(&store, 1..100, 10_000);
-    assert!(!store.is_untidy(GROUP, true), "nothing can be freed yet");
-    store.tidy(GROUP, Effort::Complete).unwrap();
+    assert!(!store.needs_gc(GROUP, true), "nothing can be freed yet");
+    store.collect_garbage(GROUP, Effort::Complete).unwrap();
     store.close(GROUP);
     assert_eq!(revisions(&store.view(GROUP).unwrap()), [100]);
     assert_eq!(revisions(&view).len(), 100);
     drop(view);
-    assert!(store.is_untidy(GROUP, true));
-    store.tidy(GROUP, Effort::Amortized).unwrap();
+    assert!(store.needs_gc(GROUP, true));
+    store.collect_garbage(GROUP, Effort::Amortized).unwrap();
     assert!(bytes_of(dir.path()) < 20_000, "{}", bytes_of(dir.path()));
-    assert!(!store.is_untidy(GROUP, true));
+    assert!(!store.needs_gc(GROUP, true));
 }
 
 #[test]
@@ -175,18 +175,18 @@ fn deleted_rows_are_reclaimed_after_a_restart_too() {
         let full = bytes_of(dir.path());
         delete(&store, 1..=100, bytes);
         assert!(
-            !store.is_untidy(GROUP, true),
+            !store.needs_gc(GROUP, true),
             "a tenth is not worth a rewrite"
         );
         delete(&store, (101..=1000).step_by(2), bytes);
         drop(store);
         let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
         let kept = revisions(&store.view(GROUP).unwrap());
-        assert!(store.is_untidy(GROUP, true));
-        store.tidy(GROUP, Effort::Amortized).unwrap();
+        assert!(store.needs_gc(GROUP, true));
+        store.collect_garbage(GROUP, Effort::Amortized).unwrap();
         assert!(bytes_of(dir.path()) < full / 2, "{bytes}");
         assert_eq!(revisions(&store.view(GROUP).unwrap()), kept);
-        assert!(!store.is_untidy(GROUP, true));
+        assert!(!store.needs_gc(GROUP, true));
     }
 }
 
@@ -198,8 +198,8 @@ fn many_checkpoints_leave_few_files() {
     for main in 1..=270 {
         put(&store, main..=main, 2000).unwrap();
     }
-    while store.is_untidy(GROUP, true) {
-        store.tidy(GROUP, Effort::Amortized).unwrap();
+    while store.needs_gc(GROUP, true) {
+        store.collect_garbage(GROUP, Effort::Amortized).unwrap();
     }
     assert!(files(dir.path()).len() < 20);
     store.close(GROUP);
@@ -222,7 +222,7 @@ fn space_comes_back_on_a_disk_with_far_less_room_than_the_live_values() {
         "the failed batch leaves no files"
     );
     delete(&store, (1..=400).step_by(2), 100_000);
-    store.tidy(GROUP, Effort::Eager).unwrap();
+    store.collect_garbage(GROUP, Effort::Eager).unwrap();
     assert!(store.space.free_bytes() > 26 << 20);
     assert_eq!(revisions(&store.view(GROUP).unwrap()).len(), 200);
     store.remove(GROUP).unwrap();
@@ -241,11 +241,11 @@ fn a_rewrite_under_a_backup_stops_before_it_fills_the_disk() {
     delete(&store, (1..=400).step_by(2), 100_000);
     disk.fill(9 << 20);
     let backup = store.view(GROUP).unwrap();
-    store.tidy(GROUP, Effort::Complete).unwrap();
+    store.collect_garbage(GROUP, Effort::Complete).unwrap();
     assert!(store.space.free_bytes() > 5 << 20);
     assert_eq!(revisions(&backup).len(), 200);
     drop(backup);
-    store.tidy(GROUP, Effort::Eager).unwrap();
+    store.collect_garbage(GROUP, Effort::Eager).unwrap();
     assert!(store.space.free_bytes() > 26 << 20);
 }
 
@@ -358,7 +358,12 @@ fn a_value_with_a_damaged_length_is_neither_copied_nor_rewritten() {
     fs::write(path, bytes).unwrap();
     let error = store.view(GROUP).unwrap().change(at(1)).unwrap_err();
     assert!(error.to_string().contains("longer than any row"), "{error}");
-    assert!(store.tidy(GROUP, Effort::Complete).unwrap_err().is_damage());
+    assert!(
+        store
+            .collect_garbage(GROUP, Effort::Complete)
+            .unwrap_err()
+            .is_damage()
+    );
 }
 
 #[test]
@@ -369,7 +374,7 @@ fn the_manifest_of_a_failed_change_is_withdrawn_before_it_is_overwritten() {
     let (tree, keeps_it_open) = (dir.path().join("groups/1.0"), store.view(GROUP).unwrap());
     let late_failure = store.write(GROUP, 0, |_| {
         fs::copy(tree.join("v1"), tree.join("v2")).unwrap();
-        manifest::put_in_force(&tree, 2).unwrap();
+        manifest::set_current(&tree, 2).unwrap();
         Err(StoreError::Full)
     });
     let early_failure = store.write(GROUP, 0, |_| {
@@ -404,13 +409,13 @@ fn a_rewrite_waits_while_another_has_reserved_the_free_space() {
     put(&store, 1..=4, 2000).unwrap();
     delete(&store, 1..=1, 2000);
     let small = store.space.reserve(1);
-    store.tidy(GROUP, Effort::Complete).unwrap();
+    store.collect_garbage(GROUP, Effort::Complete).unwrap();
     drop(small);
     delete(&store, 2..=2, 2000);
     let before = store.disk_bytes();
     std::thread::scope(|scope| {
         let _all = store.space.reserve(u64::MAX / 2);
-        let rewrite = scope.spawn(|| store.tidy(GROUP, Effort::Complete).unwrap());
+        let rewrite = scope.spawn(|| store.collect_garbage(GROUP, Effort::Complete).unwrap());
         while !store.space.is_awaited() {
             assert!(!rewrite.is_finished());
             std::thread::yield_now();
@@ -425,7 +430,7 @@ fn a_scrub_finds_a_flipped_bit_in_any_file_and_leaves_the_tree_closed() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
     put(&store, 1..=3, 200_000).unwrap();
-    store.tidy(GROUP, Effort::Complete).unwrap();
+    store.collect_garbage(GROUP, Effort::Complete).unwrap();
     put(&store, 4..=4, 2000).unwrap();
     store.close(GROUP);
     let scrub = || store.scrub(GROUP, &|| true);
@@ -439,7 +444,7 @@ fn a_scrub_finds_a_flipped_bit_in_any_file_and_leaves_the_tree_closed() {
         assert!(store.take_finding(GROUP).is_some());
         fs::write(&path, whole).unwrap();
     }
-    assert!(!store.is_untidy(GROUP, false), "the tree is open");
+    assert!(!store.needs_gc(GROUP, false), "the tree is open");
     fs::remove_file(dir.path().join("groups/1.0/blobs/0")).unwrap();
     scrub().unwrap_err();
     store.clear(GROUP).unwrap();
@@ -452,7 +457,7 @@ fn files_that_are_rewritten_during_a_scrub_are_no_damage() {
     let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
     put(&store, 1..=2, 2000).unwrap();
     delete(&store, 1..=1, 2000);
-    let rewrite = || store.tidy(GROUP, Effort::Complete).is_ok();
+    let rewrite = || store.collect_garbage(GROUP, Effort::Complete).is_ok();
     store.scrub(GROUP, &rewrite).unwrap();
     assert!(!dir.path().join("groups/1.0/blobs/0").exists());
 }
@@ -475,7 +480,7 @@ fn a_disk_without_inodes_stays_full() {
     let (space, ballast) = (Space::new(disk.path()), disk.path().join("ballast"));
     fs::create_dir(&ballast).unwrap();
     assert!((0..64).any(|name| File::create(ballast.join(name.to_string())).is_err()));
-    space.note_write(true);
+    space.record_write(true);
     space.measure(0);
     assert!(space.is_full());
     fs::remove_dir_all(ballast).unwrap();

@@ -27,7 +27,7 @@ use super::space::Space;
 use super::syncs::{self, Counted};
 use super::{Batch, Device, View, storage_error, sync_dir};
 use crate::error::StoreError;
-use crate::rows::head::MOST_WHOLE_BYTES;
+use crate::rows::head::MAX_INLINE_BYTES;
 
 /// The file that marks a tree as deleted.
 const RETIRED: &str = "retired";
@@ -43,7 +43,7 @@ pub(super) const VALUE_FILE_BYTES: u64 = 8 << 20;
 /// Checkpoints whose tables are merged together.
 const MERGED_TABLES: u8 = 12;
 /// Unmerged checkpoints with which a write must merge first. A manifest holds at most 255.
-const MOST_UNMERGED: usize = 100;
+const MAX_UNMERGED: usize = 100;
 
 /// What all trees share.
 pub(super) struct Caches {
@@ -107,7 +107,7 @@ pub(super) struct Tree {
     /// A change has failed, and its manifest may be in force on disk.
     is_unsettled: AtomicBool,
     disk_bytes: AtomicU64,
-    /// Held for merges and for all of [`Self::tidy`]. Locked first.
+    /// Held for merges and for all of [`Self::collect_garbage`]. Locked first.
     pub(super) merging: Mutex<()>,
     /// Held while rows are written, which goes on beside a merge. Locked before `state`.
     writing: Mutex<()>,
@@ -279,7 +279,7 @@ impl Tree {
         let error = self
             .caches
             .device
-            .judge(self.group, error.into().at(&self.dir));
+            .classify_error(self.group, error.into().at(&self.dir));
         error.at(&self.dir)
     }
 
@@ -296,7 +296,7 @@ impl Tree {
         let (next, visible) = <(SequenceNumberCounter, SequenceNumberCounter)>::default();
         // The library would move values in any merge, whatever room the disk has. `reclaim` moves them in steps.
         let values = KvSeparationOptions::default()
-            .separation_threshold(u32::try_from(MOST_WHOLE_BYTES).expect("a small number"))
+            .separation_threshold(u32::try_from(MAX_INLINE_BYTES).expect("a small number"))
             .file_target_size(VALUE_FILE_BYTES)
             .age_cutoff(0.0);
         // Keys rise with time, so a table's key range filters better than a Bloom filter.
@@ -385,7 +385,7 @@ impl Tree {
             let (seen, number) = (visible.get(), lsm.current_version().id());
             let _versions = lsm.get_version_history_lock();
             if visible.get() == seen {
-                return manifest::put_in_force(&self.dir, number)
+                return manifest::set_current(&self.dir, number)
                     .map_err(|error| self.failed(error));
             }
         }
@@ -433,7 +433,7 @@ impl Tree {
         space: &Space,
         fill: impl FnOnce(&mut Batch<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        if self.waste().unmerged >= MOST_UNMERGED {
+        if self.waste().unmerged >= MAX_UNMERGED {
             let merged = {
                 let _merging = self.merging.lock();
                 self.merge(space)
@@ -450,8 +450,8 @@ impl Tree {
         }))
     }
 
-    /// See [`super::Store::is_untidy`].
-    pub fn is_untidy(&self, effort: Effort, is_loaded: bool) -> bool {
+    /// See [`super::Store::needs_gc`].
+    pub fn needs_gc(&self, effort: Effort, is_loaded: bool) -> bool {
         let Some(state) = self.state.try_lock() else {
             return false;
         };
@@ -464,12 +464,12 @@ impl Tree {
                 && (open.is_some_and(is_idle) || waste.is_worth(effort)))
     }
 
-    /// See [`super::Store::tidy`].
-    pub fn tidy(&self, effort: Effort, space: &Space) -> Result<(), StoreError> {
+    /// See [`super::Store::collect_garbage`].
+    pub fn collect_garbage(&self, effort: Effort, space: &Space) -> Result<(), StoreError> {
         if !self.is_created() || self.is_retired() {
             return Ok(());
         }
-        let tidy = || -> Result<(), StoreError> {
+        let collect = || -> Result<(), StoreError> {
             let _merging = self.merging.lock();
             self.change(|_, _| Ok::<_, StoreError>(()))?;
             if self.waste().unmerged >= MERGED_TABLES.into() {
@@ -481,7 +481,7 @@ impl Tree {
             }
             Ok(())
         };
-        self.clean_up_after(tidy())
+        self.clean_up_after(collect())
             .map_err(|error| self.failed(error))
     }
 

@@ -12,7 +12,7 @@ use super::tree::Tree;
 use crate::change::Change;
 use crate::error::StoreError;
 use crate::lease::checkpoint::Checkpoint;
-use crate::rows::head::{is_head, put_together};
+use crate::rows::head::{is_head, join_change};
 use crate::rows::key::{self, Part};
 use crate::rows::{MAX_ROW_VALUE_BYTES, Revision, RowKind, Summary};
 
@@ -20,11 +20,11 @@ use crate::rows::{MAX_ROW_VALUE_BYTES, Revision, RowKind, Summary};
 pub(crate) struct View {
     group: GroupId,
     /// `None`: the group has no rows.
-    shown: Option<Shown>,
+    pinned: Option<Pinned>,
 }
 
 /// The fields are dropped in this order: the tree may be closed once the pin is gone.
-struct Shown {
+struct Pinned {
     lsm: AnyTree,
     pin: Arc<SeqNo>,
     tree: Arc<Tree>,
@@ -32,20 +32,23 @@ struct Shown {
 
 impl View {
     pub(super) fn new(group: GroupId, lsm: AnyTree, pin: Arc<SeqNo>, tree: Arc<Tree>) -> Self {
-        let shown = Some(Shown { lsm, pin, tree });
-        Self { group, shown }
+        let pinned = Some(Pinned { lsm, pin, tree });
+        Self { group, pinned }
     }
 
     pub(super) fn empty(group: GroupId) -> Self {
-        Self { group, shown: None }
+        Self {
+            group,
+            pinned: None,
+        }
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let Some(shown) = &self.shown else {
+        let Some(pinned) = &self.pinned else {
             return Ok(None);
         };
-        let value = shown.tree.read(|| shown.lsm.get(key, *shown.pin))?;
-        value.map(|value| shown.copy(&value)).transpose()
+        let value = pinned.tree.read(|| pinned.lsm.get(key, *pinned.pin))?;
+        value.map(|value| pinned.copy(&value)).transpose()
     }
 
     /// The rows from `first` up to `end` whose keys `wants` accepts. The values of the others are not read.
@@ -55,12 +58,12 @@ impl View {
         end: &[u8],
         wants: fn(&Slice) -> bool,
     ) -> impl Iterator<Item = Result<(Slice, Bytes), StoreError>> + use<'_> {
-        let rows = self.shown.as_ref().map(|shown| {
-            let rows = shown.lsm.range(first..end, *shown.pin, None);
+        let rows = self.pinned.as_ref().map(|pinned| {
+            let rows = pinned.lsm.range(first..end, *pinned.pin, None);
             let mut rows = rows.map(move |row| row.into_inner_if(wants));
-            let next = move || shown.tree.read(|| rows.next().transpose()).transpose();
+            let next = move || pinned.tree.read(|| rows.next().transpose()).transpose();
             std::iter::from_fn(next).filter_map(|row| match row {
-                Ok((key, value)) => Some(shown.copy(&value?).map(|value| (key, value))),
+                Ok((key, value)) => Some(pinned.copy(&value?).map(|value| (key, value))),
                 Err(error) => Some(Err(error)),
             })
         });
@@ -125,7 +128,7 @@ impl View {
     pub fn complete(&self, revision: Revision, mut row: Bytes) -> Result<Arc<Change>, StoreError> {
         if is_head(&row) {
             let value = self.get(&key::change(revision, Part::Value))?;
-            let whole = value.and_then(|value| put_together(&row, value));
+            let whole = value.and_then(|value| join_change(&row, value));
             row = whole.ok_or_else(|| self.damaged())?;
         }
         let change = Change::decode(revision, row).ok_or_else(|| self.damaged())?;
@@ -147,7 +150,7 @@ impl View {
     }
 }
 
-impl Shown {
+impl Pinned {
     /// A slice would keep its whole block in memory.
     ///
     /// The length of a long value has no checksum. A wrong one takes no memory until the value is copied.

@@ -177,10 +177,10 @@ fn a_user_is_not_taken_for_a_stranger_while_an_entry_is_applied() {
     let token = |group: &Group| {
         group
             .auth
-            .give_token("ann", u64::MAX, crate::auth::TOKEN_LIFE)
+            .issue_token("ann", u64::MAX, crate::auth::TOKEN_LIFE)
             .unwrap()
     };
-    let token = Credentials::Token(machine.inner.look(GROUP, token).unwrap());
+    let token = Credentials::Token(machine.inner.read_with_index(GROUP, token).unwrap());
     let forged = Credentials::Token("YW5u.9.9.AAAA".to_owned());
     let known =
         || [&token, &forged, &Credentials::None].map(|from| machine.seems_known(GROUP, from));

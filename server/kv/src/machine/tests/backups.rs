@@ -205,7 +205,12 @@ fn users_come_along_but_not_the_key_of_their_tokens() {
     assert!(!bench.machine.is_open(OTHER));
     let keys = [GROUP, OTHER].map(|group| {
         let rules = |group: &Group| group.settings.rows().get(&[2][..]).cloned();
-        bench.machine.inner.look(group, rules).unwrap().unwrap()
+        bench
+            .machine
+            .inner
+            .read_with_index(group, rules)
+            .unwrap()
+            .unwrap()
     });
     assert_eq!(keys[0][..8], keys[1][..8], "the revision");
     assert_ne!(keys[0][8..], keys[1][8..]);

@@ -8,7 +8,7 @@ use super::*;
 /// Keys in the index, deleted ones too.
 fn known_keys(machine: &KvMachine) -> usize {
     let count = |group: &Group| group.keys.range(crate::span::Span::From(b"")).count();
-    machine.inner.look(GROUP, count).unwrap()
+    machine.inner.read_with_index(GROUP, count).unwrap()
 }
 
 #[test]

@@ -91,7 +91,11 @@ fn a_state_that_is_newer_than_its_changes_is_damaged() {
         bench = bench.reopen();
         assert_eq!(bench.range(&all_at(0)).count, 0, "the deletion is there");
     }
-    let summary = bench.machine.inner.look(GROUP, Group::summary).unwrap();
+    let summary = bench
+        .machine
+        .inner
+        .read_with_index(GROUP, Group::summary)
+        .unwrap();
     let state = GroupState {
         revision: 4,
         ..summary.state

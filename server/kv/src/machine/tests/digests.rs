@@ -35,7 +35,10 @@ fn change_key(main: i64, part: Part) -> Vec<u8> {
 }
 
 pub(super) fn fingerprint(machine: &KvMachine) -> u32 {
-    machine.inner.look(GROUP, Group::fingerprint).unwrap()
+    machine
+        .inner
+        .read_with_index(GROUP, Group::fingerprint)
+        .unwrap()
 }
 
 #[test]
@@ -104,7 +107,11 @@ fn the_fingerprint_does_not_depend_on_the_sweep_a_restart_or_a_snapshot() {
     let state = state_of(&bench.machine, GROUP);
     restore(&other.machine, GROUP, bench.last(), Source::new(&state)).unwrap();
     settle(&bench.machine);
-    let swept_digest = bench.machine.inner.look(GROUP, Group::digest).unwrap();
+    let swept_digest = bench
+        .machine
+        .inner
+        .read_with_index(GROUP, Group::digest)
+        .unwrap();
     assert_ne!(swept_digest, unswept_digest, "rows were dropped");
     assert_eq!(fingerprint(&bench.machine), unswept);
     assert_eq!(fingerprint(&other.machine), unswept);

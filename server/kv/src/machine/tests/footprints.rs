@@ -68,10 +68,10 @@ fn beside_a_pinned_index_a_read_fails_and_an_entry_waits() {
 fn of_two_indexes_that_are_built_at_once_the_larger_goes_on() {
     let bench = tight();
     let inner = &bench.machine.inner;
-    inner.make_room(GROUP, MIB).unwrap();
-    inner.make_room(OTHER, 4 * MIB).unwrap();
-    inner.make_room(GROUP, 2 * MIB).unwrap_err();
-    inner.make_room(OTHER, 4 * MIB).unwrap();
+    inner.reserve_memory(GROUP, MIB).unwrap();
+    inner.reserve_memory(OTHER, 4 * MIB).unwrap();
+    inner.reserve_memory(GROUP, 2 * MIB).unwrap_err();
+    inner.reserve_memory(OTHER, 4 * MIB).unwrap();
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn entries_that_waited_for_an_index_are_stored_on_the_way() {
         .map(|_| bench.request_entry(Request::Put(large.clone())))
         .collect();
     let machine = &bench.machine;
-    machine.inner.keeper.close();
+    machine.inner.scheduler.close();
     machine.inner.loads.close();
     machine.apply(&entries).unwrap();
     machine.load(GROUP).unwrap();

@@ -18,10 +18,10 @@ fn told(changes: &Changes) -> (Vec<(i64, Bytes)>, i64) {
 }
 
 /// Asks until all is told; whatever the answers are cut into, they follow each other.
-fn all_from(machine: &KvMachine, from: i64, most_bytes: usize) -> Vec<(i64, Bytes)> {
+fn all_from(machine: &KvMachine, from: i64, max_bytes: usize) -> Vec<(i64, Bytes)> {
     let (mut next, mut all) = (from, Vec::new());
     while next <= machine.revision(GROUP).unwrap() {
-        let (changes, after) = told(&machine.changes(GROUP, next, most_bytes).unwrap().unwrap());
+        let (changes, after) = told(&machine.changes(GROUP, next, max_bytes).unwrap().unwrap());
         assert!(after > next, "{next} is asked for again");
         let mut revisions = changes.iter().map(|change| change.0);
         assert!(revisions.all(|revision| (next..after).contains(&revision)));
@@ -83,9 +83,9 @@ fn changes_are_told_in_their_order_from_memory_from_the_store_and_across_both() 
     set_both(&mut bench, "2"); // 5
     bench.set("c", "2"); // 6
     want.extend([pair(5, "a"), pair(5, "b"), pair(6, "c")]);
-    for most_bytes in [0, 1, 300, ALL] {
-        assert_eq!(all_from(&bench.machine, 1, most_bytes), want);
-        assert_eq!(all_from(&bench.machine, 4, most_bytes), want[3..]);
+    for max_bytes in [0, 1, 300, ALL] {
+        assert_eq!(all_from(&bench.machine, 1, max_bytes), want);
+        assert_eq!(all_from(&bench.machine, 4, max_bytes), want[3..]);
     }
     let (first, next) = told(&bench.machine.changes(GROUP, 2, 0).unwrap().unwrap());
     assert_eq!((&first[..], next), (&want[..2], 3), "all of a revision");

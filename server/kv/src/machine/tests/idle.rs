@@ -9,7 +9,7 @@ use multiraft_proto::etcdserverpb::LeaseGrantRequest;
 use super::digests::{fingerprint, stored_group};
 use super::loading::large;
 use super::*;
-use crate::machine::keeper::LEAST_IDLE_TIME;
+use crate::machine::scheduler::MIN_IDLE_TIME;
 
 /// Runs the keeper's choice of idle groups as if so much time had passed since their last use.
 fn pass(machine: &KvMachine, time: Duration) {
@@ -68,7 +68,7 @@ fn a_restart_an_election_a_watcher_a_snapshot_and_a_lease_that_is_not_due_load_n
     let pass = |seconds: u64| {
         let slot = machine.inner.slot(GROUP);
         slot.edit(|group| group.leases.pass(Duration::from_secs(seconds)));
-        machine.tend_leases(&led_for(Duration::from_secs(seconds)))
+        machine.maintain_leases(&led_for(Duration::from_secs(seconds)))
     };
 
     let noop = bench.entry(EntryKind::Noop, Bytes::new());
@@ -83,7 +83,10 @@ fn a_restart_an_election_a_watcher_a_snapshot_and_a_lease_that_is_not_due_load_n
     assert_eq!(machine.applied(GROUP).unwrap(), bench.last());
     assert_eq!(machine.size(GROUP).unwrap(), known.0);
     assert_eq!(
-        machine.inner.peek(GROUP, Group::fingerprint).unwrap(),
+        machine
+            .inner
+            .read_without_index(GROUP, Group::fingerprint)
+            .unwrap(),
         known.1
     );
     assert_eq!(machine.changes(GROUP, 2, 1).unwrap().unwrap().next, 3);
@@ -115,11 +118,11 @@ fn indexes_beyond_their_budget_are_unloaded_but_not_those_in_use() {
     machine.load(GROUP).unwrap();
     assert!(machine.usage().index_bytes > 100_000);
     let no_flusher = slot.storing.lock();
-    pass(&machine, 2 * LEAST_IDLE_TIME);
+    pass(&machine, 2 * MIN_IDLE_TIME);
     assert!(machine.is_loaded(GROUP), "a proposer asks");
     drop(no_flusher);
     until("the group is unloaded", || {
-        pass(&machine, 2 * LEAST_IDLE_TIME);
+        pass(&machine, 2 * MIN_IDLE_TIME);
         machine.usage().index_bytes == 0
     });
 }

@@ -12,7 +12,7 @@ use super::*;
 use crate::check::MAX_LEASE_SECONDS;
 use crate::command::decode;
 use crate::lease::checkpoint::Checkpoint;
-use crate::machine::leases::{LeaseTime, MOST_ENDS};
+use crate::machine::leases::{LeaseTime, MAX_EXPIRIES};
 use crate::snapshot::tests::Source;
 
 /// Seconds beyond all leases that are left to expire here.
@@ -228,7 +228,7 @@ fn an_expiry_behind_a_renewal_does_nothing() {
 #[test]
 fn the_ends_of_leases_are_proposed_once_by_who_leads_for_a_while() {
     let mut bench = Bench::new();
-    let ids = 1..=2 * i64::try_from(MOST_ENDS).unwrap();
+    let ids = 1..=2 * i64::try_from(MAX_EXPIRIES).unwrap();
     for id in ids.clone() {
         grant(&mut bench, id, 60).unwrap();
     }

@@ -45,16 +45,16 @@ fn ignore_value_and_ignore_lease_need_the_key() {
         ignore_value: true,
         ..put("k", "")
     };
-    let keep_lease = PutRequest {
+    let store_lease = PutRequest {
         ignore_lease: true,
         ..put("k", "2")
     };
     assert_eq!(bench.put(keep_value.clone()), Err(Refusal::KeyNotFound));
-    assert_eq!(bench.put(keep_lease.clone()), Err(Refusal::KeyNotFound));
+    assert_eq!(bench.put(store_lease.clone()), Err(Refusal::KeyNotFound));
     assert_eq!(bench.set("k", "1"), 2); // refused puts took no revision
     assert_eq!(bench.put(keep_value).unwrap().prev_kv, None);
     assert_eq!(bench.range(&range("k", "")).kvs, [kv("k", "1", (2, 3, 2))]);
-    bench.put(keep_lease).unwrap();
+    bench.put(store_lease).unwrap();
     assert_eq!(bench.range(&range("k", "")).kvs, [kv("k", "2", (2, 4, 3))]);
 }
 

@@ -8,7 +8,7 @@ use multiraft_engine::types::GroupId;
 
 use super::{EMPTIED, Legacy, WORK, move_files, remove_files, remove_work, row_key};
 use crate::error::StoreError;
-use crate::rows::head::{is_head, take_apart};
+use crate::rows::head::{is_head, split_change};
 use crate::rows::{Revision, RowKind, Setting, revision_key};
 use crate::store::format::{self, Format};
 use crate::store::{GROUPS, Store, damaged_row, sync_dir};
@@ -60,7 +60,7 @@ fn copy_all(store: &Store, work: &Path) -> Result<usize, StoreError> {
             let key = row_key(group, &revision_key(revision));
             if is_head(&head) {
                 let change = view.complete(revision, head.clone())?;
-                let (_, value) = take_apart(change.row()).ok_or_else(|| damaged(group))?;
+                let (_, value) = split_change(change.row()).ok_or_else(|| damaged(group))?;
                 values.write(key.clone(), &*value)?;
             }
             revisions.write(key, &*head)?;

@@ -12,7 +12,7 @@ use multiraft_engine::types::GroupId;
 
 use super::{EMPTIED, KEEP, Legacy, REMOVING, RESTORING, row_key};
 use crate::error::StoreError;
-use crate::rows::head::{Head, is_head, put_together};
+use crate::rows::head::{Head, is_head, join_change};
 use crate::rows::{GroupState, RowKind, Summary, revision_of};
 use crate::store::{Batch, Store, damaged_row, format};
 
@@ -42,11 +42,11 @@ pub(in crate::store) fn upgrade(store: &Store) -> Result<(), StoreError> {
     }
     let mut left = groups;
     left.retain(|&(group, row)| !is_copied(store, group, row));
-    check_room(store, &legacy, &left)?;
-    let (total, mut told) = (known.len(), None::<Instant>);
+    check_free_space(store, &legacy, &left)?;
+    let (total, mut logged_at) = (known.len(), None::<Instant>);
     for (done, &(group, row)) in (total - left.len()..).zip(&left) {
-        if told.is_none_or(|told| told.elapsed() >= PROGRESS_PERIOD) {
-            told = Some(Instant::now());
+        if logged_at.is_none_or(|logged_at| logged_at.elapsed() >= PROGRESS_PERIOD) {
+            logged_at = Some(Instant::now());
             tracing::info!(done, total, "migrating the groups of the key-value store");
         }
         match copy(store, &legacy, group, row) {
@@ -89,7 +89,11 @@ fn is_copied(store: &Store, group: GroupId, row: Row) -> bool {
 }
 
 /// Fails before anything is written if the copies may not fit.
-fn check_room(store: &Store, legacy: &Legacy, left: &[(GroupId, Row)]) -> Result<(), StoreError> {
+fn check_free_space(
+    store: &Store,
+    legacy: &Legacy,
+    left: &[(GroupId, Row)],
+) -> Result<(), StoreError> {
     let free = store.space.free_bytes();
     let mut needed = TREE_BYTES * left.len() as u64;
     if store
@@ -154,10 +158,10 @@ fn copy_rows(
             let key = &whole_key[prefix.len()..];
             if kind == RowKind::Revision && is_head(&value) {
                 let rest = legacy.values.get(&whole_key)?.ok_or_else(damaged)?;
-                let whole = put_together(&value, rest.to_vec().into()).ok_or_else(damaged)?;
+                let whole = join_change(&value, rest.to_vec().into()).ok_or_else(damaged)?;
                 value = (&*whole).into();
             }
-            if !kind.is_sound(key, &value, state.revision) {
+            if !kind.is_valid(key, &value, state.revision) {
                 return Err(damaged());
             }
             if kind == RowKind::Revision {

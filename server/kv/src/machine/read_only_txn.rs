@@ -10,16 +10,16 @@ use multiraft_proto::etcdserverpb::{
     Compare, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 
-use super::apply::MAX_ANSWER_BYTES;
-use super::look::{Search, check_applied};
+use super::apply::MAX_RESPONSE_BYTES;
+use super::reads::{Search, check_applied};
 use super::{Inner, KvMachine};
 use crate::auth::{Credentials, Guard};
 use crate::command;
 use crate::error::{KvError, Refusal};
 use crate::group::Group;
-use crate::read::AnswerRoom;
+use crate::read::ResponseBudget;
 use crate::store::View;
-use crate::txn::{compares, holds_by_index, is_of_value, keep_revision};
+use crate::txn::{clear_term, compares, compares_value, holds_by_index};
 
 /// What a transaction needs that only reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,16 +33,16 @@ pub enum Consultation {
 impl Consultation {
     /// `None`: it may change something, or nests others, which etcd takes for a change too.
     pub fn of(txn: &TxnRequest) -> Option<Self> {
-        let (mut is_old_enough, mut ops) =
+        let (mut is_serializable, mut ops) =
             (true, txn.success.iter().chain(&txn.failure).peekable());
         let has_ranges = ops.peek().is_some();
         for op in ops {
             let Some(Request::RequestRange(range)) = &op.request else {
                 return None;
             };
-            is_old_enough &= range.serializable;
+            is_serializable &= range.serializable;
         }
-        Some(if has_ranges && is_old_enough {
+        Some(if has_ranges && is_serializable {
             Self::Serializable
         } else {
             Self::Linearizable
@@ -53,18 +53,18 @@ impl Consultation {
 impl KvMachine {
     /// The answer to a transaction that only reads ([`Consultation::of`]), of a group that has applied at least this entry,
     /// if who asks may read that. `None`: the group has forgotten meanwhile what was being read, and the log has to answer.
-    /// `goes_on` is as in [`Self::range_while`].
+    /// `should_continue` is as in [`Self::range_while`].
     pub fn consult(
         &self,
         id: GroupId,
         needed: Index,
         from: &Credentials,
         txn: &TxnRequest,
-        goes_on: &mut dyn FnMut(usize) -> bool,
+        should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Option<TxnResponse>, KvError> {
         let request = command::Request::Txn(txn.clone());
         let begin = |group: &Group| {
-            self.inner.check_sound(group)?;
+            self.inner.check_not_corrupt(group)?;
             check_applied(group, needed)?;
             let guard = Guard {
                 auth: &group.auth,
@@ -72,22 +72,25 @@ impl KvMachine {
                 caller: &group.auth.caller(from).map_err(Refusal::from)?,
             };
             guard.check(&request).map_err(Refusal::from)?;
-            let mut known = txn.compare.iter().filter(|compare| !is_of_value(compare));
+            let mut known = txn
+                .compare
+                .iter()
+                .filter(|compare| !compares_value(compare));
             let reader = Reader {
                 inner: &self.inner,
                 id,
                 header: group.header(),
-                build: group.build,
-                room: AnswerRoom::new(MAX_ANSWER_BYTES),
+                instance: group.instance,
+                budget: ResponseBudget::new(MAX_RESPONSE_BYTES),
             };
             let may_succeed = known.all(|compare| holds_by_index(group, compare));
             Ok::<_, KvError>((reader, may_succeed))
         };
         let _pin = self.pin(id);
-        let (mut reader, may_succeed) = self.inner.look(id, begin)??;
-        match reader.answer(txn, may_succeed, goes_on) {
+        let (mut reader, may_succeed) = self.inner.read_with_index(id, begin)??;
+        match reader.build_response(txn, may_succeed, should_continue) {
             Ok(response) => Ok(Some(response)),
-            Err(Stop::Forgotten) => Ok(None),
+            Err(Stop::Outdated) => Ok(None),
             Err(Stop::Failed(error)) => Err(error),
         }
     }
@@ -96,7 +99,7 @@ impl KvMachine {
 /// Why a transaction is not read to its end.
 enum Stop {
     /// The group was compacted beyond the revision that is read, or replaced.
-    Forgotten,
+    Outdated,
     Failed(KvError),
 }
 
@@ -113,21 +116,21 @@ struct Reader<'a> {
     /// Of that moment.
     header: ResponseHeader,
     /// The memory that is read.
-    build: u64,
-    room: AnswerRoom,
+    instance: u64,
+    budget: ResponseBudget,
 }
 
 impl Reader<'_> {
     /// `may_succeed`: all comparisons hold but for those of values, which are not made yet.
-    fn answer(
+    fn build_response(
         &mut self,
         txn: &TxnRequest,
         may_succeed: bool,
-        goes_on: &mut dyn FnMut(usize) -> bool,
+        should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<TxnResponse, Stop> {
         let mut succeeded = may_succeed;
-        for compare in txn.compare.iter().filter(|compare| is_of_value(compare)) {
-            if !goes_on(0) {
+        for compare in txn.compare.iter().filter(|compare| compares_value(compare)) {
+            if !should_continue(0) {
                 return Err(KvError::Interrupted.into());
             }
             succeeded = succeeded && self.holds(compare)?;
@@ -140,7 +143,7 @@ impl Reader<'_> {
         let mut responses = Vec::new();
         for op in branch {
             if let Some(Request::RequestRange(range)) = &op.request {
-                let response = Some(Response::ResponseRange(self.range(range, goes_on)?));
+                let response = Some(Response::ResponseRange(self.range(range, should_continue)?));
                 responses.push(ResponseOp { response });
             }
         }
@@ -166,7 +169,7 @@ impl Reader<'_> {
     fn range(
         &mut self,
         request: &RangeRequest,
-        goes_on: &mut dyn FnMut(usize) -> bool,
+        should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<RangeResponse, Stop> {
         if request.revision < 0 {
             return Err(Refusal::Compacted.into()); // alone it would read the newest
@@ -174,21 +177,22 @@ impl Reader<'_> {
         let (search, view) = self.find(request)?;
         let fetch = |revision| view.expect_change(revision);
         let selected = search.selected;
-        let fits = |change: &_, kept| (kept == 0 || self.room.take(change)) && goes_on(kept);
-        let response = selected.answer_while(fits, request, self.header, fetch)?;
-        if self.room.left().is_none() {
+        let fits =
+            |change: &_, kept| (kept == 0 || self.budget.take(change)) && should_continue(kept);
+        let response = selected.build_response_while(fits, request, self.header, fetch)?;
+        if self.budget.left().is_none() {
             return Err(Refusal::TooLarge.into()); // to be told
         }
         let mut response = response.ok_or(KvError::Interrupted)?;
-        keep_revision(&mut response.header);
+        clear_term(&mut response.header);
         Ok(response)
     }
 
     fn find(&self, request: &RangeRequest) -> Result<(Search, View), Stop> {
         let on_step = |_: &_| Ok(());
         self.inner.search(self.id, request, on_step, |group| {
-            if group.build != self.build || group.state.compacted > self.header.revision {
-                return Err(Stop::Forgotten);
+            if group.instance != self.instance || group.state.compacted > self.header.revision {
+                return Err(Stop::Outdated);
             }
             Ok(Search::at(group, self.header, request)?)
         })

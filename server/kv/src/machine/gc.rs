@@ -9,39 +9,44 @@ use crate::group::Group;
 use crate::store::Effort;
 
 /// Dropped changes of a group with which their rows are deleted before more are dropped.
-const MOST_DROPPED: usize = 256 << 10;
+const MAX_DROPPED: usize = 256 << 10;
 
 impl KvMachine {
     /// Frees the disk space of all history that a group has compacted. Reads and writes go on meanwhile.
     ///
     /// Files that a snapshot or a backup is reading are deleted when it ends.
     pub fn defragment(&self, id: GroupId) -> Result<(), KvError> {
-        self.inner.peek(id, |_| ())?; // waits for late entries
+        self.inner.read_without_index(id, |_| ())?; // waits for late entries
         if let Some(slot) = self.inner.find(id) {
-            self.inner.tidy(id, &slot, Effort::Complete)?;
+            self.inner.collect_garbage(id, &slot, Effort::Complete)?;
         }
-        self.inner.peek(id, |_| ()) // tells of damage that was found
+        self.inner.read_without_index(id, |_| ()) // tells of damage that was found
     }
 }
 
 impl Inner {
     /// Finishes the compactions so far, and reclaims space.
-    pub(super) fn tidy(&self, id: GroupId, slot: &Slot, effort: Effort) -> Result<(), KvError> {
+    pub(super) fn collect_garbage(
+        &self,
+        id: GroupId,
+        slot: &Slot,
+        effort: Effort,
+    ) -> Result<(), KvError> {
         let swept = self.sweep(id, slot);
         // On a full disk the checkpoint of a sweep may need the room that this makes.
-        let build = |slot: &Slot| slot.memory.read().known().map(|group| group.build);
-        let before = build(slot);
-        let tidied = self.store.tidy(id, effort);
+        let instance = |slot: &Slot| slot.memory.read().known().map(|group| group.instance);
+        let before = instance(slot);
+        let collected = self.store.collect_garbage(id, effort);
         if !self.is_loaded(id) {
             self.store.close(id);
         }
-        if let Err(error) = tidied {
+        if let Err(error) = collected {
             let _storing = slot.storing.lock();
             if before.is_none() {
                 return Err(error.into());
             }
             // Otherwise the error is of a tree that was replaced meanwhile.
-            if build(slot) == before {
+            if instance(slot) == before {
                 halt_if_damaged(id, slot, error)?;
             }
         }
@@ -61,13 +66,13 @@ impl Inner {
                 Some(group) => (is_due(group), group.dropped.len()),
                 None => return Ok(()),
             };
-            if dropped >= MOST_DROPPED || (!is_due && dropped > 0) {
+            if dropped >= MAX_DROPPED || (!is_due && dropped > 0) {
                 self.checkpoint(id)?;
             }
             if !is_due || self.store.space.is_stopping() {
                 return Ok(());
             }
-            self.look(id, |_| ())?;
+            self.read_with_index(id, |_| ())?;
             self.with_loaded(id, Group::sweep);
         }
     }

@@ -51,7 +51,7 @@ impl KvMachine {
 
 impl Slot {
     /// The index is about to be built.
-    pub(super) fn on_wanted(&self) {
+    pub(super) fn on_load_requested(&self) {
         *self.last_used.lock() = Instant::now();
         if let Some(unloaded) = self.unloaded_at.lock().take() {
             (self.is_busy).store(unloaded.elapsed() < BUSY_TIME, Ordering::Relaxed);
@@ -62,7 +62,7 @@ impl Slot {
         self.is_loaded.load(Ordering::Relaxed) && self.pins.load(Ordering::SeqCst) == 0
     }
 
-    fn is_displaceable(&self) -> bool {
+    fn is_evictable(&self) -> bool {
         self.is_unpinned() && !self.is_busy.load(Ordering::Relaxed)
     }
 }
@@ -76,7 +76,7 @@ impl Inner {
     }
 
     /// Whether the indexes would exceed their limit with a further one of so many changes.
-    pub(super) fn is_crowded_by(&self, changes: u64) -> bool {
+    pub(super) fn exceeds_index_limit(&self, changes: u64) -> bool {
         let further = changes.saturating_mul(BYTES_PER_CHANGE);
         let (mut others, mut largest) = (0, further);
         for slot in self.slots.read().values() {
@@ -88,8 +88,8 @@ impl Inner {
     }
 
     /// Unloads the least recently used groups until an index of so many changes fits. The caller holds no lock.
-    pub(super) fn displace(&self, changes: u64) {
-        self.unload_until(Slot::is_displaceable, || !self.is_crowded_by(changes));
+    pub(super) fn evict_indexes(&self, changes: u64) {
+        self.unload_until(Slot::is_evictable, || !self.exceeds_index_limit(changes));
     }
 
     /// Unloads candidates, the least recently used first. Returns whether that has made enough room.
@@ -107,7 +107,7 @@ impl Inner {
             (slot.is_used.load(Ordering::Relaxed), *slot.last_used.lock())
         });
         for (id, _) in slots.iter().filter(|(_, slot)| is_candidate(slot)) {
-            self.attempt(*id, "an index stays in memory", |slot| {
+            self.try_background_work(*id, "an index stays in memory", |slot| {
                 slot.take_use(Instant::now());
                 self.store_edits(*id, slot)?;
                 self.unload(*id, slot);

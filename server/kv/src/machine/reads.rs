@@ -23,18 +23,18 @@ use crate::store::View;
 /// the entries of other groups with it. Tests have few keys, and are to meet the ends of steps.
 pub(super) const STEP_KEYS: usize = if cfg!(test) { 2 } else { 2_000 };
 /// Keys that are looked at where nothing may take long.
-const MOST_KEYS_NOW: usize = 1_000;
+const MAX_NONBLOCKING_KEYS: usize = 1_000;
 /// A search announces its answer in steps of this size.
 const ANNOUNCED_STEP_BYTES: usize = 1 << 20;
 /// Values of one read that stay in memory.
-const MOST_CACHED: usize = 16;
+const MAX_CACHED_VALUES: usize = 16;
 
 /// A range that is being read.
 pub(super) struct Search {
     pub selected: Selected,
     header: ResponseHeader,
     /// The memory that it is read from.
-    build: u64,
+    instance: u64,
 }
 
 impl Search {
@@ -47,7 +47,7 @@ impl Search {
         Ok(Self {
             selected: Selected::begin(group, request, header.revision)?,
             header,
-            build: group.build,
+            instance: group.instance,
         })
     }
 
@@ -67,8 +67,8 @@ impl Search {
     }
 
     /// Whether it can go on. Else the group was replaced, or has forgotten what is read.
-    fn is_of(&self, group: &Group) -> bool {
-        self.build == group.build && self.selected.is_kept(group)
+    fn is_valid_for(&self, group: &Group) -> bool {
+        self.instance == group.instance && self.selected.is_kept(group)
     }
 }
 
@@ -96,7 +96,7 @@ impl KvMachine {
         self.range_while(id, needed, from, request, &mut |_| true)
     }
 
-    /// As [`Self::range_after`]. `goes_on` is told by how many bytes the answer grows, and may end the read. It hears the
+    /// As [`Self::range_after`]. `should_continue` is told by how many bytes the answer grows, and may end the read. It hears the
     /// size that the index knows before any value is read, and the rest key by key.
     pub fn range_while(
         &self,
@@ -104,52 +104,52 @@ impl KvMachine {
         needed: Index,
         from: &Credentials,
         request: &RangeRequest,
-        goes_on: &mut dyn FnMut(usize) -> bool,
+        should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<RangeResponse, KvError> {
         // The list of found keys takes memory too, so a range that fits no answer must end before it has found them all.
         let mut announced = 0;
         let on_step = |selected: &Selected| {
-            let more = selected
-                .least_bytes_so_far(request)
-                .saturating_sub(announced);
+            let more = selected.min_bytes_so_far(request).saturating_sub(announced);
             if more < ANNOUNCED_STEP_BYTES {
                 return Ok(());
             }
             announced += more;
-            goes_on(more).then_some(()).ok_or(KvError::Interrupted)
+            should_continue(more)
+                .then_some(())
+                .ok_or(KvError::Interrupted)
         };
         let (search, view) = self.inner.search(id, request, on_step, |group| {
-            self.inner.check_sound(group)?;
+            self.inner.check_not_corrupt(group)?;
             Search::begin(group, needed, from, request)
         })?;
         let Search {
             selected,
             header,
-            build,
+            instance,
         } = search;
-        let more = selected.least_bytes(request).saturating_sub(announced);
+        let more = selected.min_bytes(request).saturating_sub(announced);
         announced += more;
-        if more > 0 && !goes_on(more) {
+        if more > 0 && !should_continue(more) {
             return Err(KvError::Interrupted);
         }
         let mut fetched = Vec::new();
-        let response = selected.answer_while(
+        let response = selected.build_response_while(
             |_, kept| {
                 let covered = kept.min(announced);
                 announced -= covered;
-                goes_on(kept - covered)
+                should_continue(kept - covered)
             },
             request,
             header,
             |revision| {
                 let change = view.expect_change(revision)?;
-                if fetched.len() <= MOST_CACHED {
+                if fetched.len() <= MAX_CACHED_VALUES {
                     fetched.push(Arc::clone(&change));
                 }
                 Ok(change)
             },
         )?;
-        self.cache(id, build, &fetched);
+        self.cache(id, instance, &fetched);
         response.ok_or(KvError::Interrupted)
     }
 
@@ -162,15 +162,15 @@ impl KvMachine {
         from: &Credentials,
         request: &RangeRequest,
         bytes: usize,
-        goes_on: &mut dyn FnMut(usize) -> bool,
+        should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Part, KvError> {
-        let (selected, view) = self.inner.look(id, |group| {
-            self.inner.check_sound(group)?;
+        let (selected, view) = self.inner.read_with_index(id, |group| {
+            self.inner.check_not_corrupt(group)?;
             let mut selected = Search::begin(group, needed, from, request)?.selected;
-            selected.go_on(group, request, STEP_KEYS);
+            selected.advance(group, request, STEP_KEYS);
             Ok::<_, KvError>((selected, self.inner.store.view(id)?))
         })??;
-        let part = selected.part(request, bytes, goes_on, |revision| {
+        let part = selected.part(request, bytes, should_continue, |revision| {
             view.expect_change(revision)
         })?;
         part.ok_or(KvError::Interrupted)
@@ -188,11 +188,11 @@ impl KvMachine {
         slot.touch();
         let search = match &*slot.memory.try_read()? {
             Memory::Loaded(group) => {
-                let sound = self.inner.check_sound(group);
-                let begun = sound.and_then(|()| Search::begin(group, needed, from, request));
+                let checked = self.inner.check_not_corrupt(group);
+                let begun = checked.and_then(|()| Search::begin(group, needed, from, request));
                 begun.map(|mut search| {
                     let selected = &mut search.selected;
-                    let is_done = selected.go_on(group, request, MOST_KEYS_NOW);
+                    let is_done = selected.advance(group, request, MAX_NONBLOCKING_KEYS);
                     (is_done && selected.is_in_memory()).then_some(search)
                 })
             }
@@ -203,8 +203,9 @@ impl KvMachine {
                 let Search {
                     selected, header, ..
                 } = search?;
-                let answer = selected.answer(request, header, |_| unreachable!("all is here"));
-                Some(answer.map_err(KvError::from))
+                let response =
+                    selected.build_response(request, header, |_| unreachable!("all is here"));
+                Some(response.map_err(KvError::from))
             }
             Err(error) => Some(Err(error)),
         }
@@ -227,22 +228,22 @@ impl KvMachine {
     }
 
     /// Values that were read from the store stay in memory for a while: few, so that a scan takes no room from keys that
-    /// are read again. `build` is the memory of the group for which they were read.
-    fn cache(&self, id: GroupId, build: u64, fetched: &[Arc<Change>]) {
-        if fetched.is_empty() || fetched.len() > MOST_CACHED {
+    /// are read again. `instance` is the memory of the group for which they were read.
+    fn cache(&self, id: GroupId, instance: u64, fetched: &[Arc<Change>]) {
+        if fetched.is_empty() || fetched.len() > MAX_CACHED_VALUES {
             return;
         }
         let bytes = fetched.iter().map(|change| change.bytes()).sum();
-        (self.inner.keeper.missed_bytes).fetch_add(bytes, Ordering::Relaxed);
+        (self.inner.scheduler.missed_bytes).fetch_add(bytes, Ordering::Relaxed);
         self.inner.with_loaded(id, |group| {
-            if group.build == build {
+            if group.instance == instance {
                 for change in fetched {
                     group.cache(change);
                 }
             }
         });
-        if self.inner.is_very_crowded() {
-            self.inner.keeper.wake();
+        if self.inner.is_cache_overfull() {
+            self.inner.scheduler.wake();
         }
     }
 
@@ -277,7 +278,7 @@ impl KvMachine {
     #[doc(hidden)]
     pub fn cut(&self, id: GroupId, after: Option<i64>, streams: Streams) -> Result<Cut, KvError> {
         self.inner.take_view(id, false, |group| {
-            self.inner.check_sound(group)?;
+            self.inner.check_not_corrupt(group)?;
             Ok(Cut::new(group, &self.inner.store, after, streams)?)
         })?
     }
@@ -307,14 +308,16 @@ impl KvMachine {
     /// The newest revision of a group, and its bytes: of its history, leases, users and roles.
     pub fn size(&self, id: GroupId) -> Result<(i64, u64), KvError> {
         self.inner
-            .peek(id, |group| (group.state.revision, group.bytes()))
+            .read_without_index(id, |group| (group.state.revision, group.bytes()))
     }
 
     /// The newest revision that watchers were told of, of each group to which anything has happened since the start. Never
     /// waits.
     pub fn revisions_now(&self) -> BTreeMap<GroupId, i64> {
         let slots = self.inner.slots.read();
-        let newest = slots.iter().map(|(&id, slot)| (id, *slot.news.borrow()));
+        let newest = slots
+            .iter()
+            .map(|(&id, slot)| (id, *slot.newest_revision.borrow()));
         newest.filter(|&(_, revision)| revision > 0).collect()
     }
 
@@ -355,10 +358,12 @@ impl Inner {
         let _pin = self.pin(id);
         let mut search = None;
         loop {
-            let step = self.look(id, |group| {
-                let known = search.take().filter(|known: &Search| known.is_of(group));
+            let step = self.read_with_index(id, |group| {
+                let known = search
+                    .take()
+                    .filter(|known: &Search| known.is_valid_for(group));
                 let mut search = known.map_or_else(|| begin(group), Ok)?;
-                let is_done = search.selected.go_on(group, request, STEP_KEYS);
+                let is_done = search.selected.advance(group, request, STEP_KEYS);
                 // Taken with the group locked: compaction cannot take from it what the index has just said.
                 let view = is_done.then(|| self.store.view(id)).transpose();
                 let view = view.map_err(KvError::from)?;

@@ -63,8 +63,8 @@ impl KvMachine {
     #[doc(hidden)]
     pub fn look_at_reads(&self, other_leader: impl Fn(GroupId) -> Option<NodeId>) -> Vec<GroupId> {
         let device = self.inner.store.device();
-        device.look();
-        device.note_sources(Instant::now(), other_leader)
+        device.poll();
+        device.record_leaders(Instant::now(), other_leader)
     }
 
     /// Whether the disk returns errors, or its reads take too long. [`Self::look_for_room`] notices the end.
@@ -74,17 +74,17 @@ impl KvMachine {
     }
 
     /// Repeats a call whose error would stop the node, while that error is transient.
-    pub(crate) fn outlast_shortage<T>(
+    pub(crate) fn retry_on_shortage<T>(
         &self,
         call: impl FnMut() -> Result<T, KvError>,
     ) -> Result<T, KvError> {
-        self.inner.store.space.outlast_shortage(call)
+        self.inner.store.space.retry_on_shortage(call)
     }
 
     /// Waits until the disk has its reserve again.
     pub(crate) fn wait_for_reserve(&self) -> Result<(), KvError> {
         let space = &self.inner.store.space;
-        Ok(space.wait_for_room(|| space.check_reserve())?)
+        Ok(space.retry_while_full(|| space.check_reserve())?)
     }
 
     /// Waits before another attempt. False: the node stops.

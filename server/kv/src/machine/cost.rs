@@ -14,9 +14,9 @@ use multiraft_proto::etcdserverpb::request_op::Request as Op;
 use multiraft_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use multiraft_proto::kv_command::auth_change::Change;
 
-use super::apply::MAX_ANSWER_BYTES;
+use super::apply::MAX_RESPONSE_BYTES;
 use super::budget::Budget;
-use super::look::STEP_KEYS;
+use super::reads::STEP_KEYS;
 use super::{KvMachine, Memory};
 use crate::check::{MAX_COPIED_BYTES, MAX_DELETED_BYTES, MAX_DELETED_KEYS};
 use crate::command::Request;
@@ -25,16 +25,16 @@ use crate::group::Group;
 use crate::lease::{DELETED_KEY_BYTES, Lease};
 use crate::read::{descends, has_filters, reads_all_values};
 use crate::span::Span;
-use crate::txn::is_of_value;
+use crate::txn::compares_value;
 use crate::work::Work;
 
 /// The most keys that the ranges of one transaction look at, each as often as it is looked at. Where a group has more, each
 /// may be looked at once. Tests have few keys.
 const MAX_TXN_KEYS: u64 = if cfg!(test) { 12 } else { 10_000_000 };
 /// Keys that could be looked at while the value of one comes from the disk.
-const KEYS_A_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
+const KEYS_PER_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
 /// The same of a sorted range. etcd's lock sorts all its waiters in a transaction, and must not be refused.
-const KEYS_A_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
+const KEYS_PER_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
 /// So many reads of single keys are not counted. Each transaction of Kubernetes has one.
 const FEW_KEYS: usize = 1;
 /// For keys of at most this length, the limit on their number also bounds their bytes.
@@ -42,7 +42,7 @@ const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
 /// A deleted key's name is in memory so many times until its checkpoint.
 const KEY_COPIES: u64 = 3;
 /// Steps of a count that must not take long.
-const MOST_STEPS_NOW: usize = 6;
+const MAX_NONBLOCKING_STEPS: usize = 6;
 
 /// The parts of a request whose cost depends on its group's state.
 #[derive(Debug, Clone, Default)]
@@ -51,7 +51,7 @@ pub struct Reach {
     /// Each lease that gets a key, with that key.
     attached: Vec<(i64, Bytes)>,
     revoked: Option<i64>,
-    rules: Option<Change>,
+    auth_change: Option<Change>,
 }
 
 #[derive(Debug, Clone)]
@@ -60,16 +60,16 @@ struct Range {
     end: Bytes,
     /// The revision that is read.
     at: i64,
-    usage: Usage,
+    usage: KeyUse,
 }
 
 /// What becomes of the keys of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Usage {
+enum KeyUse {
     /// The index has all that is needed, but for so many values in the answer. Answers have a limit of their own.
-    Tell(u64),
+    Return(u64),
     /// The same, but the answer has the last `limit` keys. A count goes forward, so it takes each for the largest so far.
-    TellLast { limit: u64, largest: u64, all: u64 },
+    ReturnLast { limit: u64, largest: u64, all: u64 },
     /// Their values are needed, whether they are told or not. Each counts as so many keys.
     Fetch(u64),
     /// They are deleted, and so many of their values are told.
@@ -79,7 +79,7 @@ enum Usage {
 }
 
 /// Shows the group for one step of a count.
-type Look<'a> = &'a dyn Fn(&mut dyn FnMut(&Group)) -> Result<(), KvError>;
+type WithGroup<'a> = &'a dyn Fn(&mut dyn FnMut(&Group)) -> Result<(), KvError>;
 
 impl KvMachine {
     /// What has to be counted of a request that enters the log; `None`: nothing. Never waits.
@@ -90,7 +90,7 @@ impl KvMachine {
             Request::Put(put) => reach.add_put(put),
             Request::DeleteRange(delete) => reach.add_deletion(delete),
             Request::LeaseRevoke(revoke) => reach.revoked = Some(revoke.id),
-            Request::Auth(auth) => reach.rules.clone_from(&auth.change),
+            Request::Auth(auth) => reach.auth_change.clone_from(&auth.change),
             Request::Compact(_)
             | Request::AutoCompact(_)
             | Request::LeaseGrant(_)
@@ -109,19 +109,21 @@ impl KvMachine {
         reach.add_txn(txn);
         reach.ranges.retain(|range| !range.end.is_empty());
         for range in &mut reach.ranges {
-            range.usage = Usage::Tell(0);
+            range.usage = KeyUse::Return(0);
         }
-        let looks = self.keys_now(id).saturating_mul(reach.ranges.len() as u64);
+        let looks = self
+            .key_count_bound(id)
+            .saturating_mul(reach.ranges.len() as u64);
         (looks > MAX_TXN_KEYS).then_some(reach)
     }
 
     fn if_large(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
-        if !reach.attached.is_empty() && self.keys_now(id) < MAX_DELETED_KEYS {
+        if !reach.attached.is_empty() && self.key_count_bound(id) < MAX_DELETED_KEYS {
             let is_long = |key: &Bytes| key.len() as u64 > SHORT_KEY_BYTES;
             reach.attached.retain(|(_, key)| is_long(key));
         }
         let is_more_than_a_get =
-            |range: &Range| !range.end.is_empty() || matches!(range.usage, Usage::Fetch(_));
+            |range: &Range| !range.end.is_empty() || matches!(range.usage, KeyUse::Fetch(_));
         let is_large = reach.ranges.len() > FEW_KEYS
             || reach.ranges.iter().any(is_more_than_a_get)
             || !reach.attached.is_empty()
@@ -131,7 +133,7 @@ impl KvMachine {
     }
 
     /// At least the number of a group's keys.
-    fn keys_now(&self, id: GroupId) -> u64 {
+    fn key_count_bound(&self, id: GroupId) -> u64 {
         let slots = self.inner.slots.read();
         let slot = slots.get(&id);
         slot.map_or(u64::MAX, |slot| slot.keys.load(Ordering::Relaxed))
@@ -140,20 +142,22 @@ impl KvMachine {
     /// Counts the work of a request by the group's present state, and refuses too much.
     pub fn work(&self, id: GroupId, reach: &Reach) -> Result<Work, KvError> {
         let _pin = self.pin(id);
-        reach.count(self.inner.budget, &|step| self.inner.look(id, step))
+        reach.count(self.inner.budget, &|step| {
+            self.inner.read_with_index(id, step)
+        })
     }
 
     /// As [`Self::work`], but never waits: `None` if it would have to, or would take long.
     pub fn work_now(&self, id: GroupId, reach: &Reach) -> Option<Result<Work, KvError>> {
         // A change of the rules looks at all users in one step.
-        reach.rules.is_none().then_some(())?;
+        reach.auth_change.is_none().then_some(())?;
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
         let Memory::Loaded(group) = &*slot.memory.try_read()? else {
             return None;
         };
         let steps = Cell::new(0);
         let counted = reach.count(self.inner.budget, &|step| {
-            if steps.replace(steps.get() + 1) == MOST_STEPS_NOW {
+            if steps.replace(steps.get() + 1) == MAX_NONBLOCKING_STEPS {
                 return Err(KvError::Interrupted);
             }
             step(group);
@@ -166,14 +170,14 @@ impl KvMachine {
 impl Reach {
     /// Whether the request stores more than it brings. What it stores then grows with the requests that are applied before it.
     pub fn multiplies(&self) -> bool {
-        self.rules.is_some() || self.ranges.iter().any(|range| range.usage == Usage::Copy)
+        self.auth_change.is_some() || self.ranges.iter().any(|range| range.usage == KeyUse::Copy)
     }
 
-    fn add(&mut self, key: &Bytes, end: &Bytes, usage: Usage) {
+    fn add(&mut self, key: &Bytes, end: &Bytes, usage: KeyUse) {
         self.add_at(key, end, i64::MAX, usage);
     }
 
-    fn add_at(&mut self, key: &Bytes, end: &Bytes, at: i64, usage: Usage) {
+    fn add_at(&mut self, key: &Bytes, end: &Bytes, at: i64, usage: KeyUse) {
         let (key, end) = (key.clone(), end.clone());
         self.ranges.push(Range {
             key,
@@ -185,9 +189,9 @@ impl Reach {
 
     fn add_put(&mut self, put: &PutRequest) {
         if put.ignore_value {
-            self.add(&put.key, &Bytes::new(), Usage::Copy);
+            self.add(&put.key, &Bytes::new(), KeyUse::Copy);
         } else if put.prev_kv {
-            self.add(&put.key, &Bytes::new(), Usage::Tell(1));
+            self.add(&put.key, &Bytes::new(), KeyUse::Return(1));
         }
         if put.lease != 0 {
             self.attached.push((put.lease, put.key.clone()));
@@ -196,24 +200,24 @@ impl Reach {
 
     fn add_deletion(&mut self, delete: &DeleteRangeRequest) {
         if delete.prev_kv {
-            self.add(&delete.key, &delete.range_end, Usage::Delete(u64::MAX));
+            self.add(&delete.key, &delete.range_end, KeyUse::Delete(u64::MAX));
         } else if !delete.range_end.is_empty() {
-            self.add(&delete.key, &delete.range_end, Usage::Delete(0));
+            self.add(&delete.key, &delete.range_end, KeyUse::Delete(0));
         }
     }
 
     fn add_range(&mut self, range: &RangeRequest) {
         let usage = match u64::try_from(range.limit) {
-            _ if range.count_only => Usage::Tell(0),
-            _ if has_filters(range) => Usage::Fetch(KEYS_A_VALUE),
-            _ if reads_all_values(range) => Usage::Fetch(KEYS_A_SORTED_VALUE),
-            Ok(limit @ 1..) if descends(range) => Usage::TellLast {
+            _ if range.count_only => KeyUse::Return(0),
+            _ if has_filters(range) => KeyUse::Fetch(KEYS_PER_VALUE),
+            _ if reads_all_values(range) => KeyUse::Fetch(KEYS_PER_SORTED_VALUE),
+            Ok(limit @ 1..) if descends(range) => KeyUse::ReturnLast {
                 limit,
                 largest: 0,
                 all: 0,
             },
-            Ok(limit @ 1..) => Usage::Tell(limit),
-            Ok(0) | Err(_) => Usage::Tell(u64::MAX),
+            Ok(limit @ 1..) => KeyUse::Return(limit),
+            Ok(0) | Err(_) => KeyUse::Return(u64::MAX),
         };
         let at = Some(range.revision).filter(|at| *at > 0);
         self.add_at(&range.key, &range.range_end, at.unwrap_or(i64::MAX), usage);
@@ -222,10 +226,14 @@ impl Reach {
     /// Its comparisons, both branches and what is nested in them.
     fn add_txn(&mut self, txn: &TxnRequest) {
         for compare in &txn.compare {
-            if is_of_value(compare) {
-                self.add(&compare.key, &compare.range_end, Usage::Fetch(KEYS_A_VALUE));
+            if compares_value(compare) {
+                self.add(
+                    &compare.key,
+                    &compare.range_end,
+                    KeyUse::Fetch(KEYS_PER_VALUE),
+                );
             } else if !compare.range_end.is_empty() {
-                self.add(&compare.key, &compare.range_end, Usage::Tell(0));
+                self.add(&compare.key, &compare.range_end, KeyUse::Return(0));
             }
         }
         for op in txn.success.iter().chain(&txn.failure) {
@@ -242,13 +250,14 @@ impl Reach {
     /// If the request only deletes: the most bytes of previous values that applying it can return.
     #[doc(hidden)]
     pub fn most_previous_bytes(&self) -> Option<usize> {
-        let deletes = |range: &Range| matches!(range.usage, Usage::Delete(_));
-        (self.rules.is_none() && self.ranges.iter().all(deletes)).then_some(MAX_ANSWER_BYTES)
+        let deletes = |range: &Range| matches!(range.usage, KeyUse::Delete(_));
+        (self.auth_change.is_none() && self.ranges.iter().all(deletes))
+            .then_some(MAX_RESPONSE_BYTES)
     }
 
-    fn count(&self, budget: Budget, look: Look<'_>) -> Result<Work, KvError> {
+    fn count(&self, budget: Budget, with_group: WithGroup<'_>) -> Result<Work, KvError> {
         let mut begun = Ok(Count::default());
-        look(&mut |group| begun = self.count_beside_keys(group))?;
+        with_group(&mut |group| begun = self.count_leases_and_auth(group))?;
         let mut count = begun?;
         for range in &self.ranges {
             let span = Span::new(&range.key, &range.end);
@@ -256,7 +265,7 @@ impl Reach {
             loop {
                 let start = next.take();
                 let rest = start.as_deref().map_or(span, |start| span.rest(start));
-                look(&mut |group| next = count.step(group, rest, range.at, &mut usage))?;
+                with_group(&mut |group| next = count.step(group, rest, range.at, &mut usage))?;
                 count.check(budget)?;
                 if next.is_none() {
                     break;
@@ -267,7 +276,7 @@ impl Reach {
     }
 
     /// Leases and rules.
-    fn count_beside_keys(&self, group: &Group) -> Result<Count, Refusal> {
+    fn count_leases_and_auth(&self, group: &Group) -> Result<Count, Refusal> {
         for (id, key) in &self.attached {
             // All its keys go at once in the end, and nobody can refuse that.
             let is_full = |lease: &Lease| {
@@ -284,13 +293,13 @@ impl Reach {
         if let Some(lease) = self.revoked.and_then(|id| group.leases.get(id)) {
             (work.deleted, work.deleted_bytes) = (lease.keys.len() as u64, lease.key_bytes);
         }
-        if let Some(change) = &self.rules {
+        if let Some(change) = &self.auth_change {
             work = group.auth.work_of(change)?;
         }
         Ok(Count {
             work,
             fetched_bytes: 0,
-            most_looks: MAX_TXN_KEYS.max(group.keys.count()),
+            max_looks: MAX_TXN_KEYS.max(group.keys.count()),
         })
     }
 }
@@ -300,7 +309,7 @@ struct Count {
     work: Work,
     /// The bytes read that no answer's limit bounds.
     fetched_bytes: u64,
-    most_looks: u64,
+    max_looks: u64,
 }
 
 impl Count {
@@ -310,7 +319,7 @@ impl Count {
         group: &Group,
         span: Span<'_>,
         at: i64,
-        usage: &mut Usage,
+        usage: &mut KeyUse,
     ) -> Option<Box<[u8]>> {
         let (mut keys, work) = (group.keys.range(span), &mut self.work);
         for (name, key) in keys.by_ref().take(STEP_KEYS) {
@@ -318,17 +327,17 @@ impl Count {
             let Some(bytes) = key.bytes_at(at) else {
                 continue;
             };
-            if matches!(usage, Usage::Delete(_)) {
+            if matches!(usage, KeyUse::Delete(_)) {
                 work.deleted += 1;
                 work.deleted_bytes += name.len() as u64;
             }
             match usage {
-                Usage::Tell(0) | Usage::Delete(0) => {}
-                Usage::Tell(left) | Usage::Delete(left) => {
+                KeyUse::Return(0) | KeyUse::Delete(0) => {}
+                KeyUse::Return(left) | KeyUse::Delete(left) => {
                     *left -= 1;
                     work.read_bytes += bytes;
                 }
-                Usage::TellLast {
+                KeyUse::ReturnLast {
                     limit,
                     largest,
                     all,
@@ -337,12 +346,12 @@ impl Count {
                     (*largest, *all) = (bytes.max(*largest), *all + bytes);
                     work.read_bytes += limit.saturating_mul(*largest).min(*all);
                 }
-                Usage::Fetch(looks) => {
+                KeyUse::Fetch(looks) => {
                     work.looks += *looks;
                     work.read_bytes += bytes;
                     self.fetched_bytes += bytes;
                 }
-                Usage::Copy => work.copied_bytes += bytes,
+                KeyUse::Copy => work.copied_bytes += bytes,
             }
         }
         keys.next().map(|(name, _)| name.into())
@@ -350,7 +359,7 @@ impl Count {
 
     fn check(&self, budget: Budget) -> Result<(), Refusal> {
         let (deleted, key_bytes) = (self.work.deleted, self.work.deleted_bytes);
-        if self.work.looks > self.most_looks || self.fetched_bytes > MAX_ANSWER_BYTES as u64 {
+        if self.work.looks > self.max_looks || self.fetched_bytes > MAX_RESPONSE_BYTES as u64 {
             Err(Refusal::TooManyOps)
         } else if deleted > budget.deleted_keys
             || key_bytes > budget.deleted_keys * SHORT_KEY_BYTES

@@ -24,13 +24,13 @@ use crate::group::Group;
 
 /// Between two rounds, unless memory is short.
 const PERIOD: Duration = Duration::from_millis(500);
-const SHORTEST_PERIOD: Duration = Duration::from_millis(10);
+const MIN_PERIOD: Duration = Duration::from_millis(10);
 /// How long a round waits for a group that is being applied.
-const PATIENCE: Duration = Duration::from_millis(2);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(2);
 /// A group that is unused for so long is unloaded.
 const IDLE_TIME: Duration = Duration::from_secs(120);
 /// The same while indexes exceed their budget.
-pub(super) const LEAST_IDLE_TIME: Duration = Duration::from_secs(10);
+pub(super) const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
 /// Previous values stay for watchers for one to two of these periods.
 const AGING_PERIOD: Duration = Duration::from_secs(3);
 /// The pause after a failed checkpoint or merge.
@@ -39,12 +39,12 @@ const RETRY_PERIOD: Duration = Duration::from_secs(5);
 const EVICTION_STEPS: usize = 256;
 
 #[derive(Default)]
-pub(super) struct Keeper {
+pub(super) struct Scheduler {
     pub flushes: Jobs,
-    pub tidies: Jobs,
+    pub gc_jobs: Jobs,
     is_woken: AtomicBool,
     sleep: Mutex<()>,
-    alarm: Condvar,
+    wakeup: Condvar,
     checkpoint_threshold: AtomicUsize,
     loaded_groups: AtomicUsize,
     /// The bytes that gets have read from the store, in about the last half minute.
@@ -55,7 +55,7 @@ pub(super) struct Keeper {
     evicted: Mutex<Option<GroupId>>,
 }
 
-impl Keeper {
+impl Scheduler {
     pub fn new(checkpoint_threshold: usize) -> Self {
         Self {
             checkpoint_threshold: checkpoint_threshold.into(),
@@ -67,13 +67,13 @@ impl Keeper {
     pub fn wake(&self) {
         if !self.is_woken.swap(true, Ordering::Relaxed) {
             let _sleep = self.sleep.lock();
-            self.alarm.notify_one();
+            self.wakeup.notify_one();
         }
     }
 
     pub fn close(&self) {
         self.flushes.close();
-        self.tidies.close();
+        self.gc_jobs.close();
         self.wake();
     }
 
@@ -87,10 +87,10 @@ impl Keeper {
 
     /// False: the machine is closed.
     fn wait(&self) -> bool {
-        thread::sleep(SHORTEST_PERIOD);
+        thread::sleep(MIN_PERIOD);
         let mut sleep = self.sleep.lock();
         if !self.is_woken.load(Ordering::Relaxed) && !self.flushes.is_closed() {
-            self.alarm.wait_for(&mut sleep, PERIOD);
+            self.wakeup.wait_for(&mut sleep, PERIOD);
         }
         self.is_woken.store(false, Ordering::Relaxed);
         !self.flushes.is_closed()
@@ -101,24 +101,24 @@ type Slots = [(GroupId, Arc<Slot>)];
 
 impl Inner {
     /// The keeper's thread.
-    pub(super) fn keep(&self) {
+    pub(super) fn run_scheduler(&self) {
         let (mut surveyed, mut aged) = (Instant::now(), Instant::now());
-        while self.keeper.wait() {
+        while self.scheduler.wait() {
             let (slots, now) = (self.all_slots(), Instant::now());
             self.flush_largest(&slots);
             self.evict();
             if now >= surveyed + PERIOD {
                 surveyed = now;
-                let missed = &self.keeper.missed_bytes;
+                let missed = &self.scheduler.missed_bytes;
                 missed.fetch_sub(missed.load(Ordering::Relaxed) / 64, Ordering::Relaxed);
                 self.unload_idle(&slots, now);
-                self.find_chores(&slots, now);
+                self.schedule_maintenance(&slots, now);
             }
             if now >= aged + AGING_PERIOD {
                 aged = now;
                 for (_, slot) in &slots {
                     slot.scans.age();
-                    if glance(slot, |group| group.recent.is_young()) {
+                    if try_check(slot, |group| group.recent.needs_aging()) {
                         slot.edit(|group| group.recent.age());
                     }
                 }
@@ -136,7 +136,7 @@ impl Inner {
             .filter(|(bytes, _)| *bytes > 0)
             .collect();
         let threshold = self.budget.checkpoint_threshold(written.len());
-        (self.keeper.checkpoint_threshold).store(threshold, Ordering::Relaxed);
+        (self.scheduler.checkpoint_threshold).store(threshold, Ordering::Relaxed);
         let mut total: usize = written.iter().map(|(bytes, _)| bytes).sum();
         if total <= threshold {
             return;
@@ -147,7 +147,7 @@ impl Inner {
                 break;
             }
             total -= bytes;
-            self.keeper.flushes.offer(id);
+            self.scheduler.flushes.offer(id);
         }
     }
 
@@ -163,47 +163,47 @@ impl Inner {
                 ));
             }
         }
-        (self.keeper.loaded_groups).store(loaded.len(), Ordering::Relaxed);
+        (self.scheduler.loaded_groups).store(loaded.len(), Ordering::Relaxed);
         loaded.sort_unstable();
         let mut total: usize = loaded.iter().map(|(.., bytes)| bytes).sum();
         let is_due = |&(last_used, _, bytes): &(Instant, GroupId, usize)| {
             let is_over = total > self.budget.indexes;
             total -= bytes;
-            now >= last_used + if is_over { LEAST_IDLE_TIME } else { IDLE_TIME }
+            now >= last_used + if is_over { MIN_IDLE_TIME } else { IDLE_TIME }
         };
         let due: Vec<_> = loaded.into_iter().take_while(is_due).collect();
-        *self.keeper.unload_before.lock() = due.last().map(|(last_used, ..)| *last_used);
+        *self.scheduler.unload_before.lock() = due.last().map(|(last_used, ..)| *last_used);
         for (_, id, _) in due {
-            self.keeper.flushes.offer(id);
+            self.scheduler.flushes.offer(id);
         }
     }
 
-    fn find_chores(&self, slots: &Slots, now: Instant) {
+    fn schedule_maintenance(&self, slots: &Slots, now: Instant) {
         if self.store.has_trash() {
-            self.keeper.tidies.offer(GroupId(0)); // the job of any group empties it
+            self.scheduler.gc_jobs.offer(GroupId(0)); // the job of any group empties it
         }
         for (id, slot) in slots {
             if now < *slot.paused_until.lock() {
                 continue;
             }
-            if glance(slot, |group| group.unstored.is_urgent()) {
-                self.keeper.flushes.offer_first(*id);
+            if try_check(slot, |group| group.unstored.is_urgent()) {
+                self.scheduler.flushes.offer_first(*id);
             }
             let is_loaded = slot.is_loaded.load(Ordering::Relaxed);
-            if glance(slot, |group| {
+            if try_check(slot, |group| {
                 group.is_unswept() || !group.dropped.is_empty()
-            }) || self.store.is_untidy(*id, is_loaded)
+            }) || self.store.needs_gc(*id, is_loaded)
             {
-                self.keeper.tidies.offer(*id);
+                self.scheduler.gc_jobs.offer(*id);
             }
         }
     }
 
     /// A flusher's work.
     pub(super) fn flush_job(&self, id: GroupId) {
-        self.attempt(id, "a checkpoint has failed", |slot| {
+        self.try_background_work(id, "a checkpoint has failed", |slot| {
             self.store_edits(id, slot)?;
-            let before = *self.keeper.unload_before.lock();
+            let before = *self.scheduler.unload_before.lock();
             if before.is_some_and(|before| *slot.last_used.lock() <= before) {
                 self.unload(id, slot);
             }
@@ -220,15 +220,15 @@ impl Inner {
     }
 
     /// A tidier's work.
-    pub(super) fn tidy_job(&self, id: GroupId) {
+    pub(super) fn gc_job(&self, id: GroupId) {
         self.store.empty_trash();
-        self.attempt(id, "space is not reclaimed yet", |slot| {
-            self.tidy(id, slot, self.store.effort())
+        self.try_background_work(id, "space is not reclaimed yet", |slot| {
+            self.collect_garbage(id, slot, self.store.effort())
         });
     }
 
     /// Background work that fails is repeated after a pause.
-    pub(super) fn attempt(
+    pub(super) fn try_background_work(
         &self,
         id: GroupId,
         failure: &str,
@@ -247,17 +247,17 @@ impl Inner {
     }
 
     /// Whether cached values cannot wait for the next round.
-    pub(super) fn is_very_crowded(&self) -> bool {
+    pub(super) fn is_cache_overfull(&self) -> bool {
         self.cached.bytes() > self.value_limit() / 8 * 9
     }
 
     pub(super) fn value_limit(&self) -> usize {
-        (self.budget).value_limit(self.keeper.missed_bytes.load(Ordering::Relaxed))
+        (self.budget).value_limit(self.scheduler.missed_bytes.load(Ordering::Relaxed))
     }
 
     /// Evicts values beyond their limit, in short steps: those of one group after the other that has any.
     pub(super) fn evict(&self) {
-        let mut evicted = self.keeper.evicted.lock();
+        let mut evicted = self.scheduler.evicted.lock();
         for _ in 0..EVICTION_STEPS {
             if self.cached.bytes() <= self.value_limit() {
                 break;
@@ -282,12 +282,12 @@ impl Inner {
 }
 
 /// Whether something is so of a group. One that is being loaded or applied for long is left to the next round.
-fn glance(slot: &Slot, is_so: impl FnOnce(&Group) -> bool) -> bool {
+fn try_check(slot: &Slot, predicate: impl FnOnce(&Group) -> bool) -> bool {
     let memory = if slot.is_loaded.load(Ordering::Relaxed) {
-        slot.memory.try_read_for(PATIENCE)
+        slot.memory.try_read_for(LOCK_TIMEOUT)
     } else {
         slot.memory.try_read()
     };
     let group = memory.as_deref().and_then(Memory::current);
-    group.is_some_and(is_so)
+    group.is_some_and(predicate)
 }
