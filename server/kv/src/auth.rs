@@ -1,18 +1,17 @@
-//! Who may do what in a group: etcd's users, roles and ranges of keys (`server/auth/store.go`). Pure.
+//! A group's access control: etcd's users, roles and permissions on key ranges (`server/auth/store.go`). This module does no I/O.
 //!
 //! ```text
-//! credentials of a request ── token ─▶ caller: a user, at a revision of the rules ── roles ─▶ ranges to read and to write
+//! request's credentials ── token ─▶ caller: a user, at an auth revision ── roles ─▶ readable and writable key ranges
 //! ```
-//! All of it is part of the group's state: entries of the log change it, and `settings` keeps it. Until it is enabled,
-//! everybody may do everything.
+//! These auth rules are part of the group's replicated state: log entries change them, and `settings` stores them. While
+//! authentication is disabled, every request is allowed.
 //!
-//! A request that goes through the log is checked where its entry is applied, with the rules of that moment, so that all
-//! replicas decide alike; its entry names the caller. If the rules have changed since the caller was identified, the
-//! request is refused, and clients repeat it: 1. a user sends a put; 2. a role of that user is revoked; 3. the put is
-//! applied, and must not be allowed by what was true at first.
+//! A log entry names its caller, and is checked against the rules in force when it is applied, so that all replicas decide alike.
+//! If the rules have changed since the caller was identified, the request is refused and the client retries. Otherwise: 1. a user
+//! sends a put; 2. one of that user's roles is revoked; 3. the put is applied with the revoked permission.
 //!
-//! Files: `change` what root does; `request` which rules a request meets; `token` and `password` how
-//! callers are known; `rows` bytes in the store.
+//! Files: `change` edits users and roles; `request` checks the permissions of a request; `token` and `password` identify callers;
+//! `rows` has the stored format.
 
 use std::collections::BTreeMap;
 
@@ -39,49 +38,50 @@ mod request;
 mod rows;
 mod token;
 
-/// The name of the user without whom nothing can be enabled, and of the role that may do everything.
+/// The name of the user that must exist before authentication is enabled, and of the role that has every permission.
 const ROOT: &str = "root";
 
-/// Who asks.
+/// The identified sender of a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Caller {
-    /// Empty: nobody in particular.
+    /// The user's name; empty for an anonymous caller.
     pub user: String,
-    /// The revision of the rules at which the user was identified; 0: not at all.
+    /// The auth revision at which the user was identified; 0 for an anonymous caller.
     pub revision: u64,
 }
 
-/// The rules of a group.
+/// A group's auth rules: its users and roles, and whether authentication is enabled.
 #[derive(Debug)]
 pub struct Auth {
-    /// By which tokens are known; `None`: users are not asked for.
+    /// The key that signs tokens; `None` while authentication is disabled.
     key: Option<TokenKey>,
-    /// Rises with each change.
+    /// The auth revision, which rises with each change of the rules.
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    /// What users and roles take, about.
+    /// The approximate size of all users and roles, in bytes.
     bytes: u64,
     /// The sum of [`User::granted_bytes`].
     granted_bytes: u64,
-    /// Rows that are new since they were taken, without the group; `None`: to be deleted.
+    /// The rows that have changed since the last [`Self::take_rows`], by key; `None` marks a deleted row.
     new_rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
-/// A user, and what the roles of that user allow.
+/// A user, with the key ranges that the user's roles grant.
 #[derive(Debug)]
 struct User {
     account: authpb::User,
-    /// The revision at which the password was set: older tokens are of another password, or of another user of that name.
+    /// The auth revision at which the password was set. Older tokens belong to an earlier password or an earlier user of this
+    /// name.
     since: u64,
     reads: Ranges,
     writes: Ranges,
-    /// What those two take at most, and the user's hold of each role.
+    /// An upper bound for the memory of `reads`, `writes` and the user's role memberships, in bytes.
     granted_bytes: u64,
 }
 
 impl User {
-    /// Finds anew what the user may do. `total` has the bytes of all users.
+    /// Recomputes the user's key ranges from its roles, and updates `total`, the granted bytes of all users.
     fn refresh(&mut self, roles: &BTreeMap<String, Role>, total: &mut u64) {
         let roles = self.account.roles.iter().filter_map(|role| roles.get(role));
         let granted = roles.flat_map(|role| &role.key_permission);
@@ -104,11 +104,11 @@ impl User {
 }
 
 impl Default for Auth {
-    /// Of a new group.
+    /// Returns the rules of a new group.
     fn default() -> Self {
         Self {
             key: None,
-            revision: 1, // as of a new etcd
+            revision: 1, // as in a new etcd
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
             bytes: 0,
@@ -118,14 +118,14 @@ impl Default for Auth {
     }
 }
 
-/// The rules themselves. With auth off, each allows everything.
+/// Permission checks. Each of them succeeds while authentication is disabled.
 impl Auth {
-    /// Whether callers are asked who they are.
+    /// Whether authentication is enabled.
     pub fn is_enabled(&self) -> bool {
         self.key.is_some()
     }
 
-    /// Whether somebody is known at all.
+    /// Checks that the caller is authenticated.
     pub fn check_known(&self, caller: &Caller) -> Result<(), AuthRefusal> {
         if self.is_enabled() && caller.revision == 0 {
             return Err(AuthRefusal::UserEmpty);
@@ -133,7 +133,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Whether somebody may do what is for root alone. The revision does not matter, as in etcd.
+    /// Checks that the caller has the root role. As in etcd, the caller's auth revision is ignored.
     pub fn check_root(&self, caller: &Caller) -> Result<(), AuthRefusal> {
         if !self.is_enabled() {
             return Ok(());
@@ -148,7 +148,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Whether somebody may read all keys of a range, there or not.
+    /// Checks that the caller may read every key of a range, whether or not the key exists.
     pub fn check_read(
         &self,
         caller: &Caller,
@@ -158,7 +158,7 @@ impl Auth {
         self.check_range(caller, |user| user.reads.contain(key, range_end))
     }
 
-    /// Whether somebody may put and delete all keys of a range.
+    /// Checks that the caller may put and delete every key of a range.
     pub fn check_write(
         &self,
         caller: &Caller,
@@ -188,20 +188,20 @@ impl Auth {
     }
 }
 
-/// What is told of them.
+/// Queries of users and roles.
 impl Auth {
-    /// Whether users are asked for, and the revision of the rules: for anybody.
+    /// Returns whether authentication is enabled, and the auth revision. Any caller may ask.
     pub fn status(&self, _caller: &Caller) -> Result<(bool, u64), AuthRefusal> {
         Ok((self.is_enabled(), self.revision))
     }
 
-    /// The names of all users: for root.
+    /// Returns the names of all users. The caller must have the root role.
     pub fn users(&self, caller: &Caller) -> Result<Vec<String>, AuthRefusal> {
         self.check_root(caller)?;
         Ok(self.users.keys().cloned().collect())
     }
 
-    /// The roles of a user: for root and that user.
+    /// Returns the roles of a user. The caller must be that user or have the root role.
     pub fn user_roles(&self, caller: &Caller, name: &str) -> Result<Vec<String>, AuthRefusal> {
         if name != caller.user {
             self.check_root(caller)?;
@@ -210,13 +210,13 @@ impl Auth {
         Ok(user.account.roles.clone())
     }
 
-    /// The names of all roles: for root.
+    /// Returns the names of all roles. The caller must have the root role.
     pub fn roles(&self, caller: &Caller) -> Result<Vec<String>, AuthRefusal> {
         self.check_root(caller)?;
         Ok(self.roles.keys().cloned().collect())
     }
 
-    /// What a role may do: for root and who has it.
+    /// Returns the permissions of a role. The caller must have that role or the root role.
     pub fn permissions(&self, caller: &Caller, role: &str) -> Result<Vec<Permission>, AuthRefusal> {
         let own = self.users.get(&caller.user);
         if !own.is_some_and(|user| user.account.roles.iter().any(|own| own == role)) {
@@ -234,9 +234,9 @@ impl Auth {
     }
 }
 
-/// In the store.
+/// Loading and storing.
 impl Auth {
-    /// A row of a group that is loaded. [`Self::refresh`] follows the last one.
+    /// Adds a stored row while the group is loaded. The caller runs [`Self::refresh`] after the last row.
     pub(crate) fn load(&mut self, row: AuthRow) {
         match row {
             AuthRow::Rules { revision, key } => {
@@ -264,13 +264,13 @@ impl Auth {
         }
     }
 
-    /// A user is gone, or replaced.
+    /// Subtracts a deleted or replaced user from the byte counts.
     fn subtract_user(&mut self, user: &User) {
         self.bytes -= bytes_of(&user.account);
         self.granted_bytes -= user.granted_bytes;
     }
 
-    /// Finds anew what those users may do of whom this holds: their roles have changed.
+    /// Recomputes the key ranges of the users that `is_changed` selects, after their roles have changed.
     pub(crate) fn refresh(&mut self, is_changed: impl Fn(&authpb::User) -> bool) {
         let changed = self.users.values_mut();
         for user in changed.filter(|user| is_changed(&user.account)) {
@@ -278,7 +278,7 @@ impl Auth {
         }
     }
 
-    /// All rows, for tests that compare two states.
+    /// Returns all rows, for tests that compare two states.
     #[cfg(test)]
     pub(crate) fn rows(&self) -> impl Iterator<Item = AuthRow> {
         let users = self.users.values().map(|user| AuthRow::User {
@@ -298,18 +298,18 @@ impl Auth {
         }
     }
 
-    /// What its users and roles take, about.
+    /// Returns the approximate size of all users and roles, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The rows that are new since the last call.
+    /// Takes the rows that have changed since the last call.
     pub(crate) fn take_rows(&mut self) -> BTreeMap<Vec<u8>, Option<Vec<u8>>> {
         std::mem::take(&mut self.new_rows)
     }
 }
 
-/// All keys of some permissions.
+/// Returns the union of the key ranges of these permissions.
 fn ranges_of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Ranges {
     let mut ranges = Ranges::default();
     for permission in permissions {
@@ -318,22 +318,23 @@ fn ranges_of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Ranges {
     ranges
 }
 
-/// What a permission takes for each user who has it: a range to read and one to write, each with a copy of a single key.
+/// Returns the bytes that a permission takes for each user who has it: a read range and a write range, each with a copy of the
+/// key.
 fn granted_bytes(permission: &Permission) -> u64 {
     2 * (2 * size_of::<Bytes>() + permission.key.len()) as u64
 }
 
-/// What it takes that a user has a role. The row of each such user is written again when the role is deleted.
+/// Returns the bytes counted for one user's membership in a role. Deleting the role rewrites the row of each member.
 fn holding_bytes(user: &[u8], role: &str) -> u64 {
     (size_of::<String>() + user.len() + role.len()) as u64
 }
 
-/// Of a user or a role.
+/// Returns the approximate size of a user or a role, in bytes.
 fn bytes_of(row: &impl Message) -> u64 {
     SETTING_BYTES + row.encoded_len() as u64
 }
 
-/// Names are text where they come from; a row with another one does not decode.
+/// Converts a name to a string. Nothing is lost: requests carry names as UTF-8, and a row with any other name fails to decode.
 fn name_of(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }

@@ -1,22 +1,22 @@
-//! A group as an etcd keeps it: what `etcdctl snapshot save` gets, and what a group can begin with.
+//! Backups in etcd's format: the database file that `etcdctl snapshot save` downloads, and from which a new group can start.
 //!
 //! ```text
-//! bucket    key                                            value                   here
-//! key       revision u64, '_', place u64, 't' if deleted   KeyValue                a row of `revisions`
+//! bucket    key                                            value                   counterpart in a group
+//! key       revision u64, '_', sub u64, 't' if deleted     KeyValue                a row of `revisions`
 //! lease     id u64                                         leasepb.Lease           a row of `settings`
 //! auth …                                                                           see `auth`
 //! meta      scheduledCompactRev, finishedCompactRev        a key of `key`          the group's state
 //!           consistent_index, term                         u64, u64                the source's last entry
-//! alarm, cluster, members, members_removed                                         left empty: not of the group's data
+//! alarm, cluster, members, members_removed                                         none: these buckets stay empty
 //! ```
-//! An etcd 3.6 has a `storageVersion` in `meta` as well, and an etcd 3.4 does not start with such a file. Without it the file
-//! is one of 3.5, which all of them take.
+//! etcd 3.6 also writes a `storageVersion` in `meta`, with which etcd 3.4 does not start. This module omits it, so the file has
+//! the format of 3.5, which all three versions accept.
 //!
-//! Numbers are big endian. The file is a database of `bolt`; on its way its SHA-256 follows it.
+//! Numbers are big endian. The file is a bbolt database (see `bolt`). In a transfer, its SHA-256 follows it.
 //!
-//! `save` makes such a file of a group, and `restore` reads one. [`legacy`] reads the backups of the first release.
-//! Both readers write the new group's snapshot through `state`. `slice` and `join` write and read the streams of the
-//! continuous backup.
+//! `save` writes such a file from a group, and `restore` reads one. [`legacy`] reads the backups of the first release. Both
+//! readers write the new group's snapshot through `state`. `slice` and `join` write and read the streams of the continuous
+//! backup.
 
 use std::io::{self, Read, Seek};
 
@@ -49,7 +49,7 @@ pub const PLACEHOLDER: &str =
 const BUCKET_KEY: &str = "key";
 const BUCKET_LEASE: &str = "lease";
 const BUCKET_META: &str = "meta";
-/// Of the cluster, which a new one fills itself.
+/// The buckets that describe etcd's cluster. A restored cluster fills them itself.
 const EMPTY_BUCKETS: [&str; 4] = ["alarm", "cluster", "members", "members_removed"];
 
 const META_SCHEDULED: &[u8] = b"scheduledCompactRev";
@@ -57,9 +57,9 @@ const META_FINISHED: &[u8] = b"finishedCompactRev";
 const META_INDEX: &[u8] = b"consistent_index";
 const META_TERM: &[u8] = b"term";
 
-/// Bytes of a revision as a key.
+/// The length of a revision as a bucket key, in bytes.
 const REVISION_BYTES: usize = 17;
-/// What follows it if the key was deleted.
+/// The suffix of a bucket key that marks a deletion.
 const DELETED: u8 = b't';
 
 /// `leasepb.Lease`
@@ -78,7 +78,7 @@ pub(crate) fn revision_bytes(revision: Revision) -> [u8; REVISION_BYTES] {
     bytes
 }
 
-/// The revision of a key, and whether it is a deletion.
+/// Decodes a bucket key into its revision, and whether it marks a deletion.
 fn revision_of(key: &[u8]) -> Option<(Revision, bool)> {
     let (revision, mark) = key.split_first_chunk::<REVISION_BYTES>()?;
     let (main, sub) = (revision.first_chunk()?, revision.last_chunk()?);

@@ -1,16 +1,16 @@
-//! Files of bbolt, the store below etcd: one that is there is read, a new one is written from its beginning to its end.
+//! The file format of bbolt, etcd's storage engine. This module reads existing files, and writes new ones sequentially.
 //!
 //! ```text
-//! file     meta, meta, free pages, page …        pages of one size; what is longer goes on over those behind it
-//! page     its number u64, kind u16, elements u16, further pages u32, elements …, their keys and values
-//! meta     magic u32, version u32, bytes of a page u32, 0 u32, bucket of buckets, free pages u64, number of pages u64,
-//!          transaction u64, FNV-1a of all that u64     the one of the later transaction counts
-//! branch   where its key is u32, bytes of the key u32, page u64
-//! leaf     1 for a bucket u32, where its key is u32, bytes of the key u32, bytes of the value u32
-//! bucket   root page u64, sequence u64           without a root page, its only page follows
+//! file     meta, meta, free list, page …         pages have one size; longer content continues in overflow pages
+//! page     id u64, kind u16, elements u16, overflow pages u32, elements …, their keys and values
+//! meta     magic u32, version u32, page size u32, 0 u32, root bucket, free list u64, number of pages u64,
+//!          transaction u64, FNV-1a of those fields u64     the meta page of the later transaction is current
+//! branch   key offset u32, key length u32, child page u64
+//! leaf     flags u32 (1: a bucket), key offset u32, key length u32, value length u32
+//! bucket   root page u64, sequence u64           if the root page is 0, the bucket's only page follows inline
 //! ```
-//! Integers are little endian, and places count from the element on. Of a bucket's branches each has the first key of
-//! its page.
+//! Integers are little endian, and offsets are relative to their element. A branch element holds the first key of its child page.
+//! The root bucket lists all other buckets.
 
 use std::io::{self, ErrorKind};
 
@@ -33,16 +33,16 @@ const KIND_FREE: u16 = 0x10;
 /// The flag of a leaf's element whose value is a bucket.
 const IS_BUCKET: u32 = 1;
 
-/// Bytes of a page before its elements.
+/// The length of a page's header, which precedes its elements.
 const HEADER_BYTES: usize = 16;
-/// Bytes of an element, of a branch as of a leaf.
+/// The length of a branch element or a leaf element.
 const ELEMENT_BYTES: usize = 16;
-/// Bytes of a bucket's value before its page, if that is there.
+/// The length of a bucket's header, which precedes its inline page, if any.
 const BUCKET_BYTES: usize = 16;
-/// Bytes of a meta page's content, the checksum included.
+/// The length of a meta page's content, including the checksum.
 const META_BYTES: usize = 64;
 
-/// What is wrong with a file.
+/// An error in the structure of a file.
 #[derive(Debug, thiserror::Error)]
 #[error("no whole database of etcd: {0}")]
 struct Damaged(&'static str);
@@ -51,7 +51,7 @@ fn damaged(what: &'static str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, Damaged(what))
 }
 
-/// The checksum of a meta page.
+/// Computes the checksum of a meta page.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xCBF2_9CE4_8422_2325, |sum, byte| {
         (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01B3)

@@ -1,4 +1,4 @@
-//! One change of a key: what the store keeps, what watchers are told and what a read gives.
+//! One change of a key: a put or a deletion. The store keeps changes, watchers receive them, and reads return them.
 //!
 //! Each change is allocated once. The index, the next checkpoint, watchers and responses all refer to that allocation.
 
@@ -9,28 +9,28 @@ use multiraft_proto::mvccpb::KeyValue;
 
 use super::rows::{REVISION_HEADER_BYTES, Revision, decode_change, encode_change};
 
-/// A change, shared by all who need it.
+/// A put or a deletion of one key.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Change {
-    /// When it happened.
+    /// The revision of this change.
     pub revision: Revision,
-    /// The change before of the same key; zero if this is the first.
+    /// The revision of the same key's previous change; zero if this is the first.
     pub previous: Revision,
-    /// The key after the change; after a deletion only key and `mod_revision`, as in etcd's events.
+    /// The key after the change. A deletion has only `key` and `mod_revision`, as in etcd's events.
     pub kv: KeyValue,
-    /// What the store keeps. Key and value are parts of it: it is the only copy.
+    /// The encoded row. The key and value in `kv` are slices of it, not copies.
     row: Bytes,
 }
 
 impl Change {
-    /// A new change; copies key and value, which may be parts of a large frame.
+    /// Creates a change. The key and value are copied, because they may be slices of a large network frame.
     pub(crate) fn new(revision: Revision, previous: Revision, kv: &KeyValue) -> Arc<Self> {
         let row = encode_change(previous, kv);
         let change = Self::decode(revision, row);
         Arc::new(change.expect("what was encoded decodes"))
     }
 
-    /// A change as the store keeps it.
+    /// Decodes a stored row. Returns `None` if it is invalid.
     pub(crate) fn decode(revision: Revision, row: Bytes) -> Option<Self> {
         let (previous, kv) = decode_change(&row)?;
         let is_valid = kv.mod_revision == revision.main && previous < revision;
@@ -42,27 +42,27 @@ impl Change {
         })
     }
 
-    /// Whether the key came into being with it.
+    /// Whether this change creates the key.
     pub(crate) fn is_creation(&self) -> bool {
         self.kv.version == 1
     }
 
-    /// Whether the key is gone with it.
+    /// Whether this change deletes the key.
     pub fn is_deletion(&self) -> bool {
         self.kv.version == 0
     }
 
-    /// [`Self::kv`] as a message of protobuf.
+    /// Returns [`Self::kv`] encoded as a protobuf message.
     pub fn encoded(&self) -> &[u8] {
         &self.row[REVISION_HEADER_BYTES..]
     }
 
-    /// What the store keeps.
+    /// Returns the encoded row.
     pub(crate) fn row(&self) -> &Bytes {
         &self.row
     }
 
-    /// Bytes that it takes in memory, about.
+    /// Returns the approximate size in memory, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>() + self.row.len()
     }

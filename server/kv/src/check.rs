@@ -1,6 +1,6 @@
-//! Checks of requests before they cost anything, as etcd makes them (`server/etcdserver/api/v3rpc/key.go`).
+//! Stateless validation of requests before they are proposed, as in etcd (`server/etcdserver/api/v3rpc/key.go`).
 //!
-//! The machine repeats them when it applies, for the log may hold what a gate never saw.
+//! The machine repeats these checks when it applies an entry, because the log may hold requests that were never validated.
 
 use std::collections::BTreeSet;
 
@@ -13,39 +13,40 @@ use multiraft_proto::etcdserverpb::{
 use super::error::Refusal;
 use super::ranges::Ranges;
 
-/// The largest request, encoded, bytes. etcd's default of `--max-request-bytes`.
+/// The maximum size of an encoded request, in bytes. This is etcd's default for `--max-request-bytes`.
 pub const MAX_REQUEST_BYTES: usize = 3 << 19;
 
-/// The most comparisons, and the most requests of each branch, of a transaction. etcd's default of `--max-txn-ops`.
+/// The maximum number of a transaction's comparisons, and of the operations in each branch. This is etcd's default for
+/// `--max-txn-ops`.
 pub const MAX_TXN_OPS: usize = 128;
 
-/// The most comparisons and requests of a transaction with all that are within it. [`MAX_TXN_OPS`] alone, which is all
-/// that etcd asks for, allows millions: the groups that share a thread with this one would wait for them.
+/// The maximum number of comparisons and operations in a transaction, including all nested ones. etcd enforces only
+/// [`MAX_TXN_OPS`], which allows millions through nesting. That would block the other groups on the same thread.
 pub const MAX_NESTED_TXN_OPS: usize = 32 * MAX_TXN_OPS;
 
-/// The same for a node that permits more than [`MAX_TXN_OPS`].
+/// The replacement for [`MAX_NESTED_TXN_OPS`] on a node that permits more than [`MAX_TXN_OPS`].
 pub const MAX_LARGE_TXN_OPS: usize = 8000;
 
-/// The highest limit of a request's size that a node can have. A follower forwards a proposal in one message.
+/// The highest request size limit that a node can be configured with. A follower must forward a proposal in one message.
 pub const MAX_LARGE_REQUEST_BYTES: usize = 6 << 20;
 
-/// The keys that one request may delete with any memory. All of them go at one revision, which costs each member up to a
-/// kilobyte of memory a key, at once. Tests have few keys.
+/// The number of keys that one request may delete, however little memory the node has. All of them are deleted at one revision,
+/// which takes up to a kilobyte of memory per key on each member. Tests use a small limit.
 pub const MAX_DELETED_KEYS: u64 = if cfg!(test) { 8 } else { 250_000 };
 
-/// The most bytes that those keys may have together: each deletion is stored with its whole key.
+/// The maximum total size of the keys that one request deletes, in bytes. Each deletion is stored with its whole key.
 pub const MAX_DELETED_BYTES: u64 = 512 * MAX_DELETED_KEYS;
 
-/// The most bytes of values that the puts of one request may keep (`ignore_value`). Each member writes them again.
+/// The maximum bytes of existing values that the puts of one request may keep with `ignore_value`. Each member rewrites them.
 pub const MAX_COPIED_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 
-/// The most that the permissions of all users of a group may take in memory: a role counts for each user who has it.
+/// The maximum memory for the permissions of all users of a group, in bytes. A role counts once for each user who has it.
 pub const MAX_GRANTED_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 32 << 20 };
 
-/// The longest time that a lease may be granted for, seconds, as in etcd.
+/// The maximum TTL of a lease in seconds, as in etcd.
 pub const MAX_LEASE_SECONDS: i64 = 9_000_000_000;
 
-/// Whether a put can be proposed.
+/// Validates a put.
 pub fn check_put(request: &PutRequest) -> Result<(), Refusal> {
     check_key(&request.key)?;
     if request.ignore_value && !request.value.is_empty() {
@@ -57,12 +58,12 @@ pub fn check_put(request: &PutRequest) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether a deletion can be proposed.
+/// Validates a deletion.
 pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), Refusal> {
     check_key(&request.key)
 }
 
-/// Whether a range can be read.
+/// Validates a range request.
 pub fn check_range(request: &RangeRequest) -> Result<(), Refusal> {
     check_key(&request.key)?;
     SortOrder::try_from(request.sort_order).map_err(|_| Refusal::InvalidSortOption)?;
@@ -70,12 +71,12 @@ pub fn check_range(request: &RangeRequest) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether a transaction can be proposed.
+/// Validates a transaction.
 pub fn check_txn(request: &TxnRequest) -> Result<(), Refusal> {
     check_txn_within(request, MAX_TXN_OPS)
 }
 
-/// The same with another limit in place of [`MAX_TXN_OPS`].
+/// Works like [`check_txn`], with `max_ops` in place of [`MAX_TXN_OPS`].
 pub fn check_txn_within(request: &TxnRequest, max_ops: usize) -> Result<(), Refusal> {
     let mut all = if max_ops > MAX_TXN_OPS {
         MAX_LARGE_TXN_OPS
@@ -103,7 +104,7 @@ pub fn has_puts(request: &TxnRequest) -> bool {
     })
 }
 
-/// Whether a lease can be granted.
+/// Validates a lease grant.
 pub fn check_lease(request: &LeaseGrantRequest) -> Result<(), Refusal> {
     if request.ttl > MAX_LEASE_SECONDS {
         return Err(Refusal::LeaseTooLong);
@@ -118,8 +119,8 @@ fn check_key(key: &[u8]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// `max_ops` is what is left of [`MAX_TXN_OPS`]: a transaction within another one counts for both. `all` is what is left of
-/// [`MAX_NESTED_TXN_OPS`].
+/// Counts and validates a transaction's operations. `max_ops` is the remainder of [`MAX_TXN_OPS`] at this depth, because a nested
+/// transaction shares that limit with its parent. `all` is the remainder of [`MAX_NESTED_TXN_OPS`].
 fn check_ops(request: &TxnRequest, max_ops: usize, all: &mut usize) -> Result<(), Refusal> {
     let branches = request.success.len().max(request.failure.len());
     let count = request.compare.len().max(branches);
@@ -135,13 +136,13 @@ fn check_ops(request: &TxnRequest, max_ops: usize, all: &mut usize) -> Result<()
             Some(Request::RequestPut(put)) => check_put(put)?,
             Some(Request::RequestDeleteRange(delete)) => check_delete(delete)?,
             Some(Request::RequestTxn(txn)) => check_ops(txn, left, all)?,
-            None => return Err(Refusal::KeyNotFound), // as etcd says it
+            None => return Err(Refusal::KeyNotFound), // etcd returns this error too
         }
     }
     Ok(())
 }
 
-/// What a list of requests changes: no key twice, for all happens at one revision.
+/// The keys that a list of operations changes. No key may be changed twice, because all changes share one revision.
 #[derive(Default)]
 struct Changed<'a> {
     puts: BTreeSet<&'a [u8]>,
@@ -153,8 +154,7 @@ impl<'a> Changed<'a> {
         let mut all = Self::default();
         for op in ops {
             if let Some(Request::RequestDeleteRange(delete)) = &op.request {
-                // As etcd checks it: a range without an end counts as empty, so that clients can empty a group and fill it
-                // anew.
+                // As in etcd, an unbounded range counts as empty here, so that one transaction can clear a group and refill it.
                 if *delete.range_end != [0] {
                     all.deleted.add(&delete.key, &delete.range_end);
                 }
@@ -163,7 +163,7 @@ impl<'a> Changed<'a> {
         for op in ops {
             if let Some(Request::RequestTxn(txn)) = &op.request {
                 let (success, failure) = (Self::of(&txn.success)?, Self::of(&txn.failure)?);
-                // Only one of the branches happens, so that both may change the same key.
+                // Only one of the branches runs, so both may change the same key.
                 let inner: BTreeSet<&[u8]> = &success.puts | &failure.puts;
                 for key in inner {
                     all.put(key)?;
@@ -273,7 +273,7 @@ mod tests {
     fn nesting_does_not_multiply_the_limit() {
         let deletions = |count| vec![delete("a", ""); count];
         let nested = |count| inner(deletions(count), vec![]);
-        let mut request = txn(vec![nested(63); 64], vec![]); // 4,096 with those that hold them
+        let mut request = txn(vec![nested(63); 64], vec![]); // 4,096 including the nested transactions
         assert_eq!(check_txn(&request), Ok(()));
         request.compare.push(Compare {
             key: "a".into(),

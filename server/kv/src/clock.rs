@@ -1,7 +1,7 @@
 //! The agreed time: this machine's wall clock, unless a majority of the known clocks contradicts it.
 //!
-//! The peers' clocks are carried forward on the monotonic clock, so they outvote a step of the wall clock at once.
-//! They belong to the process, as the wall clock does. A process that knows no peer has its own time.
+//! A peer's clock reading is extrapolated with the monotonic clock, so the peers outvote a jump of the local wall clock at once.
+//! The readings are global to the process, like the wall clock. A process without readings uses its local time.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -12,16 +12,16 @@ const TOLERANCE: Duration = Duration::from_secs(1);
 
 static PEERS: RwLock<Vec<Reading>> = RwLock::new(Vec::new());
 
-/// What a peer's clock has shown at some instant between a request and its response.
+/// A reading of a peer's wall clock, taken at some instant between a request and its response.
 #[derive(Debug, Clone, Copy)]
 pub struct Reading {
-    /// The time since 1970.
+    /// The peer's time since 1970.
     pub shown: Duration,
     pub asked: Instant,
     pub answered: Instant,
 }
 
-/// This machine's two clocks.
+/// A reading of this machine's wall clock and monotonic clock.
 #[derive(Clone, Copy)]
 struct LocalClocks {
     wall: Duration,
@@ -36,7 +36,7 @@ impl LocalClocks {
         }
     }
 
-    /// The time of a peer, or the own one if the two may agree. It is never earlier than the peer's clock.
+    /// Returns the peer's current time, or the local time if the two may agree. The peer's time is estimated from above.
     fn vote_of(self, peer: &Reading) -> Duration {
         let [earliest, latest] =
             [peer.answered, peer.asked].map(|at| peer.shown + self.monotonic.duration_since(at));
@@ -47,7 +47,7 @@ impl LocalClocks {
         }
     }
 
-    /// The time nearest to the own one that has fewer than `quorum` peers on either side.
+    /// Returns the time nearest to the local one that has fewer than `quorum` peers on either side.
     fn outvoted_by(self, peers: &[Reading], quorum: usize) -> Duration {
         if quorum > peers.len() || peers.iter().all(|it| self.vote_of(it) == self.wall) {
             return self.wall;
@@ -59,7 +59,7 @@ impl LocalClocks {
             .min(votes[quorum - 1])
     }
 
-    /// The own clock has a vote too, so one peer never decides.
+    /// Returns the agreed time. The local clock votes too, so a single peer never decides.
     fn agreed(self, peers: &[Reading]) -> Duration {
         self.outvoted_by(peers, peers.len().div_ceil(2) + 1)
     }
@@ -82,17 +82,17 @@ pub fn set_peers(readings: Vec<Reading>) {
     *PEERS.write() = readings;
 }
 
-/// The time since 1970, by this machine alone.
+/// Returns the time since 1970 by this machine's clock alone.
 pub fn local() -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-/// The agreed time since 1970.
+/// Returns the agreed time since 1970.
 pub fn agreed() -> Duration {
     LocalClocks::read().agreed(&PEERS.read())
 }
 
-/// How far this machine's clock is ahead of most peers. It is negative if the clock is behind, and zero if they agree.
+/// Returns how far this machine's clock is ahead of most peers: negative if it is behind, and zero if they agree.
 pub fn offset_seconds() -> f64 {
     LocalClocks::read().offset_seconds(&PEERS.read())
 }
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn only_a_majority_overrules_the_own_clock() {
         let (asked, seconds) = (Instant::now(), Duration::from_secs);
-        // The peers were asked ten seconds ago, and took two for their responses.
+        // The requests were sent ten seconds ago, and the responses took two seconds.
         let reading = |now: &u64| Reading {
             shown: seconds(now - 10),
             asked,

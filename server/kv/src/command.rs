@@ -1,4 +1,4 @@
-//! The payload of a log entry of the key-value machine.
+//! Encodes and decodes the payloads of the key-value machine's log entries.
 
 use bytes::Bytes;
 use multiraft_proto::etcdserverpb::AlarmRequest;
@@ -11,9 +11,10 @@ use super::auth::Caller;
 use super::check::{MAX_LARGE_REQUEST_BYTES, MAX_REQUEST_BYTES, is_large_txn};
 use super::error::Refusal;
 
-/// The newest form of commands that this version applies. A new kind of request, or a new field that matters, takes the
-/// next number, and is proposed to a group only where [`Formats::in_force`] has come that far: an older member would
-/// stop at it.
+/// The newest command format that this version can apply.
+///
+/// A new kind of request, or a new field that affects the result, takes the next number. It is proposed to a group only once
+/// [`Formats::in_force`] has reached that number, because an older member would halt at it.
 ///
 /// Format 2 has large transactions and [`OptionChange`]s.
 ///
@@ -24,15 +25,15 @@ pub const FORMAT: u32 = 2;
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[non_exhaustive]
 pub enum OptionChange {
-    /// The group's own port; 0: none.
+    /// Sets the group's dedicated port; 0 removes it.
     Port(u16),
     /// A client raises or disarms an alarm.
     Alarm(AlarmRequest),
 }
 
-/// What an entry asks for, in any format.
+/// The decoded payload of an entry, in any format.
 pub(crate) enum Operation {
-    /// With the limits of format 1, unless it is a large transaction.
+    /// A client request or an internal one. The limits of format 1 apply, unless `is_large` marks a large transaction.
     Request {
         caller: Caller,
         request: Request,
@@ -42,7 +43,7 @@ pub(crate) enum Operation {
     Fence(Fence, String),
 }
 
-/// Encodes a request from nobody in particular; see [`encode_command_of`].
+/// Encodes a request from an anonymous caller; see [`encode_command_of`].
 pub fn encode_command(request: Request) -> Result<Bytes, Refusal> {
     encode_command_of(Caller::default(), request)
 }
@@ -52,14 +53,14 @@ pub fn encode_command_of(caller: Caller, request: Request) -> Result<Bytes, Refu
     encode_as(caller, request, false, MAX_REQUEST_BYTES)
 }
 
-/// The lowest format that can carry a request.
+/// Returns the lowest format that can carry a request.
 pub fn format_of(request: &Request) -> u32 {
     1 + u32::from(matches!(request, Request::Txn(txn) if is_large_txn(txn)))
 }
 
 /// Encodes a request in the format of [`format_of`]; refuses one over `max_bytes`.
 ///
-/// The limits of the proposing node decide. A replica applies an entry whatever its own limits are.
+/// Only the proposing node's limits count. A replica applies the entry whatever its own limits are.
 pub fn encode_within(caller: Caller, request: Request, max_bytes: usize) -> Result<Bytes, Refusal> {
     let is_large = format_of(&request) > 1;
     encode_as(caller, request, is_large, max_bytes)
@@ -121,7 +122,7 @@ pub(crate) fn is_upkeep(payload: Bytes) -> bool {
     )
 }
 
-/// The same request as in a payload that was encoded here, by another caller.
+/// Encodes the request of a payload again, with another caller.
 pub fn by_caller(payload: Bytes, caller: Caller) -> Result<Bytes, Refusal> {
     match decode_operation(payload)? {
         Some(Operation::Request {
@@ -131,10 +132,10 @@ pub fn by_caller(payload: Bytes, caller: Caller) -> Result<Bytes, Refusal> {
     }
 }
 
-/// Decodes a payload: who asks, and for what. `None`: well formed, but a change of options, or a kind of request that a newer
-/// version brought.
+/// Decodes a payload into its caller and its request. Returns `None` for a well-formed payload that is no such request: a change
+/// of options, a fence, or a command of a newer version.
 ///
-/// An empty payload is no command of any version.
+/// An empty payload is invalid in every version.
 pub fn decode(payload: Bytes) -> Result<Option<(Caller, Request)>, Refusal> {
     Ok(match decode_operation(payload)? {
         Some(Operation::Request {
@@ -144,7 +145,7 @@ pub fn decode(payload: Bytes) -> Result<Option<(Caller, Request)>, Refusal> {
     })
 }
 
-/// `None`: a command of a newer version.
+/// Decodes a payload of any format. Returns `None` for a command of a newer version.
 pub(crate) fn decode_operation(payload: Bytes) -> Result<Option<Operation>, Refusal> {
     if payload.is_empty() {
         return Err(Refusal::Undecodable);
@@ -162,7 +163,7 @@ pub(crate) fn decode_operation(payload: Bytes) -> Result<Option<Operation>, Refu
     if let Some(request) = command.command {
         return Ok(Some(operation(request, false)));
     }
-    // A replica of format 1 stops at whatever has no command of its own, so no replica may skip such an entry.
+    // A replica that knows only format 1 halts at an entry without a format 1 command, so no replica may skip such an entry.
     let command = Command2::decode(payload.clone()).ok();
     Ok(match command.and_then(|command| command.command) {
         Some(Request2::LargeTxn(txn)) => Some(operation(Request::Txn(txn), true)),

@@ -1,23 +1,23 @@
-//! Members of a group compare their state through the group's log.
+//! Corruption detection: the members of a group compare hashes of their state through the group's log.
 //!
-//! A comparison of digests takes two entries. Each member takes its fingerprint when it applies the first one, and the
-//! leader sends its own in the second one. A comparison of a part of the history, which earlier versions begin, has the
-//! leader's number in its first entry. Both go on in the same way:
+//! A comparison of digests takes two entries. Each member computes its hash when it applies the first, and the leader reports its
+//! own in the second. Earlier versions compare a part of the history instead, and put the leader's hash into the first entry.
+//! Both kinds continue in the same way:
 //!
 //! ```text
-//! leader ─────── its number ───────▶ log ─▶ each member ─ has the same ─▶ nothing is said
-//!                                               └ has another ─▶ says so in the log, and then all others say theirs
-//! a majority of the voters has another number than a member ─▶ its alarm CORRUPT
-//! no number has a majority, and all have spoken ─▶ that alarm for each of them: nobody knows who is right
-//!                                                  (those who are away have a while to come back)
+//! leader's hash ─▶ log ─▶ each member ─ has the same hash ─▶ reports nothing
+//!                               └ has another ─▶ reports it in the log, and then all others report theirs
+//! a member differs from a majority of the voters ─▶ that member gets the CORRUPT alarm
+//! all have reported, and no hash has a majority ─▶ every member gets the alarm, because the correct state is unknown
+//!                                                  (disconnected members first get some time to return)
 //! ```
-//! Nobody's state is replaced for that: an operator decides. Else the last good copy could go, where a rotten one has
-//! made others of its kind.
+//! No member's state is replaced automatically: an operator decides. Otherwise the last good copy could be lost, after a corrupt
+//! member has spread its state to others.
 //!
-//! A comparison is repeated as long as members differ or have the alarm, which ends for a member that has what the
-//! majority has. Who takes part follows what is in the log; so a new leader goes on where the old one was.
+//! A comparison is repeated while members differ or have the alarm. The alarm ends for a member that matches the majority. Every
+//! member tracks the comparison from the log, so a new leader continues where the old one stopped.
 //!
-//! Pure: hashes come from [`KvMachine`], and what is decided is for the caller to do.
+//! This module does no I/O: hashes come from [`KvMachine`], and the caller carries out the decisions.
 //!
 //! `docs/internals/state.md#digests` describes how the alarm restricts a leader and its snapshots.
 //!
@@ -31,8 +31,8 @@ use multiraft_proto::kv_command::HistoryCheck;
 
 use super::machine::{AppliedCheck, HashedPart, Part};
 
-/// The compacted revision that marks a comparison of digests. No group has it, so a version without digests finds nothing
-/// to compare and stays silent.
+/// The value of `compacted` that marks a comparison of digests. No group is compacted at this revision, so a version without
+/// digests finds nothing to compare and reports nothing.
 const DIGEST_MARKER: i64 = -1;
 
 /// Whether an entry begins a comparison of digests.
@@ -40,11 +40,11 @@ pub(crate) fn begins_with_digests(check: &HistoryCheck) -> bool {
     check.begun_by == 0 && check.compacted == DIGEST_MARKER
 }
 
-/// What one member knows of the comparisons of its groups.
+/// One member's view of the comparisons in all its groups.
 #[derive(Debug)]
 pub struct Comparisons {
     member: u64,
-    /// How long members that are not connected may decide who is right.
+    /// How long a comparison without a majority waits for the hashes of disconnected members.
     absence_timeout: Duration,
     groups: BTreeMap<GroupId, Comparison>,
 }
@@ -52,55 +52,55 @@ pub struct Comparisons {
 /// The members of a group that can take part in a comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attendance {
-    /// All voters with data.
+    /// The number of voters that store data.
     pub voters: u32,
-    /// Those members with data that are connected, this one and observers too.
+    /// The number of connected members that store data, including this member and learners.
     pub connected: u32,
 }
 
 /// The newest comparison of a group.
 #[derive(Debug)]
 struct Comparison {
-    /// The entry that began it.
+    /// The index of the entry that began it.
     begun_by: u64,
     part: Part,
     attendance: Attendance,
     is_end: bool,
-    /// What members have said.
+    /// The hash that each member has reported.
     reported: BTreeMap<u64, u32>,
-    /// What this one has, once it was looked for.
+    /// This member's hash, once it is computed.
     own: Option<u32>,
-    /// The member that began a comparison of digests, and speaks first.
+    /// The member that began a comparison of digests. It reports its hash first.
     initiator: Option<u64>,
-    /// When the newest entry of it came.
+    /// When the comparison's latest entry was applied.
     at: Instant,
-    /// Since when members differ in this part.
+    /// When members were first found to differ in this part.
     differs_since: Option<Instant>,
 }
 
-/// What a member does about a check.
+/// The next step of a member in a comparison.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Decision {
-    /// Nothing.
+    /// The member does nothing.
     Nothing,
-    /// It tells the others what it has.
+    /// The member proposes this check, which reports its hash.
     Say(HistoryCheck),
-    /// It raises its alarm: its data differs, and nobody knows whose is right.
+    /// The member raises its CORRUPT alarm, because the hashes differ and none has a majority.
     Raise,
-    /// It raises its alarm: a majority of the voters has other data.
+    /// The member raises its CORRUPT alarm, because a majority of the voters has another hash.
     Yield,
-    /// Its alarm ends: it has what the majority has.
+    /// The member disarms its alarm, because its hash matches the majority.
     End,
 }
 
-/// What a leader is to compare next in a group.
+/// The part of a group's history that the leader compares next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Due {
-    /// The part from this revision on again: members differ, or have differed.
+    /// The part that starts at this revision is compared again, because members differ or have the alarm.
     Again(i64),
-    /// The part from this revision on.
+    /// The part that starts at this revision is next.
     Next(i64),
-    /// All of it is compared, up to this revision, and so long ago.
+    /// The whole history is compared. The fields are its last revision and the time since then.
     Done(i64, Duration),
 }
 
@@ -131,7 +131,7 @@ impl Comparison {
         }
     }
 
-    /// What a member says in it.
+    /// Returns the check in which a member reports its hash.
     fn check(&self, member: u64, hash: u32) -> HistoryCheck {
         HistoryCheck {
             begun_by: self.begun_by,
@@ -146,7 +146,7 @@ impl Comparison {
         }
     }
 
-    /// Whether members differ, and nobody is left to decide who is right.
+    /// Whether members differ, and no further report is expected that could produce a majority.
     fn is_undecided(&self, absence_timeout: Duration) -> bool {
         let Attendance { voters, connected } = self.attendance;
         let reported = self.reported.len();
@@ -158,7 +158,7 @@ impl Comparison {
             && (reported >= voters as usize || have_waited)
     }
 
-    /// The number that a majority of the voters has. Observers have their data from one of them, and prove nothing.
+    /// Returns the hash that a majority of the voters has reported. Learners do not count, because their data comes from a voter.
     fn agreed(&self, voters: &BTreeSet<u64>) -> Option<u32> {
         let reported = || voters.iter().filter_map(|voter| self.reported.get(voter));
         let count = |hash: u32| reported().filter(|reported| **reported == hash).count();
@@ -175,7 +175,7 @@ impl Comparison {
 }
 
 impl Comparisons {
-    /// Those of this member. For so long, members that are not connected may decide who is right.
+    /// Creates the tracker for this member. A comparison without a majority waits `absence_timeout` for disconnected members.
     pub fn new(member: u64, absence_timeout: Duration) -> Self {
         Self {
             member,
@@ -184,7 +184,7 @@ impl Comparisons {
         }
     }
 
-    /// A check was applied. Gives the part of which this member's number is asked for, if it is not known yet.
+    /// Records an applied check. Returns the part of the history that this member must hash, unless its hash is already known.
     pub fn note(&mut self, applied: &AppliedCheck) -> Option<Part> {
         let (group, check) = (applied.group, &applied.check);
         let begun_by = match check.begun_by {
@@ -194,9 +194,9 @@ impl Comparisons {
         let now = Instant::now();
         let before = self.groups.get(&group);
         if check.begun_by != 0 && before.is_some_and(|before| begun_by < before.begun_by) {
-            return None; // it is over
+            return None; // the check belongs to an older comparison
         }
-        // A group that has begun anew under its id has lower indexes than before.
+        // A group that was created again under the same id has lower indexes than before.
         if before.is_none_or(|before| begun_by != before.begun_by) {
             let again = before.filter(|b| b.differs() && b.part.first == check.first);
             let differs_since = again.and_then(|before| before.differs_since);
@@ -216,14 +216,14 @@ impl Comparisons {
         known.own.is_none().then_some(known.part)
     }
 
-    /// What this member has in the newest comparison of a group.
+    /// Records this member's hash for the group's latest comparison.
     pub fn found(&mut self, group: GroupId, own: u32) {
         if let Some(comparison) = self.groups.get_mut(&group) {
             comparison.own = Some(own);
         }
     }
 
-    /// What this member does about the newest comparison of a group with these voters, in which these have the alarm.
+    /// Decides this member's next step in the group's latest comparison. `alarmed` holds the members with the CORRUPT alarm.
     pub fn decide(
         &self,
         group: GroupId,
@@ -232,7 +232,7 @@ impl Comparisons {
     ) -> Decision {
         let found = self.groups.get(&group);
         let Some((comparison, own)) = found.and_then(|known| Some((known, known.own?))) else {
-            return Decision::Nothing; // it cannot compare
+            return Decision::Nothing; // this member has no hash
         };
         let is_alarmed = alarmed.contains(&self.member);
         let reported = &comparison.reported;
@@ -255,7 +255,7 @@ impl Comparisons {
         }
     }
 
-    /// The check with which the leader begins a comparison of this part.
+    /// Returns the check with which the leader begins a comparison of this part.
     pub fn begin(&self, hashed: &HashedPart, attendance: Attendance) -> HistoryCheck {
         HistoryCheck {
             begun_by: 0,
@@ -270,7 +270,7 @@ impl Comparisons {
         }
     }
 
-    /// The check with which the leader begins a comparison of digests.
+    /// Returns the check with which the leader begins a comparison of digests.
     pub fn begin_digests(&self, attendance: Attendance) -> HistoryCheck {
         let whole = HashedPart {
             part: Part {
@@ -284,13 +284,13 @@ impl Comparisons {
         self.begin(&whole, attendance)
     }
 
-    /// The groups whose members differed in their newest comparison.
+    /// Returns the groups whose members differed in their latest comparison.
     pub fn differing(&self) -> impl Iterator<Item = GroupId> {
         let differing = self.groups.iter().filter(|(_, known)| known.differs());
         differing.map(|(group, _)| *group)
     }
 
-    /// What is to be compared next in a group, in which members have the alarm or not.
+    /// Returns the part to compare next in a group. `has_alarm` says whether any member has the CORRUPT alarm.
     pub fn due(&self, group: GroupId, has_alarm: bool) -> Due {
         let Some(known) = self.groups.get(&group) else {
             return Due::Next(0);

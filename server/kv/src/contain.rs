@@ -1,8 +1,8 @@
-//! A panic while one group's entry is applied ends that replica and not the process.
+//! Panic isolation: a panic while one group's entry is applied halts that replica, and not the process.
 //!
-//! What an entry has changed by then is in the group's memory alone, which is given up before anybody looks at it:
-//! nothing half done reaches the store. Everywhere else a panic ends the process, by the hook in `main.rs`, which asks
-//! here.
+//! A half-applied entry has changed only the group's memory, which is discarded before any reader sees it. No partial change
+//! reaches the store. Any other panic ends the process through the hook in `main.rs`, which calls [`is_contained`] to tell the
+//! two cases apart.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -14,12 +14,12 @@ thread_local! {
     static IS_CONTAINED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether a panic of this thread, now, is caught and concerns one group.
+/// Whether a panic on this thread would currently be caught, and affect only one group.
 pub fn is_contained() -> bool {
     IS_CONTAINED.get()
 }
 
-/// Runs `body`; a panic in it is an error of the group that it works for.
+/// Runs `body`, and turns a panic in it into an error of the group.
 pub(crate) fn contain<T>(body: impl FnOnce() -> T) -> Result<T, GroupError> {
     let was_contained = IS_CONTAINED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(body));

@@ -1,31 +1,31 @@
-//! The digest of a group's state: two sums, each with one term for each row.
+//! The digest of a group's state: two sums of row hashes, one over the changes of keys and one over the settings.
 //!
-//! A sum does not depend on the order of its terms or on the store's layout, and a write adds one term. The index of
-//! keys and the settings keep the sums current. They are checked wherever state moves:
+//! A sum depends neither on the order of the rows nor on the store's layout, and a write only adds one row's hash. The index of
+//! keys and the settings keep the sums up to date. The sums are verified whenever state is copied:
 //!
 //! | Step | Checked against |
 //! |---|---|
 //! | A group is loaded, also after a snapshot was installed | the sums stored in the same batch as its last rows |
-//! | A snapshot or an export is written | the sums in memory; the stream's checksum covers the way from there |
+//! | A snapshot or an export is written | the sums in memory; the stream's checksum protects it from there on |
 //! | A comparison entry is applied | [`Digest::fingerprint`] of the other members |
 //!
-//! The terms are part of the stored format, and members of different versions compare them: they never change.
+//! The hash functions must never change: the sums are stored, and members of different versions compare them.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::rows::{GroupState, Revision};
 
-/// See the module's documentation.
+/// The two sums of a group's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Digest {
-    /// The changes of keys.
+    /// The sum over the changes of keys.
     pub changes: Sum,
-    /// Leases, users, roles, the name and alarms.
+    /// The sum over leases, users, roles, the name, alarms and options.
     pub settings: Sum,
 }
 
 impl Digest {
-    /// The number that members compare. `changes` must count only the changes that compaction keeps.
+    /// Returns the hash that members compare. `changes` must include only the changes that survive compaction.
     pub fn fingerprint(self, state: GroupState) -> u32 {
         let parts = [
             self.changes.0.to_le_bytes(),
@@ -42,14 +42,14 @@ impl Digest {
 pub(crate) struct Sum(pub u64);
 
 impl Sum {
-    /// The term of a change whose row has this [`checksum`](crate::rows::checksum).
+    /// Returns the hash of a change whose row has this [`checksum`](crate::rows::checksum).
     pub fn of_change(revision: Revision, checksum: u32) -> Self {
         let rest = u64::from(revision.sub) << 32 | u64::from(checksum);
         let parts = [revision.main.to_le_bytes(), rest.to_le_bytes()];
         Self(xxh3_64(parts.as_flattened()))
     }
 
-    /// The term of a row of `settings`; `key` is without the group.
+    /// Returns the hash of a row of `settings`.
     pub fn of_setting(key: &[u8], value: &[u8]) -> Self {
         Self(xxh3_64_with_seed(value, xxh3_64(key)))
     }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
     use crate::rows::checksum;
 
-    /// Another result would make each stored group look damaged, and each upgraded member diverged.
+    /// A different result would make every stored group look damaged, and every upgraded member look diverged.
     #[test]
     fn the_terms_are_a_fixed_format() {
         let digest = Digest {

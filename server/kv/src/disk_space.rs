@@ -1,14 +1,14 @@
-//! What a file system has left.
+//! Measures the free space of a file system.
 
 use std::io;
 use std::path::Path;
 
 use multiraft_engine::space::Volume;
 
-/// Bytes that this process may still write to the file system of `path`.
+/// Returns the bytes that this process may still write to the file system of `path`.
 ///
 /// # Errors
-/// What the operating system says.
+/// The error of `statvfs`.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(volume(path)?.free_bytes)
 }

@@ -1,4 +1,6 @@
-//! The machine as the engine drives it. While its disk is full, entries are applied in memory until that is full too.
+//! Implements the engine's [`StateMachine`] trait for the key-value machine.
+//!
+//! While the disk is full, entries are applied in memory, up to the limit of unstored changes.
 
 use std::io::{self, ErrorKind};
 
@@ -12,7 +14,8 @@ use multiraft_engine::types::{GroupId, Index, Term};
 use super::error::{KvError, is_transient};
 use super::machine::{ApplyOutcome, KvMachine};
 
-/// In place of a snapshot, with the reason. The error is not one of damage: the engine keeps the state and tries again later.
+/// A snapshot that fails with this reason when it is written. The error is not damage: the engine keeps the state and retries
+/// later.
 struct Withheld(&'static str);
 
 impl SnapshotView for Withheld {
@@ -78,7 +81,7 @@ impl StateMachine for KvMachine {
             }
             view => view?,
         };
-        // A lagging peer that installed this state would outvote the last good replica.
+        // A lagging peer that installed this corrupt state could help to outvote the last good replica.
         if self.is_corrupt(group) {
             return Ok(Box::new(Withheld("this member has the alarm CORRUPT")));
         }
@@ -94,7 +97,7 @@ impl StateMachine for KvMachine {
         from: &mut dyn SnapshotIn,
     ) -> Result<(), RestoreError<KvError>> {
         match self.restore_group(group, index, term, from) {
-            // What was read of the snapshot cannot be read again.
+            // The snapshot stream cannot be rewound, so the engine has to repeat the restore.
             Err(RestoreError::Machine(error)) if is_transient(&error) => {
                 Err(io::Error::new(ErrorKind::ResourceBusy, error).into())
             }

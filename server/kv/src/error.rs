@@ -1,5 +1,5 @@
-//! What can go wrong, by who has to act: the client ([`Refusal`]), the node ([`StoreError`]), or
-//! whoever drives the machine ([`KvError`]).
+//! The crate's errors, grouped by the party that must act: the client ([`Refusal`]), the node ([`StoreError`]), or the caller of
+//! the machine ([`KvError`]).
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -12,51 +12,50 @@ use rustix::io::Errno;
 use super::auth::AuthRefusal;
 use super::check::{MAX_DELETED_BYTES, MAX_DELETED_KEYS};
 
-/// A request that the machine refuses, the same way on each replica.
+/// The reason why a request is rejected. Every replica rejects a given entry in the same way.
 ///
-/// The texts are etcd's (`api/v3rpc/rpctypes/error.go`): its clients recognise errors by them.
+/// The texts are etcd's (`api/v3rpc/rpctypes/error.go`), because its clients recognise errors by their text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
     /// A key is required.
     #[error("etcdserver: key is not provided")]
     EmptyKey,
-    /// `ignore_value` together with a value.
+    /// A put has both `ignore_value` and a value.
     #[error("etcdserver: value is provided")]
     ValueProvided,
-    /// `ignore_lease` together with a lease.
+    /// A put has both `ignore_lease` and a lease.
     #[error("etcdserver: lease is provided")]
     LeaseProvided,
-    /// A sort order or target that is none.
+    /// The sort order or sort target is unknown.
     #[error("etcdserver: invalid sort option")]
     InvalidSortOption,
-    /// More than [`MAX_REQUEST_BYTES`].
+    /// The request exceeds [`MAX_REQUEST_BYTES`].
     ///
     /// [`MAX_REQUEST_BYTES`]: super::check::MAX_REQUEST_BYTES
     #[error("etcdserver: request is too large")]
     TooLarge,
-    /// More than [`MAX_TXN_OPS`], or with all that is nested more than [`MAX_NESTED_TXN_OPS`]; or its ranges look at too
-    /// many keys.
+    /// The transaction exceeds [`MAX_TXN_OPS`] or [`MAX_NESTED_TXN_OPS`], or its ranges cover too many keys.
     ///
     /// [`MAX_TXN_OPS`]: super::check::MAX_TXN_OPS
     /// [`MAX_NESTED_TXN_OPS`]: super::check::MAX_NESTED_TXN_OPS
     #[error("etcdserver: too many operations in txn request")]
     TooManyOps,
-    /// A deletion of more than [`MAX_DELETED_KEYS`], and of more than the memory allows.
+    /// The deletion exceeds [`MAX_DELETED_KEYS`], and also what the node's memory allows.
     ///
     /// [`MAX_DELETED_KEYS`]: super::check::MAX_DELETED_KEYS
     #[error(
         "multiraft: at most {MAX_DELETED_KEYS} keys, of {MAX_DELETED_BYTES} bytes together, can be deleted at once, or as many for each GiB of the node's --memory, and only as many as fit into half of it: raise --memory, or delete the range in parts"
     )]
     TooManyKeys,
-    /// The end of the lease would delete more than [`MAX_DELETED_KEYS`].
+    /// The lease would have more than [`MAX_DELETED_KEYS`] keys, which its expiry must delete at once.
     ///
     /// [`MAX_DELETED_KEYS`]: super::check::MAX_DELETED_KEYS
     #[error(
         "multiraft: a lease can have at most {MAX_DELETED_KEYS} keys, of {MAX_DELETED_BYTES} bytes together: grant another one"
     )]
     LeaseFull,
-    /// More than [`MAX_GRANTED_BYTES`].
+    /// The permissions of all users would exceed [`MAX_GRANTED_BYTES`].
     ///
     /// [`MAX_GRANTED_BYTES`]: super::check::MAX_GRANTED_BYTES
     #[error(
@@ -66,60 +65,60 @@ pub enum Refusal {
     /// A transaction would change a key twice.
     #[error("etcdserver: duplicate key given in txn request")]
     DuplicateKey,
-    /// `ignore_value` or `ignore_lease` for a key that is not there.
+    /// A put with `ignore_value` or `ignore_lease` names a key that does not exist.
     #[error("etcdserver: key not found")]
     KeyNotFound,
     /// There is no such lease.
     #[error("etcdserver: requested lease not found")]
     LeaseNotFound,
-    /// The id of a new lease is taken.
+    /// A lease with this id already exists.
     #[error("etcdserver: lease already exists")]
     LeaseExists,
-    /// More than [`MAX_LEASE_SECONDS`].
+    /// The TTL exceeds [`MAX_LEASE_SECONDS`].
     ///
     /// [`MAX_LEASE_SECONDS`]: super::check::MAX_LEASE_SECONDS
     #[error("etcdserver: too large lease TTL")]
     LeaseTooLong,
-    /// A read at a revision whose history is gone.
+    /// The requested revision has been compacted.
     #[error("etcdserver: mvcc: required revision has been compacted")]
     Compacted,
-    /// A read at a revision that is not there yet.
+    /// The requested revision does not exist yet.
     #[error("etcdserver: mvcc: required revision is a future revision")]
     FutureRevision,
-    /// A name that no group can have.
+    /// The name is not a valid group name.
     #[error(
         "multiraft: a group's name has lowercase letters, digits and hyphens, 63 at most, begins with a letter, \
          does not end with a hyphen, and does not look like an id such as g7"
     )]
     BadName,
-    /// The group's name is not the one that was to be replaced.
+    /// The group's current name is not the one that the request expects.
     #[error("multiraft: the group has another name already")]
     Renamed,
-    /// Who asks may not do this, or root asks for rules that cannot be.
+    /// The caller lacks permission, or a change of users or roles is invalid.
     #[error(transparent)]
     Auth(#[from] AuthRefusal),
-    /// This member's data is not that of the others, or nobody knows whose is right.
+    /// This member has the CORRUPT alarm: its data differs from that of other members.
     #[error("etcdserver: corrupt cluster")]
     Corrupt,
-    /// A client has raised the alarm NOSPACE.
+    /// A client has raised the NOSPACE alarm.
     #[error("etcdserver: mvcc: database space exceeded")]
     NoSpace,
-    /// Clients have raised as many alarms as a group keeps.
+    /// The group already has the maximum number of client alarms.
     #[error("multiraft: the group has too many alarms: disarm some")]
     TooManyAlarms,
-    /// The payload of a log entry is no command; the entry changed nothing.
+    /// The payload of a log entry is not a command. The entry has changed nothing.
     #[error("multiraft: the log entry is not a command of the key-value machine")]
     Undecodable,
 }
 
-/// The embedded store failed. Nothing of what met it took effect.
+/// A failure of the embedded store. The failed operation had no effect.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// Reading or writing failed. The log has all that was applied.
+    /// A read or a write has failed. The Raft log still has all applied entries.
     #[error("key-value store: {}", describe(.0))]
     Storage(#[source] fjall::Error),
-    /// As [`Self::Storage`], in the files of one group.
+    /// A read or a write has failed in the files of one group.
     #[error("key-value store: {}: {}", path.display(), describe(source))]
     File {
         /// The file, or the group's directory if the file is unknown.
@@ -127,7 +126,7 @@ pub enum StoreError {
         /// The failure.
         source: fjall::Error,
     },
-    /// The disk was full: the store goes on by itself when there is room.
+    /// The disk is full. The store resumes by itself once there is free space.
     #[error("key-value store: the disk of this node is full; make room, or ask another node")]
     Full,
     /// The database of an earlier release has stopped after a failed write.
@@ -135,32 +134,32 @@ pub enum StoreError {
         "key-value store: it is opened anew after a write that failed; try again later, or ask another node"
     )]
     Stopped,
-    /// Not returned any more: damage concerns one group.
+    /// This variant is never returned, because damage affects only one group. It remains for compatibility.
     #[error("key-value store: it was damaged and is now in {}; restart this node", .0.display())]
     Ruined(PathBuf),
-    /// Its directory cannot be made or looked into: free space, or look at the permissions.
+    /// The store's directory cannot be created or read. Check its permissions and the free space.
     #[error("key-value store: its directory: {0}")]
     Directory(#[from] std::io::Error),
-    /// A row does not decode: the disk lost or changed bytes. The replica is filled again, from its own
-    /// snapshot or by its peers.
+    /// A row does not decode, because the disk has lost or changed bytes. The replica is refilled: its state is rebuilt from its
+    /// own snapshot or a peer's.
     #[error("key-value store: group {group}: a damaged row in {keyspace}")]
     Damaged {
-        /// Whose row.
+        /// The group that owns the row.
         group: GroupId,
-        /// Where, such as `revisions` or `settings`.
+        /// The kind of row, such as `revisions` or `settings`.
         keyspace: &'static str,
     },
-    /// A group's rows are not those that were written: the disk has lost, kept or changed some. The replica is
-    /// refilled as after [`Self::Damaged`].
+    /// A group's rows do not match their digest: the disk has lost, changed or failed to delete some. The replica is refilled, as
+    /// after [`Self::Damaged`].
     #[error("key-value store: group {group}: its rows do not match its digest")]
     Mismatch {
-        /// Whose rows.
+        /// The group that owns the rows.
         group: GroupId,
     },
 }
 
 impl StoreError {
-    /// Whether the store goes on by itself, or tells another error soon.
+    /// Whether the error is transient ("passes"): the store recovers by itself, or soon reports a different error.
     pub fn passes(&self) -> bool {
         matches!(self, Self::Full | Self::Stopped) || is_transient(self)
     }
@@ -170,7 +169,7 @@ impl StoreError {
         matches!(self, Self::Storage(source) | Self::File { source, .. } if io_cause(source).is_some_and(is_outage))
     }
 
-    /// Names the file or directory of a failure, unless it has one.
+    /// Attaches a file or directory to a storage error that has no path yet.
     pub(super) fn at(self, path: &Path) -> Self {
         let Self::Storage(source) = self else {
             return self;
@@ -179,7 +178,7 @@ impl StoreError {
         Self::File { path, source }
     }
 
-    /// Whether the disk has lost or changed bytes: of one group, or of a store that is to be migrated.
+    /// Whether the disk has lost or changed bytes, either of one group or of a store that awaits migration.
     pub(super) fn is_damage(&self) -> bool {
         match self {
             Self::Damaged { .. } | Self::Mismatch { .. } => true,
@@ -195,13 +194,13 @@ pub(crate) fn is_outage(error: &std::io::Error) -> bool {
     has_code(error, &codes.map(Errno::raw_os_error))
 }
 
-/// Whether a call has lacked descriptors, memory or its device, and is to be repeated.
+/// Whether a call should be retried, because it lacked file descriptors, memory or a working device.
 pub(crate) fn is_transient(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     is_shortage(error) || causes.any(|cause| cause.downcast_ref().is_some_and(is_outage))
 }
 
-/// The operating system's error inside one of the library.
+/// Returns the operating system's error inside an error of the storage library.
 pub(super) fn io_cause(error: &fjall::Error) -> Option<&std::io::Error> {
     match error {
         fjall::Error::Io(cause) | fjall::Error::Storage(fjall::LsmError::Io(cause)) => Some(cause),
@@ -216,7 +215,7 @@ fn describe(error: &fjall::Error) -> String {
 fn is_damage(error: &fjall::Error) -> bool {
     use fjall::{Error, LsmError};
     if let Some(cause) = io_cause(error) {
-        // A seek to a damaged offset gives EINVAL. File systems report their own corruption with the last two.
+        // A seek to a damaged offset gives EINVAL. File systems report their own corruption as EBADMSG or EUCLEAN.
         return matches!(
             Errno::from_io_error(cause),
             Some(Errno::INVAL | Errno::BADMSG | Errno::UCLEAN)
@@ -246,33 +245,33 @@ fn is_damage(error: &fjall::Error) -> bool {
     )
 }
 
-/// Why a call of the machine failed.
+/// The error of a call to the machine.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum KvError {
-    /// The client's mistake.
+    /// The request was rejected.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The store's trouble: that of the group if a row is damaged, else that of the node.
+    /// The store has failed. Damage affects only its group; any other failure affects the node.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The caller has ended the read.
+    /// The caller has cancelled the read.
     #[error("the read was interrupted")]
     Interrupted,
     /// A newer version wrote the entry. Skipping it would make replicas differ, so the replica
     /// stops before it. Upgrade the node.
     #[error("group {group}: entry {index} is a command this version does not know")]
     UnknownCommand { group: GroupId, index: Index },
-    /// Entries are missing between the group's state and this one.
+    /// The entry does not directly follow the group's applied index.
     #[error("group {group}: entry {index} does not follow the applied index {applied}")]
     Gap {
         group: GroupId,
         applied: Index,
         index: Index,
     },
-    /// The rows here are not those of the replica for which the read was allowed: it has left this
-    /// node, or has applied nothing yet. What is missing here may be there elsewhere.
+    /// The local state has not reached the index that the read needs: the replica has left this node, or has applied nothing yet.
+    /// Another node may have the data.
     #[error(
         "group {group}: the data on this node ends at entry {applied}, the read needs {needed}: the \
          group was just started or taken off this node; try again, or ask another node"
@@ -282,11 +281,10 @@ pub enum KvError {
         applied: Index,
         needed: Index,
     },
-    /// The group's rows are being deleted; it can be started anew afterwards.
+    /// The group's rows are being deleted. The group can be created again afterwards.
     #[error("group {0}: its data is being removed")]
     BeingRemoved(GroupId),
-    /// The group's rows are being replaced by a snapshot's, or are gone until one is taken over:
-    /// read later, or on another node.
+    /// The group's rows are being replaced from a snapshot, or the group is waiting for one. Read later, or on another node.
     #[error(
         "group {0}: its data is being restored from a snapshot; try again later, or ask another \
          node"
@@ -295,14 +293,14 @@ pub enum KvError {
 }
 
 impl KvError {
-    /// Whether a group's rows here cannot be used.
+    /// Whether the error means that a group's local rows are unusable.
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Store(store) if store.is_damage())
     }
 }
 
 impl From<KvError> for StateError<KvError> {
-    /// Whose trouble it is.
+    /// Classifies the error as a failure of one group or of the whole machine.
     fn from(error: KvError) -> Self {
         match error {
             KvError::UnknownCommand { .. } => GroupError::NewerVersion(error.to_string()).into(),

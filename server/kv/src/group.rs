@@ -1,4 +1,7 @@
-//! All that a node knows in memory of one group, and how changes get into it.
+//! The in-memory state of one group, and the operations that change it.
+//!
+//! A compaction only moves the first readable revision. A background *sweep* then removes the obsolete changes from the index of
+//! keys, in short steps. Changes that no checkpoint has written to the store yet are called *unstored*.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,10 +28,10 @@ use super::store::Store;
 mod load;
 pub(crate) mod unstored;
 
-/// Keys that one step of a sweep looks at: readers and the apply stage wait for it.
+/// The number of keys in one step of a sweep or an eviction. Readers and the apply stage wait for a step.
 const STEP_KEYS: usize = 2_000;
 
-/// Bytes of values that the indexes of all groups hold.
+/// The total bytes of the values that are cached in the indexes of all groups.
 #[derive(Debug, Default)]
 pub(crate) struct Cached(AtomicUsize);
 
@@ -38,7 +41,7 @@ impl Cached {
     }
 }
 
-/// What one group has of them.
+/// One group's share of [`Cached`]. It is subtracted from the total when it is dropped.
 #[derive(Debug)]
 struct OwnCached {
     all: Arc<Cached>,
@@ -72,39 +75,39 @@ impl Drop for OwnCached {
 #[derive(Debug)]
 pub(crate) struct Group {
     pub id: GroupId,
-    /// Differs each time that it is built: what was read before is not mixed with what came after a restore.
+    /// A unique id of this in-memory instance. A read in several steps uses it to detect that a restore has replaced the group.
     pub instance: u64,
     pub state: GroupState,
     pub keys: Keys,
     pub leases: Leases,
-    /// Empty: it has none.
+    /// The group's name; empty if it has none.
     pub name: String,
     pub auth: Auth,
-    /// Members whose data is not that of the others.
+    /// The members that have the CORRUPT alarm.
     pub corrupt: BTreeSet<u64>,
     pub options: GroupOptions,
     pub recent: Recent,
     pub activity: Activity,
-    /// What the next checkpoint has to store.
+    /// Tracks whether the store lags behind this memory.
     pub unstored: Unstored,
-    /// Leases, name, users and alarms as rows.
+    /// Leases, the name, users, roles, alarms and options, encoded as rows.
     pub settings: Settings,
-    /// Changes that nobody can read any more. Each stays here until the store has deleted its row.
+    /// The changes that a sweep has removed from the index. Each stays here until the store has deleted its row.
     pub dropped: Vec<Dropped>,
-    /// The last key that the compaction under way has looked at; `None`: it is at its beginning.
+    /// The last key that the current sweep has visited; `None` at the start of a sweep.
     sweep: Option<Box<[u8]>>,
-    /// The compaction with which that sweep began.
+    /// The compacted revision when the current sweep began.
     sweeping: i64,
-    /// Up to which revision the keys are compacted.
+    /// The compacted revision of the last finished sweep.
     swept: i64,
-    /// The last key whose value was let go.
+    /// The key after which the eviction of cached values continues.
     evicted: Option<Box<[u8]>>,
     cached: OwnCached,
-    /// The state at the last comparison with the other members; `None`: there was none since it was loaded.
+    /// The version at the last comparison with the other members; `None` if there was none since the group was opened.
     compared: Option<Version>,
 }
 
-/// Changes whenever the state does: the newest revision, the compacted one, and the sum of the settings.
+/// Identifies a state by its newest revision, its compacted revision, and the sum of its settings.
 type Version = (i64, i64, Sum);
 
 impl Group {
@@ -137,13 +140,13 @@ impl Group {
         }
     }
 
-    /// A group that nothing was applied to.
+    /// Creates an empty group, to which no entry has been applied.
     pub fn begin(id: GroupId, cached: &Arc<Cached>) -> Box<Self> {
         Box::new(Self::new(id, GroupState::EMPTY, Arc::clone(cached)))
     }
 
-    /// Changes a key, or brings it into being: `write` tells what it is then, of what it is now, if it is there. `revision`
-    /// is the newest one.
+    /// Records a put or a deletion of the key `name`. `write` maps the key's current state, if it exists, to its new one.
+    /// `revision` must be newer than all earlier changes.
     pub fn record(
         &mut self,
         revision: Revision,
@@ -178,12 +181,12 @@ impl Group {
         self.recent.push(change, before);
     }
 
-    /// A change, if it is in memory. `name` is its key.
+    /// Returns the change of the key `name` at this revision, if it is in memory.
     pub fn in_memory(&self, name: &[u8], revision: Revision) -> Option<&Arc<Change>> {
         self.in_memory_of(self.keys.get(name), revision)
     }
 
-    /// The same of a key that was looked for already.
+    /// Works like [`Self::in_memory`], for a key that the caller has already looked up.
     pub fn in_memory_of<'a>(
         &'a self,
         key: Option<&'a Key>,
@@ -194,13 +197,13 @@ impl Group {
         newest.or_else(|| self.recent.get(revision))
     }
 
-    /// The change before this one of the same key, if it is in memory.
+    /// Returns the previous change of the same key, if it is in memory.
     pub fn before(&self, change: &Change) -> Option<&Arc<Change>> {
         let beside = self.recent.before(change.revision);
         beside.or_else(|| self.in_memory(&change.kv.key, change.previous))
     }
 
-    /// A change of which the index says that it is there. May wait for the disk.
+    /// Returns a change that the index lists, from memory or else from the store. May wait for the disk.
     pub fn fetch(
         &self,
         store: &Store,
@@ -213,7 +216,7 @@ impl Group {
         }
     }
 
-    /// A reader has fetched the newest change of a key from the store: it stays in memory.
+    /// Caches a change that a reader has fetched from the store, if it is still the newest change of its key.
     pub fn cache(&mut self, change: &Arc<Change>) {
         let key = self.keys.get_mut(&change.kv.key);
         if let Some(key) = key.filter(|key| key.modified == change.revision && key.change.is_none())
@@ -223,7 +226,7 @@ impl Group {
         }
     }
 
-    /// The first revision that the store lacks, there already or not.
+    /// Returns the first revision that the store lacks. That is the next revision if all changes are stored.
     pub fn first_unstored(&self) -> Revision {
         let newest = Revision {
             main: self.state.revision + 1,
@@ -233,7 +236,7 @@ impl Group {
         unstored.next().map_or(newest, |change| change.revision)
     }
 
-    /// The digest of the rows that the store has once it has all that is new.
+    /// Returns the digest that the stored rows will have after the next checkpoint.
     pub fn digest(&self) -> Digest {
         Digest {
             changes: self.keys.sum(),
@@ -241,7 +244,7 @@ impl Group {
         }
     }
 
-    /// The summary that the store has once it has all that is new.
+    /// Returns the summary that the next checkpoint will store.
     pub fn summary(&self) -> Summary {
         Summary {
             state: self.state,
@@ -252,13 +255,13 @@ impl Group {
         }
     }
 
-    /// The number that is equal on all members after the same entry, however far each has swept. During a sweep this
-    /// looks at each key that the sweep has not passed.
+    /// Returns a hash that is equal on all members after the same entry, however far each has swept. During a sweep this visits
+    /// every key that the sweep has not reached.
     pub fn fingerprint(&self) -> u32 {
         self.swept_digest().fingerprint(self.state)
     }
 
-    /// The digest that the group has once its sweep has ended.
+    /// Returns the digest that the group will have once its sweep has ended.
     pub fn swept_digest(&self) -> Digest {
         let mut digest = self.digest();
         if self.is_unswept() {
@@ -279,7 +282,7 @@ impl Group {
         self.compared.is_none()
     }
 
-    /// The members compare the state as it is now.
+    /// Records that the members are comparing the current state.
     pub fn mark_compared(&mut self) {
         self.compared = Some(self.version());
     }
@@ -289,27 +292,27 @@ impl Group {
         (state.revision, state.compacted, self.settings.sum())
     }
 
-    /// What counts for its quota: its history, leases, users and roles.
+    /// Returns the bytes that count towards the group's quota: its history, leases, users and roles.
     pub fn bytes(&self) -> u64 {
         self.keys.bytes() + self.leases.bytes() + self.auth.bytes()
     }
 
-    /// The header of an answer, without who answers.
+    /// Returns a response header without the cluster and member ids.
     pub fn header(&self) -> ResponseHeader {
         header(self.state.revision, self.state.term.0)
     }
 
-    /// Whether compaction has left something to do.
+    /// Whether the sweep of the latest compaction is unfinished.
     pub fn is_unswept(&self) -> bool {
         self.swept != self.state.compacted
     }
 
-    /// Whether all changes are dropped that a compaction at this revision made obsolete.
+    /// Whether the sweep has dropped all changes that a compaction at this revision made obsolete.
     pub fn is_swept_to(&self, compacted: i64) -> bool {
         self.swept >= compacted.min(self.state.compacted)
     }
 
-    /// One step of the sweep.
+    /// Runs one step of the sweep.
     pub fn sweep(&mut self) {
         let (start, compacted) = (self.sweep.take(), self.state.compacted);
         if start.is_none() {
@@ -323,17 +326,18 @@ impl Group {
         }
     }
 
-    /// History begins later from now on. A sweep under way goes on, so frequent compactions cannot starve it.
+    /// Moves the first readable revision. A sweep in progress is not restarted, so frequent compactions cannot starve it.
     pub fn compact(&mut self, revision: i64) {
         self.state.compacted = revision;
     }
 
-    /// Whether values of its keys are in memory.
+    /// Whether the index has cached values.
     pub fn has_values(&self) -> bool {
         self.cached.bytes > 0
     }
 
-    /// Lets go of the values of some keys, used or not: who is read again comes back. True: that was the last of them.
+    /// Evicts the cached values of the next few keys, whether recently used or not; a later read caches them again. Returns true
+    /// at the end of a pass over all keys.
     pub fn evict(&mut self) -> bool {
         let start = self.evicted.take();
         let (last, values) = self.keys.take_changes(start.as_deref(), STEP_KEYS);
@@ -345,7 +349,7 @@ impl Group {
     }
 }
 
-/// The header of an answer, without who answers.
+/// Returns a response header without the cluster and member ids.
 pub(crate) fn header(revision: i64, term: u64) -> ResponseHeader {
     ResponseHeader {
         revision,

@@ -1,7 +1,7 @@
-//! The index of a group's keys: where each one stands, and where it stood.
+//! The in-memory index of a group's keys, with the revisions of each key's current and earlier changes.
 //!
-//! In memory only. It is built from the group's rows when the group is first used, and follows each change from then
-//! on. It knows of each change when it was, not its value: that is in the store, or still in memory as well.
+//! The index is built from the group's rows when the group is first used, and is updated by each later change. It holds
+//! revisions, not values. Values are in the store, and a key's newest value may also be cached here.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,34 +14,34 @@ use super::digest::Sum;
 use super::rows::{Revision, Summary};
 use super::span::Span;
 
-/// A key of a group, deleted ones included as long as history is kept.
+/// The index entry of one key. A deleted key keeps its entry until its history is compacted.
 #[derive(Debug)]
 pub(crate) struct Key {
-    /// The newest change.
+    /// The revision of the newest change.
     pub modified: Revision,
-    /// The revision at which it came into being; 0 if it is deleted.
+    /// The revision at which the key was created; 0 if it is deleted.
     pub created: i64,
-    /// Puts since then; 0 if it is deleted.
+    /// The number of puts since its creation; 0 if it is deleted.
     pub version: i64,
-    /// The lease that it lives as long as; 0: none.
+    /// The id of the key's lease; 0 if it has none.
     pub lease: i64,
-    /// The newest change itself, if it is in memory. Never a deletion: nobody reads one.
+    /// The newest change, if it is cached. Deletions are not cached, because no read returns them.
     pub change: Option<Arc<Change>>,
-    /// Bytes of its newest change in the store.
+    /// The size of the newest change in the store, in bytes.
     bytes: u32,
     /// The checksum of that change.
     checksum: u32,
-    /// The changes before, oldest first.
+    /// The earlier changes, oldest first.
     past: Vec<PastChange>,
 }
 
-/// An earlier change of a key, in 20 bytes: a group may have millions of them.
+/// An earlier change of a key. It is packed into 20 bytes, because a group may have millions of them.
 #[derive(Debug, Clone, Copy)]
 #[repr(C, packed(4))]
 struct PastChange {
     main: i64,
     sub: u32,
-    /// The upper bit: whether it is a deletion. Below it its bytes in the store.
+    /// The top bit marks a deletion. The other bits hold the change's size in the store, in bytes.
     packed: u32,
     checksum: u32,
 }
@@ -79,11 +79,11 @@ impl PastChange {
     }
 }
 
-/// A change that nobody can read any more.
+/// A change that a compaction has removed from the index, and whose row is still to be deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Dropped {
     pub revision: Revision,
-    /// Its bytes in the store.
+    /// Its size in the store, in bytes.
     pub bytes: u32,
 }
 
@@ -97,7 +97,7 @@ impl From<PastChange> for Dropped {
 }
 
 impl Key {
-    /// After a change whose row has so many bytes and this checksum; the value of `kv` does not matter.
+    /// Creates the entry for a change whose row has this size and checksum. The value in `kv` is ignored.
     pub fn new(revision: Revision, kv: &KeyValue, bytes: usize, checksum: u32) -> Self {
         Self {
             modified: revision,
@@ -111,17 +111,17 @@ impl Key {
         }
     }
 
-    /// Whether it is there now.
+    /// Whether the key currently exists.
     pub fn is_live(&self) -> bool {
         self.version > 0
     }
 
-    /// The change that is seen at revision `at`; `None`: there was no such key.
+    /// Returns the revision of the change that a read at revision `at` sees, or `None` if the key did not exist then.
     pub fn at(&self, at: i64) -> Option<Revision> {
         self.visible(at).map(|visible| visible.revision())
     }
 
-    /// The bytes of that change in the store.
+    /// Returns the stored size of the change that a read at revision `at` sees.
     pub fn bytes_at(&self, at: i64) -> Option<u64> {
         self.visible(at).map(|visible| visible.bytes().into())
     }
@@ -135,8 +135,8 @@ impl Key {
         (!visible.is_deletion()).then_some(visible)
     }
 
-    /// The change that the next one has before it; zero once compaction has forgotten it, whether it is still here or not:
-    /// replicas compact at their own pace, and store the same.
+    /// Returns the `previous` revision for the key's next change. It is zero once compaction has made all its changes obsolete,
+    /// even if they are still in the index: replicas sweep at their own pace, but must store identical rows.
     pub fn previous(&self, compacted: i64) -> Revision {
         if self.obsolete_count(compacted) > self.past.len() {
             return Revision::default();
@@ -148,8 +148,8 @@ impl Key {
         PastChange::new(self.modified, !self.is_live(), self.bytes, self.checksum)
     }
 
-    /// How many of its changes, from the oldest on, nobody needs who reads at `compacted` or later, or is told what has
-    /// happened since: a deletion at `compacted` itself is still told, as in etcd v3.6.
+    /// Returns how many of the key's changes, oldest first, no reader or watcher at `compacted` or later needs. Watchers still
+    /// receive a deletion at `compacted` itself, as in etcd v3.6.
     fn obsolete_count(&self, compacted: i64) -> usize {
         let is_before = |past: &PastChange| past.main < compacted;
         let change = |at: usize| self.past.get(at).copied().unwrap_or(self.newest());
@@ -157,14 +157,14 @@ impl Key {
         if before == self.past.len() && is_before(&self.newest()) {
             before += 1;
         }
-        // The last one before is what is read at `compacted`, if it is a put and nothing happened right then.
+        // A read at `compacted` sees the last earlier change, if that is a put and the key has no change at `compacted`.
         let is_read = before > 0
             && !change(before - 1).is_deletion()
             && (before > self.past.len() || change(before).main > compacted);
         before - usize::from(is_read)
     }
 
-    /// Whether somebody sees a change who reads at `compacted` or later, or is told what has happened since.
+    /// Whether a reader or watcher at `compacted` or later can see this change.
     pub fn is_visible(&self, change: Revision, compacted: i64) -> bool {
         let at = if change == self.modified {
             Some(self.past.len())
@@ -175,7 +175,7 @@ impl Key {
         at.is_some_and(|at| at >= self.obsolete_count(compacted))
     }
 
-    /// All changes up to `at` that it shows, each found in the other way.
+    /// Returns the visible changes up to `at`, and cross-checks each with [`Self::is_visible`].
     #[cfg(test)]
     pub fn history(&self, compacted: i64, at: i64) -> impl Iterator<Item = Revision> {
         let all = self.past.iter().copied().chain([self.newest()]);
@@ -186,7 +186,7 @@ impl Key {
             .take_while(move |revision| revision.main <= at)
     }
 
-    /// The digest's terms of the changes that compaction at this revision drops.
+    /// Returns the digest's sum over the changes that a compaction at this revision drops.
     fn obsolete_sum(&self, compacted: i64) -> Sum {
         let all = self.past.iter().copied().chain([self.newest()]);
         let mut sum = Sum::default();
@@ -196,7 +196,7 @@ impl Key {
         sum
     }
 
-    /// Drops the changes that nobody sees any more. Gives their bytes, and whether nothing is left of the key.
+    /// Moves the obsolete changes to `dropped`. Returns their bytes, and whether the key has no change left.
     fn compact(&mut self, compacted: i64, dropped: &mut Vec<Dropped>) -> (u64, bool) {
         let obsolete = self.obsolete_count(compacted);
         let is_obsolete = obsolete > self.past.len();
@@ -220,18 +220,18 @@ impl Key {
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     by_name: BTreeMap<Box<[u8]>, Key>,
-    /// Of all changes that are kept.
+    /// The stored size of all retained changes, in bytes.
     bytes: u64,
     /// The digest's sum over the same changes.
     sum: Sum,
-    /// Their number.
+    /// The number of retained changes.
     changes: u64,
-    /// Bytes of the keys' names.
+    /// The total length of the keys' names, in bytes.
     name_bytes: usize,
 }
 
 impl Keys {
-    /// The totals of an index that is not in memory. It has no keys.
+    /// Creates the stand-in for an index that is not in memory. It has the totals, but no keys.
     pub fn unloaded(summary: Summary) -> Self {
         Self {
             bytes: summary.bytes,
@@ -241,7 +241,7 @@ impl Keys {
         }
     }
 
-    /// The number of changes that are kept.
+    /// Returns the number of retained changes.
     pub fn changes(&self) -> u64 {
         self.changes
     }
@@ -253,12 +253,12 @@ impl Keys {
         self.name_bytes + self.by_name.len() * per_key + changes * size_of::<PastChange>()
     }
 
-    /// The digest's sum over all changes in the index.
+    /// Returns the digest's sum over all changes in the index.
     pub fn sum(&self) -> Sum {
         self.sum
     }
 
-    /// The same once [`Self::compact`] has passed all keys after `start`. Looks at each of those keys.
+    /// Returns the sum that the index will have once [`Self::compact`] has passed all keys after `start`. Visits each such key.
     pub fn sum_when_compacted(&self, start: Option<&[u8]>, compacted: i64) -> Sum {
         let mut sum = self.sum;
         for (_, key) in self.by_name.range::<[u8], _>(after(start)) {
@@ -267,12 +267,12 @@ impl Keys {
         sum
     }
 
-    /// Bytes that their history takes in the store.
+    /// Returns the stored size of all retained changes, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// How many there are, deleted ones too.
+    /// Returns the number of keys, including deleted ones.
     pub fn count(&self) -> u64 {
         self.by_name.len() as u64
     }
@@ -281,12 +281,12 @@ impl Keys {
         self.by_name.get(key)
     }
 
-    /// The key, to note that its newest change is in memory or no longer is.
+    /// Returns a key's entry, so that the caller can cache or evict its newest change.
     pub fn get_mut(&mut self, key: &[u8]) -> Option<&mut Key> {
         self.by_name.get_mut(key)
     }
 
-    /// All keys of a span, deleted ones too.
+    /// Returns all keys of a span, including deleted ones.
     pub fn range<'a>(&'a self, span: Span<'a>) -> impl Iterator<Item = (&'a [u8], &'a Key)> {
         let (one, many) = match span {
             Span::One(name) => (self.by_name.get_key_value(name), None),
@@ -297,15 +297,15 @@ impl Keys {
         found.map(|(key, at)| (&**key, at))
     }
 
-    /// The keys of a span that are not deleted.
+    /// Returns the keys of a span that are not deleted.
     pub(crate) fn live<'a>(&'a self, span: Span<'a>) -> impl Iterator<Item = (&'a [u8], &'a Key)> {
         self.range(span).filter(|(_, key)| key.is_live())
     }
 
-    /// Notes a change, newer than all before. `make` makes of the key as it is what it is then; gives what it was, without
-    /// its past.
+    /// Records a change that is newer than all earlier ones. `make` maps the key's current entry to its new one. Returns the old
+    /// entry, without its earlier changes.
     ///
-    /// The key is looked for once: among ten thousand that costs more than all else that a put does to them.
+    /// The key is looked up only once: among ten thousand keys, the lookup costs more than the rest of a put's work on the index.
     pub fn record(&mut self, name: &[u8], make: impl FnOnce(Option<&Key>) -> Key) -> Option<Key> {
         self.changes += 1;
         let Some(key) = self.by_name.get_mut(name) else {
@@ -321,14 +321,14 @@ impl Keys {
         self.sum += new.newest().digest_term();
         new.past = std::mem::take(&mut key.past);
         if new.past.len() == new.past.capacity() {
-            new.past.reserve_exact(new.past.len() / 4 + 1); // twice as many would be empty for long
+            new.past.reserve_exact(new.past.len() / 4 + 1); // doubling would waste memory
         }
         new.past.push(key.newest());
         Some(std::mem::replace(key, new))
     }
 
-    /// Forgets what nobody sees at `compacted` or later, of `count` keys from the one after `start` on. Tells the last
-    /// key that it has looked at, if there may be more. What is dropped of a key is in its order.
+    /// Removes the changes that are obsolete at `compacted` from up to `count` keys after `start`. Each key's changes are
+    /// appended to `dropped` in revision order. Returns the last key visited, if more may follow.
     pub fn compact(
         &mut self,
         start: Option<&[u8]>,
@@ -363,8 +363,7 @@ impl Keys {
         last
     }
 
-    /// Takes the values out of `count` keys from the one after `start` on. Tells the last key that it has looked at, if
-    /// there may be more.
+    /// Takes the cached values out of up to `count` keys after `start`. Also returns the last key visited, if more may follow.
     pub fn take_changes(
         &mut self,
         start: Option<&[u8]>,
@@ -386,7 +385,7 @@ impl Keys {
     }
 }
 
-/// The keys after `start`, or all keys.
+/// Returns the bounds of the keys after `start`, or of all keys.
 fn after(start: Option<&[u8]>) -> (Bound<&[u8]>, Bound<&[u8]>) {
     let start = start.map_or(Bound::Unbounded, Bound::Excluded);
     (start, Bound::Unbounded)

@@ -1,11 +1,11 @@
-//! Leases: keys that are deleted together when their owner has not spoken for long enough.
+//! Leases: sets of keys that are deleted together when their owner does not renew the lease within its TTL.
 //!
-//! Granting, renewing and revoking go through the group's log, so that each replica knows all leases. The leader measures
-//! their ages ([`clock`]), logs these for its successors ([`checkpoint`]), and proposes the end of those that have expired.
+//! Grants, renewals and revocations go through the group's log, so every replica knows all leases. The leader measures their ages
+//! ([`clock`]), logs the ages for its successors ([`checkpoint`]), and proposes the expiry of overdue leases.
 //!
-//! The end of a lease names the newest renewal that the leader knew, and does nothing if there is a newer one. Else: 1. a
-//! lease expires, and the leader proposes its end; 2. before that is applied, a renewal is; 3. the client was told that
-//! its lease lives, and its keys are gone.
+//! An expiry entry names the newest renewal that the leader knew, and does nothing if there is a newer one. Otherwise: 1. a lease
+//! is overdue, and the leader proposes its expiry; 2. a renewal is applied before that entry; 3. the client was told that its
+//! lease is alive, but its keys are deleted.
 
 pub(crate) mod checkpoint;
 pub(crate) mod clock;
@@ -18,45 +18,46 @@ use multiraft_engine::types::Index;
 use self::clock::Clock;
 use super::rows::{SETTING_BYTES, Setting};
 
-/// The memory of a lease with its row, and that of an attached key beside its name.
+/// The memory of a lease with its row, and the memory of an attached key apart from its name.
 const LEASE_BYTES: u64 = 320;
 const ATTACHED_KEY_BYTES: u64 = 40;
-/// The first node of a lease's set of keys.
+/// The memory of the first B-tree node of a lease's key set.
 const KEY_SET_BYTES: u64 = 192;
-/// The smallest node has the spare memory to delete so many keys at once.
+/// The number of keys that even the smallest node can delete at once from its spare memory.
 const FREELY_DELETED_KEYS: u64 = 1 << 16;
-/// A deleted key takes this memory until its checkpoint, beside the copies of its name.
+/// The memory that a deleted key takes until its checkpoint, apart from the copies of its name.
 pub(crate) const DELETED_KEY_BYTES: u64 = 512;
 
 /// A lease.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    /// For how many seconds it is granted.
+    /// The granted TTL, in seconds.
     pub ttl: i64,
-    /// The keys that live as long as it.
+    /// The keys that are attached to the lease.
     pub keys: BTreeSet<Box<[u8]>>,
-    /// Their bytes.
+    /// The total length of those keys, in bytes.
     pub key_bytes: u64,
-    /// The entry of the group's log by which it was granted or renewed, the last time.
+    /// The index of the log entry that last granted or renewed the lease.
     pub renewed_by: Index,
-    /// When this node applied that, or started later.
+    /// When this node applied that entry, or loaded the lease from the store.
     renewed: Instant,
 }
 
 impl Lease {
-    /// An estimate. It includes the deletion of a large lease's keys, because an expiry cannot be refused.
+    /// Estimates the lease's memory. This includes the cost of deleting a large lease's keys, because an expiry cannot be
+    /// refused.
     fn memory_bytes(&self) -> u64 {
         let keys = self.keys.len() as u64;
         let set = keys.min(1) * KEY_SET_BYTES + keys * ATTACHED_KEY_BYTES + self.key_bytes;
         LEASE_BYTES + set + keys.saturating_sub(FREELY_DELETED_KEYS) * DELETED_KEY_BYTES
     }
 
-    /// Its TTL.
+    /// Returns the granted TTL.
     pub fn granted(&self) -> Duration {
         Duration::from_secs(self.ttl.unsigned_abs())
     }
 
-    /// Its remaining time if the time without a leader counted too.
+    /// Returns the remaining time if periods without a leader are counted too.
     pub fn remaining_without_pauses(&self) -> Duration {
         self.granted().saturating_sub(self.renewed.elapsed())
     }
@@ -66,7 +67,7 @@ impl Lease {
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     all: BTreeMap<i64, Lease>,
-    /// The sum over all leases.
+    /// The estimated memory of all leases, in bytes.
     memory_bytes: u64,
     pub clock: Clock,
 }
@@ -76,13 +77,13 @@ impl Leases {
         self.all.get(&id)
     }
 
-    /// A lower bound for the remaining time of a lease, if this node leads the current term.
+    /// Returns a lower bound for the remaining time of a lease. It is valid only if this node leads the current term.
     pub fn remaining(&self, lease: &Lease) -> Duration {
         let age = self.clock.age(lease, self.clock.term());
         lease.granted().saturating_sub(age)
     }
 
-    /// What they take beside their keys, about.
+    /// Returns the approximate size of the leases without their keys, in bytes.
     pub fn bytes(&self) -> u64 {
         SETTING_BYTES * self.all.len() as u64
     }
@@ -96,7 +97,7 @@ impl Leases {
         self.all.iter().map(|(&id, lease)| (id, lease))
     }
 
-    /// A lease begins, or is found in the store.
+    /// Adds a lease that was just granted, or loaded from the store.
     pub fn grant(&mut self, id: i64, ttl: i64, renewed_by: Index) {
         let lease = Lease {
             ttl,
@@ -111,7 +112,7 @@ impl Leases {
         }
     }
 
-    /// Its owner has spoken. Gives the time that it lives from now on; `None`: there is no such lease.
+    /// Renews a lease by the entry at index `by`. Returns its TTL, or `None` if there is no such lease.
     pub fn renew(&mut self, id: i64, by: Index) -> Option<i64> {
         let lease = self.all.get_mut(&id)?;
         lease.renewed_by = by;
@@ -119,7 +120,7 @@ impl Leases {
         Some(lease.ttl)
     }
 
-    /// What the store keeps of it.
+    /// Returns the row that stores a lease.
     pub fn setting(&self, id: i64) -> Option<Setting> {
         let Lease {
             ttl, renewed_by, ..
@@ -131,14 +132,14 @@ impl Leases {
         })
     }
 
-    /// Ends it; its keys are still there.
+    /// Removes a lease. The caller deletes its keys.
     pub fn revoke(&mut self, id: i64) -> Option<Lease> {
         let lease = self.all.remove(&id)?;
         self.memory_bytes -= lease.memory_bytes();
         Some(lease)
     }
 
-    /// A key lives as long as this lease from now on; 0: as long as nobody deletes it.
+    /// Attaches a key to a lease. The id 0 means no lease, and has no effect.
     pub fn attach(&mut self, id: i64, key: &[u8]) {
         self.edit(id, |lease| {
             if lease.keys.insert(key.into()) {
@@ -147,7 +148,7 @@ impl Leases {
         });
     }
 
-    /// It does no longer.
+    /// Detaches a key from a lease.
     pub fn detach(&mut self, id: i64, key: &[u8]) {
         self.edit(id, |lease| {
             if lease.keys.remove(key) {
@@ -172,7 +173,7 @@ impl Leases {
         self.memory_bytes = self.all.values().map(Lease::memory_bytes).sum();
     }
 
-    /// Nobody has spoken for so long.
+    /// Simulates the passing of time without renewals.
     #[cfg(test)]
     pub fn pass(&mut self, time: Duration) {
         self.clock.pass(time);

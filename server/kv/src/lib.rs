@@ -1,31 +1,42 @@
-//! The key-value machine: every group an etcd, without gRPC and without sockets.
+//! The key-value state machine. Each Raft group holds one store with etcd's data model. This crate has no gRPC and no sockets.
 //!
 //! ```text
 //! committed entries ─▶ machine ─▶ txn ─▶ the group's memory: index of keys, leases, newest changes ─▶ reads, watchers
 //!                                             └─ rare checkpoints ─▶ store: one LSM tree for each group
 //! ```
-//! The Raft log is the journal: an entry is applied in memory, and the store gets it with the next checkpoint. After a crash the
-//! engine applies the rest again.
+//! The Raft log is the only journal: an entry is applied in memory, and the next checkpoint writes its changes to the store.
+//! After a crash the engine applies the entries after the last checkpoint again.
 //!
-//! Files in reading order: [`error`] what is refused; [`check`] what is checked before a proposal;
-//! [`command`] the payload of a log entry; `rows` bytes on disk; [`change`] one change of a key; `keys` the index;
-//! `recent` the newest changes; `settings` the other rows; `digest` the sums over both; `lease` leases; [`auth`] users and what they may do; [`name`] what a group can be called;
-//! `group` all of it for one group; `txn` how requests change it; `read` ranges; [`machine`] the groups of a node:
-//! `machine/apply` entries in, `machine/look` reads, `machine/reach` what is too much for one entry, `machine/access` who asks, `machine/history` what watchers are told,
-//! `machine/corruption` and [`compare`] whether members have the same,
-//! `machine/load` the index in and out of memory, `machine/checkpoint` into the store, `machine/keeper` background work,
-//! `machine/replace` groups that are restored or removed; `snapshot` a group's state as
-//! one stream; `store` the embedded store; [`backup`] a group as a file of etcd, and `bolt` the bytes of such a file.
+//! The modules, in reading order:
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`error`], [`check`] | Errors, and the validation of requests before they are proposed |
+//! | [`command`] | The payload of a log entry |
+//! | `rows`, [`change`] | The stored format, and one change of a key |
+//! | `keys`, `recent`, `settings` | The index of keys, the newest changes, and all other rows |
+//! | `digest` | Checksums over the changes and the settings |
+//! | `lease`, [`auth`], [`name`] | Leases, users and permissions, and valid group names |
+//! | `group` | All in-memory state of one group |
+//! | `txn`, `read` | Writes and transactions, and range reads |
+//! | [`machine`] | All groups of a node |
+//! | `machine/apply`, `machine/reads`, `machine/history` | Applying entries, serving reads, and serving watchers |
+//! | `machine/cost`, `machine/access` | The cost limits of a request, and access control |
+//! | `machine/corruption`, [`compare`] | Detecting members whose states differ |
+//! | `machine/load`, `machine/checkpoint` | Loading and unloading the index, and writing to the store |
+//! | `machine/scheduler`, `machine/replace` | Background work, and restoring or removing a group |
+//! | `snapshot`, `store` | A group's state as one stream, and the embedded store |
+//! | [`backup`], `bolt` | A group as an etcd database, and that database's file format |
 //!
 //! Invariants:
-//! - The log decides: equal logs give equal states on each replica, whatever the batches or crashes. So do answers, but
-//!   for those that are left out because too much was read at a time.
-//! - A group's rows and its applied index change in one atomic batch, so that replaying the log
-//!   from `applied + 1` after any crash is right.
-//! - An error belongs to its group: a damaged row, a failed assertion, a command of a newer version stop that
-//!   replica, and the others are applied. Only a store that fails as a whole ends the node's service.
+//! - Equal logs give equal states on all replicas, regardless of batching and crashes. The responses are equal too, except those
+//!   that are omitted because a batch has read too much.
+//! - A group's rows and its applied index change in one atomic batch, so replaying the log from `applied + 1` is correct after
+//!   any crash.
+//! - An error affects only its group. A damaged row, a failed assertion or a command of a newer version halts that replica, and
+//!   the other groups continue. Only a failure of the whole store stops the node's service.
 //! - A group is served only if its rows match its digest.
-//! - A read sees a group between two entries: never half of one, nor of a snapshot.
+//! - A read sees a group between two entries, never a partly applied entry or a partly installed snapshot.
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,7 @@
-//! The groups of a node: committed entries go in, reads and watchers are served.
+//! [`KvMachine`] holds all groups of a node. It applies their committed entries, and serves reads and watchers.
 //!
-//! One machine a node. Calls may wait for the store, so that async code calls them from a thread that
-//! may block, but for those that say otherwise. Entries of one group come in index order; a call may hold many groups.
+//! Each node has one machine. Unless its documentation says otherwise, a method may wait for the store, so async code must call
+//! it from a blocking thread. The entries of a group must arrive in index order, and one call may carry entries of many groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -76,16 +76,16 @@ mod scheduler;
 mod scrub;
 mod slot;
 
-/// The memory of a machine that is opened with a [`KvConfig`].
+/// The memory limit of a machine that is opened with a [`KvConfig`].
 const DEFAULT_MEMORY_BYTES: u64 = 2 << 30;
 
 /// Limits of the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KvConfig {
-    /// Bound of the values of keys that were written or read lately, bytes, for all groups together. The store's cache of
-    /// blocks takes an eighth of that again: it is for old revisions and values that were let go.
+    /// The limit for the cached values of recently written or read keys, in bytes, across all groups. The store's block cache
+    /// takes a further eighth of this, and serves old revisions and evicted values.
     pub cache_bytes: u64,
-    /// Which member of its groups this node is: if that one's data is known to be wrong, nobody reads it here.
+    /// This node's member id in its groups. The machine refuses reads of a group in which this member has the CORRUPT alarm.
     pub member: u64,
 }
 
@@ -98,54 +98,54 @@ impl Default for KvConfig {
     }
 }
 
-/// What became of one entry.
+/// The result of applying one entry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ApplyOutcome {
     /// The entry's group.
     pub group: GroupId,
     /// The entry's index.
     pub index: Index,
-    /// The answer for the client, or why the entry changed nothing.
+    /// The response for the client, or the reason why the entry changed nothing.
     pub result: Result<Response, Refusal>,
 }
 
-/// The answer to a request. Headers have revision and term; the service adds who answers.
+/// The response to a request. Its header has the revision and the term; the service adds the cluster and member ids.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Response {
-    /// An entry without a result: one that is not the machine's, or a new port.
+    /// The entry has no result: it is a no-op or a membership change, or it sets the group's port.
     None,
-    /// Applied before, or later: its group is not in memory yet. Nobody waits for it.
+    /// The entry was applied before, or is deferred until its group is loaded. No client waits for its result.
     Skipped,
     /// A key was set.
     Put(PutResponse),
-    /// Keys were deleted, or there were none.
+    /// The keys of a range, if any, were deleted.
     DeleteRange(DeleteRangeResponse),
-    /// A transaction was done.
+    /// A transaction was executed.
     Txn(TxnResponse),
-    /// History is gone.
+    /// The history was compacted.
     Compact(CompactionResponse),
-    /// A lease began.
+    /// A lease was granted.
     LeaseGrant(LeaseGrantResponse),
-    /// A lease has ended.
+    /// A lease was revoked or has expired.
     LeaseRevoke(LeaseRevokeResponse),
-    /// A lease lives on; or, with a TTL of 0, there is none.
+    /// A lease was renewed. A TTL of 0 means that the lease does not exist.
     LeaseRenew(LeaseKeepAliveResponse),
     /// The group has its new name.
     Named,
-    /// What a member has of the group's history is told to all.
+    /// A step of a consistency check between the members was applied.
     Checked(HistoryCheck),
-    /// The alarms that have begun or ended.
+    /// The alarms that were raised or disarmed.
     Alarm(AlarmResponse),
-    /// Users or roles are as root wants them.
+    /// Users or roles were changed.
     Auth(ResponseHeader),
-    /// It was done, but what it has read is too much to be told.
+    /// The request was executed, but its response is omitted because it would be too large.
     Unanswered,
 }
 
 /// The key-value machine of a node.
 pub struct KvMachine {
     inner: Arc<Inner>,
-    /// The keeper and the pools.
+    /// The background threads: the scheduler, the scrubber and the worker pools.
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -156,23 +156,23 @@ struct Inner {
     claims: Claims,
     scheduler: Scheduler,
     scrubber: Scrubber,
-    /// Groups whose entries wait for their index.
+    /// The queue of groups whose entries wait for their index to be loaded.
     loads: Jobs,
     budget: Budget,
     scan_budget: ScanBudget,
     cached: Arc<Cached>,
-    /// The sum over all slots.
+    /// The bytes of all groups' changes that wait for a checkpoint.
     unstored_bytes: Arc<AtomicUsize>,
     member: u64,
-    /// What members tell of their history.
+    /// Publishes the applied entries of consistency checks.
     checks: broadcast::Sender<AppliedCheck>,
-    /// The groups with a check that had no receiver.
+    /// The groups that applied a check while `checks` had no receiver.
     missed_checks: corruption::MissedChecks,
-    /// The ends of leases that were proposed lately, by group and id.
+    /// The recently proposed lease expiries, by group and lease id.
     pending_expiries: Mutex<BTreeMap<(GroupId, i64), PendingExpiry>>,
-    /// Whether a group's leases stand still.
+    /// Returns whether a group's leases are paused.
     holds_leases: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
-    /// Whether the node lacks the memory for indexes of so many bytes.
+    /// Returns whether indexes of this total size, in bytes, exceed the node's memory.
     exceeds_memory: OnceLock<Box<dyn Fn(u64) -> bool + Send + Sync>>,
     names: Names,
     ports: Ports,
@@ -194,14 +194,14 @@ impl KvMachine {
         Self::open_with(dir, config.member, budget, None)
     }
 
-    /// As [`Self::open`], with one limit for indexes, caches and unstored changes together.
+    /// Works like [`Self::open`], with one memory limit for indexes, caches and unstored changes together.
     ///
-    /// Groups that are in use keep their indexes, also beyond the limit.
+    /// Groups that are in use keep their indexes, even beyond the limit.
     pub fn open_within(dir: &Path, member: u64, memory_bytes: u64) -> Result<Arc<Self>, KvError> {
         Self::open_sharing(dir, member, memory_bytes, None)
     }
 
-    /// The same with the account of a log on the same volume.
+    /// Works like [`Self::open_within`], and shares the disk space account of a log on the same volume.
     #[doc(hidden)]
     pub fn open_sharing(
         dir: &Path,
@@ -272,9 +272,10 @@ impl KvMachine {
         Ok(())
     }
 
-    /// The groups that have state here, damaged or not, by id. One that the log does not know was removed from the
-    /// log just before a crash: call [`Self::remove_group`], or a new group of that id would take
-    /// over old keys.
+    /// Returns the ids of the groups that have state on this node, damaged or not, in order.
+    ///
+    /// A group that the log does not know was removed from the log just before a crash. Call [`Self::remove_group`] for it, or a
+    /// new group with that id would inherit its keys.
     pub fn groups(&self) -> Result<Vec<GroupId>, KvError> {
         let is_begun = |slot: &Slot| {
             let memory = slot.memory.read();
@@ -288,8 +289,8 @@ impl KvMachine {
         Ok(groups.into_iter().collect())
     }
 
-    /// The last entry of the group that is applied; zero if none is, or while a snapshot is being
-    /// taken over. Where a replay starts after.
+    /// Returns the index of the group's last applied entry, after which a replay starts. It is zero if nothing is applied, or
+    /// while a snapshot is being installed.
     pub fn applied(&self, group: GroupId) -> Result<Index, KvError> {
         if let Some(slot) = self.inner.find(group) {
             match &*slot.memory.read() {
@@ -307,7 +308,7 @@ impl KvMachine {
 }
 
 impl Drop for KvMachine {
-    /// What the store lacks is in the log.
+    /// Stops the background threads without a final checkpoint. The Raft log has everything that the store lacks.
     fn drop(&mut self) {
         self.inner.scheduler.close();
         self.inner.loads.close();
@@ -333,7 +334,8 @@ impl Inner {
         })
     }
 
-    /// All of them. Nobody waits for a group while the map is locked: whoever has the group may need another one.
+    /// Returns a copy of the map. A thread must not wait for a group while it locks the map, because the group's holder may need
+    /// it.
     fn all_slots(&self) -> Vec<(GroupId, Arc<Slot>)> {
         let slots = self.slots.read();
         slots
@@ -352,7 +354,7 @@ impl Inner {
         slot.is_some_and(|slot| slot.is_loaded.load(Ordering::Relaxed))
     }
 
-    /// Changes what is beside a group's state, if its index is in memory. Does not wait for one that is being loaded.
+    /// Runs `work` on a group whose index is loaded, to change caches or bookkeeping. Does not wait for a load in progress.
     fn with_loaded<T>(&self, id: GroupId, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let slot = self.find(id)?;
         if !slot.is_loaded.load(Ordering::Relaxed) {
@@ -368,7 +370,7 @@ impl Inner {
     }
 }
 
-/// The error of a group in [`Memory::Damaged`].
+/// Returns the error for a group in [`Memory::Damaged`].
 fn damaged(group: GroupId) -> KvError {
     let keyspace = "its tables";
     StoreError::Damaged { group, keyspace }.into()

@@ -1,4 +1,4 @@
-//! What etcd's store does, as a map for each revision: what the machine is held against.
+//! A reference model of etcd's store, with one map for each revision. Tests compare the machine against it.
 #![allow(clippy::unwrap_used, reason = "for tests only")]
 
 use std::collections::BTreeMap;
@@ -23,19 +23,19 @@ use super::machine::Response;
 /// All keys of one revision.
 pub type Keys = BTreeMap<Bytes, KeyValue>;
 
-/// The store at each revision. Comparisons and sorts are those that tests ask for, not all there are.
+/// The store at each revision. It supports only the comparisons and sort orders that tests use.
 #[derive(Debug)]
 pub struct Model {
-    /// The place in the list is the revision less one.
+    /// The keys of each revision. Revision `n` is at position `n - 1`.
     revisions: Vec<Keys>,
     compacted: i64,
-    /// Their time, and the entry that renewed them last.
+    /// The TTL and the index of the last renewal of each lease, by id.
     leases: BTreeMap<i64, (i64, u64)>,
     term: u64,
 }
 
 impl Model {
-    /// An empty store, whose answers come in this term.
+    /// Creates an empty store whose responses carry this term.
     pub fn new(term: u64) -> Self {
         Self {
             revisions: vec![Keys::new()],
@@ -45,38 +45,38 @@ impl Model {
         }
     }
 
-    /// The newest revision; 1 at first.
+    /// Returns the newest revision, which starts at 1.
     pub fn revision(&self) -> i64 {
         i64::try_from(self.revisions.len()).unwrap()
     }
 
-    /// The first revision that can be read; 0 at first.
+    /// Returns the first readable revision, or 0 before the first compaction.
     pub fn compacted(&self) -> i64 {
         self.compacted
     }
 
-    /// The keys at a revision that there is.
+    /// Returns the keys at a revision, which must exist.
     pub fn keys(&self, revision: i64) -> &Keys {
         &self.revisions[usize::try_from(revision - 1).unwrap()]
     }
 
-    /// One more revision, which changes only keys that the model is not asked about.
+    /// Adds a revision without changes, for a write to keys that the model does not track.
     pub fn pass(&mut self) {
         self.revisions.push(self.revisions.last().unwrap().clone());
     }
 
-    /// The leases, each with the keys that live as long as it.
+    /// Returns each lease with its attached keys.
     pub fn leases(&self) -> Vec<(i64, Vec<Bytes>)> {
         let ids = self.leases.keys();
         ids.map(|&id| (id, self.leased(id))).collect()
     }
 
-    /// The entry that renewed a lease last; 0: there is none.
+    /// Returns the index of the entry that last renewed a lease, or 0 if the lease does not exist.
     pub fn renewed_by(&self, id: i64) -> u64 {
         self.leases.get(&id).map_or(0, |lease| lease.1)
     }
 
-    /// What entry `index` of the log does.
+    /// Applies a request as the log entry at `index`.
     pub fn apply(&mut self, index: u64, request: &Request) -> Result<Response, Refusal> {
         let mut draft = self.draft();
         let response = match request {
@@ -92,7 +92,7 @@ impl Model {
             Request::Txn(request) => {
                 check_txn(request)?;
                 draft.check(draft.branch(request))?;
-                draft.term = 0; // answers within have none
+                draft.term = 0; // nested responses have no term
                 let mut response = draft.txn(request);
                 draft.term = self.term;
                 response.header = draft.header();
@@ -110,7 +110,7 @@ impl Model {
                 }
                 return self.revoke(request.id);
             }
-            Request::Name(_) => return Ok(Response::Named), // nothing that a client sees
+            Request::Name(_) => return Ok(Response::Named), // the model does not track names
             Request::Auth(_) => unreachable!("the model knows no users"),
             Request::Check(_) | Request::Alarm(_) => {
                 unreachable!("the model has no other members")
@@ -170,7 +170,7 @@ impl Model {
         Ok(Response::LeaseRevoke(LeaseRevokeResponse { header }))
     }
 
-    /// What a read gives.
+    /// Reads a range.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Refusal> {
         let draft = self.draft();
         draft.check_range(request)?;
@@ -193,7 +193,7 @@ impl Model {
     }
 }
 
-/// A request at work.
+/// The working copy of the keys while one request is executed.
 struct Draft<'a> {
     before: &'a Model,
     keys: Keys,
@@ -215,7 +215,7 @@ impl Draft<'_> {
         })
     }
 
-    /// The requests of a transaction that are done: comparisons see the store as it was before.
+    /// Returns the branch that a transaction takes. Comparisons see the store as it was before the request.
     fn branch<'b>(&self, request: &'b TxnRequest) -> &'b [RequestOp] {
         let keys = self.before.revisions.last().unwrap();
         if request.compare.iter().all(|compare| holds(keys, compare)) {
@@ -366,7 +366,7 @@ fn within(keys: &Keys, key: &Bytes, end: &Bytes) -> Vec<KeyValue> {
     found.cloned().collect()
 }
 
-/// Of comparisons whose target is that of what is given.
+/// Evaluates a comparison. Its `target` must match its `target_union`.
 fn holds(keys: &Keys, compare: &Compare) -> bool {
     let mut kvs = within(keys, &compare.key, &compare.range_end);
     let wanted = compare.target_union.as_ref().unwrap();

@@ -1,13 +1,13 @@
-//! Names of groups: a label of a host name each, so that `orders.localhost` leads to the group `orders`.
+//! Validation of group names. A name is one DNS label, so that the host name `orders.localhost` can select the group `orders`.
 
 use super::error::Refusal;
 
-/// The longest label of a host name (RFC 1035), bytes.
+/// The maximum length of a DNS label in bytes (RFC 1035).
 const MAX_NAME_BYTES: usize = 63;
 
-/// Whether a group can have this name.
+/// Checks that a group can have this name.
 ///
-/// A name of digits would be taken for an id, and so would `g7`, the host name of group 7.
+/// A name of digits would be mistaken for a group id, and so would `g7`, the host name of group 7.
 pub fn check_name(name: &str) -> Result<(), Refusal> {
     let is_label = name
         .bytes()

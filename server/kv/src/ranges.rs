@@ -1,19 +1,19 @@
-//! Sets of keys that are made of ranges.
+//! A set of keys, represented as a union of key ranges.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
 
-/// Ranges that neither overlap nor touch: each from a key up to but without another one, or to the end.
+/// Ranges that neither overlap nor touch, as a map from each start to its exclusive end. `None` means that a range is unbounded.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ranges(BTreeMap<Bytes, Option<Bytes>>);
 
 impl Ranges {
-    /// Adds all keys of a request: no `range_end` is one key, a single zero byte is no end.
+    /// Adds the range of a request. An empty `range_end` means a single key, and a single zero byte means no upper bound.
     pub fn add(&mut self, key: &Bytes, range_end: &Bytes) {
         let end = match &**range_end {
-            [] => Some([&**key, &[0]].concat().into()), // the next key that there can be
+            [] => Some([&**key, &[0]].concat().into()), // the smallest greater key
             [0] => None,
             _ => Some(range_end.clone()),
         };
@@ -46,7 +46,7 @@ impl Ranges {
         self.0.insert(start, end);
     }
 
-    /// Whether all keys of a request are in it. A range that ends before it begins has none, and counts as its first key.
+    /// Whether the set contains every key of a request's range. A range that ends before it begins counts as its first key.
     pub fn contain(&self, key: &[u8], range_end: &[u8]) -> bool {
         match (range_end, self.last_from(key)) {
             (_, None) | ([0], Some((_, Some(_)))) => false,
@@ -55,7 +55,7 @@ impl Ranges {
         }
     }
 
-    /// The last range that does not begin behind this key.
+    /// Returns the last range that starts at or before this key.
     fn last_from(&self, key: &[u8]) -> Option<(&Bytes, &Option<Bytes>)> {
         let bounds = (Bound::Unbounded, Bound::Included(key));
         self.0.range::<[u8], _>(bounds).next_back()

@@ -1,7 +1,7 @@
-//! Reads of ranges, at any revision, as etcd reads them (`server/etcdserver/txn/range.go`).
+//! Range reads at any revision, with etcd's semantics (`server/etcdserver/txn/range.go`).
 //!
-//! A read first finds in the index which change of each key is seen, with the group locked. Then, without the lock, it
-//! fetches those that are not in memory, from a view of the store that was taken before.
+//! A read first finds the visible change of each key in the index, under the group's lock. It then releases the lock, and fetches
+//! the changes that are not in memory from a view of the store that it took under the lock.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::group::Group;
 use super::rows::Revision;
 use super::span::Span;
 
-/// The revision that a request reads at, where `current` is the newest.
+/// Returns the revision at which a request reads. `current` is the newest revision.
 pub(crate) fn revision_of(
     group: &Group,
     request: &RangeRequest,
@@ -32,8 +32,8 @@ pub(crate) fn revision_of(
     }
 }
 
-/// What an answer may still take of the memory. One that would take more is left out as a whole: the answers of all
-/// entries that are applied together are in memory at a time, on each replica.
+/// The memory that a response may still take. A response that exceeds it is omitted entirely. The limit exists because every
+/// replica holds the responses of a whole batch of entries in memory at once.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ResponseBudget(Option<usize>);
 
@@ -42,38 +42,38 @@ impl ResponseBudget {
         Self(Some(bytes))
     }
 
-    /// The bytes that are left; `None`: the answer is left out.
+    /// Returns the remaining bytes, or `None` if the budget was exceeded.
     pub fn left(self) -> Option<usize> {
         self.0
     }
 
-    /// Whether a change that was read fits.
+    /// Subtracts the size of a change, and returns whether it fits.
     pub fn take(&mut self, change: &Change) -> bool {
         self.0 = self.0.and_then(|left| left.checked_sub(change.bytes()));
         self.0.is_some()
     }
 }
 
-/// Some keys of a range, and the request for those behind them.
+/// The first keys of a range, and the request for the remaining ones, if any.
 pub(crate) type Part = (Vec<KeyValue>, Option<RangeRequest>);
 
-/// The keys that an answer may have.
+/// The candidate keys for a response, as found in the index.
 pub(crate) struct Selected {
     found: Vec<Found>,
-    /// All keys of the range, whatever limit and filters leave out.
+    /// The number of keys in the range, regardless of the limit and the filters.
     count: i64,
     /// The revision that is read.
     at: i64,
-    /// How many keys are needed.
+    /// The maximum number of keys to collect in `found`.
     max_keys: usize,
-    /// Where to go on.
+    /// The key at which the next step continues.
     next: Option<Box<[u8]>>,
 }
 
-/// A key at the revision read: its change, or where to fetch it.
+/// The visible change of a key: in memory, or still to be fetched.
 enum Found {
     Here(Arc<Change>),
-    /// With the bytes of its row.
+    /// The revision of a stored change, and the size of its row.
     Stored(Revision, u64),
 }
 
@@ -101,12 +101,12 @@ pub(crate) fn select(
 }
 
 impl Selected {
-    /// Nothing is found yet.
+    /// Validates a request, and starts with no keys found.
     pub fn begin(group: &Group, request: &RangeRequest, current: i64) -> Result<Self, Refusal> {
         check_range(request)?;
         let max_keys = match usize::try_from(request.limit) {
             _ if request.count_only => 0,
-            // One more tells whether something is left out, where the answer is sorted afterwards.
+            // If the response is sorted afterwards, one extra key shows whether the limit cuts something off.
             Ok(limit) if limit > 0 && !needs_all(request) => {
                 limit.saturating_add(usize::from(needs_values(request)))
             }
@@ -121,7 +121,7 @@ impl Selected {
         })
     }
 
-    /// Looks at so many more keys. Whether there are none left.
+    /// Visits up to `limit` more keys. Returns whether the end of the range was reached.
     pub fn advance(&mut self, group: &Group, request: &RangeRequest, limit: usize) -> bool {
         let next = self.next.take();
         let start = next.as_deref().unwrap_or(&request.key);
@@ -146,7 +146,7 @@ impl Selected {
         true
     }
 
-    /// A lower bound for the answer's size, from the index. Zero if only the values tell.
+    /// Returns a lower bound for the response's size, from the index. It is zero if the size is only known after fetching.
     pub fn min_bytes(&self, request: &RangeRequest) -> usize {
         if request.keys_only || may_leave_out(request) {
             return 0;
@@ -158,8 +158,8 @@ impl Selected {
         bytes.sum()
     }
 
-    /// A lower bound for the memory of the read while keys are still being found. If a later step may leave keys out, only
-    /// their list counts.
+    /// Returns a lower bound for the read's memory while keys are still being found. If a later step may drop keys, only the list
+    /// of found keys counts.
     pub fn min_bytes_so_far(&self, request: &RangeRequest) -> usize {
         if may_leave_out(request) {
             return self.found.capacity() * size_of::<Found>();
@@ -167,18 +167,18 @@ impl Selected {
         self.found.len() * size_of::<KeyValue>()
     }
 
-    /// Whether the history that is read is still there.
+    /// Whether the revision that is read has not been compacted.
     pub fn is_kept(&self, group: &Group) -> bool {
         group.state.compacted <= self.at
     }
 
-    /// Whether it can be answered without the store.
+    /// Whether the response can be built without the store.
     pub fn is_in_memory(&self) -> bool {
         let is_here = |found: &Found| matches!(found, Found::Here(_));
         self.found.iter().all(is_here)
     }
 
-    /// Whether something holds for each key, and there is one.
+    /// Whether `holds` is true for every found key. Returns false if no key was found.
     pub fn all(
         self,
         holds: impl Fn(&KeyValue) -> bool,
@@ -193,7 +193,8 @@ impl Selected {
         Ok(is_there)
     }
 
-    /// The first keys, of about so many bytes, and the request for the others. `None`: `should_continue` has said no.
+    /// Returns about `bytes` of the first keys, and the request for the rest. Returns `None` if `should_continue` cancels the
+    /// read.
     pub fn part(
         self,
         request: &RangeRequest,
@@ -233,7 +234,7 @@ impl Selected {
         )))
     }
 
-    /// Fetches what is missing; then filters, sorts and cuts.
+    /// Builds the response: fetches the missing changes, then filters, sorts and applies the limit.
     pub fn build_response(
         self,
         request: &RangeRequest,
@@ -244,7 +245,7 @@ impl Selected {
         Ok(whole.unwrap_or_default())
     }
 
-    /// As [`Self::build_response`]; without room for all there is nothing in it.
+    /// Works like [`Self::build_response`], but returns an empty response if the budget is exceeded.
     pub fn build_response_within(
         self,
         budget: &mut ResponseBudget,
@@ -258,8 +259,8 @@ impl Selected {
             .unwrap_or_default())
     }
 
-    /// As [`Self::build_response`]. `should_continue` is told of each change, and by how many bytes the answer has grown.
-    /// `None`: it has said no.
+    /// Works like [`Self::build_response`]. `should_continue` gets each change and the bytes by which the response has grown.
+    /// Returns `None` if it cancels the read.
     pub fn build_response_while(
         self,
         mut should_continue: impl FnMut(&Change, usize) -> bool,
@@ -270,13 +271,13 @@ impl Selected {
         let drops_values = request.keys_only && request.sort_target != SortTarget::Value as i32;
         let mut found = self.found;
         if !needs_values(request) {
-            // By key: what is cut off need not be fetched.
+            // The order is by key, so the keys beyond the limit need not be fetched.
             if descends(request) {
                 found.reverse();
             }
             cut(&mut found, request.limit);
         }
-        // A sorted answer keeps only the best keys so far, and one more that tells whether something is left out.
+        // A sorted response keeps only the best keys so far, plus one that shows whether the limit cuts something off.
         let best = usize::try_from(request.limit)
             .ok()
             .filter(|limit| *limit > 0)
@@ -330,12 +331,12 @@ fn size(kv: &KeyValue) -> usize {
     size_of::<KeyValue>() + kv.key.len() + kv.value.len()
 }
 
-/// The key shares its memory with the value, so it is copied.
+/// Removes the value. The key shares its allocation with the value, so it is copied.
 fn drop_value(kv: &mut KeyValue) {
     (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
 }
 
-/// Whether a request asks for several keys as the index has them, so that it can be read in parts.
+/// Whether a request asks for a range in ascending key order without filters, so that it can be read in parts.
 pub fn is_in_key_order(request: &RangeRequest) -> bool {
     !(request.range_end.is_empty()
         || request.count_only
@@ -343,30 +344,31 @@ pub fn is_in_key_order(request: &RangeRequest) -> bool {
         || needs_values(request))
 }
 
-/// Whether the value of each key of a range is read, whatever its limit.
+/// Whether a request reads the value of every key in its range, regardless of its limit.
 pub(crate) fn reads_all_values(request: &RangeRequest) -> bool {
     needs_all(request) && needs_values(request)
 }
 
-/// Whether the answer may lack some of the keys that the index gives.
+/// Whether the response may omit some of the keys that were found in the index.
 fn may_leave_out(request: &RangeRequest) -> bool {
     has_filters(request) || (request.limit > 0 && (needs_all(request) || needs_values(request)))
 }
 
-/// Whether a limit applies to something else than the first keys. Where no order is asked for, etcd sorts only those.
+/// Whether all keys must be collected before the limit applies. Without a sort order, etcd applies the limit first and sorts
+/// after.
 fn needs_all(request: &RangeRequest) -> bool {
     let is_by_key = request.sort_target == SortTarget::Key as i32;
     let is_ordered = request.sort_order != SortOrder::None as i32;
     descends(request) || has_filters(request) || (is_ordered && !is_by_key)
 }
 
-/// Whether keys are left out or sorted by what only their changes tell.
+/// Whether a request filters or sorts by fields that are only known after fetching the changes.
 fn needs_values(request: &RangeRequest) -> bool {
     let is_by_key = request.sort_target == SortTarget::Key as i32;
     !request.count_only && (has_filters(request) || !is_by_key)
 }
 
-/// Whether keys are left out by what only their changes tell.
+/// Whether a request filters by create or mod revision.
 pub(crate) fn has_filters(request: &RangeRequest) -> bool {
     let filters = [
         request.min_mod_revision,
@@ -377,7 +379,7 @@ pub(crate) fn has_filters(request: &RangeRequest) -> bool {
     filters.iter().any(|&bound| bound != 0)
 }
 
-/// The filters by revision; 0 is no filter.
+/// Whether a key passes the request's revision filters. A bound of 0 is ignored.
 fn passes(kv: &KeyValue, request: &RangeRequest) -> bool {
     let within = |revision: i64, min: i64, max: i64| {
         (min == 0 || revision >= min) && (max == 0 || revision <= max)
@@ -393,7 +395,7 @@ fn passes(kv: &KeyValue, request: &RangeRequest) -> bool {
     )
 }
 
-/// Equal ones stay in the order of their keys, either way.
+/// Sorts by the request's target. Ties stay in ascending key order, in both directions.
 fn sort(kvs: &mut [KeyValue], request: &RangeRequest) {
     let number = |kv: &KeyValue| match SortTarget::try_from(request.sort_target) {
         Ok(SortTarget::Version) => kv.version,
@@ -419,7 +421,7 @@ pub(crate) fn descends(request: &RangeRequest) -> bool {
     request.sort_order == SortOrder::Descend as i32
 }
 
-/// Cuts at the limit; 0 or less is none. Returns whether something was cut off.
+/// Truncates the rows to the limit, if that is positive. Returns whether any row was removed.
 fn cut<T>(rows: &mut Vec<T>, limit: i64) -> bool {
     match usize::try_from(limit) {
         Ok(limit) if limit > 0 && rows.len() > limit => {

@@ -1,4 +1,4 @@
-//! The newest changes of a group, in their order: those that the store lacks, and more for watchers.
+//! The newest changes of a group, in memory: all that the store lacks, and some stored ones for watchers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -6,27 +6,27 @@ use std::sync::Arc;
 use super::change::Change;
 use super::rows::Revision;
 
-/// See the module's documentation.
+/// A queue of changes in revision order. The stored ones come first.
 #[derive(Debug)]
 pub(crate) struct Recent {
     changes: VecDeque<Recorded>,
-    /// How many of them, from the oldest on, the store has.
+    /// The number of changes at the front that the store has.
     stored: usize,
-    /// Of the stored ones.
+    /// The memory of the stored changes, in bytes.
     stored_bytes: usize,
-    /// Of the others.
+    /// The memory of the unstored changes, in bytes.
     unstored_bytes: usize,
-    /// The newest changes at the last two calls of [`Self::age`], the earlier one first.
+    /// The newest revision at each of the last two calls of [`Self::age`], the earlier call first.
     marks: [Revision; 2],
-    /// All changes behind this one are here.
+    /// The queue has every change after this revision.
     floor: Revision,
 }
 
-/// A change, and what its key was before: most watchers want both.
+/// A change and its key's previous state. Most watchers want both.
 #[derive(Debug)]
 struct Recorded {
     change: Arc<Change>,
-    /// The change before of the same key, if that was in memory. Never a deletion.
+    /// The previous change of the same key, if it was in memory. It is never a deletion.
     before: Option<Arc<Change>>,
 }
 
@@ -38,7 +38,7 @@ impl Recorded {
 }
 
 impl Recent {
-    /// No change is in memory up to this revision.
+    /// Creates an empty queue for the changes after the revision `main`.
     pub fn starting_after(main: i64) -> Self {
         Self {
             changes: VecDeque::new(),
@@ -59,12 +59,12 @@ impl Recent {
         self.changes.push_back(recorded);
     }
 
-    /// The memory that only a checkpoint can free.
+    /// Returns the memory that only a checkpoint can free, in bytes.
     pub fn unstored_bytes(&self) -> usize {
         self.unstored_bytes
     }
 
-    /// The memory of the stored changes.
+    /// Returns the memory of the stored changes, in bytes.
     pub fn stored_bytes(&self) -> usize {
         self.stored_bytes
     }
@@ -75,7 +75,7 @@ impl Recent {
         newest.is_some_and(|newest| newest.change.revision > self.marks[0])
     }
 
-    /// Drops the previous values of the changes from before the last call. Watchers that keep up have sent those.
+    /// Drops the previous values of the changes that are older than the last call. Watchers that keep up have already sent them.
     pub fn age(&mut self) {
         let up_to = |mark| (self.changes).partition_point(|at| at.change.revision <= mark);
         let (first, end) = (up_to(self.marks[0]), up_to(self.marks[1]));
@@ -95,7 +95,7 @@ impl Recent {
         Some(&self.find(revision)?.change)
     }
 
-    /// The change of a key before the one of this revision.
+    /// Returns the predecessor of the change at this revision, if it is in memory.
     pub fn before(&self, revision: Revision) -> Option<&Arc<Change>> {
         self.find(revision)?.before.as_ref()
     }
@@ -106,13 +106,13 @@ impl Recent {
         self.changes.get(found.ok()?)
     }
 
-    /// What the store lacks.
+    /// Returns the changes that the store lacks.
     pub fn unstored(&self) -> impl ExactSizeIterator<Item = &Arc<Change>> {
         let unstored = self.changes.range(self.stored..);
         unstored.map(|recorded| &recorded.change)
     }
 
-    /// The store has `count` more.
+    /// Records that the store has `count` more changes.
     pub fn on_stored(&mut self, count: usize) {
         let new = self.changes.range(self.stored..self.stored + count);
         let bytes = new.map(Recorded::bytes).sum::<usize>();
@@ -121,7 +121,7 @@ impl Recent {
         self.stored += count;
     }
 
-    /// Lets go of the oldest stored changes until no more than so many bytes are left of them.
+    /// Drops the oldest stored changes until they take at most `kept_bytes`.
     pub fn trim(&mut self, kept_bytes: usize) {
         while self.stored_bytes > kept_bytes
             && let Some(recorded) = self.changes.pop_front()
@@ -135,7 +135,7 @@ impl Recent {
         }
     }
 
-    /// All changes from revision `main` on; `None`: some are only in the store.
+    /// Returns all changes from the revision `main` on, or `None` if some of them are only in the store.
     pub fn since(&self, main: i64) -> Option<impl Iterator<Item = &Arc<Change>>> {
         if main <= self.floor.main {
             return None;

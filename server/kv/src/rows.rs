@@ -1,4 +1,4 @@
-//! The bytes of rows; the only file that knows them.
+//! The stored format of a group's rows. There are two main kinds: `revisions` hold the changes of keys, and `settings` all else.
 //!
 //! ```text
 //! key (big endian: sorted)    value (little endian)
@@ -12,12 +12,13 @@
 //!                             sum of changes u64, sum of settings u64, changes u64, their bytes u64, swept u64
 //! 5                           deleted bytes u64
 //! ```
-//! A group's history is one row for each change, in the order of the changes. Each row points to the change before of
-//! the same key, zero at the first. A deletion is a tombstone of kind 2. Where each key stands is not stored: the
-//! index in memory is built from these rows (`load`).
+//! A group's history has one row for each change, in revision order. Each row points to the previous change of the same key, or
+//! to zero if there is none. A deletion is a tombstone of kind 2. The current state of a key is not stored separately: the
+//! in-memory index is built from these rows (`load`).
 //!
-//! A snapshot carries whole changes and settings as they are here: a change of their bytes is a new version of
-//! `snapshot.rs` too.
+//! The functions here take a row's key without the first byte above, which `key` adds.
+//!
+//! A snapshot carries whole changes and settings in this encoding, so any change to it also needs a new version in `snapshot.rs`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::block::MAX_BLOCK_BYTES;
@@ -37,35 +38,35 @@ const STATE_PRESENT: u8 = 1;
 const KIND_PUT: u8 = 1;
 const KIND_TOMBSTONE: u8 = 2;
 
-/// Bytes of a revision row before its `KeyValue`.
+/// The length of the header that precedes the `KeyValue` in a row of `revisions`.
 pub(crate) const REVISION_HEADER_BYTES: usize = 13;
-/// Bytes of a group's state, and of one from before there was compaction.
+/// The length of an encoded [`GroupState`], and its length in the older format without a compacted revision.
 const GROUP_ROW_BYTES: usize = 33;
 const OLD_GROUP_ROW_BYTES: usize = 25;
-/// Bytes of a revision as a key.
+/// The length of a revision that is encoded as a key.
 const REVISION_BYTES: usize = 12;
 
-/// The longest value of a row, bytes: a row comes of one log entry, and adds a few numbers to it.
+/// The maximum length of a row's value, in bytes. A row comes from one log entry, and adds only a few numbers to it.
 pub(crate) const MAX_ROW_VALUE_BYTES: usize = MAX_BLOCK_BYTES + 1024;
 
-/// The revision of a store that nothing was ever written to, as in etcd.
+/// The revision of an empty store, as in etcd.
 pub(crate) const FIRST_REVISION: i64 = 1;
 
-/// One change: the request's revision, and the place of the change within the request.
+/// Identifies one change by the revision of its request and its position within that request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Revision {
-    /// Rises by one for each request that changes something.
+    /// The revision, which rises by one for each request that changes a key.
     pub main: i64,
-    /// From 0 within the request.
+    /// The position of the change within its request, from 0.
     pub sub: u32,
 }
 
-/// How far a group is applied.
+/// A group's applied position in the log, and its range of revisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct GroupState {
-    /// The last entry applied.
+    /// The index of the last applied entry.
     pub applied: Index,
-    /// Its term.
+    /// The term of that entry.
     pub term: Term,
     /// The newest revision.
     pub revision: i64,
@@ -74,7 +75,7 @@ pub(crate) struct GroupState {
 }
 
 impl GroupState {
-    /// A group that nothing was applied to.
+    /// The state of a group to which no entry has been applied.
     pub const EMPTY: Self = Self {
         applied: Index::ZERO,
         term: Term::ZERO,
@@ -82,13 +83,13 @@ impl GroupState {
         compacted: 0,
     };
 
-    /// Whether there can be such a group.
+    /// Whether the revisions are consistent with each other.
     pub fn is_valid(self) -> bool {
         self.revision >= FIRST_REVISION && (0..=self.revision).contains(&self.compacted)
     }
 
-    /// Whether the newest change that is stored can be of revision `last`. Compaction never takes the newest one; but
-    /// `etcdutl` may raise the revision of a backup, which is compacted there.
+    /// Whether `last`, the newest stored change, is consistent with this state. Compaction never removes the newest change. The
+    /// exception is a backup whose revision `etcdutl` has raised, which is compacted at that revision.
     pub fn fits(self, last: Option<Revision>) -> bool {
         last.is_some_and(|last| last.main == self.revision)
             || self.revision <= self.compacted.max(FIRST_REVISION)
@@ -116,21 +117,21 @@ impl GroupState {
     }
 }
 
-/// What is known of a group without its changes. Each checkpoint stores it.
+/// A group's state, digest and totals, which are available without reading its changes. Each checkpoint stores them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub state: GroupState,
     pub digest: Digest,
     /// The number of stored changes.
     pub changes: u64,
-    /// Their bytes.
+    /// The size of the stored changes, in bytes.
     pub bytes: u64,
-    /// The compaction whose obsolete changes are all deleted.
+    /// The latest compacted revision whose obsolete changes are all deleted.
     pub swept: i64,
 }
 
 impl Summary {
-    /// The start for [`Self::add`]. Rows that come from elsewhere may be unswept.
+    /// Creates an empty summary for [`Self::add`]. `swept` is zero, because imported rows may include obsolete changes.
     pub fn without_rows(state: GroupState) -> Self {
         Self {
             state,
@@ -141,7 +142,7 @@ impl Summary {
         }
     }
 
-    /// Counts a whole change.
+    /// Adds a whole change, including its value, to the digest and the totals.
     pub fn add(&mut self, revision: Revision, row: &[u8]) {
         self.digest.changes += Sum::of_change(revision, checksum(row));
         self.changes += 1;
@@ -173,12 +174,12 @@ impl Summary {
     }
 }
 
-/// The checksum of a whole row of `revisions`, value included.
+/// Returns the checksum of a whole row of `revisions`, including its value.
 pub(crate) fn checksum(change: &[u8]) -> u32 {
     crc32fast::hash(change)
 }
 
-/// Encodes a row of `revisions`: a change, and the way to the one before.
+/// Encodes a row of `revisions`: a change, and the revision of its key's previous change.
 pub(crate) fn encode_change(previous: Revision, kv: &KeyValue) -> Bytes {
     let mut bytes = BytesMut::with_capacity(REVISION_HEADER_BYTES + kv.encoded_len());
     bytes.put_u8(kind_of(kv));
@@ -188,7 +189,7 @@ pub(crate) fn encode_change(previous: Revision, kv: &KeyValue) -> Bytes {
     bytes.freeze()
 }
 
-/// Decodes a row of `revisions`; key and value are parts of its bytes, not copies.
+/// Decodes a row of `revisions`. The key and the value are slices of `bytes`, not copies.
 pub(crate) fn decode_change(bytes: &Bytes) -> Option<(Revision, KeyValue)> {
     let previous = Revision {
         main: i64_at(bytes, 1)?,
@@ -202,12 +203,12 @@ pub(crate) fn decode_change(bytes: &Bytes) -> Option<(Revision, KeyValue)> {
     is_valid.then_some((previous, kv))
 }
 
-/// The encoded `KeyValue` of a row of `revisions`; `None`: it is a deletion.
+/// Returns the encoded `KeyValue` in a row of `revisions`, or `None` if the row is a deletion.
 pub(crate) fn put_bytes(row: &[u8]) -> Option<&[u8]> {
     (row.first() == Some(&KIND_PUT)).then(|| row.get(REVISION_HEADER_BYTES..))?
 }
 
-/// A put has version 1 at least.
+/// Returns the kind byte of a change. A put has a version of at least 1.
 fn kind_of(kv: &KeyValue) -> u8 {
     if kv.version == 0 {
         KIND_TOMBSTONE
@@ -216,21 +217,21 @@ fn kind_of(kv: &KeyValue) -> u8 {
     }
 }
 
-/// The rows that a group's state is made of, by their keyspace.
+/// The kinds of rows that make up a group's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RowKind {
-    /// Of `revisions`.
+    /// A row of `revisions`: one change of a key.
     Revision,
-    /// Of `settings`.
+    /// A row of `settings`; see [`Setting`].
     Setting,
 }
 
 impl RowKind {
-    /// All of them, in the order of a snapshot.
+    /// All kinds, in the order in which a snapshot has them.
     pub const ALL: [Self; 2] = [Self::Revision, Self::Setting];
 
-    /// Whether a row decodes, and fits a group whose newest revision is `newest`. `key` is without
-    /// the group. What it points to is not looked up.
+    /// Whether a row decodes, and is consistent with a group whose newest revision is `newest`. The previous change that it
+    /// points to is not looked up.
     pub fn is_valid(self, key: &[u8], value: &[u8], newest: i64) -> bool {
         match self {
             Self::Revision => revision_of(key).is_some_and(|revision| {
@@ -245,57 +246,57 @@ impl RowKind {
     }
 }
 
-/// What a row of `settings` takes in memory beside its own bytes, about.
+/// The approximate memory overhead of a row of `settings`, in bytes.
 pub(crate) const SETTING_BYTES: u64 = 128;
 
 const SETTING_LEASE: u8 = 1;
 const SETTING_NAME: u8 = 5;
-/// A member whose data is not that of the others: its number, and no value.
+/// The kind of a CORRUPT alarm. The row's key has the member id, and its value is empty.
 const SETTING_CORRUPT: u8 = 6;
-/// Exists only in a group that has applied a command of format 2.
+/// The kind of the options row, which exists only in a group that has applied a command of format 2.
 const SETTING_OPTIONS: u8 = 7;
 
-/// A row of `settings`: what a group has beside its keys.
+/// A row of `settings`, which hold all of a group's replicated state other than its keys.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Setting {
-    /// A lease, for how many seconds it is granted, and the entry that renewed it last.
+    /// A lease, with its TTL in seconds and the index of its last renewal.
     Lease {
         id: i64,
         ttl: i64,
         renewed_by: Index,
     },
-    /// What the group is called.
+    /// The group's name.
     Name(String),
-    /// A user, a role, or whether users are asked for.
+    /// A user, a role, or the auth revision and whether authentication is enabled.
     Auth(AuthRow),
-    /// The member has the alarm CORRUPT.
+    /// The id of a member that has the CORRUPT alarm.
     Corrupt(u64),
     /// The group's port, and the alarms of its clients.
     Options(GroupOptions),
 }
 
 impl Setting {
-    /// The key of the row with the group's name, without the group.
+    /// The key of the row with the group's name.
     pub const NAME_KEY: [u8; 1] = [SETTING_NAME];
 
     /// The key of the row with the group's options.
     pub const OPTIONS_KEY: [u8; 1] = [SETTING_OPTIONS];
 
-    /// The key of a lease's row, without the group.
+    /// Returns the key of a lease's row.
     pub fn lease_key(id: i64) -> Vec<u8> {
         let mut key = vec![SETTING_LEASE];
         key.put_i64(id);
         key
     }
 
-    /// The key of the row that says of a member that its data is not that of the others, without the group.
+    /// Returns the key of the row with a member's CORRUPT alarm.
     pub fn corrupt_key(member: u64) -> Vec<u8> {
         let mut key = vec![SETTING_CORRUPT];
         key.put_u64(member);
         key
     }
 
-    /// The row's value.
+    /// Encodes the row's value.
     pub fn encode(self) -> Vec<u8> {
         match self {
             Self::Lease {
@@ -308,7 +309,7 @@ impl Setting {
         }
     }
 
-    /// `key` is without the group.
+    /// Decodes a row. Returns `None` if it is invalid.
     pub fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
         let (&kind, name) = key.split_first()?;
         match kind {
@@ -340,7 +341,7 @@ impl Setting {
     }
 }
 
-/// A revision as a key that sorts.
+/// Encodes a revision as a key that sorts in revision order.
 pub(crate) fn revision_key(revision: Revision) -> [u8; REVISION_BYTES] {
     let mut key = [0; REVISION_BYTES];
     key[..8].copy_from_slice(&revision.main.to_be_bytes());
@@ -348,7 +349,7 @@ pub(crate) fn revision_key(revision: Revision) -> [u8; REVISION_BYTES] {
     key
 }
 
-/// The reverse of [`revision_key`].
+/// Decodes a key made by [`revision_key`].
 pub(crate) fn revision_of(key: &[u8]) -> Option<Revision> {
     let bytes: [u8; REVISION_BYTES] = key.try_into().ok()?;
     let (main, sub) = bytes.split_at(8);
@@ -467,7 +468,7 @@ mod tests {
             assert_eq!(GroupState::decode(bytes), None, "{bytes:?}");
             assert_eq!(decode_change(&Bytes::from_static(bytes)), None, "{bytes:?}");
         }
-        // A kind that contradicts the version, and a change of no key.
+        // These rows have a kind that contradicts the version, and an empty key.
         let mut row = encode_change(Revision::default(), &kv(0, 8)).to_vec();
         row[0] = KIND_PUT;
         assert_eq!(decode_change(&row.into()), None);

@@ -1,17 +1,17 @@
-//! A group's rows of `settings` in memory: leases, users, roles, the name and alarms, in their stored form.
+//! The in-memory copy of a group's `settings` rows, in their stored form: leases, users, roles, the name, alarms and options.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::digest::Sum;
 
-/// Rows by key, without the group.
+/// Encoded rows by key.
 pub(crate) type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// See the module's documentation.
+/// A group's settings rows, with their digest sum and the changes that await a checkpoint.
 #[derive(Debug, Default)]
 pub(crate) struct Settings {
     rows: Rows,
-    /// Keys whose rows the store lacks, or has yet to delete.
+    /// The keys of the rows that the store has yet to write or delete.
     unstored: BTreeSet<Vec<u8>>,
     sum: Sum,
 }
@@ -21,12 +21,12 @@ impl Settings {
         &self.rows
     }
 
-    /// The part of the digest that covers these rows.
+    /// Returns the part of the digest that covers these rows.
     pub fn sum(&self) -> Sum {
         self.sum
     }
 
-    /// Adds a row that the store has.
+    /// Adds a row that was read from the store.
     pub fn load(&mut self, key: &[u8], value: &[u8]) {
         self.sum += Sum::of_setting(key, value);
         self.rows.insert(key.to_vec(), value.to_vec());
@@ -47,7 +47,7 @@ impl Settings {
         self.unstored.insert(key);
     }
 
-    /// The rows to write to the store; `None` deletes a row.
+    /// Takes the rows that the next checkpoint must write. A value of `None` deletes its row.
     pub fn take_unstored(&mut self) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
         let with_value = |key: Vec<u8>| {
             let value = self.rows.get(&key).cloned();
@@ -57,7 +57,7 @@ impl Settings {
         keys.into_iter().map(with_value).collect()
     }
 
-    /// The store has refused these rows: the next batch has them again.
+    /// Marks rows as unstored again after a failed write, so that the next checkpoint includes them.
     pub fn mark_unstored(&mut self, keys: impl IntoIterator<Item = Vec<u8>>) {
         self.unstored.extend(keys);
     }

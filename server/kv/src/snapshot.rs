@@ -1,23 +1,21 @@
-//! The bytes of a group's state in a snapshot; the only file that knows them. What a row's own bytes
-//! mean is known to `rows` alone.
+//! The snapshot format of a group's state, with its writer and reader. The encoding of each row is defined in `rows`.
 //!
 //! ```text
 //! state   = header | row … | end                   one stream, integers little endian
 //! header  = "MRKVSNAP", version u32, applied u64, term u64, revision u64, compacted u64
-//! row     = kind u8 (2 of revisions, 3 of settings), key length u32, value length u32, key, value
-//! end     = 255 u8, rows of revisions u64, rows of settings u64, CRC-32 of all before u32
+//! row     = kind u8 (2: revisions, 3: settings), key length u32, value length u32, key, value
+//! end     = 255 u8, number of revision rows u64, number of settings rows u64, CRC-32 of all preceding bytes u32
 //! ```
-//! Rows are sorted by kind, then by key, and their keys are without the group: a snapshot can be taken over under
-//! another group's id. Version 1 had no compacted revision, and rows of kind 1, which told where each key stood.
+//! Rows are sorted by kind, then by key. Their keys have no group id, so a snapshot can be installed under another id. Version 1
+//! had no compacted revision, and had rows of kind 1 with the current state of each key.
 //!
 //! Invariants:
-//! - All history that can be read is in it: a read at an old revision has the same answer on each replica.
-//! - What is not whole is noticed here, whatever the file around it says: a snapshot cut short has
-//!   no end.
-//! - Neither side holds more than a few rows at once; no length is believed before the bytes came.
+//! - A snapshot has all readable history, so a read at an old revision gets the same response on every replica.
+//! - The reader detects a truncated stream by its missing end, independently of the enclosing file.
+//! - Neither side holds more than a few rows at once, and a length field allocates no memory before its bytes arrive.
 //!
-//! The writer checks its rows against the group's digest before it writes the end. The checksum guards the way from
-//! there to the reader, which sums the rows again. The installed group is checked against that sum.
+//! The writer checks its rows against the group's digest before it writes the end. The checksum protects the stream from there to
+//! the reader, which sums the rows again. The installed group is checked against that sum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
@@ -35,27 +33,27 @@ use super::settings::Rows;
 use super::store::View;
 
 const MAGIC: [u8; 8] = *b"MRKVSNAP";
-/// The version written; all before are read.
+/// The version that is written. All earlier versions can be read.
 const VERSION: u32 = 2;
 const KIND_OLD_KEY: u8 = 1;
 const KIND_REVISION: u8 = 2;
 const KIND_SETTING: u8 = 3;
 const KIND_END: u8 = 255;
 
-/// The longest key of a row: the store takes no longer one.
+/// The maximum length of a row's key, which is the store's limit.
 const MAX_ROW_KEY_BYTES: usize = 65_000;
 
-/// Bytes that are read or written at once, and by which a buffer grows towards a row's length.
+/// The size of the I/O buffers, and the step by which a row's buffer grows.
 const STEP_BYTES: usize = 64 << 10;
 
-/// One group at one moment, to be written while the group goes on.
+/// A point-in-time view of a group, which can be written while the group keeps applying entries.
 pub(crate) struct GroupView {
     view: View,
     group: GroupId,
     state: GroupState,
-    /// The first revision that is not to be read from the store.
+    /// The first revision that comes from `unstored` instead of the store.
     end: Revision,
-    /// What the store lacked then.
+    /// The changes that the store lacked when the view was taken.
     unstored: Vec<Arc<Change>>,
     /// Changes that compaction has dropped. The view, or `unstored`, may still have them.
     dropped: Vec<Revision>,
@@ -67,7 +65,7 @@ pub(crate) struct GroupView {
 }
 
 impl GroupView {
-    /// A group as it is now; `view` is taken while it does not change.
+    /// Captures a group's current state. The caller must have taken `view` under the same lock of the group.
     pub fn new(view: View, group: &Group) -> Self {
         Self {
             view,
@@ -82,24 +80,24 @@ impl GroupView {
         }
     }
 
-    /// Shows this change in place of the stored one of its revision, whose checksum is `stored`.
+    /// Substitutes this change for the stored one of the same revision, whose checksum is `stored`.
     pub fn substitute(&mut self, change: Arc<Change>, stored: u32) {
         self.sum -= Sum::of_change(change.revision, stored);
         self.sum += Sum::of_change(change.revision, checksum(change.row()));
         self.substitutes.insert(change.revision, change);
     }
 
-    /// How far the group was.
+    /// Returns the group's applied position and revisions.
     pub fn state(&self) -> GroupState {
         self.state
     }
 
-    /// The rows of `settings`, without the group.
+    /// Returns the rows of `settings`.
     pub fn settings(&self) -> &Rows {
         &self.settings
     }
 
-    /// The changes from `first` on, with those that compaction has dropped and the store still has.
+    /// Returns the changes from `first` on, including those that compaction has dropped but the store still has.
     pub fn changes(&self, first: Revision) -> impl Iterator<Item = io::Result<Arc<Change>>> {
         let stored = self.view.heads_between(first, self.end).map(|row| {
             let (revision, head) = row?;
@@ -122,8 +120,8 @@ impl GroupView {
         out.end_with(&self.settings)
     }
 
-    /// Gives the rows of `revisions`, keys without the group: first those in the store, then what is in memory alone.
-    /// Fails at the end if they do not match the group's digest.
+    /// Passes each row of `revisions` to `take`: first the stored ones, then the unstored ones. Fails at the end if they do not
+    /// match the group's digest.
     pub fn each_change(
         &self,
         mut take: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
@@ -159,7 +157,7 @@ impl SnapshotView for GroupView {
     }
 }
 
-/// A group's state being written, row after row in their order.
+/// Writes a group's state. The caller supplies the rows in sorted order.
 pub(crate) struct Writer<'a> {
     out: Summed<BufWriter<&'a mut dyn Write>>,
     counts: [u64; RowKind::ALL.len()],
@@ -174,7 +172,7 @@ impl<'a> Writer<'a> {
         Ok(Self { out, counts })
     }
 
-    /// Writes a row; `key` is without the group.
+    /// Writes a row.
     pub fn put(&mut self, kind: RowKind, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.counts[kind as usize] += 1;
         write_row(&mut self.out, kind, key, value)
@@ -188,7 +186,7 @@ impl<'a> Writer<'a> {
         self.end()
     }
 
-    /// All rows are written.
+    /// Writes the end, after the last row.
     pub fn end(mut self) -> io::Result<()> {
         write_end(&mut self.out, self.counts)?;
         self.out.inner.flush()
@@ -229,24 +227,24 @@ fn length(bytes: &[u8]) -> io::Result<u32> {
     u32::try_from(bytes.len()).map_err(|_| invalid("a row is too long"))
 }
 
-/// One row read; its key is without the group.
+/// A row that was read from a snapshot.
 pub(crate) struct Row<'a> {
     pub kind: RowKind,
     pub key: &'a [u8],
     pub value: &'a [u8],
 }
 
-/// Reads a group's state, checking each byte. What is wrong is an [`ErrorKind::InvalidData`].
+/// Reads and validates a group's state. Invalid data fails with [`ErrorKind::InvalidData`].
 pub(crate) struct Reader<'a> {
     from: Summed<BufReader<&'a mut dyn SnapshotIn>>,
     state: GroupState,
-    /// The row read last, to compare the next one with; `None` before the first.
+    /// The kind of the previous row, for checking the order; `None` before the first row.
     last: Option<RowKind>,
     key: Vec<u8>,
     value: Vec<u8>,
     key_before: Vec<u8>,
     counts: [u64; RowKind::ALL.len()],
-    /// Rows of kind 1, in the first version.
+    /// The number of rows of kind 1 so far; `None` unless the snapshot has version 1.
     old_keys: Option<u64>,
 }
 
@@ -282,12 +280,12 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// How far the group was.
+    /// Returns the applied position and the revisions from the header.
     pub fn state(&self) -> GroupState {
         self.state
     }
 
-    /// The next row; after the last one checks the end and that nothing follows, then `None`.
+    /// Returns the next row. After the last row it verifies the end, checks that nothing follows, and returns `None`.
     pub fn next(&mut self) -> io::Result<Option<Row<'_>>> {
         let kind = loop {
             let [kind] = self.from.take_bytes()?;
@@ -358,7 +356,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A reader or writer, and the checksum of what went through.
+/// A reader or writer that computes the checksum of all bytes that pass through it.
 struct Summed<T> {
     inner: T,
     hasher: crc32fast::Hasher,
@@ -406,8 +404,8 @@ impl<R: Read> Summed<R> {
         self.take_bytes().map(i64::from_le_bytes)
     }
 
-    /// Replaces what is in `buffer` by the next `bytes` bytes. Grows it as they come: a length that
-    /// lies costs no memory.
+    /// Reads the next `bytes` bytes into `buffer`, replacing its content. The buffer grows as the bytes arrive, so a false length
+    /// costs no memory.
     fn fill(&mut self, buffer: &mut Vec<u8>, bytes: usize) -> io::Result<()> {
         buffer.clear();
         while buffer.len() < bytes {
@@ -430,7 +428,7 @@ impl<R: Read> Summed<R> {
     }
 }
 
-/// What is wrong with a state's bytes.
+/// An error in the bytes of a snapshot.
 #[derive(Debug, thiserror::Error)]
 #[error("a group's state: {0}")]
 struct Invalid(&'static str);
@@ -439,7 +437,7 @@ fn invalid(what: &'static str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, Invalid(what))
 }
 
-/// The sender is newer: this node is to be upgraded.
+/// The snapshot comes from a newer version, and this node must be upgraded.
 #[derive(Debug, thiserror::Error)]
 #[error("a group's state in version {0}, this node reads up to version {VERSION}")]
 struct UnknownVersion(u32);
@@ -455,7 +453,7 @@ fn unknown_version(version: u32) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, UnknownVersion(version))
 }
 
-/// A state that is not the one that was announced.
+/// The snapshot's index or term differs from the announced one.
 #[derive(Debug, thiserror::Error)]
 #[error("a group's state at {found:?}, not at {wanted:?}")]
 struct Mismatch {
@@ -463,7 +461,7 @@ struct Mismatch {
     wanted: (Index, Term),
 }
 
-/// Whether the state is that after entry `index` of term `term`.
+/// Checks that the state's last applied entry has this index and term.
 pub(crate) fn check_position(state: GroupState, index: Index, term: Term) -> io::Result<()> {
     let (found, wanted) = ((state.applied, state.term), (index, term));
     if found == wanted {

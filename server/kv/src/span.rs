@@ -1,8 +1,8 @@
-//! Which keys a request means: etcd's `key` and `range_end`.
+//! The key range of a request, parsed from etcd's `key` and `range_end` fields.
 
 use std::ops::Bound;
 
-/// First and last key.
+/// The lower and the upper bound of a key range.
 pub(crate) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 /// The keys of a request.
@@ -12,12 +12,12 @@ pub(crate) enum Span<'a> {
     One(&'a [u8]),
     /// A key and all after it.
     From(&'a [u8]),
-    /// From the first up to but without the second.
+    /// The keys from the first one, inclusive, to the second one, exclusive.
     Between(&'a [u8], &'a [u8]),
 }
 
 impl<'a> Span<'a> {
-    /// The span of a request: no `range_end` is one key, a single zero byte is no end.
+    /// Parses a request's range. An empty `range_end` means a single key, and a single zero byte means no upper bound.
     pub fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         match range_end {
             [] => Self::One(key),
@@ -26,7 +26,7 @@ impl<'a> Span<'a> {
         }
     }
 
-    /// What is left of the span from this key of it on.
+    /// Returns the remainder of the span from `key` on. The key must be within the span.
     pub fn rest(self, key: &'a [u8]) -> Self {
         match self {
             Self::One(_) => Self::One(key),
@@ -35,7 +35,7 @@ impl<'a> Span<'a> {
         }
     }
 
-    /// First and last key, as bounds; `None` if the span is empty.
+    /// Returns the bounds of the span, or `None` if it is empty.
     pub fn bounds(self) -> Option<Bounds<'a>> {
         match self {
             Self::One(key) => Some((Bound::Included(key), Bound::Included(key))),

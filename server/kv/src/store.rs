@@ -1,11 +1,11 @@
-//! The store: one LSM tree for each group, without a journal.
+//! The on-disk store: one LSM tree for each group, without a write-ahead log of its own.
 //!
 //! ```text
-//! version                  the format
+//! version                  the format version
 //! groups/GROUP.GENERATION  one tree; a restore begins a new generation
 //! ```
-//! A write is a checkpoint: a sorted [`Batch`] that becomes files of the tree at once, atomically and durably. The Raft
-//! log has what was applied since. Reads go through a [`View`], which pins files of its own group only.
+//! Each write is a checkpoint: a sorted [`Batch`] that becomes new files of the tree, atomically and durably. The Raft log has
+//! the entries that were applied since. Reads go through a [`View`], which pins only the files of its own group.
 //!
 //! A restore writes the snapshot into a new generation, which supersedes the old one as soon as its directory exists. A tree
 //! without a summary row counts as empty, and its group rejects reads until it is filled.
@@ -60,7 +60,7 @@ pub(crate) struct Store {
     caches: Arc<Caches>,
     /// The newest generation of each group. Never locked during I/O.
     trees: RwLock<BTreeMap<GroupId, Arc<Tree>>>,
-    /// No directory name is used twice while an older tree may still be read.
+    /// The next generation number. It only rises, so no directory name is reused while an older tree may still be read.
     next_generation: AtomicU64,
     pub space: Space,
     _lock: format::Lock,
@@ -78,7 +78,7 @@ impl Store {
         }
     }
 
-    /// As [`Self::open`], but neither creates nor migrates a store.
+    /// Works like [`Self::open`], but neither creates nor migrates a store.
     pub fn open_existing(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         if format::read(dir)? != format::Format::Current {
             return Err(
@@ -142,7 +142,7 @@ impl Store {
         &self.caches.device
     }
 
-    /// The count of the syncs of all trees.
+    /// Returns the counter of the syncs of all trees.
     pub fn sync_counter(&self) -> Counter {
         self.caches.syncs.clone()
     }
@@ -151,7 +151,7 @@ impl Store {
         self.trees.read().get(&group).map(Arc::clone)
     }
 
-    /// The groups that have a tree, in order.
+    /// Returns the groups that have a tree, in order.
     pub fn groups(&self) -> Vec<GroupId> {
         self.trees.read().keys().copied().collect()
     }
@@ -161,12 +161,12 @@ impl Store {
         self.trees.read().contains_key(&group)
     }
 
-    /// A group's rows as they are now. Opens its tree if that is closed.
+    /// Returns a view of a group's current rows. Opens its tree if that is closed.
     pub fn view(&self, group: GroupId) -> Result<View, StoreError> {
         self.tree(group).map_or(Ok(View::empty(group)), Tree::view)
     }
 
-    /// A change that an entry needs. The entry may be half applied, so this waits for file descriptors.
+    /// Reads a change that an entry needs. The entry may be partly applied, so transient errors are retried.
     pub fn fetch(&self, group: GroupId, revision: Revision) -> Result<Arc<Change>, StoreError> {
         (self.space).retry_on_shortage(|| self.view(group)?.expect_change(revision))
     }
@@ -194,14 +194,14 @@ impl Store {
         self.begin_generation(group).map(drop)
     }
 
-    /// The directory supersedes older generations as soon as it exists.
+    /// Creates a new, empty generation of a group's tree. Its directory supersedes older generations as soon as it exists.
     fn begin_generation(&self, group: GroupId) -> Result<Arc<Tree>, StoreError> {
         let generation = self.next_generation.fetch_add(1, Ordering::Relaxed);
         let dir = self.dir.join(GROUPS).join(tree::name(group, generation));
         fs::create_dir(&dir).map_err(storage_error)?;
         let tree = Tree::at(group, dir, &self.caches)?;
         let older = self.trees.write().insert(group, Arc::clone(&tree));
-        // A later attempt would not know the older tree.
+        // The retry happens here, because a later call could no longer retire the older tree.
         self.space.retry_on_shortage(|| {
             self.caches
                 .sync_dir(&self.dir.join(GROUPS))
@@ -212,7 +212,7 @@ impl Store {
         Ok(tree)
     }
 
-    /// Deletes a group's tree, durably. Its files go with its last view.
+    /// Deletes a group's tree, durably. Its files are removed when its last view is dropped.
     pub fn remove(&self, group: GroupId) -> Result<(), StoreError> {
         if let Some(tree) = self.tree(group) {
             self.space.retry_on_shortage(|| tree.retire())?;
@@ -226,7 +226,7 @@ impl Store {
         self.caches.has_trash()
     }
 
-    /// Deletes the trees that were left for lack of descriptors.
+    /// Retries the removal of trees that has failed for lack of file descriptors.
     pub fn empty_trash(&self) {
         self.caches.empty_trash();
     }
@@ -238,19 +238,19 @@ impl Store {
         }
     }
 
-    /// Whether [`Self::collect_garbage`] has work to do for a group, or the tree is open although `is_loaded` is false. Never waits.
+    /// Whether [`Self::collect_garbage`] has work for a group, or the tree is open although `is_loaded` is false. Never waits.
     pub fn needs_gc(&self, group: GroupId, is_loaded: bool) -> bool {
         let tree = self.tree(group);
         tree.is_some_and(|tree| tree.needs_gc(self.effort(), is_loaded))
     }
 
-    /// Frees the files that views have pinned, and the space of deleted rows as far as the effort allows.
+    /// Deletes the files that views no longer pin, and reclaims the space of deleted rows as far as `effort` allows.
     pub fn collect_garbage(&self, group: GroupId, effort: Effort) -> Result<(), StoreError> {
         self.tree(group)
             .map_or(Ok(()), |tree| tree.collect_garbage(effort, &self.space))
     }
 
-    /// The effort that the free space justifies.
+    /// Returns the garbage collection effort that the current free space calls for.
     pub fn effort(&self) -> Effort {
         if self.space.admits(Priority::Puts) {
             Effort::Amortized
@@ -259,7 +259,7 @@ impl Store {
         }
     }
 
-    /// The bytes of all trees.
+    /// Returns the size of all trees on disk, in bytes.
     pub fn disk_bytes(&self) -> u64 {
         let trees = self.trees.read();
         trees.values().map(|tree| tree.disk_bytes()).sum()
@@ -268,8 +268,9 @@ impl Store {
 
 fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all().map_err(|error| {
-        // A shortage is retried, but a second sync could succeed without the pages that the first has lost.
-        // An I/O error is retried: a local file system that has failed to write a directory takes no further write.
+        // Callers retry a shortage error, so it is made permanent here: a second sync could succeed without the pages that the
+        // first has lost. Retrying an I/O error is safe, because a local file system that has failed to write a directory accepts
+        // no further writes.
         if is_shortage(&error) {
             return io::Error::other(format!("a sync has failed: {error}"));
         }
@@ -277,12 +278,12 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     })
 }
 
-/// An I/O error inside a tree, which may mean a full disk or damage.
+/// Wraps an I/O error inside a tree, which may mean a full disk or damage.
 fn storage_error(error: io::Error) -> StoreError {
     fjall::Error::Io(error).into()
 }
 
-/// A row that does not decode or does not fit its group.
+/// Returns the error for a row that does not decode, or is inconsistent with its group.
 pub(crate) fn damaged_row(group: GroupId, kind: RowKind) -> StoreError {
     let keyspace = match kind {
         RowKind::Revision => "revisions",

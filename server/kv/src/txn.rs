@@ -1,9 +1,8 @@
-//! How requests change a group: puts, deletions and transactions, as etcd does them
-//! (`server/etcdserver/txn/txn.go`).
+//! Executes puts, deletions and transactions on a group, with etcd's semantics (`server/etcdserver/txn/txn.go`).
 //!
-//! All that one request changes happens at one revision, and nobody sees half of it: the group is locked.
-//! Whatever can refuse a request is looked at before it changes anything. An error after that is damage: the group's
-//! memory is given up, and the replica gets its state anew.
+//! All changes of one request share one revision, and the group is locked, so no reader sees only some of them. Every condition
+//! that can refuse a request is checked before the first change. A later error counts as damage: the group's memory is discarded,
+//! and the replica's state is rebuilt.
 
 use std::cmp::Ordering;
 
@@ -26,24 +25,24 @@ use super::rows::{GroupState, Revision};
 use super::span::Span;
 use super::store::Store;
 
-/// A deletion copies so many names at a time, because it cannot change the index while it reads it.
+/// A deletion copies this many key names at a time, because it cannot change the index while it iterates over it.
 const NAMES_AT_A_TIME: usize = if cfg!(test) { 3 } else { 256 };
 
-/// One entry at work on a group.
+/// The context for applying one entry to a group.
 pub(crate) struct Writer<'a> {
     pub group: &'a mut Group,
     pub store: &'a Store,
-    /// The entry.
+    /// The entry's index.
     pub index: Index,
-    /// Its term.
+    /// The entry's term.
     pub term: Term,
-    /// How many changes it has made.
+    /// The number of changes that the entry has made so far.
     pub changes: u32,
-    /// For all that it tells of what it has read.
+    /// The remaining memory for the values that the response returns.
     pub budget: ResponseBudget,
 }
 
-/// Which branch of a transaction is taken, and of those in it.
+/// The branch that a transaction takes, and the paths of the transactions that are nested in that branch.
 struct Path {
     succeeded: bool,
     inner: Vec<Path>,
@@ -60,7 +59,7 @@ impl Path {
 }
 
 impl Writer<'_> {
-    /// The revision that a reader of this entry's own changes sees.
+    /// Returns the current revision, including this entry's changes so far.
     fn revision(&self) -> i64 {
         self.group.state.revision + i64::from(self.changes > 0)
     }
@@ -69,7 +68,7 @@ impl Writer<'_> {
         header(self.revision(), self.term.0)
     }
 
-    /// The revision of the entry's next change.
+    /// Returns the revision of the entry's next change.
     fn next(&self) -> Revision {
         Revision {
             main: self.group.state.revision + 1,
@@ -77,7 +76,7 @@ impl Writer<'_> {
         }
     }
 
-    /// The entry is done: what it has changed is the newest revision.
+    /// Finishes the entry: advances the applied index and, if a key has changed, the revision.
     pub fn finish(&mut self) {
         self.group.state = GroupState {
             applied: self.index,
@@ -92,7 +91,7 @@ impl Writer<'_> {
         self.changes += 1;
     }
 
-    /// Whether a put within a transaction can be done, and not only asked for.
+    /// Checks a put against the current state: its lease must exist, and so must its key if it keeps the value or the lease.
     fn check_put(&self, request: &PutRequest) -> Result<(), Refusal> {
         let is_there = || {
             let key = self.group.keys.get(&request.key);
@@ -112,7 +111,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// One put.
+    /// Executes a put.
     pub fn put(&mut self, request: &PutRequest) -> Result<PutResponse, KvError> {
         self.check_put(request)?;
         Ok(self.do_put(request)?)
@@ -175,7 +174,7 @@ impl Writer<'_> {
         Ok(response)
     }
 
-    /// Keys as they are before they are deleted; some of them, if the answer is left out anyway.
+    /// Returns the previous values of the keys that are about to be deleted. Stops early once the response budget is exceeded.
     fn before(&mut self, span: Span<'_>) -> Result<Vec<KeyValue>, StoreError> {
         let mut kvs = Vec::new();
         for (name, key) in self.group.keys.live(span) {
@@ -190,7 +189,7 @@ impl Writer<'_> {
         Ok(kvs)
     }
 
-    /// Deletes one key that is there.
+    /// Deletes one existing key.
     pub fn delete(&mut self, key: &Bytes) {
         let main = self.next().main;
         self.record(key, |_| KeyValue {
@@ -202,7 +201,7 @@ impl Writer<'_> {
 
     fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, KvError> {
         if self.budget.left().is_none() {
-            return Ok(RangeResponse::default()); // nobody is told what it finds
+            return Ok(RangeResponse::default()); // the response is omitted anyway
         }
         let selected = read::select(self.group, request, self.revision())?;
         let (store, id) = (self.store, self.group.id);
@@ -211,7 +210,7 @@ impl Writer<'_> {
         Ok(selected.build_response_within(&mut self.budget, request, header, fetch)?)
     }
 
-    /// One transaction.
+    /// Executes a transaction.
     pub fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, KvError> {
         let path = self.choose(request)?;
         self.check(request, &path)?;
@@ -220,7 +219,7 @@ impl Writer<'_> {
         Ok(response)
     }
 
-    /// All comparisons come first, also those of the transactions in it.
+    /// Evaluates all comparisons before any change, including those of nested transactions.
     fn choose(&self, request: &TxnRequest) -> Result<Path, StoreError> {
         let mut succeeded = true;
         for compare in &request.compare {
@@ -247,7 +246,7 @@ impl Writer<'_> {
             match &op.request {
                 Some(Request::RequestPut(put)) => self.check_put(put)?,
                 Some(Request::RequestRange(range)) if range.revision < 0 => {
-                    return Err(Refusal::Compacted); // alone it would read the newest
+                    return Err(Refusal::Compacted); // only a standalone range reads this as the newest revision
                 }
                 Some(Request::RequestRange(range)) => {
                     read::revision_of(self.group, range, self.revision())?;
@@ -286,7 +285,7 @@ impl Writer<'_> {
                     let path = inner.next().expect("one for each");
                     Response::ResponseTxn(self.follow(txn, path)?)
                 }
-                None => continue, // the gate refuses it
+                None => continue, // `check_txn` has refused this
             };
             responses.push(ResponseOp {
                 response: Some(response),
@@ -299,8 +298,7 @@ impl Writer<'_> {
         })
     }
 
-    /// Whether a comparison holds for each key of its span. No value is equal to that of a key that is not there, nor
-    /// different from it.
+    /// Whether a comparison holds for every key of its span. A value comparison on a missing key is false, even for "not equal".
     fn holds(&self, compare: &Compare) -> Result<bool, StoreError> {
         if !compares_value(compare) {
             return Ok(holds_by_index(self.group, compare));
@@ -317,13 +315,12 @@ impl Writer<'_> {
     }
 }
 
-/// Whether a comparison needs what only the changes of its keys have.
+/// Whether a comparison needs the values of its keys, which the index does not have.
 pub(crate) fn compares_value(compare: &Compare) -> bool {
     compare.target == CompareTarget::Value as i32
 }
 
-/// Whether any other comparison holds for each key of its span. A span without keys is compared as one key of which all
-/// is zero.
+/// Whether a comparison of metadata holds for every key of its span. An empty span is compared as one key whose fields are zero.
 pub(crate) fn holds_by_index(group: &Group, compare: &Compare) -> bool {
     let mut live = live_keys(group, compare).peekable();
     if live.peek().is_none() {
@@ -349,14 +346,14 @@ fn live_keys<'a>(
     group.keys.range(span).filter(|(_, key)| key.is_live())
 }
 
-/// Answers within a transaction tell their revision alone.
+/// Clears the term in a header. Responses within a transaction carry only their revision.
 pub(crate) fn clear_term(header: &mut Option<ResponseHeader>) {
     if let Some(header) = header {
         header.raft_term = 0;
     }
 }
 
-/// Compares with what the target names; with 0 or nothing, if something else is given.
+/// Evaluates a comparison on one key. If the operand's type does not match the target, the operand counts as zero or empty.
 pub(crate) fn compares(compare: &Compare, kv: &KeyValue) -> bool {
     use TargetUnion::{CreateRevision, Lease, ModRevision, Value, Version};
     let wanted = compare.target_union.as_ref();

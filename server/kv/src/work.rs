@@ -1,16 +1,16 @@
-//! The measure of what `machine/reach` counts.
+//! The cost of applying a request, as `machine/cost` estimates it.
 
-/// What applying a request takes on each replica.
+/// The work that applying a request takes on each replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Work {
-    /// Keys and users that are looked at.
+    /// The number of keys and users that are visited.
     pub looks: u64,
-    /// Keys that are deleted.
+    /// The number of keys that are deleted.
     pub deleted: u64,
-    /// Bytes of those keys.
+    /// The total length of the deleted keys, in bytes.
     pub deleted_bytes: u64,
-    /// Bytes of values and permissions that are read.
+    /// The bytes of values and permissions that are read.
     pub read_bytes: u64,
-    /// Bytes of values, users and roles that are written again.
+    /// The bytes of values, users and roles that are rewritten.
     pub copied_bytes: u64,
 }

@@ -1,4 +1,4 @@
-//! What root does to users and roles. Each change checks all before it does anything.
+//! Changes of users and roles, which only root may request. Each change is fully validated before it modifies anything.
 
 use multiraft_proto::authpb::{self, Role};
 use multiraft_proto::etcdserverpb::{
@@ -19,11 +19,11 @@ use crate::check::{MAX_GRANTED_BYTES, MAX_REQUEST_BYTES};
 use crate::error::Refusal;
 use crate::work::Work;
 
-/// The longest name of a user or role, bytes, as in etcd's store. Names are keys of rows.
+/// The maximum length of a user or role name in bytes, as in etcd's store. Names are used as row keys.
 const MAX_NAME_BYTES: usize = 32 << 10;
 
 impl Auth {
-    /// Does a change. One that is refused has changed nothing.
+    /// Applies a change. A refused change has no effect.
     pub(crate) fn change(&mut self, change: Change) -> Result<(), Refusal> {
         match change {
             Change::Enable(request) if request.replaces_blank_key => {
@@ -51,7 +51,7 @@ impl Auth {
         }
     }
 
-    /// What a change takes at most. Refuses a grant after which the permissions would take too much.
+    /// Returns an upper bound for the cost of a change. Refuses a grant that would exceed [`MAX_GRANTED_BYTES`].
     pub(crate) fn work_of(&self, change: &Change) -> Result<Work, Refusal> {
         let accounts = || self.users.values().map(|user| &user.account);
         let owners = |role| accounts().filter(move |user| user.roles.contains(role));
@@ -100,7 +100,7 @@ impl Auth {
         })
     }
 
-    /// The rules have changed: whoever was identified before comes again.
+    /// Raises the auth revision after a change. Callers that were identified at an earlier revision must retry.
     fn commit(&mut self) {
         self.revision += 1;
         self.store_row(&self.rules_row());
@@ -211,7 +211,7 @@ impl Auth {
         })
     }
 
-    /// Nobody has it any more.
+    /// Deletes a role, and revokes it from all users.
     fn delete_role(&mut self, request: &AuthRoleDeleteRequest) -> Result<(), Refusal> {
         let name = &request.role;
         if self.is_enabled() && name == ROOT {
@@ -233,8 +233,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Where a role has several ranges that begin with the same key, only the first of them is changed in place, as in
-    /// etcd.
+    /// Grants a permission to a role. If several of the role's ranges start with the same key, only the first can be updated in
+    /// place, as in etcd.
     fn grant_permission(&mut self, request: AuthRoleGrantPermissionRequest) -> Result<(), Refusal> {
         let new = request.perm.ok_or(AuthRefusal::PermissionNotGiven)?;
         let means_keys = match &*new.range_end {
@@ -307,7 +307,7 @@ impl Auth {
     }
 }
 
-/// Each is one row, which grows with each grant: it must stay one that the store and a snapshot take.
+/// Checks the size of a user or role. Each is a single row that grows with every grant, and must fit the store and a snapshot.
 fn check_size(name: &[u8], row: &impl Message) -> Result<(), Refusal> {
     if name.len() > MAX_NAME_BYTES || row.encoded_len() > MAX_REQUEST_BYTES {
         return Err(Refusal::TooLarge);

@@ -1,4 +1,5 @@
-//! Passwords, as etcd hashes them. Each call takes a core for tens of milliseconds: never where entries are applied.
+//! Password hashing with bcrypt, as in etcd. Hashing and verifying take tens of milliseconds, so they never run in the apply
+//! stage.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -7,24 +8,24 @@ use bytes::Bytes;
 
 use super::{Auth, AuthRefusal, User};
 
-/// Twice the work for each one more; etcd's default of `--bcrypt-cost`.
+/// The default bcrypt cost, the same as etcd's `--bcrypt-cost`. Each increment doubles the work.
 const COST: u32 = 10;
-/// The greatest cost of a hash that a client has made, as etcd lets it: a login takes a quarter of a second of a core. The
-/// greatest that there is would take a day.
+/// The maximum cost of a hash that a client supplies, which etcd's API permits. At this cost a login takes a quarter of a second
+/// of CPU time; at bcrypt's own maximum it would take a day.
 #[doc(hidden)]
 pub const MAX_COST: u32 = 12;
-/// bcrypt looks at no more bytes.
+/// The maximum length of a password. bcrypt ignores any further bytes.
 const MAX_BYTES: usize = 72;
 
-/// The longest hash that a client may bring, which etcd lets be anything. Those of bcrypt have 60 bytes.
+/// The maximum length of a hash that a client supplies. etcd accepts any bytes, but a bcrypt hash has 60.
 const MAX_HASH_BYTES: usize = 100;
 
-/// The hash of a new password, as requests carry it.
+/// Hashes a new password, and encodes the hash in base64, as requests carry it.
 pub fn hash(password: &str) -> Result<String, AuthRefusal> {
     hash_with_cost(password, COST)
 }
 
-/// The same with a cost between the default and [`MAX_COST`].
+/// Works like [`hash`], with a cost that is clamped between the default and [`MAX_COST`].
 #[doc(hidden)]
 pub fn hash_with_cost(password: &str, cost: u32) -> Result<String, AuthRefusal> {
     if password.len() > MAX_BYTES {
@@ -35,7 +36,8 @@ pub fn hash_with_cost(password: &str, cost: u32) -> Result<String, AuthRefusal> 
     Ok(BASE64_STANDARD.encode(hash.format_for_version(Version::TwoA)))
 }
 
-/// Whether a request may carry this hash. Where its entry is applied, any length is right: the log may have longer ones.
+/// Checks a client's hash before it is proposed. The apply stage does not check the length, because the log may hold longer
+/// hashes.
 pub fn check(hash: &str) -> Result<(), AuthRefusal> {
     if decode(hash)?.len() > MAX_HASH_BYTES {
         return Err(AuthRefusal::NoPasswordUser);
@@ -43,24 +45,24 @@ pub fn check(hash: &str) -> Result<(), AuthRefusal> {
     Ok(())
 }
 
-/// The hash that a request carries.
+/// Decodes the base64 hash of a request, and checks its cost.
 pub(super) fn decode(hash: &str) -> Result<Vec<u8>, AuthRefusal> {
     let decoded = BASE64_STANDARD.decode(hash);
-    let decoded = decoded.map_err(|_| AuthRefusal::NoPasswordUser)?; // as etcd says it
+    let decoded = decoded.map_err(|_| AuthRefusal::NoPasswordUser)?; // etcd returns this error too
     if cost_of(&decoded).is_some_and(|cost| cost > MAX_COST) {
         return Err(AuthRefusal::PasswordTooCostly);
     }
     Ok(decoded)
 }
 
-/// `None`: no password has this hash.
+/// Returns the cost of a bcrypt hash, or `None` if the bytes are not such a hash.
 fn cost_of(hash: &[u8]) -> Option<u32> {
     let parts: HashParts = std::str::from_utf8(hash).ok()?.parse().ok()?;
     Some(parts.get_cost())
 }
 
 impl Auth {
-    /// The hash of a user's password, and the revision at which it is right.
+    /// Returns the hash of a user's password, and the current auth revision.
     pub(crate) fn password_of(&self, name: &str) -> Result<(Bytes, u64), AuthRefusal> {
         if !self.is_enabled() {
             return Err(AuthRefusal::NotEnabled);
@@ -73,7 +75,7 @@ impl Auth {
     }
 }
 
-/// Whether this is the password of that hash.
+/// Whether the password matches the hash.
 pub(crate) fn verify(password: &str, hash: &[u8]) -> bool {
     let is_cheap = cost_of(hash).is_some_and(|cost| cost <= MAX_COST);
     let hash = std::str::from_utf8(hash).unwrap_or_default();

@@ -1,47 +1,49 @@
-//! Why somebody may not do something, or why users and roles are not changed.
+//! The errors of authentication, permission checks, and changes of users and roles.
 
-/// In etcd's words (`api/v3rpc/rpctypes/error.go`): its clients recognise errors by them, and come again by themselves
-/// with a new token after [`Self::InvalidToken`], [`Self::OldRevision`] and [`Self::UserEmpty`].
+/// The reason why access control has refused a request.
+///
+/// The texts are etcd's (`api/v3rpc/rpctypes/error.go`), because its clients recognise errors by their text. Clients retry with a
+/// new token after [`Self::InvalidToken`], [`Self::OldRevision`] and [`Self::UserEmpty`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AuthRefusal {
-    /// There has to be a user who can change the rules.
+    /// Authentication cannot be enabled without the user `root`.
     #[error("etcdserver: root user does not exist")]
     RootUserMissing,
-    /// That user has to be allowed to.
+    /// Authentication cannot be enabled while the user `root` lacks the root role.
     #[error("etcdserver: root user does not have root role")]
     RootRoleMissing,
-    /// The name is taken.
+    /// A user of this name already exists.
     #[error("etcdserver: user name already exists")]
     UserExists,
-    /// A new user without a name, or a request from nobody.
+    /// A new user has no name, or the request is anonymous.
     #[error("etcdserver: user name is empty")]
     UserEmpty,
     /// There is no such user.
     #[error("etcdserver: user name not found")]
     UserNotFound,
-    /// The name is taken.
+    /// A role of this name already exists.
     #[error("etcdserver: role name already exists")]
     RoleExists,
     /// There is no such role.
     #[error("etcdserver: role name not found")]
     RoleNotFound,
-    /// A new role without a name.
+    /// A new role has no name.
     #[error("etcdserver: role name is empty")]
     RoleEmpty,
-    /// Another password, or nobody of that name.
+    /// The password is wrong, or the user does not exist.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     AuthFailed,
-    /// A user without a password has none to give, and none can be set that is no hash.
+    /// A user without a password has tried to log in, or a supplied password hash is invalid.
     #[error("auth: authentication failed, password was given for no password user")]
     NoPasswordUser,
-    /// bcrypt takes no more.
+    /// The password exceeds bcrypt's limit.
     #[error("bcrypt: password length exceeds 72 bytes")]
     PasswordTooLong,
-    /// To compare a password with this hash would keep a core busy for too long.
+    /// Verifying a password against this hash would take too much CPU time.
     #[error("multiraft: the hash of a password has a cost of 12 at most")]
     PasswordTooCostly,
-    /// Nothing to grant.
+    /// The grant request contains no permission.
     #[error("etcdserver: permission not given")]
     PermissionNotGiven,
     /// The user may not do this.
@@ -53,13 +55,13 @@ pub enum AuthRefusal {
     /// The role has no such permission.
     #[error("etcdserver: permission is not granted to the role")]
     PermissionNotGranted,
-    /// Nobody is asked for a password.
+    /// Authentication is disabled.
     #[error("etcdserver: authentication is not enabled")]
     NotEnabled,
-    /// A token that this group never gave, or does not take any more.
+    /// The token was not issued by this group, or is no longer valid.
     #[error("etcdserver: invalid auth token")]
     InvalidToken,
-    /// This would leave nobody who can change the rules, or means no keys.
+    /// The change would remove root's access while authentication is enabled, or a permission's key range is empty.
     #[error("etcdserver: invalid auth management")]
     InvalidManagement,
     /// The rules have changed since the caller was identified.

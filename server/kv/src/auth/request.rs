@@ -1,4 +1,4 @@
-//! Which rules a request meets, as etcd has it (`server/etcdserver/apply/apply_auth.go`).
+//! The permissions that each kind of request needs, as in etcd (`server/etcdserver/apply/apply_auth.go`).
 
 use std::collections::BTreeSet;
 
@@ -10,27 +10,27 @@ use super::{Auth, AuthRefusal, Caller};
 use crate::command::Request;
 use crate::lease::{Lease, Leases};
 
-/// What somebody wants who changes nothing.
+/// The permission that a read-only request needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Need {
-    /// What every user may do.
+    /// The caller is an authenticated user.
     Known,
-    /// What is for root alone.
+    /// The caller has the root role.
     Root,
-    /// To read a range, or to watch it.
+    /// The caller may read or watch a key range.
     Read {
         /// The first key.
         key: Bytes,
-        /// As in a range.
+        /// The end of the range, as in etcd's `RangeRequest`.
         range_end: Bytes,
     },
-    /// To know the keys of a lease.
+    /// The caller may read all keys of this lease.
     Lease(i64),
-    /// To know all leases.
+    /// The caller may read all keys of all leases.
     Leases,
 }
 
-/// The rules and what they are about.
+/// Checks one caller's requests against a group's auth rules and leases.
 pub(crate) struct Guard<'a> {
     pub auth: &'a Auth,
     pub leases: &'a Leases,
@@ -38,7 +38,7 @@ pub(crate) struct Guard<'a> {
 }
 
 impl Guard<'_> {
-    /// Whether an entry may be applied.
+    /// Checks that the caller may make a request that goes through the log.
     pub fn check(&self, request: &Request) -> Result<(), AuthRefusal> {
         if !self.auth.is_enabled() {
             return Ok(());
@@ -52,19 +52,19 @@ impl Guard<'_> {
             Request::LeaseGrant(_) => self.auth.check_known(self.caller),
             Request::LeaseRevoke(request) => self.check_lease_owner(request.id),
             Request::LeaseRenew(request) => self.check_lease_owner(request.id),
-            // No client's, or judged before.
+            // These requests come from the node itself, or were authorised before they were proposed.
             Request::LeaseExpire(_)
             | Request::Name(_)
             | Request::Check(_)
             | Request::Alarm(_)
             | Request::AutoCompact(_) => Ok(()),
         }?;
-        // Whoever gives a key to a lease could not end the lease again, if others have keys there.
+        // Attaching a key to a lease needs write permission for all its keys. Otherwise the caller could not revoke the lease.
         let mut leases = leases.into_iter();
         leases.try_for_each(|lease| self.check_lease_writes(lease))
     }
 
-    /// Whether a question may be answered.
+    /// Checks that the caller may make a read-only request.
     pub fn check_need(&self, need: &Need) -> Result<(), AuthRefusal> {
         match need {
             Need::Known => self.auth.check_known(self.caller),
@@ -81,7 +81,8 @@ impl Guard<'_> {
         }
     }
 
-    /// All but the lease, of which a transaction may have many keys: it is noted, to be looked at once.
+    /// Checks a put, and adds its lease to `leases`. A transaction may put many keys on one lease, which is then checked only
+    /// once.
     fn check_put(&self, put: &PutRequest, leases: &mut BTreeSet<i64>) -> Result<(), AuthRefusal> {
         self.auth.check_write(self.caller, &put.key, &[])?;
         leases.insert(put.lease);
@@ -100,7 +101,7 @@ impl Guard<'_> {
         Ok(())
     }
 
-    /// Both branches, whichever is taken.
+    /// Checks a transaction's comparisons and both of its branches, whichever is taken.
     fn check_txn(&self, txn: &TxnRequest, leases: &mut BTreeSet<i64>) -> Result<(), AuthRefusal> {
         for compare in &txn.compare {
             self.auth
@@ -128,7 +129,7 @@ impl Guard<'_> {
         self.check_lease_writes(id)
     }
 
-    /// Whether somebody may end a lease: its keys go with it.
+    /// Checks that the caller may write all keys of a lease, because revoking the lease deletes them.
     fn check_lease_writes(&self, id: i64) -> Result<(), AuthRefusal> {
         let Some(lease) = self.leases.get(id) else {
             return Ok(());

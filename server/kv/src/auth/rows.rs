@@ -1,8 +1,8 @@
-//! The bytes of the rows of `settings` that the rules are kept in, after the row's kind.
+//! The stored format of the auth rules. They are rows of `settings`, whose key is a kind byte followed by a name.
 //!
 //! ```text
 //! kind      name      value
-//! 2 rules   -         revision u64 little endian, and while users are asked for the key of their tokens, 32 bytes
+//! 2 rules   -         auth revision u64 little endian, then the 32-byte token key if authentication is enabled
 //! 3 user    its name  the revision at which the password was set, u64 little endian, authpb.User
 //! 4 role    its name  authpb.Role
 //! ```
@@ -16,7 +16,7 @@ const RULES: u8 = 2;
 const USER: u8 = 3;
 const ROLE: u8 = 4;
 
-/// One of them.
+/// A decoded row: the auth revision with the token key, a user, or a role.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum AuthRow {
     Rules {
@@ -31,7 +31,7 @@ pub(crate) enum AuthRow {
 }
 
 impl AuthRow {
-    /// The key of the row, without the group.
+    /// Returns the row's key within `settings`.
     pub fn key(&self) -> Vec<u8> {
         match self {
             Self::Rules { .. } => vec![RULES],
@@ -53,7 +53,7 @@ impl AuthRow {
         }
     }
 
-    /// `None`: it is another kind of row, or damaged.
+    /// Decodes a row. Returns `None` if it is of another kind, or damaged.
     pub fn decode(kind: u8, name: &[u8], value: &[u8]) -> Option<Self> {
         let is_name = |found: &[u8]| found == name && std::str::from_utf8(name).is_ok();
         match kind {
@@ -81,12 +81,12 @@ impl AuthRow {
     }
 }
 
-/// The key of a user's row, without the group.
+/// Returns the key of a user's row within `settings`.
 pub(super) fn user_key(name: &[u8]) -> Vec<u8> {
     [&[USER], name].concat()
 }
 
-/// The key of a role's row, without the group.
+/// Returns the key of a role's row within `settings`.
 pub(super) fn role_key(name: &[u8]) -> Vec<u8> {
     [&[ROLE], name].concat()
 }

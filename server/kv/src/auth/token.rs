@@ -1,11 +1,11 @@
-//! How a user is known again: by a token that each member of the group can check.
+//! Signed tokens, which identify a user after a login. Every member of the group can verify them.
 //!
 //! ```text
-//! token = user . revision . end . HMAC-SHA-256 of all before        names and hash in URL-safe base64, numbers decimal
+//! token = user . revision . expiry . HMAC-SHA-256 of the preceding text     name and hash in URL-safe base64, numbers decimal
 //! ```
-//! The key is made when users are first asked for, and is part of the group's state. So a token holds on each node, and
-//! after a restart. It ends with its time, when the user gets another password or is deleted, and when nobody is asked
-//! for a password any more: the next key is another one.
+//! The signing key is created when authentication is enabled, and is part of the group's state. A token is therefore valid on
+//! every node and after a restart. It becomes invalid when it expires, when its user gets a new password or is deleted, and when
+//! authentication is disabled, because enabling it again creates a new key.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -18,28 +18,28 @@ use sha2::Sha256;
 use super::{Auth, AuthRefusal, Caller};
 use crate::clock;
 
-/// How long a token holds. In etcd that is five minutes after its last use on the node that gave it: a client that does
-/// something all the time never needs another one. Here it needs one a day.
+/// The default lifetime of a token. In etcd a token expires five minutes after its last use on the issuing node, so a busy client
+/// never needs a new one. Here every client needs a new one each day.
 pub const TOKEN_LIFE: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The key of a group whose members have each restored the same backup. It opens no token, and an entry of the log replaces it.
-/// A key that is derived from the backup would let each reader of that file sign tokens.
+/// The placeholder key of a group whose members have each restored the same backup. No token is valid under it, and a log entry
+/// replaces it. A key derived from the backup would let any reader of that file sign tokens.
 #[doc(hidden)]
 pub const BLANK_TOKEN_KEY: [u8; 32] = [0; 32];
 
-/// What a request carries to tell who sends it.
+/// The credentials that identify the sender of a request.
 #[derive(Clone, Default)]
 pub enum Credentials {
-    /// Nothing.
+    /// The request is anonymous.
     #[default]
     None,
-    /// A token of this group, or so its sender says.
+    /// A token that has not been verified yet.
     Token(String),
-    /// The common name of a certificate that was checked.
+    /// The common name of a verified client certificate.
     CommonName(String),
 }
 
-/// The secret by which tokens are made and known.
+/// The secret key that signs and verifies tokens.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct TokenKey(pub [u8; 32]);
 
@@ -61,7 +61,7 @@ impl TokenKey {
         format!("{text}.{}", BASE64.encode(hash))
     }
 
-    /// What was signed. Takes as long for a hash that is nearly right as for any other.
+    /// Verifies a token's signature in constant time, and returns the signed text.
     pub fn open<'a>(&self, signed: &'a str) -> Option<&'a str> {
         let (text, hash) = signed.rsplit_once('.')?;
         let hash = BASE64.decode(hash).ok()?;
@@ -71,18 +71,18 @@ impl TokenKey {
 }
 
 impl Auth {
-    /// See [`BLANK_TOKEN_KEY`].
+    /// Whether the token key is the placeholder [`BLANK_TOKEN_KEY`].
     #[doc(hidden)]
     pub fn has_blank_key(&self) -> bool {
         self.key == Some(TokenKey(BLANK_TOKEN_KEY))
     }
 
-    /// The key of the group's tokens; `None`: users are not asked for.
+    /// Returns the key that signs the group's tokens, or `None` while authentication is disabled.
     pub(crate) fn token_key(&self) -> Option<TokenKey> {
         self.key.clone()
     }
 
-    /// A token for a user who has given the password that was right at this revision.
+    /// Issues a token to a user whose password was verified at this auth revision.
     pub(crate) fn issue_token(
         &self,
         user: &str,
@@ -103,12 +103,13 @@ impl Auth {
         Ok(key.sign(&format!("{name}.{revision}.{}", expiry.as_secs())))
     }
 
-    /// Who sends a request. With auth off that is nobody, whatever it carries; it costs nothing.
+    /// Identifies the sender of a request. While authentication is disabled, the credentials are ignored and the caller is
+    /// anonymous.
     pub(crate) fn caller(&self, from: &Credentials) -> Result<Caller, AuthRefusal> {
         self.caller_at(from, None)
     }
 
-    /// The same, with the expiry of a token judged at another time than the present.
+    /// Works like [`Self::caller`], but checks a token's expiry against `time`, if one is given.
     pub(crate) fn caller_at(
         &self,
         from: &Credentials,

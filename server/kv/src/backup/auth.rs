@@ -1,4 +1,4 @@
-//! Users, roles, and whether users are asked for: buckets of etcd, and rows of `settings`.
+//! Converts users, roles and the authentication switch between etcd's buckets and rows of `settings`.
 //!
 //! ```text
 //! auth       authEnabled   0 or 1
@@ -6,7 +6,7 @@
 //! authUsers  its name      authpb.User, with the hash of the password
 //! authRoles  its name      authpb.Role
 //! ```
-//! The key of a group's tokens is its own: whoever restores a group asks its users for their passwords again.
+//! The key that signs tokens is not in a backup, so the users of a restored group must log in again.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek};
@@ -25,7 +25,7 @@ const ROLES: &str = "authRoles";
 const ENABLED: &[u8] = b"authEnabled";
 const REVISION: &[u8] = b"authRevision";
 
-/// Writes the buckets. `settings` are all of the group.
+/// Writes the three auth buckets. `settings` holds all settings rows of the group.
 pub(super) fn save(
     settings: &BTreeMap<Vec<u8>, Vec<u8>>,
     file: &mut Buckets<'_>,
@@ -58,7 +58,7 @@ pub(super) fn save(
     })
 }
 
-/// Adds to the rows of `settings` what the buckets say. `token_key` is that of the new group.
+/// Reads the auth buckets, and adds their rows to `settings`. `token_key` becomes the new group's key for signing tokens.
 pub(super) fn restore<F: Read + Seek>(
     file: &mut Database<F>,
     token_key: [u8; 32],
@@ -77,7 +77,7 @@ pub(super) fn restore<F: Read + Seek>(
                 _ => {}
             }
         }
-        // A group whose rules were never touched has no row of them.
+        // A group whose auth rules never changed has no row for them.
         if is_enabled || revision > 1 {
             let key = is_enabled.then_some(TokenKey(token_key));
             rows.push(AuthRow::Rules { revision, key });

@@ -1,6 +1,8 @@
-//! A base and its slices, joined into a group's state at one revision.
+//! Rebuilds a group's state at one revision, the restore point, from the streams of the continuous backup.
 //!
-//! Memory holds the index of keys. The values go to a scratch file, which is read twice to write a file of etcd.
+//! The streams are a base, which is a full copy, and the slices that follow it, which hold later changes (see `slice`).
+//!
+//! Only the index of keys is in memory. The values go to a scratch file, which is read twice to write an etcd database.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, Write};
@@ -23,29 +25,31 @@ use crate::settings::Rows;
 use crate::snapshot::Reader;
 use crate::span::Span;
 
-/// The TTL of a lease that began and ended within one slice. Its keys would never expire without a lease.
+/// The TTL for a lease that began and ended within one slice, and is thus in no stream. Without a lease its keys would never
+/// expire.
 const UNKNOWN_LEASE_SECONDS: i64 = 60;
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// Where a stream ends, seen from the point that is restored.
+/// The position of a stream's end relative to the restore point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
-    /// At or before the point. The stream's settings replace the earlier ones.
+    /// The stream ends at or before the point. Its settings replace the earlier ones.
     Before,
-    /// At the point's revision, but perhaps long after its write. As `Before`, unless the stream turns authentication off.
+    /// The stream ends at the point's revision, but perhaps long after that write. It is treated like `Before`, unless it
+    /// disables authentication.
     AtRevision,
-    /// After the point.
+    /// The stream ends after the point.
     After,
 }
 
-/// The effect of a stream on the users, roles and authentication of the point.
+/// The effect of a stream on the users, roles and authentication at the restore point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Users {
-    /// Both ends of the stream have the same.
+    /// They are the same at both ends of the stream.
     Unchanged,
-    /// The point has those of the stream's end.
+    /// The stream has changed them, and the point gets those of the stream's end.
     Changed,
-    /// The stream has changed them, before or after the point.
+    /// The stream has changed them, and it is unknown whether before or after the point.
     Uncertain,
 }
 
@@ -57,10 +61,10 @@ struct Spooled {
     is_kept: bool,
 }
 
-/// See the module's documentation.
+/// A restore in progress, to which the base and then each slice is added.
 pub struct Join {
     point: i64,
-    /// The end of the last stream.
+    /// The group's state at the end of the last stream.
     state: Option<GroupState>,
     keys: Keys,
     settings: Rows,
@@ -89,10 +93,10 @@ fn auth_rows(rows: &Rows) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
         .filter(|(key, value)| matches!(Setting::decode(key, value), Some(Setting::Auth(_))))
 }
 
-/// The settings of a point within a slice: the leases of both its ends, and the users of its beginning.
+/// Returns the settings for a point within a slice: the leases of both its ends, and the users of its beginning.
 ///
-/// The users of its end count if it has turned authentication on. Otherwise: 1. a tenant runs `auth enable`; 2. it puts a secret
-/// within the same slice; 3. a restore to that revision shows the secret to everyone.
+/// If the slice enables authentication, the users of its end are taken instead. Otherwise: 1. a tenant runs `auth enable`; 2. it
+/// puts a secret within the same slice; 3. a restore to that revision shows the secret to everyone.
 fn between(earlier: Rows, later: Rows) -> Rows {
     let (chosen, mut rows) = if has_auth(&later) && !has_auth(&earlier) {
         (later, earlier)
@@ -167,7 +171,7 @@ impl Join {
         Ok((state.revision, state.applied.0))
     }
 
-    /// The effect of the last stream.
+    /// Returns the effect of the last stream on users and roles.
     pub fn users(&self) -> Users {
         self.users
     }
@@ -232,13 +236,13 @@ impl Join {
         Ok(())
     }
 
-    /// Whether the streams and the slice of a cut together have that cut's digest.
+    /// Whether the streams, followed by the slice of `cut`, produce the digest of `cut`.
     pub fn leads_to(mut self, cut: &Cut) -> io::Result<bool> {
         cut.each_change(|change| self.record(change.revision, change.row()))?;
         Ok(cut.digest == Some(self.keys.sum_when_compacted(None, cut.compacted()).0))
     }
 
-    /// The state at the point, of a checked join with a scratch file.
+    /// Returns the state at the restore point. The join must have a scratch file, and must have passed [`Self::check`].
     pub fn finish(mut self) -> io::Result<Joined> {
         let live = self
             .keys
@@ -281,7 +285,7 @@ impl Join {
     }
 }
 
-/// A group at one revision, compacted there.
+/// A group's state at the restore point, compacted at that revision.
 pub struct Joined {
     state: GroupState,
     settings: Rows,
@@ -290,7 +294,7 @@ pub struct Joined {
 }
 
 impl Joined {
-    /// Writes a file of etcd, without its hash.
+    /// Writes the state as an etcd database, without the trailing SHA-256.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         let layout = bolt::measure(&mut io::sink(), |buckets| fill(self, buckets))?;
         bolt::write(out, layout, |buckets| fill(self, buckets))
@@ -321,13 +325,13 @@ impl Source for Joined {
     }
 }
 
-/// Reads the term and the compacted revision at the end of a base or a slice, which its first bytes have.
+/// Reads the term and the compacted revision from the header of a base or a slice. Both describe the end of that stream.
 pub fn term_and_compaction(stream: &mut dyn Read) -> io::Result<(u64, i64)> {
     let state = Reader::open(&mut StateOnly(stream))?.state();
     Ok((state.term.0, state.compacted))
 }
 
-/// A state without files beside it.
+/// Presents a plain reader as a snapshot that has no additional files.
 struct StateOnly<'a>(&'a mut dyn Read);
 
 impl Read for StateOnly<'_> {

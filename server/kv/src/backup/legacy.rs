@@ -1,7 +1,7 @@
 //! The backup format of the first release. It is read and never written.
 //!
 //! ```text
-//! file = "MRBACKUP" | header | data … | end      each part a protobuf message behind its length, u32 little endian
+//! file = "MRBACKUP" | header | data … | end      each part is its length, u32 little endian, then a protobuf message
 //! data = a group's snapshot in version 1, cut into pieces
 //! end  = the length and the SHA-256 of all data
 //! ```
@@ -21,7 +21,7 @@ use crate::snapshot::Reader;
 
 /// The first bytes of a file.
 pub const MAGIC: [u8; 8] = *b"MRBACKUP";
-/// The longest encoded part.
+/// The maximum length of an encoded part.
 const MAX_PART_BYTES: usize = 2 << 20;
 
 const VERSION: u32 = 1;
@@ -38,14 +38,15 @@ enum Part {
     Header(Header),
     #[prost(bytes, tag = "2")]
     Data(Vec<u8>),
-    /// The name of a file beside the state. The key-value machine never had one.
+    /// The name of an additional snapshot file. The key-value machine never wrote one.
     #[prost(string, tag = "3")]
     File(String),
     #[prost(message, tag = "4")]
     End(Checksum),
 }
 
-/// The other fields describe the source group. The snapshot repeats those that matter.
+/// The first part of a backup. Its other fields describe the source group, and are skipped: the snapshot repeats those that
+/// matter.
 #[derive(Clone, PartialEq, Message)]
 struct Header {
     #[prost(uint32, tag = "1")]
@@ -69,10 +70,10 @@ pub fn is_header(bytes: &[u8]) -> bool {
     Envelope::decode(bytes).is_ok_and(|envelope| matches!(envelope.part, Some(Part::Header(_))))
 }
 
-/// Writes the state that a new group begins with. `bump` is as in [`import`](super::import).
+/// Reads a backup, and writes the initial state of a new group to `out`. `bump` is as in [`import`](super::import).
 ///
 /// # Errors
-/// [`ErrorKind::InvalidData`] with what is wrong with the file, or the error of `file` or `out`.
+/// [`ErrorKind::InvalidData`] if the file is damaged, or the I/O error of `file` or `out`.
 pub fn import(
     file: impl Read,
     bump: u64,

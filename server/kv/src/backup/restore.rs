@@ -1,6 +1,6 @@
-//! A group's state of a database of etcd, of version 3.4 or newer, or of a group.
+//! Converts a database file into a group's initial state. The file comes from etcd 3.4 or newer, or from a group's backup.
 //!
-//! All of it is checked before anybody relies on it. Where it says that compaction is not done yet, the group does the rest.
+//! The whole file is validated before the state is used. If it records an unfinished compaction, the new group completes it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, ErrorKind, Read, Seek};
@@ -20,11 +20,13 @@ use crate::bolt::{Database, Rows};
 use crate::check::MAX_LEASE_SECONDS;
 use crate::rows::{FIRST_REVISION, Revision, Setting, encode_change};
 
-/// Writes the state that a new group begins with. `file` is a database of so many bytes, without a hash; `token_key` are
-/// random bytes, by which the group will know its users' tokens.
+/// Reads a database, and writes the initial state of a new group to `out`.
+///
+/// `file` is the database and its length in bytes, without the trailing SHA-256. `token_key` must be random: the new group signs
+/// its users' tokens with it.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidData`] with what is wrong with the file, or what file and `out` say.
+/// [`ErrorKind::InvalidData`] if the file is damaged, or the I/O error of `file` or `out`.
 pub fn restore<F: Read + Seek>(
     file: (F, u64),
     token_key: [u8; 32],
@@ -33,13 +35,13 @@ pub fn restore<F: Read + Seek>(
     import(file, token_key, 0, out).map(|imported| imported.restored)
 }
 
-/// [`restore`] with a revision bump and a fuller result.
+/// Works like [`restore`], but can raise the revision, and returns more details.
 ///
 /// A `bump` above zero is added to the revision, and the new revision is marked compacted, as by
 /// `etcdutl snapshot restore --bump-revision --mark-compacted`.
 ///
 /// # Errors
-/// Those of [`restore`], and [`ErrorKind::InvalidInput`] for a bump that leaves too few revisions.
+/// The errors of [`restore`], and [`ErrorKind::InvalidInput`] for a bump that leaves too few revisions.
 pub fn import<F: Read + Seek>(
     file: (F, u64),
     token_key: [u8; 32],
@@ -78,7 +80,8 @@ fn bucket<'a, F: Read + Seek>(file: &'a mut Database<F>, name: &str) -> io::Resu
     bucket.ok_or_else(|| invalid("it is a database, but not of etcd: a bucket is missing"))
 }
 
-/// The newest revision is that of the newest change, unless that is compacted.
+/// Reads the source's applied index and revisions. The current revision is that of the newest change or of the last compaction,
+/// whichever is higher.
 fn read_position<F: Read + Seek>(file: &mut Database<F>) -> io::Result<Position> {
     let (mut compacted, mut index) = (0, 0);
     let mut meta = bucket(file, BUCKET_META)?;
@@ -100,7 +103,7 @@ fn read_position<F: Read + Seek>(file: &mut Database<F>) -> io::Result<Position>
     })
 }
 
-/// The leases, as rows of `settings`. Their time begins anew.
+/// Reads the leases as rows of `settings`. Each lease starts again with its full TTL.
 fn read_leases<F: Read + Seek>(file: &mut Database<F>) -> io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
     let mut settings = BTreeMap::new();
     let mut leases = bucket(file, BUCKET_LEASE)?;
@@ -118,16 +121,16 @@ fn read_leases<F: Read + Seek>(file: &mut Database<F>) -> io::Result<BTreeMap<Ve
     Ok(settings)
 }
 
-/// The changes of keys, in their order.
+/// Reads the changes of keys in revision order.
 struct Changes<'a, F> {
     rows: Rows<'a, F>,
-    /// The last change of each key: the next one points to it.
+    /// The revision of each key's latest change, to which its next change points.
     newest: HashMap<Bytes, Revision>,
     before: Revision,
 }
 
 impl<F: Read + Seek> Changes<'_, F> {
-    /// A change as a row of `revisions` has it.
+    /// Returns the next change, encoded as a row of `revisions`.
     fn next(&mut self) -> io::Result<Option<(Revision, Bytes)>> {
         loop {
             let Some((key, value)) = self.rows.next()? else {
@@ -139,7 +142,7 @@ impl<F: Read + Seek> Changes<'_, F> {
                 return Err(invalid("a revision is there twice"));
             }
             self.before = revision;
-            // `etcdutl snapshot restore --bump-revision` leaves one without a key.
+            // `etcdutl snapshot restore --bump-revision` leaves a row with an empty value.
             if value.is_empty() {
                 continue;
             }
@@ -162,7 +165,7 @@ impl<F: Read + Seek> Changes<'_, F> {
     }
 }
 
-/// What is wrong with what is in the database.
+/// An error in the contents of the database.
 #[derive(Debug, thiserror::Error)]
 #[error("no whole snapshot of etcd: {0}")]
 struct Invalid(&'static str);

@@ -19,7 +19,7 @@ use crate::store::{Store, View, damaged_row};
 
 const CACHE_BYTES: u64 = 8 << 20;
 
-/// What a salvage has written.
+/// The result of a salvage.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Salvaged {
@@ -29,12 +29,12 @@ pub struct Salvaged {
     pub lost: Vec<(Bytes, i64)>,
 }
 
-/// Writes a group of the stopped store in `dir` as a file of etcd, without its hash.
+/// Reads a group from the stopped store in `dir`, and writes it as an etcd database, without the trailing SHA-256.
 ///
 /// A put with an unreadable value becomes a deletion. Leaving it out would bring the key's older value back.
 ///
 /// # Errors
-/// The store is in use or lacks the group, or more than long values is damaged.
+/// The store is in use, does not have the group, or has damage outside of long values.
 pub fn salvage(dir: &Path, id: GroupId, out: &mut dyn Write) -> io::Result<Salvaged> {
     let store = Store::open_existing(dir, CACHE_BYTES).map_err(io::Error::other)?;
     let view = store.view(id).map_err(io::Error::other)?;
@@ -58,7 +58,7 @@ pub fn salvage(dir: &Path, id: GroupId, out: &mut dyn Write) -> io::Result<Salva
     Ok(Salvaged { revision, lost })
 }
 
-/// A deletion for each unreadable change, with the checksum of that change.
+/// Returns a deletion to stand in for each unreadable change, with the checksum of that change.
 fn find_unreadable(id: GroupId, view: &View) -> Result<Vec<(Arc<Change>, u32)>, StoreError> {
     let damaged = || damaged_row(id, RowKind::Revision);
     let mut found = Vec::new();

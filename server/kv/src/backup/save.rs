@@ -1,4 +1,4 @@
-//! A group's state as a database of etcd.
+//! Writes a group's state as an etcd database.
 
 use std::io::{self, Write};
 
@@ -16,14 +16,14 @@ use crate::rows::{self, FIRST_REVISION, GroupState, Revision, Setting};
 use crate::settings::Rows;
 use crate::snapshot::GroupView;
 
-/// A group at one moment, to be written while the group goes on.
+/// A point-in-time view of a group, which can be written while the group keeps applying entries.
 pub struct Backup {
     view: GroupView,
     layout: Layout,
 }
 
 impl Backup {
-    /// Reads the whole state, to know how long the file will be: that may take minutes, and ends early once nobody wants it.
+    /// Reads the whole state to compute the file's length. That may take minutes, and fails early once `is_wanted` returns false.
     pub(crate) fn new(view: GroupView, is_wanted: &dyn Fn() -> bool) -> io::Result<Self> {
         let layout = bolt::measure(&mut CancellableSink(is_wanted), |buckets| {
             fill(&view, buckets)
@@ -31,23 +31,23 @@ impl Backup {
         Ok(Self { view, layout })
     }
 
-    /// The length of the file.
+    /// Returns the length of the file in bytes.
     pub fn bytes(&self) -> u64 {
         self.layout.bytes()
     }
 
-    /// The newest revision in it.
+    /// Returns the newest revision in the backup.
     pub fn revision(&self) -> i64 {
         self.view.state().revision
     }
 
-    /// Writes the file, without its hash.
+    /// Writes the file, without the trailing SHA-256.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         bolt::write(out, self.layout, |buckets| fill(&self.view, buckets))
     }
 }
 
-/// Takes pages whose number is all that counts, for as long as somebody wants to know it.
+/// Discards the pages of the measuring pass, and fails once its function returns false.
 struct CancellableSink<'a>(&'a dyn Fn() -> bool);
 
 impl Write for CancellableSink<'_> {
@@ -63,12 +63,12 @@ impl Write for CancellableSink<'_> {
     }
 }
 
-/// A state that can become a file.
+/// A state that can be written as an etcd database.
 pub(super) trait Source {
-    /// Its position and its settings.
+    /// Returns the applied position and the rows of `settings`.
     fn summary(&self) -> (GroupState, &Rows);
 
-    /// Gives the rows of `revisions`, the same ones at each call.
+    /// Passes each row of `revisions` to `take`. Every call must yield the same rows.
     fn each_row(&self, take: impl FnMut(&[u8], &[u8]) -> io::Result<()>) -> io::Result<()>;
 }
 
@@ -103,8 +103,8 @@ pub(super) fn fill(view: &impl Source, file: &mut Buckets<'_>) -> io::Result<()>
     Ok(())
 }
 
-/// `etcdutl` takes the last row for the newest revision. A bumped revision has no change, so it gets an empty row, as
-/// `etcdutl` itself writes one.
+/// Writes all changes. `etcdutl` takes the current revision from the last row. A bumped revision has no change, so it gets an
+/// empty row, like the one that `etcdutl` writes itself.
 fn put_changes(view: &impl Source, rows: &mut Tree<'_, '_>) -> io::Result<()> {
     let mut last = FIRST_REVISION;
     view.each_row(|key, row| {
@@ -119,7 +119,7 @@ fn put_changes(view: &impl Source, rows: &mut Tree<'_, '_>) -> io::Result<()> {
     Ok(())
 }
 
-/// `row` is a row of `revisions`.
+/// Writes one row of `revisions` in etcd's format.
 fn put_change(rows: &mut Tree<'_, '_>, revision: Revision, row: &[u8]) -> io::Result<()> {
     let mut key = revision_bytes(revision).to_vec();
     if let Some(kv) = rows::put_bytes(row) {
@@ -135,8 +135,8 @@ fn put_change(rows: &mut Tree<'_, '_>, revision: Revision, row: &[u8]) -> io::Re
     rows.put(&key, &key_only.encode_to_vec())
 }
 
-/// Compaction is told as begun, not as done: rows that nobody sees any more may still be there, and whoever restores the
-/// file then deletes them.
+/// Writes the `meta` bucket. The compaction is recorded as scheduled, not as finished: obsolete rows may still be in the file,
+/// and the restoring side then deletes them.
 fn put_meta(state: GroupState, rows: &mut Tree<'_, '_>) -> io::Result<()> {
     let Index(index) = state.applied;
     rows.put(META_INDEX, &index.to_be_bytes())?;

@@ -1,6 +1,6 @@
 //! The two streams of the continuous backup, both in the format of `snapshot`.
 //!
-//! A base has all changes that a group keeps. A slice has the whole revisions after a given one. Both have all settings.
+//! A *base* has all changes that a group retains. A *slice* has the complete revisions after a given one. Both have all settings.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::settings::Rows;
 use crate::snapshot::{GroupView, Writer};
 use crate::store::Store;
 
-/// Differs after each change of a key or a setting.
+/// Identifies a group's state: the value differs after each change of a key or a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Version(i64, Sum);
 
@@ -27,17 +27,17 @@ impl Version {
 /// The streams that a [`Cut`] is taken for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Streams {
-    /// The store is opened only if memory lacks some of the changes.
+    /// Only a slice. The store is opened only if some of its changes are not in memory.
     Slice,
     /// A slice and a base that end at the same entry.
     Both,
 }
 
-/// A group between two entries. A later compaction takes nothing from it.
+/// A point-in-time view of a group between two entries, from which the streams are written. Later compactions do not affect it.
 pub struct Cut {
     /// The group's version.
     pub version: Version,
-    /// The digest's sum over the changes; `None` during a sweep.
+    /// The digest's sum over the changes; `None` while a compaction is still removing changes from the index.
     pub digest: Option<u64>,
     state: GroupState,
     settings: Rows,
@@ -77,22 +77,22 @@ impl Cut {
         })
     }
 
-    /// The newest revision, and the index of the last applied entry.
+    /// Returns the newest revision, and the index of the last applied entry.
     pub fn end(&self) -> (i64, u64) {
         (self.state.revision, self.state.applied.0)
     }
 
-    /// The term of that entry.
+    /// Returns the term of the last applied entry.
     pub fn term(&self) -> u64 {
         self.state.term.0
     }
 
-    /// The first revision that a base can restore, or zero.
+    /// Returns the first revision that a base can restore, or zero if the group was never compacted.
     pub fn compacted(&self) -> i64 {
         self.state.compacted
     }
 
-    /// A sum over the settings that a restore brings back. The renewal of a lease does not change it.
+    /// Returns a checksum of the settings that a restore brings back. The renewal of a lease does not change it.
     pub fn settings_sum(&self) -> u64 {
         let mut sum = Sum::default();
         for (key, value) in &self.settings {
@@ -105,12 +105,13 @@ impl Cut {
         sum.0
     }
 
-    /// The revision that its slice follows. `None`: none was asked for, or a compaction has dropped some of its changes.
+    /// Returns the revision after which the slice starts. `None` means that no slice was requested, or that a compaction has
+    /// dropped some of its changes.
     pub fn after(&self) -> Option<i64> {
         self.after
     }
 
-    /// Writes the slice of a cut that has one.
+    /// Writes the slice. [`Self::after`] must be `Some`.
     pub fn write_slice(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut out = Writer::begin(out, self.state)?;
         self.each_change(|change| {
@@ -123,7 +124,7 @@ impl Cut {
         out.end_with(&self.settings)
     }
 
-    /// Whether its slice leads from an earlier digest to its own. No compaction may lie between the two.
+    /// Whether an earlier digest plus the slice's changes equals this cut's digest. No compaction may lie between the two.
     pub fn follows_digest(&self, earlier: u64) -> io::Result<bool> {
         let mut sum = Sum(earlier);
         self.each_change(|change| {
@@ -133,7 +134,7 @@ impl Cut {
         Ok(self.digest == Some(sum.0))
     }
 
-    /// Gives the changes of its slice in order.
+    /// Passes the changes of the slice to `take`, in order.
     pub(super) fn each_change(
         &self,
         mut take: impl FnMut(&Change) -> io::Result<()>,
@@ -148,7 +149,7 @@ impl Cut {
         }
     }
 
-    /// Writes the base of a cut for [`Streams::Both`].
+    /// Writes the base. The cut must have been taken for [`Streams::Both`].
     pub fn write_base(&self, out: &mut dyn Write) -> io::Result<()> {
         self.view().write(out)
     }

@@ -1,4 +1,4 @@
-//! The first state of an imported group, written as a snapshot. Both backup formats end here.
+//! Writes the initial state of an imported group as a snapshot. The readers of both backup formats use this module.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -17,18 +17,18 @@ use crate::rows::{
 };
 use crate::snapshot::Writer;
 
-/// The entry of the new group's log behind which it begins.
+/// The index and term of an imported group's first snapshot. Its log starts after this entry.
 pub const BEGINNING: (Index, Term) = (Index(1), Term(1));
 
 /// The highest revision after a bump. The other half of the range is left for writes.
 const MAX_BUMPED_REVISION: i64 = i64::MAX / 2;
 
-/// What a new group begins with.
+/// The revision and size of a restored group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Restored {
     /// The newest revision.
     pub revision: i64,
-    /// Its bytes, about as [`KvMachine::size`](crate::KvMachine::size) counts them.
+    /// The approximate size in bytes, as [`KvMachine::size`](crate::KvMachine::size) counts it.
     pub bytes: u64,
 }
 
@@ -48,13 +48,13 @@ pub struct Imported {
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct Bump {
-    /// What is added; 0: the revision and the history stay.
+    /// The amount added to the revision. With 0, the revision and the history stay unchanged.
     pub amount: u64,
-    /// The revision to which it is added if the source's is lower.
+    /// A lower bound for the revision to which `amount` is added.
     pub least: i64,
 }
 
-/// How far the source of a backup was.
+/// The applied index and the revisions of a backup's source.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Position {
     pub index: Index,
@@ -65,14 +65,14 @@ pub(super) struct Position {
 /// Checks changes and writes them, in revision order.
 pub(super) struct StateWriter<'a> {
     writer: Writer<'a>,
-    /// The state before the bump. The changes must fit this one.
+    /// The state before the bump, against which the changes are validated.
     source: GroupState,
     last_revision: Option<Revision>,
     imported: Imported,
 }
 
 impl<'a> StateWriter<'a> {
-    /// A `bump` above zero is added to the revision, and the new revision is marked compacted.
+    /// Starts the snapshot. A `bump` above zero is added to the revision, and the new revision is marked compacted.
     pub fn begin(out: &'a mut dyn SnapshotOut, from: Position, bump: Bump) -> io::Result<Self> {
         let (applied, term) = BEGINNING;
         let source = GroupState {
@@ -110,7 +110,7 @@ impl<'a> StateWriter<'a> {
             return Err(invalid("a change of a key is damaged"));
         };
         if is_oversized(&kv) {
-            // A slice would keep the whole row in memory.
+            // The key is copied, because a `Bytes` slice would keep the whole row in memory.
             let key = Bytes::copy_from_slice(&kv.key);
             self.imported.oversized.insert(key);
         } else {
@@ -153,7 +153,7 @@ fn is_oversized(kv: &KeyValue) -> bool {
         lease: kv.lease,
         ..PutRequest::default()
     };
-    // The first test spares small values the encoding.
+    // The size test comes first, so that small values need not be encoded.
     kv.key.len() + kv.value.len() > MAX_REQUEST_BYTES / 2
         && encode_command(Request::Put(put())).is_err()
 }

@@ -1,7 +1,7 @@
-//! A file that may come from anybody: no length, number or depth in it is believed.
+//! Reads an untrusted bbolt file. Every length, page id and tree depth in it is validated.
 //!
-//! Of a file without damage all rows are found, each once. Of another one reading ends with an error; it never goes on for
-//! ever, nor takes more memory than a few of its pages.
+//! An intact file yields each row exactly once. A damaged file yields an error: reading always terminates, and holds only a few
+//! pages in memory.
 
 use std::io::{self, Read, Seek, SeekFrom};
 
@@ -11,24 +11,24 @@ use super::{
 };
 use crate::rows::{u16_at, u32_at, u64_at};
 
-/// Sizes of pages that there can be.
+/// The range of valid page sizes.
 const PAGE_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=1 << 20;
-/// A leaf has four values at most if they are long.
+/// The maximum size of a leaf with its overflow pages. bbolt puts at most four long values into one leaf.
 const MAX_LEAF_BYTES: u64 = 256 << 20;
 const MAX_BRANCH_BYTES: u64 = 1 << 20;
-/// Pages from the root to a leaf: a tree of so many levels would have more pages than fit on any disk.
+/// The maximum number of pages from the root to a leaf. A tree of this depth would not fit on any disk.
 const MAX_DEPTH: usize = 32;
 
-/// A file that is read.
+/// A bbolt file that is open for reading.
 pub(crate) struct Database<F> {
     file: F,
     page_bytes: u64,
     pages: u64,
-    /// Where the bucket of buckets begins.
+    /// The root page of the root bucket, which lists all other buckets.
     root: u64,
 }
 
-/// What a meta page says.
+/// The decoded content of a meta page.
 struct Meta {
     page_bytes: u64,
     root: u64,
@@ -55,7 +55,7 @@ impl Meta {
 }
 
 impl<F: Read + Seek> Database<F> {
-    /// Reads what the file, of so many bytes, says of itself.
+    /// Opens a file whose length is `bytes`, and reads its current meta page.
     pub fn open(mut file: F, bytes: u64) -> io::Result<Self> {
         let mut newest: Option<Meta> = None;
         let mut offset = 0;
@@ -64,7 +64,7 @@ impl<F: Read + Seek> Database<F> {
             file.seek(SeekFrom::Start(offset))?;
             let length = (HEADER_BYTES + META_BYTES) as u64;
             file.by_ref().take(length).read_to_end(&mut page)?;
-            // The second one is a page behind the first, however long pages are.
+            // The second meta page is one page into the file. The page size is unknown, so each valid size is tried.
             let meta = Meta::decode(&page).filter(|meta| [0, meta.page_bytes].contains(&offset));
             let is_newer = |meta: &Meta| {
                 let newest = newest.as_ref();
@@ -85,7 +85,7 @@ impl<F: Read + Seek> Database<F> {
         })
     }
 
-    /// The rows of a bucket; `None`: there is no such one.
+    /// Returns the rows of a bucket, or `None` if it does not exist.
     pub fn bucket(&mut self, name: &str) -> io::Result<Option<Rows<'_, F>>> {
         let root = self.root;
         let mut buckets = Rows::new(self);
@@ -112,7 +112,7 @@ impl<F: Read + Seek> Database<F> {
     }
 
     fn page(&mut self, id: u64) -> io::Result<Page> {
-        // The two before are meta pages.
+        // Pages 0 and 1 are the meta pages.
         if !(2..self.pages).contains(&id) {
             return Err(damaged("a page is not there"));
         }
@@ -136,12 +136,13 @@ impl<F: Read + Seek> Database<F> {
     }
 }
 
-/// The rows of a bucket, in the order of their keys.
+/// A cursor over the rows of a bucket, in key order.
 pub(crate) struct Rows<'a, F> {
     file: &'a mut Database<F>,
-    /// The pages from the root to the one at which reading is, each with the element that comes next.
+    /// The pages from the root to the current one, each with the position of its next element.
     path: Vec<(Page, usize)>,
-    /// Pages that may still come: each is in a tree once, with those that it goes on over.
+    /// The number of pages, overflow pages included, that may still be read. A valid tree has each page once, so this stops
+    /// cycles.
     left: u64,
     key_before: Vec<u8>,
 }
@@ -157,13 +158,13 @@ impl<'a, F: Read + Seek> Rows<'a, F> {
         }
     }
 
-    /// The next key and its value; `None`: there are no more.
+    /// Returns the next key and its value, or `None` at the end.
     pub fn next(&mut self) -> io::Result<Option<(&[u8], &[u8])>> {
         let element = self.next_element()?;
         Ok(element.map(|element| (element.key, element.value)))
     }
 
-    /// The last key, if there is one.
+    /// Returns the last key, if there is one.
     pub fn last_key(mut self) -> io::Result<Option<Vec<u8>>> {
         while let Some((page, _)) = self.path.last() {
             let Some(last) = page.count.checked_sub(1) else {
@@ -221,7 +222,7 @@ impl<'a, F: Read + Seek> Rows<'a, F> {
     }
 }
 
-/// A page, with those that it goes on over.
+/// A page and its overflow pages.
 struct Page {
     bytes: Vec<u8>,
     is_branch: bool,
@@ -250,7 +251,7 @@ impl Page {
         })
     }
 
-    /// The page below an element of a branch.
+    /// Returns the id of the child page of a branch element.
     fn child(&self, at: usize) -> io::Result<u64> {
         let child = u64_at(&self.bytes, HEADER_BYTES + at * ELEMENT_BYTES + 8);
         child.ok_or_else(|| damaged("a page is too short"))

@@ -1,7 +1,7 @@
-//! A new file in one go, so that it can be sent as it is made.
+//! Writes a new bbolt file sequentially, so that it can be streamed while it is produced.
 //!
-//! The first page names the last one, hence the buckets are gone through twice: [`measure`] counts pages, [`write`]
-//! writes them. Either holds one page of each level of a tree.
+//! The meta pages at the start refer to the last page, so writing takes two passes over the buckets: [`measure`] counts the
+//! pages, and [`write`] writes them. Each pass holds one page for each level of a tree in memory.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -12,29 +12,29 @@ use super::{
     VERSION, fnv1a,
 };
 
-/// Bytes of a page, as etcd has them on most machines.
+/// The page size, which is etcd's on most machines.
 pub(super) const PAGE_BYTES: usize = 4096;
-/// Two meta pages, and the list of free pages.
+/// The id of the first data page. Two meta pages and the free list precede it.
 const FIRST_PAGE: u64 = 3;
-/// Children that a branch has at least, if it is not the root: bbolt relies on it when it deletes.
+/// The minimum number of children of a branch other than the root. bbolt relies on it when it deletes.
 const MIN_CHILDREN: usize = 2;
 
-/// What a file is like: to be known before its first byte.
+/// The facts about a file that must be known before its first byte is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Layout {
-    /// Where the bucket of buckets begins.
+    /// The root page of the root bucket, which lists all other buckets.
     root: u64,
     pages: u64,
 }
 
 impl Layout {
-    /// The length of the file.
+    /// Returns the length of the file in bytes.
     pub fn bytes(self) -> u64 {
         self.pages * PAGE_BYTES as u64
     }
 }
 
-/// The layout of a file with what `fill` puts in. `sink` gets the pages of buckets, and may end it with an error.
+/// Computes the layout of a file with the buckets that `fill` adds. `sink` receives their pages, and may abort with an error.
 pub(crate) fn measure(
     sink: &mut dyn Write,
     fill: impl FnOnce(&mut Buckets<'_>) -> io::Result<()>,
@@ -44,7 +44,7 @@ pub(crate) fn measure(
     buckets.finish()
 }
 
-/// Writes a file that was measured; `fill` puts in the same as it did then.
+/// Writes a file. `fill` must add exactly the same rows as it did for [`measure`].
 pub(crate) fn write(
     out: &mut dyn Write,
     layout: Layout,
@@ -89,9 +89,9 @@ fn page_header(id: u64, kind: u16, elements: u16, overflow: u32) -> [u8; HEADER_
 /// The buckets of a file that is being written.
 pub(crate) struct Buckets<'a> {
     out: &'a mut dyn Write,
-    /// The number of the page that comes next.
+    /// The id of the next page.
     next: u64,
-    /// Their root pages.
+    /// The root page of each finished bucket, by name.
     roots: BTreeMap<&'static str, u64>,
 }
 
@@ -104,7 +104,7 @@ impl<'a> Buckets<'a> {
         }
     }
 
-    /// Adds a bucket with the rows that `fill` puts in.
+    /// Adds a bucket with the rows that `fill` inserts.
     pub fn add(
         &mut self,
         name: &'static str,
@@ -131,7 +131,7 @@ impl<'a> Buckets<'a> {
         })
     }
 
-    /// Writes a page, and gives its number.
+    /// Writes a page, and returns its id.
     fn put(&mut self, page: &Page) -> io::Result<u64> {
         let id = self.next;
         let pages = page.bytes().div_ceil(PAGE_BYTES);
@@ -148,10 +148,10 @@ impl<'a> Buckets<'a> {
     }
 }
 
-/// The rows of a bucket that is being written.
+/// The B+ tree of a bucket that is being written.
 pub(crate) struct Tree<'b, 'a> {
     file: &'b mut Buckets<'a>,
-    /// The page that is being filled of each level, from the leaves up.
+    /// The unfinished page of each level, from the leaf up.
     levels: Vec<Page>,
 }
 
@@ -163,7 +163,7 @@ impl<'b, 'a> Tree<'b, 'a> {
         }
     }
 
-    /// Adds a row. Its key is not empty, and follows those before.
+    /// Adds a row. Its key must not be empty, and must be greater than all earlier keys.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.put_element(0, key, value)
     }
@@ -179,7 +179,7 @@ impl<'b, 'a> Tree<'b, 'a> {
         Ok(())
     }
 
-    /// Writes a full page of a level, and enters it in the one above, which may be full then.
+    /// Writes a full page, and adds it to its parent. Repeats this for each ancestor that becomes full.
     fn close(&mut self, mut level: usize, full: &Page) -> io::Result<()> {
         let mut id = self.file.put(full)?;
         let mut key = full.first_key().to_vec();
@@ -198,7 +198,7 @@ impl<'b, 'a> Tree<'b, 'a> {
         }
     }
 
-    /// Writes what is left; gives the root page.
+    /// Writes the unfinished pages, and returns the id of the root page.
     fn finish(mut self) -> io::Result<u64> {
         let mut level = 0;
         loop {
@@ -216,7 +216,7 @@ impl<'b, 'a> Tree<'b, 'a> {
 struct Page {
     kind: u16,
     elements: Vec<Element>,
-    /// Their keys and values.
+    /// The keys and values of the elements.
     data: Vec<u8>,
 }
 
@@ -226,9 +226,9 @@ struct Element {
     value_bytes: usize,
 }
 
-/// What an element has beside key and value.
+/// The field of an element that depends on the kind of its page.
 enum Head {
-    /// The page.
+    /// The id of the child page.
     Branch(u64),
     /// The flags.
     Leaf(u32),
@@ -262,7 +262,8 @@ impl Page {
         &self.data[..first.map_or(0, |first| first.key_bytes)]
     }
 
-    /// If a branch has become too long, all of it but the last children: as many as its last page must have.
+    /// Splits a branch that has outgrown its page, and returns the first part. The last [`MIN_CHILDREN`] children stay, so that
+    /// the level's final page has enough.
     fn take_full(&mut self) -> Option<Self> {
         let kept = self.elements.len().checked_sub(MIN_CHILDREN)?;
         if self.bytes() <= PAGE_BYTES || kept < MIN_CHILDREN {
@@ -279,7 +280,7 @@ impl Page {
         Some(mem::replace(self, rest))
     }
 
-    /// The elements, as they are in the file.
+    /// Encodes the element headers.
     fn table(&self) -> Vec<u8> {
         let short = |length: usize| u32::try_from(length).expect("a row is shorter");
         let mut bytes = Vec::with_capacity(self.elements.len() * ELEMENT_BYTES);

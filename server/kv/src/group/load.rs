@@ -1,4 +1,4 @@
-//! Building a group's memory from its rows, and checking them against its digest.
+//! Builds a group's in-memory state from its stored rows, and checks them against its digest.
 //!
 //! [`Group::open`] reads the summary and the settings, which stay in memory. The index of keys is loaded for a group in
 //! use, and unloaded when it is idle.
@@ -17,11 +17,11 @@ use crate::rows::{Revision, RowKind, Setting};
 use crate::span::Span;
 use crate::store::{View, damaged_row};
 
-/// An index grows by this much between two requests for room. A smaller index is always built.
+/// The growth of an index between two memory reservations, in bytes. A smaller index needs no reservation.
 const STEP_BYTES: usize = 1 << 20;
 
 impl Group {
-    /// A stored group without its index. `None`: its tree has no checkpoint.
+    /// Reads a stored group without its index. Returns `None` if its tree has no checkpoint.
     pub fn open(
         id: GroupId,
         view: &View,
@@ -64,7 +64,7 @@ impl Group {
 
     /// Builds the index of a group that has none. An error changes nothing.
     ///
-    /// `reserve_memory` gets the bytes that the group takes so far.
+    /// `reserve_memory` is called with the bytes that the group takes so far, and may abort the load.
     pub fn load_keys(
         &mut self,
         view: &View,

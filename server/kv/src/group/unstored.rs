@@ -1,19 +1,21 @@
-//! How far the store is behind a group's memory.
+//! Tracks how far the store lags behind a group's memory, to decide when a checkpoint is needed.
 
 use multiraft_engine::types::Index;
 
-/// An edit is work that cannot be repeated without the index of keys, or that a restart should not wait for.
+/// Counts a group's edits, and how many of them are stored.
+///
+/// An *edit* is work that cannot be replayed without the index of keys, or that a restart should not have to wait for.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Unstored {
     edits: u64,
-    /// The last edit of a name, a user, a role or an alarm.
+    /// The number of the last edit that changed a name, a user, a role or an alarm.
     urgent_edit: u64,
     stored_edits: u64,
     stored_applied: Index,
 }
 
 impl Unstored {
-    /// The store has everything up to this entry.
+    /// Starts counting for a store that has all entries up to `applied`.
     pub fn starting_after(applied: Index) -> Self {
         Self {
             edits: 0,
@@ -27,7 +29,8 @@ impl Unstored {
         self.edits += 1;
     }
 
-    /// The last edit decides who gets in. After a crash it must hold before the log is applied again.
+    /// Marks the last edit as urgent because it affects access to the group. After a crash it must be in force before the log
+    /// replays.
     pub fn mark_urgent(&mut self) {
         self.urgent_edit = self.edits;
     }
@@ -44,12 +47,12 @@ impl Unstored {
         self.urgent_edit > self.stored_edits
     }
 
-    /// Whether the store lacks anything, if only the applied index.
+    /// Whether the store lacks any edit, or has an older applied index.
     pub fn has_any(self, applied: Index) -> bool {
         self.has_edits() || applied > self.stored_applied
     }
 
-    /// A checkpoint has stored so many edits, and the entries up to `applied`.
+    /// Records that a checkpoint has stored this number of edits, and the entries up to `applied`.
     pub fn on_stored(&mut self, edits: u64, applied: Index) {
         (self.stored_edits, self.stored_applied) = (edits, applied);
     }

@@ -3,7 +3,7 @@
 use super::Keys;
 
 impl Keys {
-    /// Panics unless each history is ordered and swept, and the totals are those of the changes.
+    /// Panics unless each key's history is ordered and has no obsolete change, and the index's totals match its changes.
     pub(crate) fn check_invariants(&self, revision: i64, swept: i64) {
         let mut counted = Self::default();
         for (name, key) in &self.by_name {

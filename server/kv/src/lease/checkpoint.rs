@@ -1,8 +1,8 @@
-//! A checkpoint: lower bounds for the ages of a group's leases, which a leader logs for its successors.
+//! Lease checkpoints: lower bounds for the ages of a group's leases, which a leader logs for its successors.
 //!
-//! The entry is the expiry of lease 0, which never exists, followed by the fields of [`Checkpoint`]. A version that does not
-//! know these fields applies the entry as a no-op. A checkpoint is therefore no part of the replicated state: it is in no
-//! snapshot and no digest. A leader without one gives leases more time, never less.
+//! The entry is an expiry of lease 0, which never exists, followed by the fields of [`Checkpoint`]. A version that does not know
+//! these fields applies the entry as a no-op. A checkpoint is therefore not part of the replicated state: no snapshot or digest
+//! includes it. A leader without a checkpoint gives leases more time, never less.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,23 +14,23 @@ use prost::Message;
 
 use crate::command::Request;
 
-/// Leases share a mark if their ages differ by at most this time, or by one part in [`PRECISION`]. An hour of leases takes
-/// under 500 marks.
+/// Leases share a [`Mark`] if their ages differ by at most this time, or by one part in [`PRECISION`]. Ages that spread over an
+/// hour take fewer than 500 marks.
 const RESOLUTION_MILLIS: u64 = 100;
 const PRECISION: u64 = 64;
 
-/// Its field numbers are reserved in [`Command`].
+/// The ages of a group's leases. The field numbers are reserved in [`Command`].
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Checkpoint {
     /// The term in which the ages were measured.
     #[prost(uint64, tag = "16")]
     term: u64,
-    /// By descending index.
+    /// The ages, sorted by descending index.
     #[prost(message, repeated, tag = "17")]
     marks: Vec<Mark>,
 }
 
-/// The age of the leases that were last renewed by this entry, or between it and the next mark.
+/// The age of the leases whose last renewal is the entry at `index`, or lies between that entry and the next lower mark.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct Mark {
     #[prost(uint64, tag = "1")]
@@ -40,7 +40,7 @@ struct Mark {
 }
 
 impl Checkpoint {
-    /// `ages` has the last renewal and the age of each lease.
+    /// Creates a checkpoint. `ages` yields the index of the last renewal and the age of each lease.
     pub fn new(term: Term, ages: impl Iterator<Item = (Index, Duration)>) -> Self {
         let mut min_ages = BTreeMap::new();
         for (Index(index), age) in ages {
@@ -62,14 +62,14 @@ impl Checkpoint {
         Self { term, marks }
     }
 
-    /// The checkpoint in an entry of this term. One that was forwarded to a later leader does not count: that leader may
-    /// already have reported more remaining time.
+    /// Decodes the checkpoint in an entry of this term. A checkpoint that was forwarded to a later leader is ignored, because
+    /// that leader may already have reported more remaining time.
     pub fn in_entry(payload: &[u8], term: Term) -> Option<Self> {
         let checkpoint = Self::decode(payload).ok()?;
         (checkpoint.term == term.0).then_some(checkpoint)
     }
 
-    /// The payload of its log entry.
+    /// Encodes the checkpoint as the payload of a log entry.
     pub fn to_command(&self) -> Bytes {
         let no_op = Command {
             command: Some(Request::LeaseExpire(LeaseExpiry::default())),
@@ -80,7 +80,7 @@ impl Checkpoint {
             .into()
     }
 
-    /// Its row in the store: the message, then its CRC-32.
+    /// Encodes the checkpoint as a row of the store: the message, then its CRC-32.
     pub fn to_row(&self) -> Vec<u8> {
         let mut row = self.encode_to_vec();
         row.extend(crc32fast::hash(&row).to_le_bytes());
@@ -93,7 +93,7 @@ impl Checkpoint {
         Self::decode(message).ok().filter(|_| is_valid)
     }
 
-    /// The age of a lease. `None`: it was renewed after the checkpoint.
+    /// Returns the age of a lease, or `None` if it was renewed after the checkpoint.
     pub fn age(&self, renewed_by: Index) -> Option<Duration> {
         let covering = self.marks.partition_point(|m| m.index >= renewed_by.0);
         let mark = self.marks[..covering].last()?;

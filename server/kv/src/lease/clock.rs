@@ -1,10 +1,11 @@
-//! The ages of a group's leases: the time since their last renewal during which the group had a leader.
+//! Measures the ages of a group's leases. The age is the time since the last renewal during which the group had a leader.
 //!
-//! Only the leader's clock counts. In each term it starts from the last [`Checkpoint`], so the time between two terms is left
-//! out. The time since the last checkpoint is lost with the leader, and prolongs the leases.
+//! Only the leader's clock counts. In each term it starts from the last [`Checkpoint`], so the time between two terms is not
+//! counted. When a leader fails, the time since its last checkpoint is lost, which prolongs the leases.
 //!
-//! A new leader does not use what it measured as a follower. Otherwise: 1. a node restarts, is elected, and reports the time
-//! of the last checkpoint; 2. a node that kept running takes over; 3. it ends the lease before the reported time.
+//! A new leader does not use the time that it measured as a follower. Otherwise: 1. a node restarts, is elected, and reports the
+//! remaining time of the last checkpoint; 2. a node that kept running takes over; 3. it expires the lease before the reported
+//! time.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use super::checkpoint::Checkpoint;
 /// The range of intervals between checkpoints under a stable leader; see [`Clock::needs_checkpoint`].
 const MIN_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// Less time than this is not worth an entry.
+/// A shorter time than this does not justify a checkpoint entry.
 const NEGLIGIBLE: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
@@ -24,13 +25,13 @@ pub(crate) struct Clock {
     checkpoint: Checkpoint,
     /// When this node applied the checkpoint.
     checkpointed: Instant,
-    /// The store lacks the checkpoint.
+    /// Whether the store lacks the checkpoint.
     is_unstored: bool,
-    /// A snapshot was made since the checkpoint. Its receiver needs another one.
+    /// Whether a snapshot was made since the checkpoint. Snapshots do not include it, so the receiver needs a new one.
     is_missed: bool,
 }
 
-/// A stretch of time in which this node has served the group as its leader.
+/// A continuous period in which this node has served as the group's leader.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tenure {
     pub since: Instant,
@@ -42,7 +43,7 @@ impl Tenure {
         self.after(self.since)
     }
 
-    /// The part of it after `moment`.
+    /// Returns the length of the part of the tenure that lies after `moment`.
     fn after(self, moment: Instant) -> Duration {
         self.now.saturating_duration_since(moment.max(self.since))
     }
@@ -62,7 +63,7 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// The clock of a group that is loaded from the store.
+    /// Creates the clock of a group that is loaded from the store.
     pub fn load(checkpoint: Option<Checkpoint>) -> Self {
         Self {
             checkpoint: checkpoint.unwrap_or_default(),
@@ -70,7 +71,7 @@ impl Clock {
         }
     }
 
-    /// The checkpoint, if the store lacks it. The caller writes it, or calls [`Self::mark_unstored`].
+    /// Takes the checkpoint if the store lacks it. The caller must write it, or call [`Self::mark_unstored`].
     pub fn take_unstored(&mut self) -> Option<Checkpoint> {
         std::mem::take(&mut self.is_unstored).then(|| self.checkpoint.clone())
     }
@@ -79,23 +80,23 @@ impl Clock {
         self.is_unstored = true;
     }
 
-    /// The first entry of a term is applied, or the time up to now does not count.
+    /// Restarts the measurement. This is called at the first entry of a term, and when the time up to now must not count.
     pub fn on_term(&mut self) {
         self.term_began = Instant::now();
     }
 
-    /// A checkpoint is applied.
+    /// Records an applied checkpoint.
     pub fn on_checkpoint(&mut self, checkpoint: Checkpoint) {
         (self.checkpoint, self.checkpointed) = (checkpoint, Instant::now());
         (self.is_unstored, self.is_missed) = (true, false);
     }
 
-    /// A snapshot of the group is made.
+    /// Records that a snapshot of the group was made.
     pub fn on_snapshot(&mut self) {
         self.is_missed = true;
     }
 
-    /// The current term up to now. No tenure in this term is longer, so an age within it is an upper bound.
+    /// Returns the current term so far as a tenure. No actual tenure in this term is longer, so ages within it are upper bounds.
     pub fn term(&self) -> Tenure {
         Tenure {
             since: self.term_began,
@@ -103,7 +104,7 @@ impl Clock {
         }
     }
 
-    /// The part of a tenure that lies in the current term.
+    /// Returns the part of a tenure that lies in the current term.
     pub fn in_term(&self, tenure: Tenure) -> Tenure {
         let since = tenure.since.max(self.term_began);
         Tenure { since, ..tenure }
@@ -115,11 +116,11 @@ impl Clock {
         tenure.after(lease.renewed).max(logged.unwrap_or_default())
     }
 
-    /// Whether a change of leader would prolong the lease by too much.
+    /// Whether a checkpoint is due, because a change of leader would prolong the lease by too much.
     ///
-    /// A stable leader lets a tenth of the TTL pass, within the range of intervals, and at most half of it. A short lease that
-    /// is renewed on time thus needs no checkpoint, and a long one lets its group quiesce. A new leader lets a third of its
-    /// tenure pass, so leases age however often leaders change.
+    /// A stable leader waits a tenth of the TTL, clamped to [`MIN_INTERVAL`] and [`MAX_INTERVAL`], and at most half the TTL. A
+    /// short lease that is renewed on time thus needs no checkpoint, and a long one lets its group quiesce. A new leader waits
+    /// only a third of its tenure, so leases age however often leaders change.
     pub fn needs_checkpoint(&self, lease: &Lease, tenure: Tenure) -> bool {
         let ttl = lease.granted();
         let stable = (ttl / 10).clamp(MIN_INTERVAL, MAX_INTERVAL);
@@ -128,7 +129,7 @@ impl Clock {
         self.is_missed || unlogged >= interval.max(NEGLIGIBLE)
     }
 
-    /// This much time passes.
+    /// Simulates the passing of time.
     #[cfg(test)]
     pub fn pass(&mut self, time: Duration) {
         self.term_began -= time;

@@ -1,4 +1,4 @@
-//! Who sends a request, whether it may be answered, and what is told of users and roles.
+//! The machine's access control: identifying callers, checking permissions, logins, and queries of users and roles.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,7 @@ use crate::error::{KvError, Refusal};
 use crate::group::Group;
 
 impl KvMachine {
-    /// Who sends a request to a group. Nobody in particular where users are not asked for, or without credentials.
+    /// Identifies the sender of a request. The caller is anonymous if authentication is disabled, or if it has no credentials.
     pub fn caller(&self, group: GroupId, from: &Credentials) -> Result<Caller, KvError> {
         let caller = self
             .inner
@@ -23,7 +23,8 @@ impl KvMachine {
         Ok(caller.map_err(Refusal::from)?)
     }
 
-    /// As [`Self::caller`], but never waits: `None` if it would have to, or if a look at newer rules may help.
+    /// Works like [`Self::caller`], but never waits. Returns `None` if it would have to, or if the credentials fail, because
+    /// newer auth rules may accept them.
     pub fn caller_now(&self, group: GroupId, from: &Credentials) -> Option<Caller> {
         if self.is_open(group) {
             return Some(Caller::default());
@@ -32,8 +33,8 @@ impl KvMachine {
         slot.memory.try_read()?.current()?.auth.caller(from).ok()
     }
 
-    /// Whether a request seems to come from one of the group's users. Never waits: while an entry is applied, the signature of a
-    /// token decides.
+    /// Whether a request appears to come from one of the group's users. Never waits: while an entry is being applied, only the
+    /// token's signature is checked.
     pub fn seems_known(&self, group: GroupId, from: &Credentials) -> bool {
         let Some(slot) = self.inner.slots.read().get(&group).map(Arc::clone) else {
             return false;
@@ -52,14 +53,14 @@ impl KvMachine {
         }
     }
 
-    /// Whether a group is known not to ask for users. Never waits.
+    /// Whether authentication is known to be disabled in a group. Never waits.
     pub fn is_open(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
         slot.is_some_and(|slot| slot.is_auth_disabled.load(Ordering::Relaxed))
     }
 
-    /// Whether somebody may have what changes nothing.
+    /// Checks that the sender has the permission that a read-only request needs.
     pub fn check(&self, group: GroupId, from: &Credentials, need: &Need) -> Result<(), KvError> {
         let needs_keys = matches!(need, Need::Lease(_) | Need::Leases);
         let checked = self.inner.read_group(group, needs_keys, |group| {
@@ -68,7 +69,7 @@ impl KvMachine {
         Ok(checked?.map_err(Refusal::from)?)
     }
 
-    /// Whether a stream may read a range. Its token must have been unexpired when it `opened`; the other rules are the present ones.
+    /// Checks that a stream may read a range. The token's expiry is compared with `opened`; all else uses the current auth rules.
     #[doc(hidden)]
     pub fn check_stream(
         &self,
@@ -85,7 +86,7 @@ impl KvMachine {
         Ok(checked?.map_err(Refusal::from)?)
     }
 
-    /// Whether the present rules allow a request. The rules of the moment when its entry is applied decide.
+    /// Checks a request against the current auth rules. The final decision is made when its entry is applied.
     pub fn check_request(
         &self,
         group: GroupId,
@@ -98,7 +99,7 @@ impl KvMachine {
         Ok(checked?.map_err(Refusal::from)?)
     }
 
-    /// As [`Self::check_request`], but never waits: also false if it would have to.
+    /// Whether [`Self::check_request`] would succeed. Never waits, and returns false if it would have to.
     pub fn allows_now(&self, group: GroupId, from: &Credentials, request: &Request) -> bool {
         let Some(slot) = self.inner.slots.read().get(&group).map(Arc::clone) else {
             return false;
@@ -108,8 +109,8 @@ impl KvMachine {
             || matches!(slot.memory.try_read().as_deref(), Some(Memory::Loaded(group)) if allows(group))
     }
 
-    /// A token for a user who knows the password, of a group that has applied at least this entry. Takes a core for tens
-    /// of milliseconds.
+    /// Verifies a user's password, and returns a token. The group must have applied the entry `needed`. Takes tens of
+    /// milliseconds of CPU time.
     pub fn authenticate(
         &self,
         group: GroupId,
@@ -120,7 +121,7 @@ impl KvMachine {
         self.authenticate_for(TOKEN_LIFE, group, needed, name, password)
     }
 
-    /// The same for a token with this lifetime.
+    /// Works like [`Self::authenticate`], and issues a token with this lifetime.
     pub fn authenticate_for(
         &self,
         lifetime: Duration,
@@ -144,7 +145,8 @@ impl KvMachine {
         Ok(issued?.map_err(Refusal::from)?)
     }
 
-    /// What the rules of a group that has applied at least this entry tell somebody; and the header of the answer.
+    /// Runs the query `ask` on a group's auth rules, and returns a response header with its result. The group must have applied
+    /// the entry `needed`.
     pub fn ask_auth<T>(
         &self,
         group: GroupId,

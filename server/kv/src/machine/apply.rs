@@ -1,4 +1,6 @@
-//! Committed entries into the groups' memory.
+//! Applies committed entries to the groups' in-memory state.
+//!
+//! A *run* is a sequence of one group's entries that is applied under a single write lock.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -30,19 +32,21 @@ use crate::read::ResponseBudget;
 use crate::rows::Setting;
 use crate::txn::Writer;
 
-/// The most entries of a group between two looks of others at it.
+/// The maximum number of entries in a run. Readers can access the group between runs.
 const RUN_ENTRIES: usize = 256;
-/// A run ends when it has made so many new bytes, so that checkpoints can catch up: a small entry can copy large values.
+/// A run ends after it has produced this many unstored bytes, so that checkpoints can catch up. A small entry can copy large
+/// values.
 const RUN_BYTES: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
-/// Bytes of what the entries of a group have read, of one call: all of it is in memory on each replica, and again when
-/// the entries are replayed. Tests have few keys.
+/// The limit for the responses of one group's entries in one call, in bytes. Every replica holds them all in memory, and does so
+/// again in a replay. Tests use a small limit.
 pub(super) const MAX_RESPONSE_BYTES: usize = if cfg!(test) { 1 << 20 } else { 256 << 20 };
 
 impl KvMachine {
-    /// Applies entries, of each group in index order. Returns one outcome an entry, in their order. Where one gives an
-    /// error, it and all later ones of its group have changed nothing that anybody sees.
+    /// Applies entries, which must be in index order within each group. Returns one outcome for each entry, in the same order. If
+    /// an entry fails, neither it nor the later entries of its group have any visible effect.
     ///
-    /// An error of the call is the store's: the machine takes nothing more, and the log has what was applied.
+    /// An error of the whole call means that the store has failed. The machine accepts no more entries, and the Raft log still
+    /// has those that were applied.
     pub fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<ApplyOutcome>, KvError> {
         let inner = &self.inner;
         let (mut halted, mut budgets) = (BTreeMap::new(), BTreeMap::new());
@@ -60,7 +64,8 @@ impl KvMachine {
         Ok(without_broken(entries, outcomes, halted))
     }
 
-    /// As [`Self::apply`], up to the first entry that is not light, or that would wait for its group or for a checkpoint.
+    /// Works like [`Self::apply`], but stops before the first entry that is not light (see `light.rs`), or that would have to
+    /// wait for its group or for a checkpoint.
     pub(crate) fn apply_light(
         &self,
         entries: &[(GroupId, Entry)],
@@ -97,7 +102,7 @@ impl KvMachine {
     }
 }
 
-/// All entries of a broken group get its error, because what they did is gone as well.
+/// Replaces all outcomes of a broken group by its error, because the effects of its earlier entries are discarded too.
 fn without_broken(
     entries: &[(GroupId, Entry)],
     mut outcomes: Outputs<ApplyOutcome>,
@@ -112,19 +117,19 @@ fn without_broken(
     outcomes
 }
 
-/// A group that has stopped at an entry.
+/// The state of a group that has halted at an entry.
 pub(super) struct Halt {
     error: GroupError,
-    /// The entry was left half done, and the group's memory is given up.
+    /// Whether the entry was partly applied, so that the group's memory was discarded.
     is_broken: bool,
 }
 
-/// Those of one call.
+/// The groups that have halted during one call.
 pub(super) type Halted = BTreeMap<GroupId, Halt>;
 
 impl Inner {
-    /// Applies entries of one group, at least the first. Others look at it before and after, not in between. `budget` is what their answers may
-    /// take, in bytes.
+    /// Applies at least the first entry of a run, under the group's write lock. `budget` holds the bytes that the responses may
+    /// still take.
     fn apply_run(
         &self,
         run: &[(GroupId, Entry)],
@@ -184,7 +189,7 @@ impl Inner {
         let before = edits(&memory);
         let result = apply(&mut memory);
         if matches!(&*memory, Memory::Loaded(group) if group.state.applied == Index::ZERO) {
-            *memory = Memory::Unknown; // not even begun
+            *memory = Memory::Unknown; // nothing was applied
         }
         if edits(&memory) != before {
             slot.touch();
@@ -194,13 +199,13 @@ impl Inner {
         result
     }
 
-    /// Watchers are told of what was applied.
+    /// Notifies the group's watchers of its newest revision.
     pub(super) fn notify_watchers(slot: &Slot, memory: RwLockWriteGuard<'_, Memory>) {
         let Some(group) = memory.current() else {
             return;
         };
         let revision = group.state.revision;
-        // Readers may come, but no other change: its news would be followed by these, and nobody be told of it.
+        // The read lock keeps writers out. Otherwise this notification could overwrite a later one, which watchers would miss.
         let memory = RwLockWriteGuard::downgrade(memory);
         let is_new = |known: &mut i64| std::mem::replace(known, revision) != revision;
         slot.newest_revision.send_if_modified(is_new);
@@ -288,7 +293,7 @@ impl Inner {
         Err(error)
     }
 
-    /// Whoever looks for a group by name or port finds this one. A group that begins anew knows neither yet.
+    /// Publishes a group's name and port for routing. A group that has applied nothing knows neither yet, and is skipped.
     pub(super) fn publish_name(&self, group: &Group) {
         if group.state.applied > Index::ZERO {
             self.names
@@ -297,8 +302,8 @@ impl Inner {
         }
     }
 
-    /// The memory of a group that is applied to. One that has lost its state begins anew: the log has all entries, or
-    /// the first one does not follow.
+    /// Loads a group so that entries can be applied. A group that has lost its state starts empty: either the log has all
+    /// entries, or the first one fails with [`KvError::Gap`].
     fn begin(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
         match self
             .store
@@ -335,7 +340,7 @@ fn is_edit(group: &Group, request: &Request) -> bool {
     }
 }
 
-/// An outer error stops the group before the entry, an inner one is the entry's result.
+/// Applies one entry. An outer error halts the group before the entry; an inner error is the entry's result.
 fn apply_entry(
     writer: &mut Writer<'_>,
     entry: &Entry,
@@ -384,7 +389,7 @@ fn apply_entry(
                 writer.change_options(change).map_err(Into::into)
             }
             Ok(None) => return Err(KvError::UnknownCommand { group, index }),
-            // The engine's, in place of a change of the members that was refused.
+            // The engine logs an empty payload in place of a rejected membership change.
             Err(refusal) if entry.payload.is_empty() => Err(refusal.into()),
             Err(refusal) => {
                 let bytes = entry.payload.len();
@@ -457,7 +462,7 @@ impl Writer<'_> {
         })
     }
 
-    /// By the rules of this moment, whatever was true when the request came.
+    /// Checks the caller's permissions against the current auth rules, not those in force when the request arrived.
     fn check_caller(&self, caller: &Caller, request: &Request) -> Result<(), Refusal> {
         let Group { auth, leases, .. } = &*self.group;
         let guard = Guard {
@@ -479,7 +484,7 @@ impl Writer<'_> {
         Ok(self.header())
     }
 
-    /// History below a revision is gone for readers at once; the work is done in steps, in the background.
+    /// Makes the history below a revision unreadable at once. A background sweep removes it later, in steps.
     fn compact(&mut self, request: &CompactionRequest) -> Result<CompactionResponse, Refusal> {
         let state = self.group.state;
         if request.revision <= state.compacted {
@@ -498,7 +503,7 @@ impl Writer<'_> {
         check_lease(request)?;
         let (id, ttl) = (request.id, request.ttl.max(1));
         if id == 0 {
-            return Err(Refusal::LeaseNotFound); // the gate chooses one
+            return Err(Refusal::LeaseNotFound); // the service assigns an id before it proposes
         }
         if self.group.leases.get(id).is_some() {
             return Err(Refusal::LeaseExists);
@@ -513,7 +518,7 @@ impl Writer<'_> {
         })
     }
 
-    /// All keys of the lease go with it, at one revision.
+    /// Revokes a lease, and deletes all its keys at one revision.
     fn revoke(&mut self, id: i64) -> Result<LeaseRevokeResponse, Refusal> {
         let lease = self.group.leases.revoke(id);
         let lease = lease.ok_or(Refusal::LeaseNotFound)?;
@@ -538,7 +543,7 @@ impl Writer<'_> {
         }
     }
 
-    /// The leader has not heard of the lease's owner for long enough; another renewal may have come before this.
+    /// Revokes a lease that the leader found overdue, unless a renewal was applied since.
     fn expire(&mut self, request: &LeaseExpiry) -> Result<Response, Refusal> {
         let lease = self.group.leases.get(request.id);
         if lease.is_some_and(|lease| lease.renewed_by == Index(request.renewed_by)) {
@@ -547,7 +552,7 @@ impl Writer<'_> {
         Err(Refusal::LeaseNotFound)
     }
 
-    /// The store is to know what became of a lease.
+    /// Writes the row of a lease to the settings, or deletes the row if the lease is gone.
     fn store_lease(&mut self, id: i64) {
         let setting = self.group.leases.setting(id).map(Setting::encode);
         self.group.settings.put(Setting::lease_key(id), setting);

@@ -1,4 +1,4 @@
-//! How the machine divides its memory, and what it uses now.
+//! The division of the machine's memory limit, and its current usage.
 
 use std::sync::atomic::Ordering;
 
@@ -6,7 +6,7 @@ use super::KvMachine;
 use crate::check::MAX_DELETED_KEYS;
 
 const MIB: usize = 1 << 20;
-/// The machine's memory for each [`MAX_DELETED_KEYS`] of a deletion: its half of a GiB of `--memory`.
+/// The machine's memory for each [`MAX_DELETED_KEYS`] keys of a deletion. It corresponds to 1 GiB of the node's `--memory`.
 const DELETION_BYTES: u64 = 512 << 20;
 
 /// Shares of the machine's memory, in bytes.
@@ -14,13 +14,13 @@ const DELETION_BYTES: u64 = 512 << 20;
 pub(super) struct Budget {
     /// Indexes of keys. Idle groups are unloaded to stay below it.
     pub indexes: usize,
-    /// The most that cached values may take.
+    /// Cached values.
     pub values: usize,
     /// Changes that wait for a checkpoint.
     pub unstored: usize,
-    /// Entries that wait for the index of one group. Beyond it, the apply stage waits.
+    /// The deferred entries of one group, which wait for its index. Beyond this share, the apply stage waits.
     pub deferred: usize,
-    /// Stored changes that stay for watchers.
+    /// Stored changes that stay in memory for watchers.
     pub recent: usize,
     /// Scans of stored history that watchers share.
     pub scans: usize,
@@ -33,7 +33,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// Unstored changes can take their share twice while checkpoints lag.
+    /// Divides a memory limit. While checkpoints lag, unstored changes can take twice their share.
     pub fn of(memory: u64) -> Self {
         let deleted_keys =
             memory.max(DELETION_BYTES).saturating_mul(MAX_DELETED_KEYS) / DELETION_BYTES;
@@ -52,47 +52,48 @@ impl Budget {
         }
     }
 
-    /// The unstored bytes above which checkpoints begin. A checkpoint costs nine syncs, so more groups need more room.
+    /// Returns the unstored bytes above which checkpoints begin. A checkpoint costs nine syncs, so more groups get a higher
+    /// threshold.
     pub fn checkpoint_threshold(self, written_groups: usize) -> usize {
         self.unstored.min(8 * MIB + written_groups * (128 << 10))
     }
 
-    /// The bytes of indexes above which a load does not wait for groups to become idle.
+    /// Returns the total size of indexes above which a load evicts others, without waiting for them to become idle.
     pub fn index_limit(self) -> usize {
         self.indexes + self.indexes / 2
     }
 
-    /// The limit of cached values. It grows with the bytes that readers have lately missed in the cache.
+    /// Returns the limit for cached values. It grows with the bytes of recent cache misses.
     pub fn value_limit(self, missed_bytes: usize) -> usize {
         self.values.min(8 * MIB + missed_bytes)
     }
 
-    /// The unstored bytes above which the apply stage waits.
+    /// Returns the unstored bytes above which the apply stage waits.
     pub fn apply_limit(self, checkpoint_threshold: usize) -> usize {
         checkpoint_threshold + self.unstored.min(56 * MIB)
     }
 }
 
-/// What the machine holds in memory and on disk.
+/// The machine's use of memory and disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Usage {
-    /// Groups whose index is in memory.
+    /// The number of groups whose index is in memory.
     pub loaded_groups: usize,
-    /// An estimate for those indexes.
+    /// The estimated size of those indexes.
     pub index_bytes: usize,
-    /// Cached values.
+    /// The size of the cached values.
     pub value_bytes: usize,
-    /// Changes that wait for a checkpoint.
+    /// The size of the changes that wait for a checkpoint.
     pub unstored_bytes: usize,
-    /// The history, leases, users and roles of all groups, as their quotas count them.
+    /// The size of all groups' history, leases, users and roles, as their quotas count it.
     pub live_bytes: u64,
-    /// The files of the store.
+    /// The size of the store's files.
     pub disk_bytes: u64,
 }
 
 impl KvMachine {
-    /// Never waits.
+    /// Returns the current use of memory and disk space. Never waits.
     pub fn usage(&self) -> Usage {
         let inner = &self.inner;
         let mut usage = Usage {

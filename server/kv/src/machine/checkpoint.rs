@@ -1,6 +1,6 @@
-//! Checkpoints: all that is new of one group goes into the store as one batch.
+//! Checkpoints, which write all unstored changes of one group to the store as one atomic batch.
 //!
-//! The batch is collected with the group locked, so it never has half of an entry. It is written without that lock.
+//! The batch is collected under the group's lock, so it never holds a partly applied entry. It is written without that lock.
 //!
 //! `docs/internals/store.md#checkpoints` lists what causes a checkpoint, and which thread writes it.
 
@@ -22,16 +22,16 @@ use crate::lease::checkpoint::Checkpoint;
 use crate::rows::Summary;
 use crate::store::Batch;
 
-/// Stored changes that one group keeps for watchers, in bytes.
+/// The maximum bytes of stored changes that one group keeps in memory for watchers.
 const MAX_RECENT_BYTES: usize = 1 << 20;
-/// How long a stopping node writes checkpoints. The next start applies the rest again.
+/// How long a stopping node writes checkpoints. The next start replays the remaining entries.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// The small groups that a stopping node stores. A node with few groups thus leaves nothing to apply again.
+/// The number of small groups that a stopping node stores. A node with few groups thus leaves nothing to replay.
 const SMALL_STOP_CHECKPOINTS: usize = 32;
-/// See [`KvMachine::small_group_bytes`].
+/// The size up to which a group counts as small; see [`KvMachine::small_group_bytes`].
 const SMALL_BYTES: u64 = 1 << 20;
 
-/// What is new of a group.
+/// Everything that has changed in a group since its last checkpoint.
 struct Delta {
     summary: Summary,
     edits: u64,
@@ -54,10 +54,11 @@ impl Delta {
         })
     }
 
-    /// Merges the changes and the deletions by revision. A sorted copy of both would take half as much memory as the changes.
+    /// Writes the batch. Changes and deletions are merged by revision on the fly, because a sorted copy of both would take half
+    /// as much memory as the changes.
     fn write(&mut self, inner: &Inner, id: GroupId) -> Result<(), StoreError> {
         self.dropped.sort_unstable_by_key(|change| change.revision);
-        // A deletion replaces the put of a change that was never stored.
+        // A change that was dropped before it was ever stored gets only a deletion.
         let puts = self.changes.iter().filter(|change| {
             let found = (self.dropped).binary_search_by_key(&change.revision, |it| it.revision);
             found.is_err()
@@ -89,7 +90,7 @@ impl Delta {
         (group.unstored).on_stored(self.edits, self.summary.state.applied);
     }
 
-    /// The store has not taken it: it is new again.
+    /// Marks the settings and the lease checkpoint as unstored again, after a failed write.
     fn mark_unstored(self, group: &mut Group) {
         let keys = self.settings.into_iter().map(|(key, _)| key);
         group.settings.mark_unstored(keys);
@@ -100,25 +101,26 @@ impl Delta {
 }
 
 impl KvMachine {
-    /// Makes all that was applied durable. Waits for room on a full disk.
+    /// Makes all applied entries durable. On a full disk it waits for free space.
     pub fn flush(&self) -> Result<(), KvError> {
         let inner = &self.inner;
         let flush = |id| inner.store.space.retry_while_full(|| inner.checkpoint(id));
         Ok(jobs::for_each(&inner.all_groups(), flush)?)
     }
 
-    /// The durations of the checkpoints of all groups.
+    /// Returns the histogram of the checkpoint durations of all groups.
     pub fn checkpoint_seconds(&self) -> Histogram {
         self.inner.checkpoint_seconds.clone()
     }
 
-    /// The count of the store's syncs.
+    /// Returns the counter of the store's syncs.
     #[doc(hidden)]
     pub fn sync_counter(&self) -> Counter {
         self.inner.store.sync_counter()
     }
 
-    /// Makes all that was applied of one group durable. False: space or descriptors are lacking, or the group is damaged.
+    /// Makes one group's applied entries durable. Returns false if disk space or descriptors are lacking, or the group is
+    /// damaged.
     pub(crate) fn flush_group(&self, id: GroupId) -> Result<bool, KvError> {
         match self.inner.checkpoint(id) {
             Ok(()) => Ok(self.applied(id).is_ok()),
@@ -127,8 +129,9 @@ impl KvMachine {
         }
     }
 
-    /// Stores the groups that the next start would be slow to load, and those with new rules. The log has the rest, and applying
-    /// a small group's entries again costs less than the syncs of its checkpoint. An election alone is never stored.
+    /// Writes the checkpoints before a shutdown: those of groups that would be slow to load, those with urgent edits, and a few
+    /// small ones. Replaying a small group's log costs less than the syncs of its checkpoint. An election alone causes no
+    /// checkpoint.
     pub(crate) fn flush_edits(&self) -> Result<(), KvError> {
         let (inner, began) = (&self.inner, Instant::now());
         let (mut due, mut small) = (Vec::new(), Vec::new());
@@ -154,15 +157,15 @@ impl KvMachine {
         Ok(jobs::for_each(&due, flush)?)
     }
 
-    /// The size below which the time of a checkpoint or a snapshot is that of its syncs. Dozens of such groups are in memory at
-    /// once, so it is less on a small node.
+    /// Returns the size below which syncs dominate the time of a checkpoint or a snapshot. Dozens of such groups are in memory at
+    /// once, so the size is lower on a small node.
     pub(crate) fn small_group_bytes(&self) -> u64 {
         SMALL_BYTES.min(self.inner.budget.indexes as u64 / 256)
     }
 }
 
 impl Inner {
-    /// Stores what is new of a group, durably. Damage is no error here: it halts the group.
+    /// Writes a group's checkpoint, durably. Damage is not returned as an error: it halts the group.
     pub(super) fn checkpoint(&self, id: GroupId) -> Result<(), StoreError> {
         let Some(slot) = self.find(id) else {
             return Ok(());
@@ -184,7 +187,8 @@ impl Inner {
         }
     }
 
-    /// As [`Self::checkpoint`], for a caller that holds `storing` and the group's memory. The next checkpoint meets damage again.
+    /// Works like [`Self::checkpoint`], for a caller that holds `storing` and the group's memory lock. Damage is returned, and
+    /// the next checkpoint halts the group.
     pub(super) fn checkpoint_locked(&self, group: &mut Group) -> Result<(), StoreError> {
         let Some(mut delta) = Delta::take(group) else {
             return Ok(());
@@ -197,10 +201,11 @@ impl Inner {
         written
     }
 
-    /// As [`Self::read_group`], for a view that keeps the group's unstored changes until its stream ends.
+    /// Works like [`Self::read_group`], for a view that pins the group's unstored changes until its stream ends.
     ///
-    /// Changes beyond the share of all groups are stored first. Otherwise: 1. a backup keeps a large deletion in memory; 2. its
-    /// checkpoint admits the next deletion; 3. the kernel kills a node whose tenant was making room.
+    /// If those changes alone exceed the budget of all groups, they are stored first. Otherwise: 1. a backup keeps a large
+    /// deletion in memory; 2. the checkpoint of that deletion lets the next one in; 3. the kernel kills a node whose tenant was
+    /// freeing space.
     pub(super) fn take_view<T>(
         &self,
         id: GroupId,
@@ -234,7 +239,7 @@ impl Inner {
         written
     }
 
-    /// Wakes the keeper if memory cannot wait for its next round.
+    /// Wakes the scheduler if unstored changes or cached values take too much memory to wait for its next round.
     pub(super) fn wake_scheduler_if_needed(&self) {
         let threshold = self.scheduler.checkpoint_threshold();
         if self.unstored_bytes.load(Ordering::Relaxed) > threshold + threshold / 8
@@ -244,7 +249,7 @@ impl Inner {
         }
     }
 
-    /// Whether too much is unstored for another entry.
+    /// Whether the unstored changes exceed the limit up to which entries are applied.
     pub(super) fn has_too_much_unstored(&self) -> bool {
         self.unstored_bytes.load(Ordering::Relaxed)
             > self
@@ -252,7 +257,7 @@ impl Inner {
                 .apply_limit(self.scheduler.checkpoint_threshold())
     }
 
-    /// The apply stage writes checkpoints itself while too much is unstored, and waits for room to do so.
+    /// Writes checkpoints on the apply stage's own thread while too much is unstored. On a full disk it waits for free space.
     pub(super) fn limit_unstored(&self) -> Result<(), StoreError> {
         self.wake_scheduler_if_needed();
         self.store.space.retry_while_full(|| {
@@ -267,7 +272,7 @@ impl Inner {
     }
 }
 
-/// Gives up the memory of a group whose tree is damaged. The caller holds `storing`.
+/// Discards a group's memory if the error is damage of its tree, and returns any other error. The caller holds `storing`.
 pub(super) fn halt_if_damaged(
     id: GroupId,
     slot: &Slot,

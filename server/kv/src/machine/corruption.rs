@@ -1,4 +1,4 @@
-//! What the members of a group tell each other of their history, and the alarm CORRUPT.
+//! The machine's part in consistency checks between members (see `compare.rs`), and the CORRUPT alarm.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -17,37 +17,37 @@ use crate::group::Group;
 use crate::rows::Setting;
 use crate::txn::Writer;
 
-/// Checks that wait for this node to compare them. Older ones are forgotten, as when the log is applied again after a
-/// start: there will be others. A node with 10,000 busy groups applies 1,000 a second.
+/// The capacity of the channel of applied checks. On overflow, as in a replay after a start, the oldest are dropped, and later
+/// comparisons replace them. A node with 10,000 busy groups applies 1,000 checks a second.
 pub(super) const MAX_PENDING_CHECKS: usize = 4096;
 
 pub(super) type MissedChecks = Mutex<BTreeSet<GroupId>>;
 
-/// What a member has told of its history, as an entry of the log.
+/// An applied log entry in which a member begins a comparison or reports its hash.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct AppliedCheck {
-    /// Its group.
+    /// The entry's group.
     pub group: GroupId,
-    /// The entry.
+    /// The entry's index.
     pub index: Index,
-    /// What it says. The entry that begins a comparison of digests has the fingerprint of this member as its hash.
+    /// The entry's content. In the entry that begins a comparison of digests, `hash` is replaced by this member's fingerprint.
     pub check: HistoryCheck,
 }
 
 impl KvMachine {
-    /// What members tell of their history from now on.
+    /// Subscribes to the checks that are applied from now on.
     pub fn checks(&self) -> broadcast::Receiver<AppliedCheck> {
         self.inner.checks.subscribe()
     }
 
-    /// The groups that applied a check before [`Self::checks`] was called.
+    /// Takes the groups that applied a check before [`Self::checks`] was called.
     #[doc(hidden)]
     pub fn take_missed_checks(&self) -> BTreeSet<GroupId> {
         std::mem::take(&mut *self.inner.missed_checks.lock())
     }
 
-    /// Those of some groups that are in memory, each with its newest revision and whether a member has the alarm CORRUPT.
-    /// A group that nobody has used since the start has not changed since then.
+    /// Returns the loaded groups among `groups`, each with its newest revision and whether a member has the CORRUPT alarm. A
+    /// group that was not used since the start has not changed since then.
     pub fn comparable(&self, groups: &[GroupId]) -> Vec<(GroupId, i64, bool)> {
         let loaded = groups.iter().filter(|group| self.inner.is_loaded(**group));
         let describe = |group: &Group| (group.id, group.state.revision, !group.corrupt.is_empty());
@@ -56,8 +56,8 @@ impl KvMachine {
             .collect()
     }
 
-    /// The groups that were opened, restored or changed since their last comparison of digests, or in which a member has the alarm
-    /// CORRUPT. Never waits.
+    /// Returns the groups that were opened, restored or changed since their last comparison of digests, or in which a member has
+    /// the CORRUPT alarm. Never waits.
     pub fn uncompared(&self) -> Vec<GroupId> {
         let slots = self.inner.slots.read();
         let due = slots.iter().filter(|(_, slot)| {
@@ -66,27 +66,27 @@ impl KvMachine {
         due.map(|(id, _)| *id).collect()
     }
 
-    /// Whether a group was not compared since it was opened or restored here. Its leader cannot know that. Never waits.
+    /// Whether a group was not compared since this node opened or restored it, which its leader cannot know. Never waits.
     pub fn is_unverified(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
         slot.is_some_and(|slot| slot.is_unverified.load(Ordering::Relaxed))
     }
 
-    /// The members with the alarm CORRUPT.
+    /// Returns the members that have the CORRUPT alarm.
     pub fn corrupt_members(&self, group: GroupId) -> Result<BTreeSet<u64>, KvError> {
         self.inner
             .read_without_index(group, |group| group.corrupt.clone())
     }
 
-    /// Whether any member has that alarm. Never waits.
+    /// Whether any member has the CORRUPT alarm. Never waits.
     pub fn has_alarm(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
         slot.is_some_and(|slot| slot.has_alarm.load(Ordering::Relaxed))
     }
 
-    /// Whether this member has that alarm. Never waits.
+    /// Whether this member has the CORRUPT alarm. Never waits.
     pub fn is_corrupt(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
@@ -95,7 +95,7 @@ impl KvMachine {
 }
 
 impl Inner {
-    /// Refuses to read a group of which this member's data is known to be wrong.
+    /// Refuses a read of a group in which this member has the CORRUPT alarm.
     pub(super) fn check_not_corrupt(&self, group: &Group) -> Result<(), KvError> {
         if group.corrupt.contains(&self.member) {
             return Err(Refusal::Corrupt.into());
@@ -103,7 +103,7 @@ impl Inner {
         Ok(())
     }
 
-    /// An entry with a check was applied.
+    /// Publishes an applied check, or records it as missed if there is no subscriber.
     pub(super) fn publish_check(&self, group: GroupId, index: Index, check: HistoryCheck) {
         let applied = AppliedCheck {
             group,
@@ -118,7 +118,7 @@ impl Inner {
 }
 
 impl Writer<'_> {
-    /// The entry that begins a comparison of digests gets this member's fingerprint: each member takes it here.
+    /// Inserts this member's fingerprint into a check that begins a comparison of digests. All members compute it at this entry.
     pub(super) fn fingerprinted(&mut self, mut check: HistoryCheck) -> HistoryCheck {
         if begins_with_digests(&check) {
             check.hash = self.group.fingerprint();
@@ -127,7 +127,7 @@ impl Writer<'_> {
         check
     }
 
-    /// Only CORRUPT is kept: NOSPACE is what a node finds on its disk.
+    /// Raises or disarms a member's CORRUPT alarm. NOSPACE is not recorded here, because each node derives it from its own disk.
     pub(super) fn change_alarm(&mut self, request: &AlarmRequest) -> AlarmResponse {
         let (member_id, corrupt) = (request.member_id, &mut self.group.corrupt);
         let is_changed = match AlarmAction::try_from(request.action) {

@@ -1,8 +1,8 @@
-//! What a request costs where it is applied, beyond what its own bytes say.
+//! Estimates the cost of applying a request, as far as the request's own size does not show it.
 //!
-//! A few bytes can look at millions of keys, copy large values or rebuild the rights of thousands of users. Every replica does
-//! that, and the other groups of its shard wait meanwhile. So the work is counted before the request is proposed, to be refused
-//! or paid for. Where its entry is applied nothing is refused.
+//! A request of a few bytes can visit millions of keys, copy large values, or rebuild the permissions of thousands of users.
+//! Every replica does that work, while the other groups of its shard wait. The work is therefore counted before the request is
+//! proposed, so that it can be refused or charged to the rate limit. The apply stage refuses nothing for its cost.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -28,27 +28,28 @@ use crate::span::Span;
 use crate::txn::compares_value;
 use crate::work::Work;
 
-/// The most keys that the ranges of one transaction look at, each as often as it is looked at. Where a group has more, each
-/// may be looked at once. Tests have few keys.
+/// The maximum number of key visits by the ranges of one transaction. A group with more keys allows one visit per key. Tests use
+/// a small limit.
 const MAX_TXN_KEYS: u64 = if cfg!(test) { 12 } else { 10_000_000 };
-/// Keys that could be looked at while the value of one comes from the disk.
+/// The cost of fetching one value from the disk, in key visits.
 const KEYS_PER_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
-/// The same of a sorted range. etcd's lock sorts all its waiters in a transaction, and must not be refused.
+/// The cost of one value of a sorted range, in key visits. etcd's lock sorts all waiters in a transaction, and must not be
+/// refused.
 const KEYS_PER_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
-/// So many reads of single keys are not counted. Each transaction of Kubernetes has one.
+/// A request with at most this many single-key reads is not counted. Each transaction of Kubernetes has one.
 const FEW_KEYS: usize = 1;
 /// For keys of at most this length, the limit on their number also bounds their bytes.
 const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
-/// A deleted key's name is in memory so many times until its checkpoint.
+/// The number of copies of a deleted key's name that are in memory until its checkpoint.
 const KEY_COPIES: u64 = 3;
-/// Steps of a count that must not take long.
+/// The maximum number of steps of a non-blocking count.
 const MAX_NONBLOCKING_STEPS: usize = 6;
 
-/// The parts of a request whose cost depends on its group's state.
+/// The parts of a request whose cost depends on its group's state: key ranges, leases, and changes of users or roles.
 #[derive(Debug, Clone, Default)]
 pub struct Reach {
     ranges: Vec<Range>,
-    /// Each lease that gets a key, with that key.
+    /// The keys that the request attaches to leases, each with its lease id.
     attached: Vec<(i64, Bytes)>,
     revoked: Option<i64>,
     auth_change: Option<Change>,
@@ -63,26 +64,27 @@ struct Range {
     usage: KeyUse,
 }
 
-/// What becomes of the keys of a range.
+/// How a request uses the keys of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KeyUse {
-    /// The index has all that is needed, but for so many values in the answer. Answers have a limit of their own.
+    /// The index suffices, except for up to this many values that the response returns. Responses have their own size limit.
     Return(u64),
-    /// The same, but the answer has the last `limit` keys. A count goes forward, so it takes each for the largest so far.
+    /// The response returns the last `limit` keys. Counting runs forwards, so it assumes that each has the largest size seen so
+    /// far.
     ReturnLast { limit: u64, largest: u64, all: u64 },
-    /// Their values are needed, whether they are told or not. Each counts as so many keys.
+    /// All values are fetched, whether or not they are returned. Each costs this many key visits.
     Fetch(u64),
-    /// They are deleted, and so many of their values are told.
+    /// The keys are deleted, and up to this many of their values are returned.
     Delete(u64),
-    /// A put keeps the value.
+    /// A put keeps the existing value, which is written again.
     Copy,
 }
 
-/// Shows the group for one step of a count.
+/// A function that runs one step of a count under the group's read lock.
 type WithGroup<'a> = &'a dyn Fn(&mut dyn FnMut(&Group)) -> Result<(), KvError>;
 
 impl KvMachine {
-    /// What has to be counted of a request that enters the log; `None`: nothing. Never waits.
+    /// Returns the parts of a proposal whose cost must be counted, or `None` if it is cheap. Never waits.
     pub fn reach(&self, id: GroupId, request: &Request) -> Option<Reach> {
         let mut reach = Reach::default();
         match request {
@@ -103,7 +105,8 @@ impl KvMachine {
         self.if_large(id, reach)
     }
 
-    /// The same of a transaction that is only consulted: nobody waits while it fetches values, and its thread is paid for.
+    /// Works like [`Self::reach`], for a read-only transaction that bypasses the log. Only key visits count: fetching its values
+    /// blocks no other request, and its thread time is charged separately.
     pub fn reach_of_consulted(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         let mut reach = Reach::default();
         reach.add_txn(txn);
@@ -132,14 +135,14 @@ impl KvMachine {
         is_large.then_some(reach)
     }
 
-    /// At least the number of a group's keys.
+    /// Returns an upper bound for the number of a group's keys. Never waits.
     fn key_count_bound(&self, id: GroupId) -> u64 {
         let slots = self.inner.slots.read();
         let slot = slots.get(&id);
         slot.map_or(u64::MAX, |slot| slot.keys.load(Ordering::Relaxed))
     }
 
-    /// Counts the work of a request by the group's present state, and refuses too much.
+    /// Counts the work of a request against the group's current state, and refuses a request that exceeds a limit.
     pub fn work(&self, id: GroupId, reach: &Reach) -> Result<Work, KvError> {
         let _pin = self.pin(id);
         reach.count(self.inner.budget, &|step| {
@@ -147,9 +150,9 @@ impl KvMachine {
         })
     }
 
-    /// As [`Self::work`], but never waits: `None` if it would have to, or would take long.
+    /// Works like [`Self::work`], but never blocks: returns `None` if it would have to wait, or would take long.
     pub fn work_now(&self, id: GroupId, reach: &Reach) -> Option<Result<Work, KvError>> {
-        // A change of the rules looks at all users in one step.
+        // A change of users or roles visits all users in one step, which may take long.
         reach.auth_change.is_none().then_some(())?;
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
         let Memory::Loaded(group) = &*slot.memory.try_read()? else {
@@ -168,7 +171,8 @@ impl KvMachine {
 }
 
 impl Reach {
-    /// Whether the request stores more than it brings. What it stores then grows with the requests that are applied before it.
+    /// Whether the request can store more bytes than it carries. The amount then depends on the requests that are applied before
+    /// it.
     pub fn multiplies(&self) -> bool {
         self.auth_change.is_some() || self.ranges.iter().any(|range| range.usage == KeyUse::Copy)
     }
@@ -223,7 +227,7 @@ impl Reach {
         self.add_at(&range.key, &range.range_end, at.unwrap_or(i64::MAX), usage);
     }
 
-    /// Its comparisons, both branches and what is nested in them.
+    /// Adds a transaction's comparisons, both its branches, and all nested transactions.
     fn add_txn(&mut self, txn: &TxnRequest) {
         for compare in &txn.compare {
             if compares_value(compare) {
@@ -247,7 +251,7 @@ impl Reach {
         }
     }
 
-    /// If the request only deletes: the most bytes of previous values that applying it can return.
+    /// Returns an upper bound for the bytes of previous values in the response, or `None` if the request does more than delete.
     #[doc(hidden)]
     pub fn most_previous_bytes(&self) -> Option<usize> {
         let deletes = |range: &Range| matches!(range.usage, KeyUse::Delete(_));
@@ -275,10 +279,10 @@ impl Reach {
         Ok(count.work)
     }
 
-    /// Leases and rules.
+    /// Counts the work on leases and auth rules, and refuses to attach a key to a full lease.
     fn count_leases_and_auth(&self, group: &Group) -> Result<Count, Refusal> {
         for (id, key) in &self.attached {
-            // All its keys go at once in the end, and nobody can refuse that.
+            // An expiry deletes all keys of a lease at once and cannot be refused, so the limit is enforced here.
             let is_full = |lease: &Lease| {
                 lease.keys.len() as u64 >= MAX_DELETED_KEYS
                     || lease.key_bytes + key.len() as u64 > MAX_DELETED_BYTES
@@ -307,13 +311,13 @@ impl Reach {
 #[derive(Default)]
 struct Count {
     work: Work,
-    /// The bytes read that no answer's limit bounds.
+    /// The bytes of the values that are read without being returned, which the limit on responses does not cover.
     fetched_bytes: u64,
     max_looks: u64,
 }
 
 impl Count {
-    /// Counts the first keys of a span, and returns the next one. `usage` becomes that of the rest.
+    /// Counts the first keys of a span, and returns the next key. Updates `usage` for the remainder of the span.
     fn step(
         &mut self,
         group: &Group,

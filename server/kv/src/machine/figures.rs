@@ -1,4 +1,4 @@
-//! The figures of one group for its metrics page.
+//! The statistics of one group, for its metrics page.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,7 +11,7 @@ use super::KvMachine;
 /// A batch of entries that takes longer counts as slow, as an entry does in etcd.
 pub(super) const SLOW_APPLY: Duration = Duration::from_millis(100);
 
-/// The counters begin at zero when a group's state is opened.
+/// A group's operation counters. They start at zero when its state is opened.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Activity {
@@ -24,14 +24,14 @@ pub struct Activity {
 #[derive(Debug, Clone, Copy)]
 pub struct Figures {
     pub activity: Activity,
-    /// Deleted keys count until their compaction. `None`: the index is not in memory.
+    /// The number of keys, including deleted ones until their compaction; `None` if the index is not in memory.
     pub keys: Option<u64>,
     pub revision: i64,
     pub compacted: i64,
 }
 
 impl KvMachine {
-    /// Blocks while the group is being changed, for at most a second.
+    /// Returns a group's statistics. Waits at most a second while the group is being changed.
     #[doc(hidden)]
     pub fn figures(&self, id: GroupId) -> Option<Figures> {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;

@@ -1,9 +1,9 @@
-//! The memory that grows with a group's data, and the bound on building an index.
+//! Tracks the memory that grows with a group's data, and stops building an index that would not fit.
 //!
-//! Idle groups may hold more data than fits into memory together. Without the bound: 1. their clients return at the same time;
-//! 2. each request pins an index; 3. the kernel kills the node, and again after each restart.
+//! Idle groups may together hold more data than fits into memory. Without this limit: 1. their clients return at the same
+//! time; 2. each request pins an index; 3. the kernel kills the node, and again after each restart.
 //!
-//! An index is measured while it is built, because the store knows only its changes, and not its keys.
+//! An index is measured while it is built, because the store knows only the number of a group's changes, not that of its keys.
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,7 +13,7 @@ use multiraft_engine::types::GroupId;
 use super::{Inner, KvMachine, Slot};
 use crate::error::StoreError;
 
-/// Estimates for a group's index and leases.
+/// The estimated memory of a group's index and leases.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Footprint {
@@ -25,7 +25,7 @@ pub struct Footprint {
 }
 
 impl KvMachine {
-    /// The footprint of each group. Never waits.
+    /// Returns the footprint of each group. Never waits.
     #[doc(hidden)]
     pub fn footprints(&self) -> Vec<Footprint> {
         let footprint = |group, slot: &Slot| Footprint {
@@ -40,7 +40,7 @@ impl KvMachine {
             .collect()
     }
 
-    /// Sets the test whether a sum of resident bytes is too much. Only the first call counts.
+    /// Sets the function that decides whether a total of resident bytes exceeds the node's memory. Only the first call counts.
     #[doc(hidden)]
     pub fn bound_indexes(&self, exceeds_memory: impl Fn(u64) -> bool + Send + Sync + 'static) {
         self.inner
@@ -50,10 +50,10 @@ impl KvMachine {
 }
 
 impl Inner {
-    /// Counts an index that is being built, and unloads others if it needs their room.
+    /// Accounts for an index that is being built, and unloads other indexes if it needs their memory.
     ///
-    /// The error is a shortage: a read fails, and an entry waits for a later attempt. The caller holds the memory of a group that
-    /// is not loaded. Only loaded groups are locked here, so two builders cannot wait for each other.
+    /// The error is transient: a read fails, and an entry waits for a later attempt. The caller holds the memory lock of a group
+    /// that is not loaded. Only loaded groups are locked here, so two builders cannot deadlock.
     pub(super) fn reserve_memory(&self, id: GroupId, built_bytes: u64) -> Result<(), StoreError> {
         let Some((slot, exceeds_memory)) = self.find(id).zip(self.exceeds_memory.get()) else {
             return Ok(());
@@ -70,9 +70,9 @@ impl Inner {
         Err(StoreError::Storage(cause.into()))
     }
 
-    /// The resident bytes, without the smaller indexes that are being built. Those give way at their next step.
+    /// Returns the resident bytes of all groups, except for smaller unfinished indexes, whose builders abort at their next step.
     ///
-    /// Otherwise: 1. two indexes are built, and only one fits; 2. both builders give up; 3. both begin again, for ever.
+    /// Otherwise: 1. two indexes are being built, and only one fits; 2. both builders abort; 3. both start again, for ever.
     fn bytes_ahead_of(&self, id: GroupId, built_bytes: u64) -> u64 {
         let slots = self.slots.read();
         let counted = slots.iter().filter_map(|(other, slot)| {

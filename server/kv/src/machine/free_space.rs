@@ -1,4 +1,4 @@
-//! The machine while its disk is full or fails.
+//! The machine's view of free disk space and of disk failures. The public names call free space "room".
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,30 +11,31 @@ use super::KvMachine;
 use crate::error::KvError;
 
 impl KvMachine {
-    /// The account of the store's volume.
+    /// Returns the account that tracks the free space of the store's volume.
     #[doc(hidden)]
     pub fn account(&self) -> &Arc<Account> {
         &self.inner.store.space.account
     }
 
-    /// Whether the disk takes no command of this group, not even a deletion.
+    /// Whether the disk is too full for any command of this group, even a deletion.
     #[doc(hidden)]
     pub fn lacks_room_for(&self, group: GroupId) -> bool {
         let may_free = || self.inner.store.space.admits(Priority::Freeing);
         self.lacks_room() && !(self.account().is_needed_by(group) && may_free())
     }
 
-    /// Whether the disk is full or nearly so: only a group that needs this node may still free space. That ends by itself.
+    /// Whether the disk is full or nearly so. Only a group that depends on this node may then still log commands that free space.
+    /// The condition clears by itself once there is free space.
     pub fn lacks_room(&self) -> bool {
         !self.inner.store.space.admits(Priority::Entries)
     }
 
-    /// Whether there is only room for requests that bring nothing new, or not even for those.
+    /// Whether the disk has too little free space for requests that add data.
     pub fn lacks_room_to_grow(&self) -> bool {
         !self.inner.store.space.admits(Priority::Puts)
     }
 
-    /// The bytes that the disk takes before [`Self::lacks_room_to_grow`].
+    /// Returns the bytes that can be written before [`Self::lacks_room_to_grow`] becomes true.
     #[doc(hidden)]
     pub fn room_to_grow(&self) -> u64 {
         self.account().room(Priority::Puts)
@@ -46,12 +47,12 @@ impl KvMachine {
         !self.account().admits(Priority::SharedEntries)
     }
 
-    /// Whether the last checkpoint found no room: what is applied stays in memory meanwhile.
+    /// Whether the last checkpoint failed for lack of disk space. Applied changes stay in memory meanwhile.
     pub fn is_stopped(&self) -> bool {
         self.inner.store.space.is_full()
     }
 
-    /// Looks how much the disk has left; to be called a few times a second. Asks the file system.
+    /// Measures the free disk space, and probes a failing disk again. Call it a few times a second. It makes system calls.
     pub fn look_for_room(&self) {
         let space = &self.inner.store.space;
         let unstored = self.inner.unstored_bytes.load(Ordering::Relaxed);
@@ -59,7 +60,8 @@ impl KvMachine {
         self.inner.store.device().check_again();
     }
 
-    /// Looks for reads that hang or fail; to be called every 200 ms. Returns the groups that another member is to lead.
+    /// Checks for reads that hang or fail; call it every 200 ms. Returns the groups whose leadership should move to another
+    /// member.
     #[doc(hidden)]
     pub fn look_at_reads(&self, other_leader: impl Fn(GroupId) -> Option<NodeId>) -> Vec<GroupId> {
         let device = self.inner.store.device();
@@ -67,7 +69,7 @@ impl KvMachine {
         device.record_leaders(Instant::now(), other_leader)
     }
 
-    /// Whether the disk returns errors, or its reads take too long. [`Self::look_for_room`] notices the end.
+    /// Whether the disk returns errors, or its reads take too long. [`Self::look_for_room`] detects its recovery.
     #[doc(hidden)]
     pub fn has_failing_disk(&self) -> bool {
         self.inner.store.device().is_failing()
@@ -87,12 +89,13 @@ impl KvMachine {
         Ok(space.retry_while_full(|| space.check_reserve())?)
     }
 
-    /// Waits before another attempt. False: the node stops.
+    /// Sleeps before a retry. Returns false if the node is stopping.
     pub(crate) fn pause(&self) -> bool {
         self.inner.store.space.pause()
     }
 
-    /// Calls that wait for room fail from now on: the node stops. The log has what is missing here.
+    /// Makes all calls that wait for disk space fail from now on, because the node is stopping. The Raft log has the unstored
+    /// entries.
     pub fn stop_waiting(&self) {
         self.inner.store.space.stop_waiting();
     }

@@ -1,4 +1,6 @@
-//! After a compaction: obsolete changes leave the index, then the store, then the disk.
+//! Garbage collection after a compaction.
+//!
+//! A *sweep* removes the obsolete changes from the index, a checkpoint deletes their rows, and a merge frees the disk space.
 
 use multiraft_engine::types::GroupId;
 
@@ -8,7 +10,7 @@ use crate::error::KvError;
 use crate::group::Group;
 use crate::store::Effort;
 
-/// Dropped changes of a group with which their rows are deleted before more are dropped.
+/// The number of dropped changes at which a sweep first deletes their rows, before it drops more.
 const MAX_DROPPED: usize = 256 << 10;
 
 impl KvMachine {
@@ -16,16 +18,16 @@ impl KvMachine {
     ///
     /// Files that a snapshot or a backup is reading are deleted when it ends.
     pub fn defragment(&self, id: GroupId) -> Result<(), KvError> {
-        self.inner.read_without_index(id, |_| ())?; // waits for late entries
+        self.inner.read_without_index(id, |_| ())?; // waits for deferred entries
         if let Some(slot) = self.inner.find(id) {
             self.inner.collect_garbage(id, &slot, Effort::Complete)?;
         }
-        self.inner.read_without_index(id, |_| ()) // tells of damage that was found
+        self.inner.read_without_index(id, |_| ()) // reports any damage that was found
     }
 }
 
 impl Inner {
-    /// Finishes the compactions so far, and reclaims space.
+    /// Finishes the sweeps of all compactions so far, and reclaims disk space.
     pub(super) fn collect_garbage(
         &self,
         id: GroupId,
@@ -33,7 +35,7 @@ impl Inner {
         effort: Effort,
     ) -> Result<(), KvError> {
         let swept = self.sweep(id, slot);
-        // On a full disk the checkpoint of a sweep may need the room that this makes.
+        // This continues after a failed sweep: on a full disk, the sweep's checkpoint may need the space that is freed here.
         let instance = |slot: &Slot| slot.memory.read().known().map(|group| group.instance);
         let before = instance(slot);
         let collected = self.store.collect_garbage(id, effort);
@@ -45,7 +47,7 @@ impl Inner {
             if before.is_none() {
                 return Err(error.into());
             }
-            // Otherwise the error is of a tree that was replaced meanwhile.
+            // If the instance has changed, the error belongs to a tree that was replaced meanwhile.
             if instance(slot) == before {
                 halt_if_damaged(id, slot, error)?;
             }
@@ -53,7 +55,7 @@ impl Inner {
         swept
     }
 
-    /// Sweeps in short steps, between which the group is applied and read.
+    /// Sweeps the index in short steps. Entries are applied and reads are served between the steps.
     fn sweep(&self, id: GroupId, slot: &Slot) -> Result<(), KvError> {
         let target = slot
             .memory

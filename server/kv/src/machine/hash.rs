@@ -1,7 +1,7 @@
-//! Numbers by which the members of a group are compared: of its history, or of a part of it.
+//! Hashes of a group's history, or of a part of it, by which the members of a group are compared.
 //!
-//! History is read in its order, as the store has it, while the group goes on. A row that compaction has left over, on
-//! this member or on another, does not count: the index says which changes can be seen.
+//! The history is read from the store in revision order, while the group keeps applying entries. The index decides which changes
+//! are visible, so compacted rows that one member has not deleted yet do not affect its hash.
 
 use std::sync::Arc;
 
@@ -15,19 +15,19 @@ use crate::error::{KvError, Refusal, StoreError};
 use crate::rows::Revision;
 use crate::store::View;
 
-/// Bytes of changes that are in memory at a time, about.
+/// The approximate bytes of changes that are in memory at a time.
 const STEP_BYTES: usize = 1 << 20;
 
-/// See [`KvMachine::hash`].
+/// The result of [`KvMachine::hash`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Hash {
-    /// The number.
+    /// The hash of the history.
     pub hash: u32,
-    /// The revision of which it tells.
+    /// The last revision that the hash covers.
     pub revision: i64,
-    /// The revision at which history begins.
+    /// The compacted revision, at which readable history begins.
     pub compacted: i64,
-    /// As of a read.
+    /// The response header, as a read would return it.
     pub header: ResponseHeader,
 }
 
@@ -36,36 +36,36 @@ pub struct Hash {
 pub struct Part {
     /// The first revision.
     pub first: i64,
-    /// The last one.
+    /// The last revision.
     pub last: i64,
-    /// Where readable history begins: what is before it counts as far as it can still be seen.
+    /// The compacted revision. Earlier changes count only if they are still visible at this revision.
     pub compacted: i64,
 }
 
-/// See [`KvMachine::next_part`].
+/// The result of [`KvMachine::next_part`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HashedPart {
-    /// Which one it is.
+    /// The revisions that were hashed.
     pub part: Part,
-    /// Its number.
+    /// The hash of the part.
     pub hash: u32,
-    /// There is no later revision.
+    /// Whether the part ends at the newest revision.
     pub is_end: bool,
 }
 
-/// A group's changes at one moment.
+/// A point-in-time view of a group's changes.
 struct Source {
     view: View,
-    /// What the view may lack: all from the revision `end` on.
+    /// The changes from the revision `end` on, which the view may lack.
     unstored: Vec<Arc<Change>>,
     end: Revision,
-    /// The memory whose index says what can be seen.
+    /// The instance of the group whose index decides which changes are visible.
     instance: u64,
 }
 
 impl KvMachine {
-    /// A number that is the same on all members whose keys are the same at a revision, and were compacted at the same
-    /// one. Gives the revision too: the newest for 0. Reads all values.
+    /// Hashes a group's history up to `revision`, or up to the newest revision for 0. Members with the same keys and the same
+    /// compacted revision get the same hash. Reads all values.
     pub fn hash(&self, id: GroupId, revision: i64) -> Result<Hash, KvError> {
         let _pin = self.pin(id);
         loop {
@@ -83,7 +83,7 @@ impl KvMachine {
                 last: at,
                 compacted: state.compacted,
             };
-            // Else the group was compacted meanwhile, or replaced.
+            // If the group was compacted or replaced meanwhile, the loop starts again.
             if let Some(hash) = self.hash_of(id, all)? {
                 return Ok(Hash {
                     hash,
@@ -95,15 +95,15 @@ impl KvMachine {
         }
     }
 
-    /// The number of a part of a group's history, the same on all members. `None`: the group has not come that far, or is
-    /// compacted at another revision.
+    /// Hashes a part of a group's history; the result is the same on all members. Returns `None` if the group has not reached the
+    /// part's end, or is compacted at another revision.
     pub fn hash_of(&self, id: GroupId, part: Part) -> Result<Option<u32>, KvError> {
         let hashed = self.hash_up_to(id, part, usize::MAX)?;
         Ok(hashed.map(|(hash, _)| hash))
     }
 
-    /// The part of a group's history that begins at a revision and has about so many bytes. `None`: the group was
-    /// compacted meanwhile.
+    /// Hashes about `max_bytes` of a group's history, from the revision `first` on. Returns `None` if the group was compacted
+    /// meanwhile.
     pub fn next_part(
         &self,
         id: GroupId,
@@ -124,8 +124,7 @@ impl KvMachine {
         }))
     }
 
-    /// The number of a part, or of as many whole revisions from its beginning as have about so many bytes, and the last
-    /// of them.
+    /// Hashes a part, but stops at the first revision boundary after about `max_bytes`. Returns the hash and its last revision.
     fn hash_up_to(
         &self,
         id: GroupId,
@@ -167,7 +166,7 @@ impl KvMachine {
         }
     }
 
-    /// `None`: the part is not to be had.
+    /// Takes a view for hashing a part. Returns `None` if the group has not reached its end, or is compacted at another revision.
     fn source(&self, id: GroupId, part: Part) -> Result<Option<Source>, KvError> {
         self.inner.read_with_index(id, |group| {
             let state = group.state;
@@ -187,7 +186,7 @@ impl KvMachine {
         })?
     }
 
-    /// Adds those of some changes that can be seen. False: the group was compacted meanwhile, or replaced.
+    /// Adds the visible changes to the hash. Returns false if the group was compacted or replaced meanwhile.
     fn add(
         &self,
         id: GroupId,
@@ -214,7 +213,7 @@ impl KvMachine {
     }
 }
 
-/// The changes that are looked at together; none at the end.
+/// Reads the next batch of changes, which is empty at the end.
 fn next_step(
     changes: &mut impl Iterator<Item = Result<Arc<Change>, StoreError>>,
 ) -> Result<Vec<Arc<Change>>, StoreError> {

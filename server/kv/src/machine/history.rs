@@ -1,4 +1,4 @@
-//! What watchers are told: the changes of a group from a revision on.
+//! Serves watchers, which read the changes of a group from a given revision on.
 
 use std::sync::Arc;
 
@@ -12,56 +12,56 @@ use crate::change::Change;
 use crate::error::KvError;
 use crate::group::Group;
 
-/// About so many bytes of changes are told by a call that must not take long.
+/// The approximate bytes of changes that a non-blocking call returns.
 const MAX_NONBLOCKING_BYTES: usize = 4 << 20;
 
-/// Changes in their order, all of each revision.
+/// A batch of changes in revision order. A revision is never split between batches.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Changes {
     /// Each change is allocated once, and all watchers share it.
     pub changes: Vec<Arc<Change>>,
-    /// All changes before this revision are told: ask for it next.
+    /// The revision to request next. All earlier changes have been returned.
     pub next: i64,
 }
 
-/// Why there is no history from a revision on.
+/// The error for a watcher whose start revision has been compacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompactedAt(
-    /// Where it begins.
+    /// The compacted revision, at which readable history begins.
     pub i64,
 );
 
 type ChangesResult = Result<Changes, CompactedAt>;
 
 impl KvMachine {
-    /// Changes whenever something of the group does: the newest revision, or one that is no longer there. Ends when
-    /// the group is taken off this node.
+    /// Subscribes to notifications ("news") of the group's changes. The value is the newest revision, and may be stale after the
+    /// group's state is discarded. The channel closes when the group is removed from this node.
     pub fn news(&self, group: GroupId) -> watch::Receiver<i64> {
         self.inner.slot(group).newest_revision.subscribe()
     }
 
-    /// The newest revision of a group.
+    /// Returns the newest revision of a group.
     pub fn revision(&self, group: GroupId) -> Result<i64, KvError> {
         self.inner
             .read_without_index(group, |group| group.state.revision)
     }
 
-    /// As [`Self::revision`], but never waits: `None` while the group is being changed or loaded.
+    /// Works like [`Self::revision`], but never waits: returns `None` while the group is being changed or loaded.
     pub fn revision_now(&self, id: GroupId) -> Option<i64> {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
         Some(slot.memory.try_read()?.current()?.state.revision)
     }
 
-    /// The changes from a revision on, if they are all in memory; the first few MiB of them. Never waits: `None` also while the group is being
-    /// changed.
+    /// Returns the first few MiB of the changes from a revision on, for a new watcher. Never waits: returns `None` if they are
+    /// not all in memory, or while the group is being changed.
     pub fn changes_now(&self, id: GroupId, from: i64) -> Option<ChangesResult> {
         self.try_changes(id, |group| {
             for_new_watcher(group, from, MAX_NONBLOCKING_BYTES)
         })
     }
 
-    /// As [`Self::changes_now`], for a watcher that was told all before: what was compacted meanwhile is told as long as it
-    /// is in memory.
+    /// Works like [`Self::changes_now`], for a watcher that has received all earlier changes. It also gets changes that were
+    /// compacted meanwhile, as long as they are in memory.
     pub fn rest_now(&self, id: GroupId, from: i64) -> Option<ChangesResult> {
         self.try_changes(id, |group| {
             for_existing_watcher(group, from, MAX_NONBLOCKING_BYTES)
@@ -80,7 +80,7 @@ impl KvMachine {
         recent(group)
     }
 
-    /// The changes from a revision on, about so many bytes of them.
+    /// Returns about `max_bytes` of the changes from a revision on, for a new watcher.
     pub fn changes(
         &self,
         id: GroupId,
@@ -90,15 +90,16 @@ impl KvMachine {
         self.changes_where(id, from, true, max_bytes, &mut |_, _, _| true)
     }
 
-    /// As [`Self::changes`], for a watcher as in [`Self::rest_now`].
+    /// Works like [`Self::changes`], for a watcher that has received all earlier changes; see [`Self::rest_now`].
     pub fn rest(&self, id: GroupId, from: i64, max_bytes: usize) -> Result<ChangesResult, KvError> {
         self.changes_where(id, from, false, max_bytes, &mut |_, _, _| true)
     }
 
-    /// As [`Self::changes`] for a new watcher, or else as [`Self::rest`], with only the changes that `wants` accepts.
+    /// Works like [`Self::changes`] if `is_new`, and otherwise like [`Self::rest`], but returns only the changes that `wants`
+    /// accepts.
     ///
     /// `wants` gets the revision, the key and the size of each change before [`Changes::next`], in order. The long values of
-    /// the other changes are not read.
+    /// rejected changes are not read.
     pub fn changes_where(
         &self,
         id: GroupId,
@@ -160,7 +161,7 @@ impl KvMachine {
         Ok(Ok(batch))
     }
 
-    /// As [`Self::before`], but never waits for the disk: `None` if it would have to.
+    /// Works like [`Self::before`], but never waits: returns `None` if it would have to.
     pub fn before_now(&self, id: GroupId, change: &Change) -> Option<Option<Arc<Change>>> {
         if change.is_creation() {
             return Some(None);
@@ -178,8 +179,8 @@ impl KvMachine {
         Some(Some(Arc::clone(before)).filter(|before| !before.is_deletion()))
     }
 
-    /// The key before a change, as watchers may want it; `None`: there was none, or its history is gone. A key that comes
-    /// into being had nothing before, as in etcd, also where a transaction has just deleted it.
+    /// Returns the key's state before a change, for a watcher's `prev_kv`. Returns `None` if the key did not exist, or its
+    /// history is compacted. As in etcd, a creation has no previous state, even if the same transaction has just deleted the key.
     pub fn before(&self, id: GroupId, change: &Change) -> Result<Option<Arc<Change>>, KvError> {
         if change.is_creation() {
             return Ok(None);
@@ -209,19 +210,19 @@ impl KvMachine {
     }
 }
 
-/// Whether a group knows nothing of a key before a change: of what is compacted nothing is told, as in etcd, also if it is still in
+/// Whether a change has no readable predecessor. As in etcd, a compacted predecessor is not returned, even if it is still in
 /// memory.
 fn has_no_previous(group: &Group, change: &Change) -> bool {
     change.previous.main == 0 || change.revision.main <= group.state.compacted
 }
 
-/// What a new watcher is told, which asks for a revision. `None`: only the store has it all.
+/// Returns the changes for a new watcher, for which compaction is checked first. Returns `None` if the store must be read.
 fn for_new_watcher(group: &Group, from: i64, max_bytes: usize) -> Option<ChangesResult> {
     let compacted_at = compacted_at(group, from).map(Err);
     compacted_at.or_else(|| recent(group, from, max_bytes).map(Ok))
 }
 
-/// What a watcher under way is told. `None`: only the store has it all.
+/// Returns the changes for an existing watcher, for which memory is tried first. Returns `None` if the store must be read.
 fn for_existing_watcher(group: &Group, from: i64, max_bytes: usize) -> Option<ChangesResult> {
     let recent = recent(group, from, max_bytes).map(Ok);
     recent.or_else(|| compacted_at(group, from).map(Err))
@@ -232,7 +233,7 @@ fn compacted_at(group: &Group, from: i64) -> Option<CompactedAt> {
     (from < compacted).then_some(CompactedAt(compacted))
 }
 
-/// `None`: not all of them are in memory.
+/// Returns the changes from a revision on, or `None` if some of them are not in memory.
 fn recent(group: &Group, from: i64, max_bytes: usize) -> Option<Changes> {
     let newest = group.state.revision;
     let mut batch = Changes {

@@ -1,12 +1,12 @@
-//! A load displaces the indexes of other groups, so that a walk over idle groups does not fill the memory.
+//! Evicts the indexes of other groups when an index is loaded, so that a walk over idle groups does not fill the memory.
 //!
-//! | Never displaced | Reason |
+//! | Never evicted | Reason |
 //! |---|---|
 //! | A pinned index | A request is in flight. |
-//! | An index that was needed again just after its unloading | Busy groups would displace each other at each request. |
+//! | A busy index, which was needed again just after its unloading | Busy groups would evict each other at each request. |
 //!
-//! The largest index does not count for the limit. Otherwise each small load would displace a very large group.
-//! Busy indexes give way only when the node is out of memory (`footprint.rs`).
+//! The largest index does not count towards the limit. Otherwise each small load would evict a very large group. Busy indexes are
+//! evicted only when the node is out of memory (`footprint.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,12 +16,12 @@ use multiraft_engine::types::GroupId;
 
 use super::{Inner, KvMachine, Slot};
 
-/// A group that is loaded again within this time is busy.
+/// A group is busy if it is loaded again within this time after its unloading.
 const BUSY_TIME: Duration = Duration::from_secs(1);
-/// The estimate for an index that is not built yet.
+/// The estimated memory per change of an index that is not built yet.
 const BYTES_PER_CHANGE: u64 = 260;
 
-/// Keeps a group's index in memory once it is there.
+/// A guard that prevents a group's index from being unloaded. It does not load the index.
 #[doc(hidden)]
 #[must_use]
 pub struct IndexPin(Option<Arc<Slot>>);
@@ -42,7 +42,7 @@ impl Drop for IndexPin {
 }
 
 impl KvMachine {
-    /// A proposer pins its group, loads it, and keeps the pin until it has the outcome. Never waits.
+    /// Pins a group's index. A proposer pins its group, loads it, and keeps the pin until it has the outcome. Never waits.
     #[doc(hidden)]
     pub fn pin(&self, group: GroupId) -> IndexPin {
         self.inner.pin(group)
@@ -50,7 +50,7 @@ impl KvMachine {
 }
 
 impl Slot {
-    /// The index is about to be built.
+    /// Records that the index is about to be loaded, and updates whether the group is busy.
     pub(super) fn on_load_requested(&self) {
         *self.last_used.lock() = Instant::now();
         if let Some(unloaded) = self.unloaded_at.lock().take() {
@@ -75,7 +75,7 @@ impl Inner {
         }))
     }
 
-    /// Whether the indexes would exceed their limit with a further one of so many changes.
+    /// Whether the indexes would exceed their limit after loading another one with this number of changes.
     pub(super) fn exceeds_index_limit(&self, changes: u64) -> bool {
         let further = changes.saturating_mul(BYTES_PER_CHANGE);
         let (mut others, mut largest) = (0, further);
@@ -87,12 +87,12 @@ impl Inner {
         others > self.budget.index_limit() as u64
     }
 
-    /// Unloads the least recently used groups until an index of so many changes fits. The caller holds no lock.
+    /// Unloads the least recently used groups until an index with this number of changes fits. The caller must hold no lock.
     pub(super) fn evict_indexes(&self, changes: u64) {
         self.unload_until(Slot::is_evictable, || !self.exceeds_index_limit(changes));
     }
 
-    /// Unloads candidates, the least recently used first. Returns whether that has made enough room.
+    /// Unloads candidates, least recently used first, until `fits` returns true. Returns whether it did.
     pub(super) fn unload_until(
         &self,
         is_candidate: fn(&Slot) -> bool,

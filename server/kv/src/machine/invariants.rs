@@ -11,7 +11,7 @@ use crate::rows::Setting;
 use crate::span::Span;
 
 impl KvMachine {
-    /// Panics if a group's index, leases, settings or totals contradict each other. Other threads may go on working.
+    /// Panics if a group's index, leases, settings or totals contradict each other. Other threads may keep working meanwhile.
     #[doc(hidden)]
     pub fn check_invariants(&self) {
         for (_, slot) in self.inner.all_slots() {
@@ -41,7 +41,7 @@ impl KvMachine {
     }
 }
 
-/// A restart would load the same name, alarms and leases from the rows, and accept their digest.
+/// Checks that a restart would load the same name, alarms and leases from the rows, and would accept their digest.
 fn check_settings(group: &Group) {
     let (mut sum, mut leases) = (Sum::default(), 0);
     let (mut name, mut corrupt) = (String::new(), BTreeSet::new());
@@ -68,7 +68,7 @@ fn check_settings(group: &Group) {
     assert_eq!(sum, group.settings.sum());
 }
 
-/// A lease lists exactly the keys that name it.
+/// Checks that each lease lists exactly the keys that refer to it.
 fn check_leases(group: &Group) {
     for (id, lease) in group.leases.iter() {
         let keys = group.keys.range(Span::From(b""));

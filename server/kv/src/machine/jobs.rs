@@ -1,4 +1,4 @@
-//! A queue of groups for a pool of threads. A group is in it at most once.
+//! A work queue of group ids for a thread pool. Each group is queued at most once.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -20,7 +20,7 @@ struct State {
 }
 
 impl Jobs {
-    /// Queues a group, also if a thread is working on it.
+    /// Queues a group, even if a thread is working on it.
     pub fn add(&self, group: GroupId) {
         let mut state = self.state.lock();
         if state.queued.insert(group) {
@@ -36,7 +36,7 @@ impl Jobs {
         }
     }
 
-    /// As [`Self::offer`], before all others.
+    /// Works like [`Self::offer`], and moves the group to the front of the queue.
     pub fn offer_first(&self, group: GroupId) {
         self.offer(group);
         let order = &mut self.state.lock().order;
@@ -46,7 +46,7 @@ impl Jobs {
         }
     }
 
-    /// Works on groups until the queue is closed.
+    /// Runs `work` on queued groups until the queue is closed.
     pub fn run(&self, work: impl Fn(GroupId)) {
         let mut state = self.state.lock();
         while !state.is_closed {
@@ -71,7 +71,7 @@ impl Jobs {
     }
 }
 
-/// Calls `work` for all groups on several threads, whose syncs the file system can combine. Gives the first error.
+/// Calls `work` for all groups on several threads, so that the file system can combine their syncs. Returns the first error.
 pub(super) fn for_each<E: Send>(
     groups: &[GroupId],
     work: impl Fn(GroupId) -> Result<(), E> + Sync,

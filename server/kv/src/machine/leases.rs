@@ -1,4 +1,4 @@
-//! What is asked of leases, and which have come to their end.
+//! Lease queries, and the leader's search for expired leases and due lease checkpoints.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,17 +19,17 @@ use crate::lease::Lease;
 use crate::lease::checkpoint::Checkpoint;
 use crate::lease::clock::Tenure;
 
-/// The time that owners get to reach a new leader. A lease ends within it only if it is overdue by as much.
+/// The time that clients get to reach a new leader. Within it, a lease expires only if it is overdue by at least as much.
 const NEW_LEADER_GRACE: Duration = Duration::from_secs(2);
-/// How long the end of a lease may take until it is proposed again.
+/// The time after which an expiry that has not been applied is proposed again.
 const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Ends of leases that are proposed at a time, for each group: as many in a second as with etcd.
+/// The maximum number of expiries that one call proposes for each group. This gives the same rate as etcd.
 pub(super) const MAX_EXPIRIES: usize = 500;
 
-/// The end of a lease that is under way.
+/// An expiry that was proposed and may not be applied yet.
 #[derive(Debug)]
 pub(super) struct PendingExpiry {
-    /// The renewal behind which it counts.
+    /// The index of the last renewal that the expiry names.
     renewed_by: u64,
     since: Instant,
 }
@@ -37,11 +37,11 @@ pub(super) struct PendingExpiry {
 /// A lease, as a client sees it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LeaseInfo {
-    /// For how many seconds it is granted.
+    /// The granted TTL, in seconds.
     pub ttl: i64,
-    /// How long it lives if its owner speaks no more. Only the group's leader knows this; see [`LeaseTime`].
+    /// The time until the lease expires unless it is renewed. It is accurate only on the group's leader; see [`LeaseTime`].
     pub remaining: Duration,
-    /// The keys that live as long as it.
+    /// The keys that are attached to the lease.
     pub keys: Vec<bytes::Bytes>,
 }
 
@@ -51,13 +51,13 @@ pub struct LeaseInfo {
 pub struct LeaseTime {
     /// The term of the group's last applied entry.
     pub term: Term,
-    /// A lower bound, if this node is the leader of that term.
+    /// A lower bound for the remaining time, if this node is the leader of that term.
     pub remaining: Duration,
-    /// The TTL less all time since this node applied the last renewal.
+    /// The TTL minus all the time since this node applied the last renewal.
     pub remaining_without_pauses: Duration,
 }
 
-/// What is due in a group that this node leads.
+/// The expiries and the lease checkpoint that are due in a group that this node leads.
 pub(super) struct Due {
     pub group: GroupId,
     pub expired: Vec<LeaseExpiry>,
@@ -65,11 +65,11 @@ pub(super) struct Due {
 }
 
 impl KvMachine {
-    /// A lease ends this long after its time. A response to a renewal may therefore state the whole TTL if it is this fast.
+    /// A lease expires this long after its TTL. The response to a renewal may therefore state the full TTL if it takes no longer.
     pub const LEASE_MARGIN: Duration = Duration::from_millis(400);
 
-    /// The remaining time of a lease, which is zero if it has ended. Never waits: `None` while the group is being changed,
-    /// or loaded, or has not applied entry `needed`.
+    /// Returns the remaining time of a lease, which is zero if it does not exist. Never waits: returns `None` while the group is
+    /// being changed or loaded, or has not applied the entry `needed`.
     pub fn lease_time_now(&self, group: GroupId, needed: Index, id: i64) -> Option<LeaseTime> {
         let slot = self.inner.slots.read().get(&group).map(Arc::clone)?;
         let memory = slot.memory.try_read()?;
@@ -83,8 +83,7 @@ impl KvMachine {
         })
     }
 
-    /// One lease of a group that has applied at least this entry; `None`: there is no such one. And the header of the
-    /// answer.
+    /// Returns a response header and the lease, or `None` if it does not exist. The group must have applied the entry `needed`.
     pub fn lease(
         &self,
         group: GroupId,
@@ -94,8 +93,8 @@ impl KvMachine {
         self.lease_while(group, needed, id, Some(&mut |_| true))
     }
 
-    /// As [`Self::lease`]. `should_continue` is told the bytes of each key before it is copied, and may end the read. Without it the
-    /// keys are left out.
+    /// Works like [`Self::lease`]. `should_continue` gets the size of each key before it is copied, and may cancel the read.
+    /// Without that callback the keys are omitted.
     pub fn lease_while(
         &self,
         group: GroupId,
@@ -130,7 +129,7 @@ impl KvMachine {
         })?
     }
 
-    /// The ids of all leases of such a group, and the header of the answer.
+    /// Returns a response header and the ids of all leases. The group must have applied the entry `needed`.
     pub fn leases(
         &self,
         group: GroupId,
@@ -144,7 +143,7 @@ impl KvMachine {
         })?
     }
 
-    /// So many of a group's leases, those with the most keys first: the number of keys, the id and the seconds granted.
+    /// Returns up to `limit` of a group's leases, those with the most keys first. Each item is the key count, the id and the TTL.
     pub fn largest_leases(
         &self,
         group: GroupId,
@@ -162,23 +161,24 @@ impl KvMachine {
         Ok(all)
     }
 
-    /// A snapshot has no checkpoint, so its receiver gets one through the log.
+    /// Requests a new lease checkpoint. A snapshot does not include one, so its receiver must get it through the log.
     pub(crate) fn repeat_lease_checkpoint(&self, group: GroupId) {
         if let Some(slot) = self.inner.find(group) {
             slot.edit(|group| group.leases.clock.on_snapshot());
         }
     }
 
-    /// The leases of these groups do not age, because their owners cannot reach them yet. Only the first call counts.
+    /// Pauses the leases of the groups that `is_held` selects, because clients cannot reach those yet. Only the first call
+    /// counts.
     #[doc(hidden)]
     pub fn hold_leases_of(&self, is_held: Box<dyn Fn(GroupId) -> bool + Send + Sync>) {
         self.inner.holds_leases.get_or_init(|| is_held);
     }
 
-    /// The expiries and checkpoints that are due in the groups that this node leads. An expiry is given again if its lease
-    /// has not ended after a while.
+    /// Returns the expiry and checkpoint commands that are due in the groups that this node leads. An expiry is repeated if its
+    /// lease still exists after [`EXPIRY_RETRY_INTERVAL`].
     pub(crate) fn maintain_leases(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
-        // Owners cannot renew while this node takes no requests, so that time does not count.
+        // Clients cannot renew while this node accepts no requests, so that time does not count.
         if self.lacks_room() || self.is_stopped() {
             leading.begin_anew();
         }
@@ -220,7 +220,8 @@ impl KvMachine {
         commands
     }
 
-    /// A group that is being changed or loaded is left to the next call.
+    /// Finds the work that is due in each group that this node leads. A group that is being changed or loaded waits for the next
+    /// call.
     pub(super) fn due_leases(&self, leading: &Leading) -> Vec<Due> {
         let now = Instant::now();
         let slots = self.inner.all_slots().into_iter();
@@ -235,7 +236,7 @@ impl KvMachine {
     }
 }
 
-/// `None`: nothing is due.
+/// Returns the expiries and the checkpoint that are due in a group, or `None` if there are none.
 fn due_in(group: &Group, tenure: Tenure) -> Option<Due> {
     let (leases, clock) = (&group.leases, &group.leases.clock);
     let tenure = clock.in_term(tenure);

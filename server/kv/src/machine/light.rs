@@ -1,4 +1,4 @@
-//! Light entries: those that touch a few keys, and only memory. Any thread may apply them.
+//! Recognises *light* entries, which touch only a few keys and need no disk access. Any thread may apply them.
 
 use multiraft_engine::block::{Entry, EntryKind};
 use multiraft_proto::etcdserverpb::{
@@ -9,10 +9,10 @@ use crate::command::{Operation, Request, decode_operation};
 use crate::group::Group;
 use crate::txn::{compares_value, holds_by_index};
 
-/// The most comparisons and operations of a light transaction.
+/// The maximum number of comparisons and operations in a light transaction.
 const MAX_TXN_PARTS: usize = 16;
 
-/// Whether this entry is light as the next one of a loaded group.
+/// Whether this entry is light if it is applied next to a loaded group.
 pub(super) fn is_light(group: &Group, entry: &Entry) -> bool {
     if entry.kind != EntryKind::Normal || entry.term != group.state.term {
         return false;
@@ -32,7 +32,7 @@ pub(super) fn is_light(group: &Group, entry: &Entry) -> bool {
     }
 }
 
-/// Whether reading the newest value of a key needs no disk. A change of the key keeps that true.
+/// Whether the newest value of a key can be read without the disk. That stays true if the key is changed.
 fn is_in_memory(group: &Group, name: &[u8]) -> bool {
     let live = group.keys.get(name).filter(|key| key.is_live());
     live.is_none_or(|key| group.in_memory_of(Some(key), key.modified).is_some())

@@ -1,14 +1,15 @@
-//! A group's index of keys is loaded when somebody needs it, and unloaded when the group is idle.
+//! Loads a group's index of keys on demand, and unloads it when the group is idle.
 //!
 //! ```text
 //! entries ─▶ need no keys: applied without the index
 //!        ├─▶ few changes: loaded at once ─────────────────────────────────────▶ loaded ─▶ applied
-//!        └─▶ many: kept, while a loader or a reader's thread builds the index ───┘
+//!        └─▶ many: deferred, while a loader or a reader builds the index ──────────┘
 //! ```
-//! The apply stage does not wait for many rows: all groups of its shard would wait with it. Entries that come meanwhile
-//! are applied before anybody sees the group, and whoever looks at it waits for that. To the engine they are applied;
-//! a checkpoint says how far the group has really come, so that a restart applies them again. Only their outcomes are
-//! lost: so requests wait for their group before they are proposed ([`KvMachine::load`]).
+//! The apply stage does not wait for a large index, because all groups of its shard would wait too. It *defers* the group's
+//! entries instead. They are applied as soon as the index is built, and readers wait for that.
+//!
+//! The engine counts deferred entries as applied. A checkpoint stores the true applied index, so a restart replays them. Only
+//! their responses are lost, which is why requests wait for their group to load before they are proposed ([`KvMachine::load`]).
 //!
 //! `docs/internals/store.md#idle-groups` lists the work that needs no index, and so leaves a group unloaded.
 
@@ -26,20 +27,20 @@ use super::{Inner, KvMachine, Memory, Slot, damaged};
 use crate::error::{KvError, StoreError, is_transient};
 use crate::group::Group;
 
-/// Rows of a group for which others do not wait. To build as many takes some ten milliseconds.
+/// The number of rows above which a group is loaded in the background. Indexing this many takes about ten milliseconds.
 pub(super) const MANY_ROWS: u64 = 2_000;
-/// How long the apply stage waits for a group that somebody looks at or builds.
+/// How long the apply stage waits for the lock of a group that is being read or loaded.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(50);
-/// Between two tries to build a group while the store fails.
+/// The time between two attempts to load a group while the store fails.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// Entries that wait until their group is in memory.
 #[derive(Default)]
 pub(super) struct Deferred {
-    /// `Some` while somebody builds it, or is to.
+    /// The waiting entries. This is `Some` while the index is being built, or is queued for that.
     entries: Option<Vec<Entry>>,
     bytes: usize,
-    /// One of them could not be applied: the engine is told with the next entry, and replaces the group's state.
+    /// The error of a deferred entry. The engine gets it with the next entry, and replaces the group's state.
     error: Option<GroupError>,
 }
 
@@ -75,15 +76,16 @@ impl KvMachine {
         self.pin(group).is_loaded()
     }
 
-    /// Brings a group into memory, if there is anything of it. Takes as long as it is large.
+    /// Loads a group's index, if the group has any state. The time is proportional to the group's size.
     pub fn load(&self, group: GroupId) -> Result<(), KvError> {
         self.inner.read_with_index(group, |_| ())
     }
 }
 
 impl Inner {
-    /// Looks at a group, of which nothing changes meanwhile. One of which there is nothing looks as if it had just begun,
-    /// and nothing is kept of it: anybody may ask for any id.
+    /// Runs `read` on a group under its read lock, and loads its index first if necessary.
+    ///
+    /// An unknown group appears empty, and gets no slot, because clients may ask for any id.
     pub(super) fn read_with_index<T>(
         &self,
         id: GroupId,
@@ -92,7 +94,8 @@ impl Inner {
         self.read_group(id, true, read)
     }
 
-    /// As [`Self::read_with_index`], for a caller that needs neither the keys nor those of the leases. An idle group stays unloaded.
+    /// Works like [`Self::read_with_index`], for a caller that needs no keys, not even those of leases. An idle group stays
+    /// unloaded.
     pub(super) fn read_without_index<T>(
         &self,
         id: GroupId,
@@ -129,12 +132,12 @@ impl Inner {
         }
     }
 
-    /// A group as its last checkpoint has it, without its index.
+    /// Reads a group from its last checkpoint, without its index.
     pub(super) fn read_stored(&self, id: GroupId) -> Result<Option<Box<Group>>, StoreError> {
         Group::open(id, &self.store.view(id)?, &self.cached)
     }
 
-    /// Makes a stored group idle at the start. Its damage is met again by whoever asks for it.
+    /// Opens a stored group as idle, at startup. Damage is ignored here, and is reported when the group is first used.
     pub(super) fn open_stored(&self, id: GroupId) -> Result<(), StoreError> {
         let slot = self.slot(id);
         let mut stored = self.read_stored(id);
@@ -155,7 +158,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Loads a group, if nobody has done it yet, and applies what came meanwhile.
+    /// Loads a group unless another thread has done so, and applies its deferred entries.
     fn load(&self, id: GroupId, slot: &Slot) -> Result<(), KvError> {
         let mut memory = slot.memory.write();
         if matches!(
@@ -173,7 +176,7 @@ impl Inner {
             let mut deferred = slot.deferred.lock();
             deferred.fail(&error);
             if !deferred.is_empty() {
-                self.loads.add(id); // who asks for the group now may never do so again
+                self.loads.add(id); // the deferred entries need a retry, even without another reader
             }
             return Err(error);
         }
@@ -186,7 +189,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Makes a group [`Memory::Loaded`]. A tree without a checkpoint is [`KvError::BeingRestored`]: the group's data is
+    /// Makes a group [`Memory::Loaded`]. A tree without a checkpoint fails with [`KvError::BeingRestored`]: the group's data is
     /// elsewhere, so reading it as empty would be wrong.
     pub(super) fn build(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
         if matches!(memory, Memory::Unknown) {
@@ -207,14 +210,14 @@ impl Inner {
         Ok(())
     }
 
-    /// Frees the index of a group that the store has, unless it is pinned or was used since the keeper's last round.
+    /// Frees the index of a fully stored group, unless it is pinned or was used since the scheduler's last round.
     pub(super) fn unload(&self, id: GroupId, slot: &Slot) {
         let storing = slot.storing.lock();
         let mut memory = slot.memory.write();
         let Memory::Loaded(group) = &mut *memory else {
             return;
         };
-        // A proposer sets its pin and then reads this flag: one of the two sees the other.
+        // A proposer sets its pin and then reads this flag, so at least one of the two threads sees the other's write.
         slot.is_loaded.store(false, Ordering::SeqCst);
         let is_idle = !slot.is_used.load(Ordering::SeqCst)
             && slot.pins.load(Ordering::SeqCst) == 0
@@ -232,11 +235,11 @@ impl Inner {
         }
     }
 
-    /// Applies the late entries; from then on entries wait for the memory again. Whether there were any. Nobody is told
-    /// what they have read, so that there is no room for it.
+    /// Applies the deferred entries, and returns whether there were any. Afterwards new entries wait for the memory lock again.
+    /// No client receives the responses, so their budget is zero.
     ///
-    /// With `storing`, it writes checkpoints on the way. Otherwise: 1. a few small entries delete all keys; 2. their changes fill
-    /// the memory; 3. the kernel kills the node, and again at each replay.
+    /// If the caller holds `storing`, checkpoints are written in between. Otherwise: 1. a few small entries delete all
+    /// keys; 2. their changes fill the memory; 3. the kernel kills the node, and again at each replay.
     fn apply_deferred(
         &self,
         id: GroupId,
@@ -278,7 +281,8 @@ impl Inner {
         }
     }
 
-    /// A group's memory, to apply entries to it. `None`: others would wait too long, and the entries are kept for it.
+    /// Locks a group's memory for applying a run of entries. If that would block other groups for too long, defers the entries
+    /// and returns `None`.
     pub(super) fn lock_or_defer<'a>(
         &self,
         id: GroupId,
@@ -314,7 +318,7 @@ impl Inner {
             slot.on_load_requested();
             if slot.deferred.lock().entries.is_some() {
                 drop(memory);
-                thread::sleep(LOCK_TIMEOUT); // too much is late, or the store fails
+                thread::sleep(LOCK_TIMEOUT); // too much is deferred, or the store fails
             } else if changes > MANY_ROWS || !self.load_inline(id, &mut memory) {
                 slot.deferred.lock().push(run);
                 self.loads.add(id);
@@ -325,21 +329,21 @@ impl Inner {
         }
     }
 
-    /// Loads a small group in the apply stage. False: the error is transient, and the other groups must not wait for
-    /// its end. The first entry meets any other error again.
+    /// Loads a small group in the apply stage. Returns false after a transient error, for which the other groups must not wait.
+    /// Any other error recurs when the first entry is applied.
     fn load_inline(&self, id: GroupId, memory: &mut Memory) -> bool {
         if matches!(memory, Memory::Unknown) {
             return true;
         }
         if self.exceeds_index_limit(0) {
-            self.loads.add(id); // displacing may take checkpoints
+            self.loads.add(id); // a loader evicts other indexes, which may need checkpoints
         }
         !self
             .build(id, memory)
             .is_err_and(|error| is_transient(&error))
     }
 
-    /// A loader's work. A group of which nothing is here any more has no late entries either.
+    /// A job of the loader pool. It retries while deferred entries wait; a group that was removed has none.
     pub(super) fn load_job(&self, id: GroupId) {
         let _pin = self.pin(id);
         while let Err(error) = self
@@ -361,7 +365,8 @@ impl Inner {
 }
 
 impl Deferred {
-    /// The group is not built. If that is the store's trouble it is tried again, else its state is replaced.
+    /// Handles a failed load. After a failure of the whole store, waiting entries stay for a retry. After any other error they
+    /// are dropped, and the engine replaces the group's state.
     fn fail(&mut self, error: &KvError) {
         let is_awaited = !self.is_empty();
         let is_node_failure = matches!(error, KvError::Store(_)) && !error.is_damage();
@@ -375,7 +380,7 @@ impl Deferred {
         }
     }
 
-    /// Why the group goes no further.
+    /// Returns the error that has halted the group, if any.
     pub(super) fn error(&self) -> Option<GroupError> {
         self.error.clone()
     }

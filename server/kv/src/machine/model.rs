@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
-//! The machine against a model: the same random requests, the same answers, at each revision.
+//! A property test of the machine against the reference model: random requests must get the same responses at each revision.
 
 use bytes::Bytes;
 use multiraft_engine::block::EntryKind;
@@ -25,24 +25,24 @@ use crate::snapshot::tests::Source;
 #[derive(Debug, Clone)]
 enum Step {
     Apply(Request),
-    /// Up to a share of the revisions there are, and some more.
+    /// Compacts at this fraction of the newest revision. The fraction may exceed 1.
     Compact(f64),
-    /// The leader has found that a lease has expired.
+    /// Expires a lease, as the leader would.
     Expire(i64),
-    /// At a share of the revisions.
+    /// Reads a range at this fraction of the newest revision.
     Range(RangeRequest, f64),
     Flush,
-    /// The keeper has done its work, and all that can be read from the store is only there.
+    /// Finishes the background work and evicts all values, so that reads must use the store.
     Forget,
-    /// The process is killed, and another one applies what is missing.
+    /// Simulates a crash and a restart, which replays the missing entries.
     Reopen,
-    /// Goes on with a group restored elsewhere from a snapshot.
+    /// Continues on another machine, which restores the group from a snapshot.
     Move,
-    /// Takes the group back to its own snapshot after changes that never were.
+    /// Applies these requests, and undoes them by restoring an earlier snapshot.
     Rewind(Vec<Request>),
 }
 
-/// Few keys that are prefixes of each other and end in extreme bytes, so that requests meet.
+/// Generates one of a few keys, so that requests overlap. The keys are prefixes of each other, and end in extreme bytes.
 fn key() -> impl Strategy<Value = Bytes> {
     proptest::sample::select(vec![
         &b"\x00"[..],
@@ -259,7 +259,7 @@ fn forget(machine: &KvMachine) {
     });
 }
 
-/// Goes on with a machine that knows the group from a snapshot only.
+/// Continues with a new machine that has the group only from a snapshot.
 fn go_elsewhere(bench: Bench) -> Bench {
     let state = state_of(&bench.machine, GROUP);
     let other = Bench::new();
@@ -272,7 +272,7 @@ fn go_elsewhere(bench: Bench) -> Bench {
     }
 }
 
-/// Changes the group, then restores the state from before.
+/// Changes the group, then restores its earlier state.
 fn rewind(bench: &mut Bench, requests: Vec<Request>) {
     let (entries, last, state) = (
         bench.log.len(),
@@ -294,7 +294,7 @@ proptest! {
     #[test]
     fn answers_as_the_model(steps in vec(step(), 1..80)) {
         let mut bench = Bench::new();
-        let first = bench.entry(EntryKind::Noop, Bytes::new()); // of the leader
+        let first = bench.entry(EntryKind::Noop, Bytes::new()); // a new leader's first entry
         bench.machine.apply(&[first]).unwrap();
         let mut model = Model::new(TERM.0);
         for step in steps {

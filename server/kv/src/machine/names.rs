@@ -1,6 +1,6 @@
-//! Which group has which name, also of groups that nobody has used since the start.
+//! Looks up groups by name, including groups that were not used since the start. Also applies renames and fences.
 //!
-//! A name belongs to the group's state, and comes to each member with it. Here is a copy for whoever looks for a group.
+//! A name is part of the group's replicated state. This module keeps a copy of all names for routing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::name::check_name;
 use crate::rows::Setting;
 use crate::txn::Writer;
 
-/// The groups with a name.
+/// The names and fences of the groups on this node.
 #[derive(Debug, Default)]
 pub(super) struct Names(RwLock<Index>);
 
@@ -25,12 +25,12 @@ struct Index {
     names: BTreeMap<GroupId, String>,
     fences: BTreeMap<GroupId, Fence>,
     groups: BTreeMap<String, BTreeSet<GroupId>>,
-    /// Names of groups whose state is gone from here, for a while or for good.
+    /// The last names of groups whose state was removed from this node, temporarily or permanently.
     gone: BTreeMap<String, GroupId>,
 }
 
 impl Names {
-    /// The group is called so now; by an empty name: not at all.
+    /// Records a group's current name and fence. An empty name means that it has none.
     pub fn update(&self, group: GroupId, name: &str, fence: Option<Fence>) {
         if self.0.read().is_known(group, name, fence) {
             return;
@@ -46,7 +46,7 @@ impl Names {
         }
     }
 
-    /// The group's state is gone from here. Whoever asks for it by name is still led to it, and learns where to go.
+    /// Records that a group's state was removed. A request for its name still resolves to the group, so the client is redirected.
     pub fn mark_removed(&self, group: GroupId) {
         let index = &mut *self.0.write();
         if let Some(name) = index.take(group) {
@@ -56,7 +56,7 @@ impl Names {
 }
 
 impl Index {
-    /// Whether nothing else is known of the group than that it is called so.
+    /// Whether the index already has exactly this name and fence for the group, and does not list it as removed.
     fn is_known(&self, group: GroupId, name: &str, fence: Option<Fence>) -> bool {
         let known = self.names.get(&group).map_or("", String::as_str);
         known == name
@@ -64,7 +64,7 @@ impl Index {
             && !self.gone.values().any(|gone| *gone == group)
     }
 
-    /// The group has no name any more.
+    /// Removes a group's name and fence, and returns the name.
     fn take(&mut self, group: GroupId) -> Option<String> {
         self.fences.remove(&group);
         let name = self.names.remove(&group)?;
@@ -79,24 +79,24 @@ impl Index {
 }
 
 impl KvMachine {
-    /// The groups here that have this name: more than one only where two were made apart from each other.
+    /// Returns the local groups with this name. There are several only if they were created independently of each other.
     pub fn groups_named(&self, name: &str) -> Vec<GroupId> {
         let index = self.inner.names.0.read();
         let groups = index.groups.get(name).into_iter().flatten();
         groups.copied().collect()
     }
 
-    /// The group that had this name when its state was last here.
+    /// Returns the group that had this name when its state was removed from this node.
     pub fn group_once_named(&self, name: &str) -> Option<GroupId> {
         self.inner.names.0.read().gone.get(name).copied()
     }
 
-    /// The name of a group here, if it has one.
+    /// Returns the name of a local group, if it has one.
     pub fn name(&self, group: GroupId) -> Option<String> {
         self.inner.names.0.read().names.get(&group).cloned()
     }
 
-    /// Looks at a group's fence and name. They may be behind the engine while the group [is loading](Self::is_loading).
+    /// Runs `read` on a group's fence and name. They may lag behind the engine while the group [is loading](Self::is_loading).
     #[doc(hidden)]
     pub fn with_fence<T>(&self, group: GroupId, read: impl FnOnce(Option<Fence>, &str) -> T) -> T {
         let index = self.inner.names.0.read();
@@ -104,7 +104,7 @@ impl KvMachine {
         read(index.fences.get(&group).copied(), name)
     }
 
-    /// The names of all groups here that have one.
+    /// Returns the names of all local groups that have one.
     pub fn names(&self) -> BTreeMap<GroupId, String> {
         self.inner.names.0.read().names.clone()
     }
@@ -114,7 +114,7 @@ impl Writer<'_> {
     pub(super) fn rename(&mut self, request: GroupName) -> Result<Response, Refusal> {
         let GroupName { name, replaces } = request;
         if name == self.group.name {
-            return Ok(Response::Named); // asked for again
+            return Ok(Response::Named); // a repeated request
         }
         if replaces != self.group.name || self.group.options.fence.is_some() {
             return Err(Refusal::Renamed);
@@ -144,7 +144,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// The group's own upkeep passes a seal, because its leader would otherwise propose it for ever.
+    /// Whether the group's fence rejects a request. Internal maintenance is exempt, or the leader would propose it for ever.
     pub(super) fn is_fenced_off(&self, request: &Request, payload: &[u8]) -> bool {
         let is_upkeep = matches!(
             request,

@@ -1,4 +1,4 @@
-//! The options of a group: its own port, and the alarms that its clients have raised.
+//! A group's options: its dedicated port, and the alarms that its clients have raised.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -16,7 +16,7 @@ use crate::error::{KvError, Refusal};
 use crate::rows::Setting;
 use crate::txn::Writer;
 
-/// The most alarms of clients that a group keeps.
+/// The maximum number of client alarms in a group.
 const MAX_ALARMS: usize = 64;
 
 /// A copy of the ports of all groups, for the listeners.
@@ -24,7 +24,7 @@ const MAX_ALARMS: usize = 64;
 pub(super) struct Ports(watch::Sender<BTreeMap<GroupId, u16>>);
 
 impl Ports {
-    /// 0: the group has no port, or is gone.
+    /// Records a group's port. The value 0 means that the group has no port, or was removed.
     pub fn update(&self, group: GroupId, port: u32) {
         let port = u16::try_from(port).ok().filter(|port| *port != 0);
         self.0.send_if_modified(|ports| {
@@ -37,18 +37,18 @@ impl Ports {
 }
 
 impl KvMachine {
-    /// The groups here that have a port of their own.
+    /// Subscribes to the dedicated ports of the local groups.
     pub fn ports(&self) -> watch::Receiver<BTreeMap<GroupId, u16>> {
         self.inner.ports.0.subscribe()
     }
 
-    /// The alarms that clients have raised and not disarmed.
+    /// Returns the alarms that clients have raised and not disarmed.
     pub fn client_alarms(&self, group: GroupId) -> Result<Vec<AlarmMember>, KvError> {
         self.inner
             .read_without_index(group, |group| group.options.alarms.clone())
     }
 
-    /// The groups whose puts such an alarm stops. Never waits.
+    /// Returns the groups in which a client's alarm blocks puts. Never waits.
     #[doc(hidden)]
     pub fn alarmed_groups(&self) -> Vec<u32> {
         let slots = self.inner.slots.read();
@@ -84,7 +84,7 @@ impl Writer<'_> {
         self.group.unstored.mark_urgent();
     }
 
-    /// Returns the alarm if it is raised now, or was raised until now.
+    /// Raises or disarms a client's alarm. Returns the alarm if it is raised afterwards, or was just disarmed.
     fn change_client_alarm(
         &mut self,
         request: AlarmRequest,
@@ -109,7 +109,7 @@ impl Writer<'_> {
         })
     }
 
-    /// Refuses what the alarms of clients forbid, as etcd does. Leases go on expiring.
+    /// Refuses a request that a client's alarm forbids, as etcd does. Leases still expire.
     pub(super) fn check_client_alarms(&self, request: &Request) -> Result<(), Refusal> {
         let alarms = &self.group.options.alarms;
         if alarms.is_empty() {

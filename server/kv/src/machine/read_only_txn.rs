@@ -1,7 +1,7 @@
-//! Transactions that only read: answered by one replica, without an entry in the log.
+//! Read-only transactions, which one replica serves without a log entry. The public API calls this "consulting".
 //!
-//! All of it is read at the revision at which the comparisons were made. The group is locked only while the index is looked
-//! at, in steps: values are fetched while entries are applied.
+//! All reads use the revision at which the comparisons were evaluated. The group is locked only for short steps through its
+//! index, so entries can be applied while values are fetched.
 
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::request_op::Request;
@@ -21,17 +21,17 @@ use crate::read::ResponseBudget;
 use crate::store::View;
 use crate::txn::{clear_term, compares, compares_value, holds_by_index};
 
-/// What a transaction needs that only reads.
+/// The consistency level that a read-only transaction needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consultation {
-    /// The newest state.
+    /// The transaction must see the newest committed state.
     Linearizable,
-    /// Any state: its ranges say so, and it has some.
+    /// The transaction may see a stale state: it has at least one range, and all its ranges are serializable.
     Serializable,
 }
 
 impl Consultation {
-    /// `None`: it may change something, or nests others, which etcd takes for a change too.
+    /// Classifies a transaction. Returns `None` if it may write, or has a nested transaction, which etcd also treats as a write.
     pub fn of(txn: &TxnRequest) -> Option<Self> {
         let (mut is_serializable, mut ops) =
             (true, txn.success.iter().chain(&txn.failure).peekable());
@@ -51,8 +51,10 @@ impl Consultation {
 }
 
 impl KvMachine {
-    /// The answer to a transaction that only reads ([`Consultation::of`]), of a group that has applied at least this entry,
-    /// if who asks may read that. `None`: the group has forgotten meanwhile what was being read, and the log has to answer.
+    /// Executes a read-only transaction (see [`Consultation::of`]) after checking the sender's permissions. The group must have
+    /// applied the entry `needed`.
+    ///
+    /// Returns `None` if the group was compacted or replaced during the read; the transaction must then go through the log.
     /// `should_continue` is as in [`Self::range_while`].
     pub fn consult(
         &self,
@@ -96,7 +98,7 @@ impl KvMachine {
     }
 }
 
-/// Why a transaction is not read to its end.
+/// The reason why a transaction was aborted.
 enum Stop {
     /// The group was compacted beyond the revision that is read, or replaced.
     Outdated,
@@ -109,19 +111,19 @@ impl<E: Into<KvError>> From<E> for Stop {
     }
 }
 
-/// Reads a group as it was at one moment, while it goes on.
+/// Reads a group at one fixed revision, while the group keeps applying entries.
 struct Reader<'a> {
     inner: &'a Inner,
     id: GroupId,
-    /// Of that moment.
+    /// The response header, which has that revision.
     header: ResponseHeader,
-    /// The memory that is read.
+    /// The [`Group::instance`] that is read.
     instance: u64,
     budget: ResponseBudget,
 }
 
 impl Reader<'_> {
-    /// `may_succeed`: all comparisons hold but for those of values, which are not made yet.
+    /// Executes the transaction. `may_succeed` says whether the comparisons on metadata hold; those on values are evaluated here.
     fn build_response(
         &mut self,
         txn: &TxnRequest,
@@ -154,7 +156,7 @@ impl Reader<'_> {
         })
     }
 
-    /// Whether a comparison of values holds for each key of its span, and there is one.
+    /// Whether a value comparison holds for every key of its range. It is false for an empty range.
     fn holds(&self, compare: &Compare) -> Result<bool, Stop> {
         let request = RangeRequest {
             key: compare.key.clone(),
@@ -172,7 +174,7 @@ impl Reader<'_> {
         should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<RangeResponse, Stop> {
         if request.revision < 0 {
-            return Err(Refusal::Compacted.into()); // alone it would read the newest
+            return Err(Refusal::Compacted.into()); // only a standalone range reads this as the newest revision
         }
         let (search, view) = self.find(request)?;
         let fetch = |revision| view.expect_change(revision);
@@ -181,7 +183,7 @@ impl Reader<'_> {
             |change: &_, kept| (kept == 0 || self.budget.take(change)) && should_continue(kept);
         let response = selected.build_response_while(fits, request, self.header, fetch)?;
         if self.budget.left().is_none() {
-            return Err(Refusal::TooLarge.into()); // to be told
+            return Err(Refusal::TooLarge.into()); // the response exceeds its budget
         }
         let mut response = response.ok_or(KvError::Interrupted)?;
         clear_term(&mut response.header);

@@ -1,4 +1,4 @@
-//! Reads of a group: ranges, and its state as a whole.
+//! Reads of a group: key ranges, sizes, and views of its whole state for snapshots and backups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,26 +19,26 @@ use crate::read::{Part, Selected};
 use crate::snapshot::GroupView;
 use crate::store::View;
 
-/// Keys that are looked at before others have their turn with the group: an entry that is applied waits for so many, and
-/// the entries of other groups with it. Tests have few keys, and are to meet the ends of steps.
+/// The number of keys that a read visits before it releases the group's lock. The apply stage, and with it other groups, may wait
+/// for one step. Tests use a small number, so that they cross step boundaries.
 pub(super) const STEP_KEYS: usize = if cfg!(test) { 2 } else { 2_000 };
-/// Keys that are looked at where nothing may take long.
+/// The maximum number of keys that a non-blocking read visits.
 const MAX_NONBLOCKING_KEYS: usize = 1_000;
-/// A search announces its answer in steps of this size.
+/// A search reports the growth of its response to the caller in steps of this size.
 const ANNOUNCED_STEP_BYTES: usize = 1 << 20;
-/// Values of one read that stay in memory.
+/// The values that a read fetches from the store are cached only if there are at most this many.
 const MAX_CACHED_VALUES: usize = 16;
 
-/// A range that is being read.
+/// A range read in progress.
 pub(super) struct Search {
     pub selected: Selected,
     header: ResponseHeader,
-    /// The memory that it is read from.
+    /// The [`Group::instance`] that is read.
     instance: u64,
 }
 
 impl Search {
-    /// Nothing is found yet. The header says which revision is the newest to the reader.
+    /// Starts a search. The revision in `header` is the newest one that the reader may see.
     pub fn at(
         group: &Group,
         header: ResponseHeader,
@@ -66,26 +66,25 @@ impl Search {
         Ok(Self::at(group, group.header(), request)?)
     }
 
-    /// Whether it can go on. Else the group was replaced, or has forgotten what is read.
+    /// Whether the search can continue: the group was neither replaced, nor compacted beyond the revision that is read.
     fn is_valid_for(&self, group: &Group) -> bool {
         self.instance == group.instance && self.selected.is_kept(group)
     }
 }
 
 impl KvMachine {
-    /// Reads a range of a group as it is between two entries.
+    /// Reads a range from a consistent state of a group, between two entries.
     ///
-    /// The header has the newest revision; ids are zero. A group without state reads as an
-    /// empty store: whether the group is here is for the caller to know. One whose state waits for a
-    /// snapshot is refused with [`KvError::BeingRestored`].
+    /// The header has the newest revision, and its ids are zero. A group without state reads as empty, so the caller must know
+    /// whether the group is on this node. A group that waits for a snapshot fails with [`KvError::BeingRestored`].
     pub fn range(&self, group: GroupId, request: &RangeRequest) -> Result<RangeResponse, KvError> {
         self.range_after(group, Index::ZERO, &Credentials::None, request)
     }
 
-    /// As [`Self::range`], of a group that has applied at least this entry, if who asks may read it.
+    /// Works like [`Self::range`], but checks the sender's permission, and that the group has applied the entry `needed`.
     ///
-    /// Without it a group that is left reads as an empty store: 1. the leader confirms the read; 2. the
-    /// node leaves the group, and its rows are deleted; 3. the read finds no key.
+    /// Without the second check a removed group would read as empty: 1. the leader confirms the read; 2. the node leaves the
+    /// group, and its rows are deleted; 3. the read finds no key.
     pub fn range_after(
         &self,
         id: GroupId,
@@ -96,8 +95,8 @@ impl KvMachine {
         self.range_while(id, needed, from, request, &mut |_| true)
     }
 
-    /// As [`Self::range_after`]. `should_continue` is told by how many bytes the answer grows, and may end the read. It hears the
-    /// size that the index knows before any value is read, and the rest key by key.
+    /// Works like [`Self::range_after`]. `should_continue` gets the bytes by which the response grows, and may cancel the read.
+    /// It first gets the size that the index predicts, before any value is read, and then any excess key by key.
     pub fn range_while(
         &self,
         id: GroupId,
@@ -106,7 +105,7 @@ impl KvMachine {
         request: &RangeRequest,
         should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<RangeResponse, KvError> {
-        // The list of found keys takes memory too, so a range that fits no answer must end before it has found them all.
+        // The list of found keys takes memory too, so an oversized range must be cancelled before all its keys are found.
         let mut announced = 0;
         let on_step = |selected: &Selected| {
             let more = selected.min_bytes_so_far(request).saturating_sub(announced);
@@ -153,8 +152,8 @@ impl KvMachine {
         response.ok_or(KvError::Interrupted)
     }
 
-    /// As [`Self::range_while`] for a request [in key order](crate::is_in_key_order): its first keys, of about so many bytes,
-    /// and the request for the others at the same revision.
+    /// Works like [`Self::range_while`], for a request [in key order](crate::is_in_key_order). Returns about `bytes` of its first
+    /// keys, and a request for the remaining keys at the same revision.
     pub fn range_part(
         &self,
         id: GroupId,
@@ -176,7 +175,7 @@ impl KvMachine {
         part.ok_or(KvError::Interrupted)
     }
 
-    /// As [`Self::range_after`], but never takes long: `None` if it would have to wait, or to look at many keys.
+    /// Works like [`Self::range_after`], but never blocks: returns `None` if it would have to wait, or to visit many keys.
     pub fn range_now(
         &self,
         id: GroupId,
@@ -211,8 +210,8 @@ impl KvMachine {
         }
     }
 
-    /// When a key came into being and when it was changed last, as the index has it: zeros if it is not there. Never
-    /// waits: `None` while the group is being changed.
+    /// Returns a key's create and mod revisions from the index, or zeros if the key is absent or the index is not loaded. Never
+    /// waits: returns `None` while the group is being changed.
     pub fn key_now(&self, id: GroupId, key: &[u8]) -> Option<(i64, i64)> {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone);
         let Some(slot) = slot else {
@@ -227,8 +226,8 @@ impl KvMachine {
         }
     }
 
-    /// Values that were read from the store stay in memory for a while: few, so that a scan takes no room from keys that
-    /// are read again. `instance` is the memory of the group for which they were read.
+    /// Caches the values that a small read has fetched from the store. Large reads are not cached, so that a scan does not evict
+    /// frequently read keys. `instance` identifies the group's memory at the time of the read.
     fn cache(&self, id: GroupId, instance: u64, fetched: &[Arc<Change>]) {
         if fetched.is_empty() || fetched.len() > MAX_CACHED_VALUES {
             return;
@@ -247,16 +246,16 @@ impl KvMachine {
         }
     }
 
-    /// The state of a group as it is now, to be written later, on any thread. Costs the memory of what the store lacks,
-    /// and the disk space of what this group deletes before it is dropped.
+    /// Takes a view of a group's current state, which any thread can write later. Until it is dropped, the view pins the memory
+    /// of the unstored changes, and the disk space of any data that this group deletes.
     pub fn snapshot_group(&self, group: GroupId) -> Result<impl SnapshotView + use<>, KvError> {
         let store = &self.inner.store;
         let view = |group: &Group| Ok(GroupView::new(store.view(group.id)?, group));
         self.inner.take_view(group, false, view)?
     }
 
-    /// The state of a group that has applied at least this entry, as a file of etcd. Reads all of it, for as long as it is
-    /// wanted.
+    /// Prepares a backup of a group as an etcd database. The group must have applied the entry `needed`. Reads the whole state,
+    /// and fails early once `is_wanted` returns false.
     pub fn backup(
         &self,
         group: GroupId,
@@ -274,7 +273,8 @@ impl KvMachine {
         })
     }
 
-    /// A group as it is now, for a slice of the revisions that follow `after`, or a base. An idle group stays unloaded.
+    /// Takes a view for the continuous backup: for a slice of the revisions after `after`, or a base. An idle group stays
+    /// unloaded.
     #[doc(hidden)]
     pub fn cut(&self, id: GroupId, after: Option<i64>, streams: Streams) -> Result<Cut, KvError> {
         self.inner.take_view(id, false, |group| {
@@ -283,7 +283,7 @@ impl KvMachine {
         })?
     }
 
-    /// A cut for a slice that has its digest even during a sweep. Only that case needs the index of keys.
+    /// Takes a cut for a slice, and computes its digest even during a sweep. Only that case loads the index of keys.
     #[doc(hidden)]
     pub fn cut_with_digest(&self, id: GroupId, after: Option<i64>) -> Result<Cut, KvError> {
         let cut = self.cut(id, after, Streams::Slice)?;
@@ -297,7 +297,7 @@ impl KvMachine {
         })?
     }
 
-    /// The version that a cut would have. Never waits: `None` while the group is being changed or loaded.
+    /// Returns the version that a cut would have. Never waits: returns `None` while the group is being changed or loaded.
     #[doc(hidden)]
     pub fn version_now(&self, id: GroupId) -> Option<Version> {
         Some(Version::of(
@@ -305,14 +305,13 @@ impl KvMachine {
         ))
     }
 
-    /// The newest revision of a group, and its bytes: of its history, leases, users and roles.
+    /// Returns a group's newest revision, and the bytes of its history, leases, users and roles.
     pub fn size(&self, id: GroupId) -> Result<(i64, u64), KvError> {
         self.inner
             .read_without_index(id, |group| (group.state.revision, group.bytes()))
     }
 
-    /// The newest revision that watchers were told of, of each group to which anything has happened since the start. Never
-    /// waits.
+    /// Returns the newest revision published to watchers, for each group that has applied anything since the start. Never waits.
     pub fn revisions_now(&self) -> BTreeMap<GroupId, i64> {
         let slots = self.inner.slots.read();
         let newest = slots
@@ -321,7 +320,7 @@ impl KvMachine {
         newest.filter(|&(_, revision)| revision > 0).collect()
     }
 
-    /// The bytes of each group, and whether its data differs from that of the other members. Never waits.
+    /// Returns each group's size in bytes, and whether this member has the CORRUPT alarm in it. Never waits.
     pub fn survey(&self) -> Vec<(GroupId, u64, bool)> {
         let slots = self.inner.slots.read();
         slots
@@ -336,7 +335,7 @@ impl KvMachine {
             .collect()
     }
 
-    /// As [`Self::size`], the bytes alone; 0 if they are not known. Never waits.
+    /// Returns a group's size in bytes as [`Self::size`] does, or 0 if it is unknown. Never waits.
     pub fn bytes_now(&self, id: GroupId) -> u64 {
         let slots = self.inner.slots.read();
         slots
@@ -346,8 +345,10 @@ impl KvMachine {
 }
 
 impl Inner {
-    /// Finds the keys of a range, in steps between which others have their turn with the group, and gives where to fetch
-    /// what is not in memory. `begin` is called again if the group has forgotten meanwhile what is read. `on_step` may end the search.
+    /// Finds the keys of a range in the index, and releases the group's lock between steps. Also returns a view of the store,
+    /// from which the caller fetches the values that are not in memory.
+    ///
+    /// `begin` is called again if the group is compacted or replaced meanwhile. `on_step` may cancel the search.
     pub(super) fn search<E: From<KvError>>(
         &self,
         id: GroupId,
@@ -364,7 +365,7 @@ impl Inner {
                     .filter(|known: &Search| known.is_valid_for(group));
                 let mut search = known.map_or_else(|| begin(group), Ok)?;
                 let is_done = search.selected.advance(group, request, STEP_KEYS);
-                // Taken with the group locked: compaction cannot take from it what the index has just said.
+                // The view is taken under the group's lock, so it has every change that the index has just listed.
                 let view = is_done.then(|| self.store.view(id)).transpose();
                 let view = view.map_err(KvError::from)?;
                 Ok::<_, E>((search, view))
@@ -380,7 +381,8 @@ impl Inner {
     }
 }
 
-/// Whether a group has come as far as whoever asks must see it. One that is being left looks empty.
+/// Checks that a group has applied the entry that a read needs. Without this check, a group that is being removed would read as
+/// empty.
 pub(super) fn check_applied(group: &Group, needed: Index) -> Result<(), KvError> {
     let applied = group.state.applied;
     if applied < needed {

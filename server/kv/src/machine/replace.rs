@@ -1,8 +1,8 @@
-//! Whole groups: taking over a snapshot's state, and removal.
+//! Operations on a whole group: installing a snapshot, and removing the group.
 //!
-//! Both first discard the group's memory: reads and entries are refused from then on, and no checkpoint follows. A
-//! restore then begins an empty tree, and writes the snapshot into it as one batch. A crash leaves the old state, the
-//! empty tree or the new state.
+//! Both first discard the group's memory. From then on reads and entries are refused, and no checkpoint is written. A restore
+//! then creates an empty tree, and writes the snapshot into it as one batch. A crash leaves the old state, the empty tree or the
+//! new state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,8 +19,7 @@ use crate::rows::Summary;
 use crate::snapshot::{Reader, check_position, is_newer};
 
 impl KvMachine {
-    /// Deletes all state of a group, durably when it returns. The caller applies nothing to it
-    /// meanwhile.
+    /// Deletes all state of a group. The deletion is durable on return. The caller must not apply entries to the group meanwhile.
     pub fn remove_group(&self, group: GroupId) -> Result<(), KvError> {
         let inner = &self.inner;
         let _claim = inner.claims.claim(group);
@@ -31,9 +30,9 @@ impl KvMachine {
         Ok(())
     }
 
-    /// Replaces all state of a group by a snapshot's, durably when it returns; see
-    /// [`multiraft_engine::state_machine::StateMachine::restore`]. Reads of the group are refused
-    /// meanwhile, and after a snapshot that was not taken over.
+    /// Replaces all state of a group by that of a snapshot, durably; see
+    /// [`multiraft_engine::state_machine::StateMachine::restore`]. Reads of the group are refused meanwhile, and after a failed
+    /// restore.
     pub fn restore_group(
         &self,
         group: GroupId,
@@ -68,12 +67,12 @@ impl KvMachine {
         })?;
         slot.newest_revision.send_replace(state.revision);
         inner.evict_indexes(summary.changes);
-        // The load checks the stored rows against the snapshot's. Here nobody waits for it; where entries are applied, all groups would.
+        // Loading verifies the stored rows against the snapshot's digest. It blocks nothing here, unlike in the apply stage.
         (inner.store.space.retry_on_shortage(|| self.load(group))).map_err(fatal)
     }
 }
 
-/// Why a snapshot's batch was not written.
+/// The reason why a snapshot could not be written to the store.
 enum Failure {
     Snapshot(std::io::Error),
     Store(StoreError),
@@ -86,7 +85,7 @@ impl From<StoreError> for Failure {
 }
 
 impl Inner {
-    /// Forgets what is in memory of a group, after any checkpoint in progress.
+    /// Discards a group's memory, after waiting for any checkpoint in progress.
     fn discard(&self, group: GroupId) -> Arc<Slot> {
         let slot = self.slot(group);
         let discarded = {
@@ -103,13 +102,13 @@ impl Inner {
     }
 }
 
-/// Not the snapshot's fault: that of the group's rows here, or of the store.
+/// Converts an error that is not the snapshot's fault, but that of the group's local rows or of the store.
 fn fatal(error: impl Into<KvError>) -> RestoreError<KvError> {
     StateError::from(error.into()).into()
 }
 
-/// The groups that are being replaced or removed: each by one call at a time. Otherwise the second
-/// call could delete the rows of a group that began anew when the first returned.
+/// Locks for the groups that are being replaced or removed, so that only one such call runs for each group. Otherwise a second
+/// call could delete the rows of a group that was created again after the first call returned.
 #[derive(Default)]
 pub(super) struct Claims {
     groups: Mutex<BTreeSet<GroupId>>,
@@ -117,7 +116,7 @@ pub(super) struct Claims {
 }
 
 impl Claims {
-    /// Waits until nobody else has the group.
+    /// Locks a group, and waits while another call holds it.
     fn claim(&self, group: GroupId) -> Claim<'_> {
         let mut groups = self.groups.lock();
         while !groups.insert(group) {
@@ -130,7 +129,7 @@ impl Claims {
     }
 }
 
-/// A claimed group; dropping it lets the next one have it.
+/// The guard of a locked group. Dropping it releases the lock.
 struct Claim<'a> {
     claims: &'a Claims,
     group: GroupId,

@@ -1,7 +1,7 @@
-//! Scans of a group's stored history, shared by the watchers that are behind.
+//! A cache of scans of a group's stored history, which lagging watchers share.
 //!
-//! A stored row after the compacted revision never changes. One scan of a stretch therefore serves each watcher that passes it
-//! soon afterwards, and each watcher reads the long values of its own matches only.
+//! A stored row after the compacted revision never changes. One scan of a revision range therefore serves every watcher that
+//! passes that range soon afterwards. A scan skips long values, and each watcher reads only those of its own matches.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -18,10 +18,10 @@ use crate::rows::head::Head;
 use crate::rows::{Revision, RowKind};
 use crate::store::{View, damaged_row};
 
-/// A scan ends with the first revision beyond so many bytes. Tests have few keys.
+/// A scan ends at the first revision boundary after this many bytes. Tests use a small size.
 const SCAN_BYTES: usize = if cfg!(test) { 1 << 10 } else { 256 << 10 };
 
-/// The stored history of a group at one moment.
+/// A point-in-time view of a group's stored history.
 pub(super) struct Stored {
     pub view: View,
     /// The first revision that the view lacks.
@@ -35,12 +35,12 @@ pub(super) struct Stored {
 pub(super) struct Row {
     pub revision: Revision,
     pub key: Bytes,
-    /// The size of the whole change.
+    /// The size of the whole change, in bytes.
     pub bytes: usize,
     pub head: Bytes,
 }
 
-/// The rows of some whole revisions.
+/// The rows of a range of complete revisions.
 pub(super) struct Scan {
     pub revisions: Range<i64>,
     rows: Vec<Row>,
@@ -49,11 +49,11 @@ pub(super) struct Scan {
     all_bytes: Arc<AtomicUsize>,
 }
 
-/// The latest scans of one group. Its lock is held during a scan, so that other readers wait for the result.
+/// The latest scans of one group. The lock is held during a scan, so that other readers wait for its result.
 #[derive(Default)]
 pub(super) struct Scans(Mutex<VecDeque<Arc<Scan>>>);
 
-/// The memory of the scans of all groups.
+/// The memory that the scans of all groups use, and its limit.
 pub(super) struct ScanBudget {
     bytes: Arc<AtomicUsize>,
     limit: usize,
@@ -73,7 +73,7 @@ impl Stored {
     fn scan(&self, from: i64, budget: &ScanBudget) -> Result<Scan, StoreError> {
         let (mut rows, mut bytes, mut end) = (Vec::<Row>::new(), 0, self.end);
         let first = Revision {
-            main: from.max(0), // others do not sort
+            main: from.max(0), // negative revisions do not sort as keys
             sub: 0,
         };
         for row in self.view.heads(first) {
@@ -114,7 +114,7 @@ impl Row {
 }
 
 impl Scan {
-    /// The rows from this revision on.
+    /// Returns the rows from this revision on.
     pub fn rows_from(&self, revision: i64) -> &[Row] {
         let before = self
             .rows
@@ -139,7 +139,7 @@ impl ScanBudget {
 }
 
 impl Scans {
-    /// A scan that includes the revision `from`, and nothing that the view lacks.
+    /// Returns a cached or new scan that includes the revision `from`, and no revision that the view lacks.
     pub fn at(
         &self,
         stored: &Stored,
@@ -163,7 +163,7 @@ impl Scans {
         Ok(scan)
     }
 
-    /// Drops the older half of the scans, unless one is being made.
+    /// Drops the older half of the scans, unless a scan is in progress.
     pub fn age(&self) {
         if let Some(mut scans) = self.0.try_lock() {
             let kept = scans.len() / 2;

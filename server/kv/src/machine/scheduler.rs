@@ -1,11 +1,11 @@
-//! The keeper: a thread that decides which groups need background work. It does no I/O itself.
+//! The scheduler: a thread that decides which groups need background work, and queues them for two pools. It does no I/O itself.
 //!
 //! | Pool | Work | For a group that |
 //! |---|---|---|
-//! | flushers | a checkpoint, then perhaps unloading | holds the most unstored bytes, has new rules, or is idle |
-//! | tidiers | sweeping, merging, reclaiming space | was compacted, or has untidy files |
+//! | `flushes` | a checkpoint, then perhaps unloading | holds the most unstored bytes, has an urgent edit, or is idle |
+//! | `gc_jobs` | sweeping, merging, reclaiming space | was compacted, or has garbage or unmerged tables in its files |
 //!
-//! Locks are taken in this order: a slot's `storing`, its memory, its late entries.
+//! Locks are taken in this order: a slot's `storing`, its `memory`, its `deferred` entries.
 
 use std::cmp::Reverse;
 use std::ops::Bound;
@@ -22,20 +22,20 @@ use super::{Inner, Memory, Slot};
 use crate::error::KvError;
 use crate::group::Group;
 
-/// Between two rounds, unless memory is short.
+/// The time between two rounds, unless memory is short.
 const PERIOD: Duration = Duration::from_millis(500);
 const MIN_PERIOD: Duration = Duration::from_millis(10);
 /// How long a round waits for a group that is being applied.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(2);
-/// A group that is unused for so long is unloaded.
+/// A group that is unused for this long is unloaded.
 const IDLE_TIME: Duration = Duration::from_secs(120);
-/// The same while indexes exceed their budget.
+/// The replacement for [`IDLE_TIME`] while indexes exceed their budget.
 pub(super) const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
-/// Previous values stay for watchers for one to two of these periods.
+/// Previous values stay in memory for watchers for one to two of these periods.
 const AGING_PERIOD: Duration = Duration::from_secs(3);
 /// The pause after a failed checkpoint or merge.
 const RETRY_PERIOD: Duration = Duration::from_secs(5);
-/// Steps of eviction in one round.
+/// The maximum number of eviction steps in one round.
 const EVICTION_STEPS: usize = 256;
 
 #[derive(Default)]
@@ -47,7 +47,7 @@ pub(super) struct Scheduler {
     wakeup: Condvar,
     checkpoint_threshold: AtomicUsize,
     loaded_groups: AtomicUsize,
-    /// The bytes that gets have read from the store, in about the last half minute.
+    /// The bytes of cache misses in about the last half minute, as a decaying sum.
     pub missed_bytes: AtomicUsize,
     /// Groups that were last used before this moment are unloaded.
     unload_before: Mutex<Option<Instant>>,
@@ -63,7 +63,7 @@ impl Scheduler {
         }
     }
 
-    /// The next round begins early.
+    /// Starts the next round early.
     pub fn wake(&self) {
         if !self.is_woken.swap(true, Ordering::Relaxed) {
             let _sleep = self.sleep.lock();
@@ -85,7 +85,7 @@ impl Scheduler {
         self.loaded_groups.load(Ordering::Relaxed)
     }
 
-    /// False: the machine is closed.
+    /// Sleeps until the next round. Returns false if the machine is closed.
     fn wait(&self) -> bool {
         thread::sleep(MIN_PERIOD);
         let mut sleep = self.sleep.lock();
@@ -100,7 +100,7 @@ impl Scheduler {
 type Slots = [(GroupId, Arc<Slot>)];
 
 impl Inner {
-    /// The keeper's thread.
+    /// The main loop of the scheduler's thread.
     pub(super) fn run_scheduler(&self) {
         let (mut surveyed, mut aged) = (Instant::now(), Instant::now());
         while self.scheduler.wait() {
@@ -126,7 +126,7 @@ impl Inner {
         }
     }
 
-    /// The largest groups go first, so each checkpoint frees as much as it can.
+    /// Queues checkpoints until the unstored bytes are below their threshold. The largest groups go first, as they free the most.
     fn flush_largest(&self, slots: &Slots) {
         let bytes =
             |(id, slot): &(GroupId, Arc<Slot>)| (slot.unstored_bytes.load(Ordering::Relaxed), *id);
@@ -180,7 +180,7 @@ impl Inner {
 
     fn schedule_maintenance(&self, slots: &Slots, now: Instant) {
         if self.store.has_trash() {
-            self.scheduler.gc_jobs.offer(GroupId(0)); // the job of any group empties it
+            self.scheduler.gc_jobs.offer(GroupId(0)); // any group's job empties the trash
         }
         for (id, slot) in slots {
             if now < *slot.paused_until.lock() {
@@ -199,7 +199,7 @@ impl Inner {
         }
     }
 
-    /// A flusher's work.
+    /// A job of the flush pool: writes a group's checkpoint, and unloads the group if it is idle.
     pub(super) fn flush_job(&self, id: GroupId) {
         self.try_background_work(id, "a checkpoint has failed", |slot| {
             self.store_edits(id, slot)?;
@@ -219,7 +219,7 @@ impl Inner {
         Ok(())
     }
 
-    /// A tidier's work.
+    /// A job of the garbage collection pool.
     pub(super) fn gc_job(&self, id: GroupId) {
         self.store.empty_trash();
         self.try_background_work(id, "space is not reclaimed yet", |slot| {
@@ -227,7 +227,7 @@ impl Inner {
         });
     }
 
-    /// Background work that fails is repeated after a pause.
+    /// Runs background work on a group. A failure is logged, and pauses the group's background work for [`RETRY_PERIOD`].
     pub(super) fn try_background_work(
         &self,
         id: GroupId,
@@ -246,7 +246,7 @@ impl Inner {
         }
     }
 
-    /// Whether cached values cannot wait for the next round.
+    /// Whether cached values exceed their limit by too much to wait for the next round.
     pub(super) fn is_cache_overfull(&self) -> bool {
         self.cached.bytes() > self.value_limit() / 8 * 9
     }
@@ -255,7 +255,7 @@ impl Inner {
         (self.budget).value_limit(self.scheduler.missed_bytes.load(Ordering::Relaxed))
     }
 
-    /// Evicts values beyond their limit, in short steps: those of one group after the other that has any.
+    /// Evicts cached values in short steps until they are within their limit. The groups take turns.
     pub(super) fn evict(&self) {
         let mut evicted = self.scheduler.evicted.lock();
         for _ in 0..EVICTION_STEPS {
@@ -273,7 +273,7 @@ impl Inner {
                 break;
             };
             drop(slots);
-            // A group with many keys is gone through in steps.
+            // A group with many keys takes several steps.
             if self.with_loaded(id, Group::evict).unwrap_or(true) {
                 *evicted = Some(id);
             }
@@ -281,7 +281,7 @@ impl Inner {
     }
 }
 
-/// Whether something is so of a group. One that is being loaded or applied for long is left to the next round.
+/// Evaluates a predicate on a group. Returns false if the group is being loaded or stays locked, and leaves it to the next round.
 fn try_check(slot: &Slot, predicate: impl FnOnce(&Group) -> bool) -> bool {
     let memory = if slot.is_loaded.load(Ordering::Relaxed) {
         slot.memory.try_read_for(LOCK_TIMEOUT)

@@ -13,9 +13,9 @@ use super::{Inner, KvMachine};
 use crate::store::PIECE_BYTES;
 
 const BYTES_PER_SECOND: u64 = 8 << 20;
-/// The pause after each read. A small file counts as a whole piece.
+/// The pause after each read, which limits the rate. A small file counts as a whole piece.
 const PAUSE: Duration = Duration::from_micros(1_000_000 * PIECE_BYTES as u64 / BYTES_PER_SECOND);
-/// The first pass leaves the disk to the node's start for so long.
+/// The delay before the first pass, which leaves the disk to the node's startup.
 const FIRST_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -38,14 +38,14 @@ impl Scrubber {
         self.changed.notify_one();
     }
 
-    /// False: the machine is closed.
+    /// Sleeps for this time. Returns false if the machine is closed.
     fn sleep(&self, time: Duration) -> bool {
         let mut state = self.state.lock();
         (self.changed).wait_while_for(&mut state, |state| !state.is_closed, time);
         !state.is_closed
     }
 
-    /// `None`: the machine was closed before the scrub began.
+    /// Waits until scrubbing is started, and returns its interval. Returns `None` if the machine is closed first.
     fn await_interval(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         (self.changed).wait_while(&mut state, |state| {
@@ -56,7 +56,7 @@ impl Scrubber {
 }
 
 impl KvMachine {
-    /// Begins the scrub. `interval` is the least time between the starts of two passes. Only the first call counts.
+    /// Starts scrubbing. `interval` is the minimum time between the starts of two passes. Only the first call counts.
     #[doc(hidden)]
     pub fn begin_scrub(&self, interval: Duration) {
         self.inner
@@ -68,7 +68,7 @@ impl KvMachine {
         self.inner.scrubber.changed.notify_one();
     }
 
-    /// The damage that the scrub has found in the groups that `is_wanted` accepts. Never waits.
+    /// Takes the damage reports of the groups that `is_wanted` accepts. Never waits.
     #[doc(hidden)]
     pub fn take_damage(&self, is_wanted: impl Fn(GroupId) -> bool) -> Vec<(GroupId, String)> {
         let mut suspects = self.inner.scrubber.suspects.lock();
@@ -83,12 +83,12 @@ impl KvMachine {
 }
 
 impl Inner {
-    /// The scrubber's thread.
+    /// The main loop of the scrubber's thread.
     pub(super) fn scrub(&self) {
         let Some(interval) = self.scrubber.await_interval() else {
             return;
         };
-        // Each process has its own order, so frequent restarts leave no group out.
+        // Each process uses its own random order, so frequent restarts do not starve any group.
         let order = RandomState::new();
         let mut delay = interval.min(FIRST_DELAY);
         while self.scrubber.sleep(delay.max(PAUSE)) {

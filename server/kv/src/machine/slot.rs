@@ -1,4 +1,4 @@
-//! One group's memory behind its lock, and what can be asked of the group without that lock.
+//! A [`Slot`] holds one group's in-memory state behind a lock, and copies of the facts that callers need without that lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -14,21 +14,21 @@ use crate::auth::TokenKey;
 use crate::group::Group;
 
 pub(super) enum Memory {
-    /// Nothing is known: the group is new, or its tree has no usable checkpoint.
+    /// Nothing is in memory: the group is new, or its tree has no usable checkpoint.
     Unknown,
-    /// Everything but the index of keys. Entries that need no keys are applied to it.
+    /// Everything but the index of keys is in memory. Entries that need no keys can be applied.
     Idle(Box<Group>),
-    /// As [`Self::Idle`], but entries may wait for the index, so nothing may be read from it.
+    /// The index is being loaded. Deferred entries may be waiting for it, so the state must not be read.
     Loading(Box<Group>),
     Loaded(Box<Group>),
-    /// The state is being replaced or removed, or an entry has left it half done.
+    /// The state is being replaced or removed, or an entry was only partly applied.
     Broken,
-    /// A checkpoint or a merge has met damage: the engine replaces the group's state.
+    /// A checkpoint or a merge has found damage. The engine replaces the group's state.
     Damaged,
 }
 
 impl Memory {
-    /// The group with all its entries applied, with or without its index.
+    /// Returns the group if all its entries are applied, with or without its index.
     pub fn current(&self) -> Option<&Group> {
         match self {
             Self::Idle(group) | Self::Loaded(group) => Some(group),
@@ -36,7 +36,7 @@ impl Memory {
         }
     }
 
-    /// The group as far as it is applied.
+    /// Returns the group even if deferred entries are still waiting.
     pub fn known(&self) -> Option<&Group> {
         match self {
             Self::Idle(group) | Self::Loading(group) | Self::Loaded(group) => Some(group),
@@ -51,7 +51,7 @@ impl Memory {
         }
     }
 
-    /// Moves a known group to another variant.
+    /// Moves the group to another variant, if there is a group.
     pub fn transition(&mut self, variant: fn(Box<Group>) -> Self) {
         *self = match std::mem::replace(self, Self::Unknown) {
             Self::Idle(group) | Self::Loading(group) | Self::Loaded(group) => variant(group),
@@ -60,58 +60,59 @@ impl Memory {
     }
 }
 
-/// The atomic fields are copies from the memory, for callers that must not wait for an entry that is being applied.
+/// One group's place in the machine. Most atomic fields are copies from `memory`, for callers that must not wait for the apply
+/// stage.
 pub(super) struct Slot {
     pub memory: RwLock<Memory>,
-    /// Locked after the memory, or without it.
+    /// The entries that wait for the index. Lock this after `memory`, or without it.
     pub deferred: Mutex<Deferred>,
-    /// Held for a checkpoint, and to discard the memory. Locked before the memory.
+    /// Held during a checkpoint, and while the memory is discarded. Lock this before `memory`.
     pub storing: Mutex<()>,
-    /// The newest revision, for watchers. Whoever borrows it does not wait for the memory meanwhile.
+    /// The newest revision, for watchers. A thread that borrows the value must not wait for `memory` meanwhile.
     pub newest_revision: watch::Sender<i64>,
     pub scans: Scans,
     /// Whether the index is in memory.
     pub is_loaded: AtomicBool,
-    /// Whether the index was needed since the keeper's last round.
+    /// Whether the index was needed since the scheduler's last round.
     pub is_used: AtomicBool,
-    /// The keeper's last round that found it used.
+    /// The time of the last scheduler round that found the index used.
     pub last_used: Mutex<Instant>,
-    /// The requests in flight that need the index.
+    /// The number of requests in flight that need the index.
     pub pins: AtomicUsize,
-    /// When the index was unloaded, until it is wanted again.
+    /// When the index was unloaded. The next load clears this.
     pub unloaded_at: Mutex<Option<Instant>>,
-    /// Whether the index was wanted again just after its last unloading.
+    /// Whether the index was needed again just after its last unloading.
     pub is_busy: AtomicBool,
-    /// Background work on the group has failed, and is not tried again before this time.
+    /// The time before which failed background work on the group is not retried.
     pub paused_until: Mutex<Instant>,
-    /// The bytes that count for its quota.
+    /// The bytes that count towards the group's quota.
     pub bytes: AtomicU64,
-    /// At least the number of its keys.
+    /// An upper bound for the number of the group's keys.
     pub keys: AtomicU64,
     pub unstored_bytes: AtomicUsize,
     pub index_bytes: AtomicUsize,
-    /// The fields of its [`super::Footprint`].
+    /// The fields of the group's [`super::Footprint`].
     pub resident_bytes: AtomicU64,
     pub loaded_bytes: AtomicU64,
-    /// Whether `resident_bytes` is that of an unfinished index.
+    /// Whether `resident_bytes` measures an index that is still being built.
     pub is_building: AtomicBool,
-    /// Whether it has values in memory that can be evicted.
+    /// Whether the group has cached values that can be evicted.
     pub has_values: AtomicBool,
-    /// Whether it is known not to ask for users.
+    /// Whether authentication is known to be disabled.
     pub is_auth_disabled: AtomicBool,
-    /// The key of its tokens, if it asks for users.
+    /// The key that signs the group's tokens, if authentication is enabled.
     pub token_key: Mutex<Option<TokenKey>>,
-    /// Whether this member's data is known to be wrong.
+    /// Whether this member has the CORRUPT alarm.
     pub is_corrupt: AtomicBool,
-    /// Whether it has changed since it was last compared with the other members.
+    /// Whether the group has changed since it was last compared with the other members.
     pub is_uncompared: AtomicBool,
-    /// Whether it was not compared since it came from the store.
+    /// Whether the group was not compared since it was read from the store.
     pub is_unverified: AtomicBool,
-    /// Whether any member has the alarm CORRUPT.
+    /// Whether any member has the CORRUPT alarm.
     pub has_alarm: AtomicBool,
-    /// Whether an alarm of a client stops its puts.
+    /// Whether a client's alarm blocks the group's puts.
     pub has_client_alarm: AtomicBool,
-    /// The member that this node is.
+    /// This node's member id.
     member: u64,
     all_unstored_bytes: Arc<AtomicUsize>,
 }
@@ -151,14 +152,14 @@ impl Slot {
         }
     }
 
-    /// Keeps the index in memory for a while.
+    /// Marks the index as used, which keeps it in memory for a while.
     pub fn touch(&self) {
         if !self.is_used.load(Ordering::SeqCst) {
             self.is_used.store(true, Ordering::SeqCst);
         }
     }
 
-    /// Clears the mark of [`Self::touch`], and gives the time of the last use.
+    /// Clears the mark of [`Self::touch`], and returns the time of the last use.
     pub fn take_use(&self, now: Instant) -> Instant {
         let mut last_used = self.last_used.lock();
         if self.is_used.swap(false, Ordering::SeqCst) {
@@ -167,7 +168,7 @@ impl Slot {
         *last_used
     }
 
-    /// Updates the copies. The caller holds the write lock.
+    /// Updates the fields that are copies from `memory`. The caller holds the write lock.
     pub fn publish(&self, memory: &Memory) {
         let group = memory.known();
         let loaded = group.filter(|_| matches!(memory, Memory::Loaded(_)));
@@ -185,7 +186,7 @@ impl Slot {
         set(&self.is_corrupt, &|group| {
             group.corrupt.contains(&self.member)
         });
-        // A late entry may enable authentication.
+        // A loading group does not count, because a deferred entry may enable authentication.
         let is_auth_disabled = memory
             .current()
             .is_some_and(|group| !group.auth.is_enabled());
@@ -227,7 +228,7 @@ impl Slot {
         self.loaded_bytes.store(loaded, Ordering::Relaxed);
     }
 
-    /// Changes what is beside the group's replicated state.
+    /// Runs `work` under the write lock, to change caches or bookkeeping. It must not change the group's replicated state.
     pub fn edit<T>(&self, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let mut memory = self.memory.write();
         let done = memory.known_mut().map(work);

@@ -1,36 +1,36 @@
-//! Long changes are stored in two parts: the head, which says where the key stands, and the value in a row of its
-//! own. So a group comes into memory without a look at its long values, of which it may have gigabytes.
+//! Splits a long change into two rows: the *head*, with the key and its metadata, and the value. The index can thus be loaded
+//! without reading the long values, of which a group may have gigabytes.
 //!
-//! In place of the value, a head has the checksum of the whole change, 4 bytes. Versions without digests ignore those
-//! bytes, and write heads without them.
+//! In place of the value, a head has the 4-byte checksum of the whole change. Versions without digests ignore those bytes, and
+//! write heads without them.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_proto::mvccpb::KeyValue;
 
 use super::{Revision, checksum, decode_change, encode_change, u32_at};
 
-/// The longest change that is stored as one row, bytes.
+/// The maximum size of a change that is stored as a single row, in bytes.
 pub(crate) const MAX_INLINE_BYTES: usize = 1024;
 
 const KIND_HEAD: u8 = 3;
-/// Bytes of a head before the change that it is of, without its value.
+/// The length of a head's prefix: its kind byte, and the size of the whole change. The change follows, without its value.
 const HEADER_BYTES: usize = 5;
 
-/// A change as the index of keys sees it.
+/// The parts of a change that the index of keys needs.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Head {
-    /// The change before of the same key.
+    /// The revision of the same key's previous change.
     pub previous: Revision,
-    /// Its value means nothing.
+    /// The key and its metadata. The `value` field must be ignored.
     pub kv: KeyValue,
-    /// Of the whole change.
+    /// The size of the whole change, in bytes.
     pub bytes: usize,
-    /// Of the whole change; `None` in the head of an earlier version.
+    /// The checksum of the whole change; `None` in a head that an earlier version wrote.
     pub checksum: Option<u32>,
 }
 
 impl Head {
-    /// Of a row of `revisions`, whole or not.
+    /// Decodes a row of `revisions`, which is either a head or a whole short change.
     pub fn decode(row: &Bytes) -> Option<Self> {
         let (bytes, rest) = match head_bytes(row) {
             Some(bytes) => (bytes, row.slice(HEADER_BYTES..)),
@@ -51,7 +51,7 @@ impl Head {
     }
 }
 
-/// The head and the value of a long change; `None`: it is stored as it is.
+/// Splits a long change into its head and its value. Returns `None` if the change is to be stored as a single row.
 pub(crate) fn split_change(change: &[u8]) -> Option<(Bytes, Bytes)> {
     if change.len() <= MAX_INLINE_BYTES {
         return None;
@@ -73,7 +73,7 @@ pub(crate) fn is_head(row: &[u8]) -> bool {
     row.first() == Some(&KIND_HEAD)
 }
 
-/// The whole change; `None`: these do not belong together.
+/// Rebuilds a whole change from its head and its value. Returns `None` if they do not belong together.
 pub(crate) fn join_change(head: &[u8], value: Bytes) -> Option<Bytes> {
     let whole_bytes = head_bytes(head)?;
     let rest = Bytes::copy_from_slice(head.get(HEADER_BYTES..)?);
@@ -141,7 +141,7 @@ mod tests {
         assert_eq!(join_change(&head[..4], value.clone()), None);
         assert_eq!(join_change(&head[..20], value), None);
         assert_eq!(Head::decode(&head.slice(..4)), None);
-        // What does not decode is stored as it is, and found damaged by whoever reads it.
+        // A row that does not decode is stored unchanged, and its reader reports the damage.
         assert_eq!(split_change(&[9; 5000]), None);
     }
 }

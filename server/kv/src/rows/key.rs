@@ -1,4 +1,4 @@
-//! The keys of a group's tree. New changes and the rows that each checkpoint rewrites lie together at its end.
+//! The row keys of a group's LSM tree. They sort so that new changes, and the rows that each checkpoint rewrites, are at the end.
 
 use super::{REVISION_BYTES, Revision, revision_key, revision_of};
 
@@ -8,7 +8,7 @@ pub(crate) const LEASE_CHECKPOINT: [u8; 1] = [3];
 pub(crate) const SUMMARY: [u8; 1] = [4];
 pub(crate) const DELETED_BYTES: [u8; 1] = [5];
 
-/// The two rows of a long change. A short one has only the first.
+/// The two rows of a long change. A short change has only the first.
 #[derive(Clone, Copy)]
 pub(crate) enum Part {
     Head = 0,
@@ -26,7 +26,7 @@ pub(crate) fn of_change(key: &[u8]) -> Option<Revision> {
     revision_of(key.get(1..=REVISION_BYTES)?)
 }
 
-/// Whether the key of a change is that of its value.
+/// Whether this key of a change names its value row rather than its head.
 pub(crate) fn is_value(key: &[u8]) -> bool {
     key.last() == Some(&(Part::Value as u8))
 }

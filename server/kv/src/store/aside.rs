@@ -1,6 +1,6 @@
-//! Damaged files of an earlier release are kept for the operator: they may hold the last copy of a group.
+//! Moves a damaged store of an earlier release aside. Its files are kept for the operator, as they may be a group's last copy.
 //!
-//! The engine finds at its start that state is missing, and refills it from snapshots, the log or peers.
+//! At startup the engine finds that state is missing, and rebuilds it from snapshots, the log or peers.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -8,7 +8,7 @@ use std::{fs, io};
 use super::sync_dir;
 use crate::error::StoreError;
 
-/// Moves a store aside that cannot be opened.
+/// Renames the directory of a store that cannot be opened.
 pub(super) fn move_aside(dir: &Path, error: &StoreError) -> io::Result<()> {
     let to = unused_name(dir)?;
     fs::rename(dir, &to)?;
@@ -22,7 +22,7 @@ pub(super) fn move_aside(dir: &Path, error: &StoreError) -> io::Result<()> {
     Ok(())
 }
 
-/// A name beside the store's directory.
+/// Returns an unused path next to the store's directory.
 pub(super) fn unused_name(dir: &Path) -> io::Result<PathBuf> {
     let mut number = 1;
     loop {

@@ -12,11 +12,12 @@ use crate::rows::head::{MAX_INLINE_BYTES, split_change};
 use crate::rows::key::{self, Part};
 use crate::rows::{Revision, RowKind, Summary, revision_of};
 
-/// Rows must come in the order of their keys: changes by revision, settings by key, the lease checkpoint, the summary.
+/// An atomic write to a tree. Rows must be added in key order: changes by revision, settings by key, the lease checkpoint, and
+/// then the summary.
 pub(crate) struct Batch<'a> {
     rows: AnyIngestion<'a>,
     lsm: &'a AnyTree,
-    /// Bytes of the changes that this batch deletes.
+    /// The size of the changes that this batch deletes, in bytes.
     deleted_bytes: u64,
     has_long_rows: bool,
 }
@@ -32,7 +33,7 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Writes a change. A long one becomes a head and a value.
+    /// Writes a change. A long change is split into a head row and a value row.
     pub fn put_change(&mut self, revision: Revision, row: &[u8]) -> Result<(), StoreError> {
         let head_key = key::change(revision, Part::Head);
         let Some((head, value)) = split_change(row) else {
@@ -43,7 +44,7 @@ impl<'a> Batch<'a> {
         self.put_raw(&value_key, Some(&value))
     }
 
-    /// Writes a sound row of a snapshot, and counts it in the summary.
+    /// Writes a validated row of a snapshot, and adds it to the summary.
     pub fn put_row(
         &mut self,
         kind: RowKind,
@@ -99,7 +100,7 @@ impl<'a> Batch<'a> {
         self.put_raw(&key::SUMMARY, Some(&summary.encode()))
     }
 
-    /// Stores the tree's count of deleted bytes too, and gives what this batch adds to it.
+    /// Commits the batch with the tree's new total of deleted bytes. Returns the bytes that this batch has deleted.
     pub(super) fn commit(mut self, deleted_before: u64) -> Result<u64, StoreError> {
         let deleted_bytes = self.deleted_bytes;
         let total = (deleted_before + deleted_bytes).to_le_bytes();

@@ -1,7 +1,7 @@
-//! Whether the store's device works, by the outcomes of its reads and writes.
+//! Tells a failing disk from damage in one group's files, by the outcomes of the store's reads and writes.
 //!
-//! An I/O error alone is no damage. Otherwise: 1. shared storage fails for a moment; 2. all replicas give up their states; 3. no
-//! member can refill the others. The error counts as damage once it has lasted in one group's files while a probe succeeds,
+//! An I/O error alone is not damage. Otherwise: 1. shared storage fails for a moment; 2. all replicas discard their states; 3. no
+//! member can rebuild the others. An error counts as damage once it has persisted in one group's files while a probe succeeds,
 //! and while another member leads the group. The last replica with a state is the leader, and thus keeps it.
 //!
 //! `EIO`, `ENOTCONN`, `ESTALE` and `ETIMEDOUT` are first handled like a lack of descriptors. After each such error the store
@@ -22,13 +22,13 @@ use rustix::fs::{Advice, fadvise};
 use super::manifest::invalid;
 use crate::error::{StoreError, is_outage};
 
-/// The time for which a group's files fail on a working device before they count as damaged.
+/// How long a group's files must keep failing on a working device before they count as damaged.
 const DAMAGE_DELAY: Duration = Duration::from_secs(10);
-/// The same for a replica that no other member would refill. Its failing applies hold up other groups.
+/// The replacement for [`DAMAGE_DELAY`] if no other member leads the group. The replica's failing entries block other groups.
 const DAMAGE_DELAY_ALONE: Duration = Duration::from_secs(120);
-/// Two errors with this time between them are unrelated.
+/// Two errors that are at least this far apart are unrelated.
 const MAX_ERROR_GAP: Duration = Duration::from_secs(60);
-/// The device is slow if so many of the last 16 looks found a read that was open at the look before.
+/// The device is slow if this many of the last 16 polls found a read that was already open at the previous poll.
 const SLOW_POLLS: u32 = 5;
 /// A probe fails if its read takes this long.
 const SLOW_READ: Duration = Duration::from_millis(200);
@@ -39,10 +39,10 @@ pub(crate) struct Device {
     is_failing: AtomicBool,
     /// The groups with errors since a probe last failed.
     suspects: Mutex<BTreeMap<GroupId, Suspect>>,
-    /// The open reads of the present round and of the one before. A read thus needs no clock.
+    /// The number of open reads that began in the current round and in the previous one. A read thus needs no timestamp.
     open_reads: [AtomicUsize; 2],
     round: AtomicUsize,
-    /// One bit for each look.
+    /// One bit for each of the last 16 polls, set if that poll found a stalled read.
     slow_polls: AtomicU16,
 }
 
@@ -51,7 +51,7 @@ struct Suspect {
     last_error: Instant,
     /// The other member that leads the group, and since when.
     other_leader: (Option<NodeId>, Instant),
-    /// A look has found no such member. A starting node does not look yet, and gives up no state.
+    /// Whether the last poll found no other leader. A starting node does not poll yet, and so discards no state.
     is_alone: bool,
 }
 
@@ -83,7 +83,7 @@ impl Device {
         Reading(open)
     }
 
-    /// Looks for late reads. Never waits.
+    /// Checks whether a read has stayed open since the previous poll. Never waits.
     pub fn poll(&self) {
         let before = 1 - self.round.load(Relaxed);
         let is_stalled = self.open_reads[before].load(Relaxed) > 0;
@@ -95,7 +95,8 @@ impl Device {
         self.is_failing.fetch_or(self.is_slow(), Relaxed);
     }
 
-    /// Notes which other member leads each group with errors. Returns those that have lacked one for long.
+    /// Records which other member leads each group that has errors. Returns the groups that have had errors for [`DAMAGE_DELAY`]
+    /// without such a leader.
     pub fn record_leaders(
         &self,
         now: Instant,
@@ -118,14 +119,14 @@ impl Device {
         self.slow_polls.load(Relaxed).count_ones() >= SLOW_POLLS
     }
 
-    /// Probes a failing device, which no client's call reaches any more.
+    /// Probes a failing device to detect its recovery, because no client request reaches it any more.
     pub fn check_again(&self) {
         if self.is_failing() && !self.is_slow() && self.works() {
             self.is_failing.store(false, Relaxed);
         }
     }
 
-    /// Turns a lasting I/O error of a group's files into damage.
+    /// Converts a persistent I/O error in a group's files into damage. Returns any other error unchanged.
     pub fn classify_error(&self, group: GroupId, error: StoreError) -> StoreError {
         if !error.is_outage() {
             return error;
@@ -155,7 +156,7 @@ impl Device {
             || now >= suspect.first_error + DAMAGE_DELAY_ALONE
     }
 
-    /// A lack of space or descriptors is no fault of the device.
+    /// Whether a probe of the device succeeds in time. A lack of space or descriptors is not the device's fault.
     fn works(&self) -> bool {
         probe(&self.dir).map_or_else(|error| !is_outage(&error), |time| time < SLOW_READ)
     }
@@ -192,7 +193,7 @@ mod tests {
 
     #[test]
     fn a_replica_keeps_its_state_until_another_member_has_led_for_long() {
-        // The other leader of each 5 s, the first damage, and the requests for a hand-over before it.
+        // Each case has the other leader at each 5 s step, the second of the first damage, and the transfer requests before it.
         for (leaders, damage, requests) in [
             ("2", 10, 0),
             ("0002", 25, 1),

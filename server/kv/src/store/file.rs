@@ -1,4 +1,4 @@
-//! The checks of one table or value file that the library omits.
+//! Integrity checks of one table or value file, which the LSM library omits.
 //!
 //! ```text
 //! sections | table of contents | trailer: marks (6 bytes), then XXH3 u128, offset u64 and length u64 of the contents
@@ -17,9 +17,9 @@ use super::storage_error;
 use crate::error::StoreError;
 
 const TRAILER_BYTES: usize = 38;
-/// The end of a file that holds its table of contents. That lists at most ten sections, of about 30 bytes each.
+/// The number of bytes at a file's end that hold its table of contents. That lists at most ten sections, of about 30 bytes each.
 const TAIL_BYTES: u64 = 4096;
-/// The size of one read of a whole file.
+/// The size of each read while a whole file is checked.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 /// The alignment of memory for a direct read.
 const PAGE_BYTES: usize = 4096;
@@ -33,8 +33,8 @@ pub(super) struct ListedFile {
 }
 
 impl ListedFile {
-    /// Checks the table of contents. Otherwise: 1. a bit flips in its number of sections; 2. the library allocates for
-    /// that number before it looks at the checksum; 3. the allocation fails, which ends the process at each start.
+    /// Verifies the table of contents. Otherwise: 1. a bit flips in its number of sections; 2. the library allocates for that
+    /// number before it verifies the checksum; 3. the allocation fails, which ends the process at each start.
     pub fn check_tail(&self) -> Result<(), StoreError> {
         self.to_result(
             self.has_valid_tail(),
@@ -58,7 +58,8 @@ impl ListedFile {
         Ok(contents.map(xxh3_128) == Some(checksum))
     }
 
-    /// Checks every byte. `should_continue` is asked after each piece, and may end the check without a finding.
+    /// Verifies the checksum of the whole file. `should_continue` is called after each read, and may end the check without an
+    /// error.
     pub fn check_whole(&self, should_continue: &dyn Fn() -> bool) -> Result<(), StoreError> {
         let is_valid = self
             .sum(should_continue)
@@ -68,7 +69,7 @@ impl ListedFile {
 
     fn sum(&self, should_continue: &dyn Fn() -> bool) -> io::Result<Option<u128>> {
         let file = File::open(&self.path)?;
-        // The page cache would hide the disk's damage, and would lose the pages of active groups.
+        // Direct I/O bypasses the page cache, which would hide damage on the disk and evict the pages of active groups.
         let mut is_direct = fcntl_setfl(&file, OFlags::DIRECT).is_ok();
         let mut buffer = vec![0; PIECE_BYTES + PAGE_BYTES];
         let aligned = buffer.as_ptr().align_offset(PAGE_BYTES);

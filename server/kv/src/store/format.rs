@@ -1,4 +1,4 @@
-//! The store's format mark and its lock.
+//! The store's format version file, and the lock on its directory.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
@@ -8,23 +8,24 @@ use super::{legacy, storage_error, sync_dir};
 use crate::error::StoreError;
 
 pub(super) const FILE: &str = "version";
-/// Earlier releases have one fjall database, whose mark begins like this. They refuse a version that they do not know.
+/// The prefix of the version file. It is that of fjall, the database of earlier releases, which refuse a version that they do not
+/// know.
 const MAGIC: [u8; 3] = *b"FJL";
 const LEGACY: u8 = 3;
-/// Key-value rows 4. The offset keeps it apart from fjall's own versions.
+/// The version byte of row format 4. The offset of 100 keeps it apart from fjall's own versions.
 const CURRENT: u8 = 100 + 4;
 
-/// What a directory holds.
+/// The format of a store's directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Format {
-    /// A new store, or one that has lost its mark. Trees carry their own checksums.
+    /// The store is new, or has lost its version file. The latter is harmless, because trees carry their own checksums.
     Missing,
     /// A store of release ef8e1ed or 09a7341.
     Legacy,
     Current,
 }
 
-/// Fails for the format of a newer version.
+/// Reads the format of a store. Fails for the format of a newer version.
 pub(super) fn read(dir: &Path) -> Result<Format, StoreError> {
     let mark = match fs::read(dir.join(FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
@@ -59,13 +60,13 @@ pub(super) fn write(dir: &Path) -> io::Result<()> {
 pub(super) struct Lock(File);
 
 impl Drop for Lock {
-    /// Closing the file is not enough: a child process has a copy of it until it runs its program.
+    /// Unlocks explicitly. Closing the file is not enough, because a forked child process holds a copy of it until its `exec`.
     fn drop(&mut self) {
         self.0.unlock().ok(); // the lock then ends with the last copy
     }
 }
 
-/// Keeps a second process out until the lock is dropped. fjall locks the file `lock` itself, so this is the directory.
+/// Keeps other processes out until the lock is dropped. The directory is locked, because fjall locks the file `lock` itself.
 pub(super) fn lock(dir: &Path) -> Result<Lock, StoreError> {
     let file = File::open(dir)?;
     match file.try_lock() {

@@ -1,4 +1,4 @@
-//! The store of releases ef8e1ed and 09a7341: one fjall database that all groups share.
+//! The store format of releases ef8e1ed and 09a7341: one fjall database that all groups share.
 //!
 //! ```text
 //! keyspace   key (big endian)              value
@@ -7,7 +7,7 @@
 //! values     as in revisions               the value of a long change
 //! settings   group u32, the setting's key  the setting
 //! ```
-//! Both formats can lie in one directory. The format mark says which one counts, so a conversion in either direction
+//! Both formats can coexist in one directory. The version file says which one is current, so a conversion in either direction
 //! takes effect with one rename.
 
 use std::path::{Path, PathBuf};
@@ -26,14 +26,14 @@ mod downgrade;
 mod upgrade;
 
 const KEYSPACES: &str = "keyspaces";
-/// This file asks to keep the database, because a group could not be read from it.
+/// This marker file prevents the deletion of the database, because a group could not be read from it.
 const KEEP: &str = "keep-damaged";
 /// A downgrade builds the database in this directory of the store.
 const WORK: &str = "downgrade";
 const REMOVING: u8 = 2;
 const RESTORING: u8 = 3;
 const EMPTIED: u8 = 4;
-/// No store gets so many batches. A batch's number has no checksum, and the database panics at twice this number.
+/// A sequence number that only damage can produce. These numbers have no checksum, and fjall panics at twice this value.
 const DAMAGED_SEQNO: u64 = 1 << 62;
 
 struct Legacy {
@@ -82,7 +82,7 @@ pub(super) fn has_files(dir: &Path) -> bool {
     dir.join(KEYSPACES).exists()
 }
 
-/// The files and directories of the database in `dir`, without its format mark.
+/// Lists the files and directories of the database in `dir`, except its version file.
 fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -102,7 +102,7 @@ fn move_files(from: &Path, to: &Path) -> io::Result<()> {
     sync_dir(to)
 }
 
-/// Deletes what a downgrade has left.
+/// Deletes the working directory of a downgrade.
 pub(super) fn remove_work(dir: &Path) -> io::Result<()> {
     let work = dir.join(WORK);
     if work.exists() {
@@ -112,7 +112,7 @@ pub(super) fn remove_work(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Deletes the database from a store of the current format, or moves a damaged one aside.
+/// Deletes the old database from a migrated store, or moves it aside if it has damaged groups.
 pub(super) fn remove_files(dir: &Path) -> io::Result<()> {
     if dir.join(KEEP).exists() {
         let to = aside::unused_name(dir)?;

@@ -1,7 +1,7 @@
-//! A tree's manifest: the check that the library omits, and the files that it lists.
+//! Verifies and parses a tree's manifest, the file in which the LSM library lists its tables and value files.
 //!
-//! The library writes a checksum of each manifest, and never reads it. A damaged manifest makes it delete tables as
-//! unreferenced, or ask for more memory than there is.
+//! The library writes a checksum of each manifest, but never verifies it. A damaged manifest can make it delete tables as
+//! unreferenced, or exhaust the memory.
 //!
 //! This module parses the library's private file format. That is one reason why `Cargo.toml` pins the library's exact version.
 
@@ -17,7 +17,7 @@ use super::tree::{TABLES, VALUES};
 use crate::contain::contain;
 use crate::error::StoreError;
 
-/// Names the manifest in force: its number u64, its XXH3 u128, and a zero byte.
+/// The file that names the current manifest: its number u64, its XXH3 u128, and a zero byte.
 pub(super) const CURRENT: &str = "current";
 
 /// Checks the manifest of the tree in `dir`. Any other layout of [`CURRENT`] is left to the library.
@@ -25,7 +25,7 @@ pub(super) fn check(dir: &Path) -> Result<(), StoreError> {
     read_checked(dir).map(drop)
 }
 
-/// The tables and value files of the tree in `dir`, which nobody changes meanwhile.
+/// Lists the tables and value files of the tree in `dir`. The tree must not change during the call.
 pub(super) fn files(dir: &Path) -> Result<Vec<ListedFile>, StoreError> {
     let lost = || invalid("the file is missing or too short").at(&dir.join(CURRENT));
     let manifest = read_checked(dir)?.ok_or_else(lost)?;
@@ -68,6 +68,8 @@ fn read_current(dir: &Path) -> Result<Option<(u64, u128)>, StoreError> {
     }))
 }
 
+/// Lists the files in a manifest, whose sections have this format:
+///
 /// ```text
 /// tables      levels u8 × (runs u8 × (tables u32 × (file, sequence number u64)))
 /// blob_files  files u32 × file
@@ -105,7 +107,7 @@ fn decode(dir: &Path, manifest: &[u8]) -> lsm_tree::Result<Vec<ListedFile>> {
     Ok(files)
 }
 
-/// The next bytes of a slice.
+/// Reads the next `BYTES` bytes from a slice, and advances it.
 pub(super) fn take<const BYTES: usize>(from: &mut &[u8]) -> io::Result<[u8; BYTES]> {
     let mut bytes = [0; BYTES];
     from.read_exact(&mut bytes).map(|()| bytes)

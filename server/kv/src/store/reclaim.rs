@@ -1,7 +1,7 @@
-//! Giving back the space of deleted rows.
+//! Reclaims the disk space of deleted rows, in two stages:
 //!
-//! 1. A merge of all tables drops the deleted rows, and the value files in which nothing is live.
-//! 2. If the other value files hold too much garbage, their live values are written again. That takes steps which fit
+//! 1. A merge of all tables drops the deleted rows, and the value files without live values.
+//! 2. If the other value files hold too much garbage, their live values are rewritten. This runs in steps that fit
 //!    the free space, so it works on a nearly full disk.
 //!
 //! Each step reserves its space first, so the rewrites of several groups do not count on the same bytes.
@@ -19,30 +19,30 @@ use crate::error::StoreError;
 use crate::rows::head::MAX_INLINE_BYTES;
 use crate::rows::key;
 
-/// The most bytes of one step. The group's checkpoints wait for a step.
+/// The maximum bytes that one step rewrites. The group's checkpoints wait for a step.
 const STEP_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 128 << 20 };
 /// How long a rewrite waits for the readers of the files that it has replaced.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
-/// Less garbage than this is left alone, unless the effort is complete.
+/// Less garbage than this is not reclaimed, except with [`Effort::Complete`].
 const MIN_GARBAGE_BYTES: u64 = 64 << 10;
 
 /// How much garbage justifies a rewrite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effort {
-    /// A third of the tree, so a deleted byte costs at most two rewritten ones.
+    /// Garbage is a third of the tree. A deleted byte thus costs at most two rewritten ones.
     Amortized,
-    /// A sixteenth of the tree: the disk is nearly full.
+    /// Garbage is a sixteenth of the tree. This applies while the disk is nearly full.
     Eager,
-    /// Any.
+    /// Any amount of garbage is reclaimed.
     Complete,
 }
 
-/// What a tree holds beyond its live rows.
+/// Statistics of a tree's garbage, and of its size for comparison.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Waste {
     /// Bytes of the rows that were deleted since the last merge of all tables, before compression.
     pub deleted_bytes: u64,
-    /// Checkpoints whose tables are not merged.
+    /// The number of tables that checkpoints have written and no merge has combined yet.
     pub unmerged: usize,
     /// Bytes in value files that no table refers to.
     stale_bytes: u64,
@@ -52,16 +52,16 @@ pub(super) struct Waste {
 }
 
 impl Waste {
-    /// The waste of a tree that was just opened.
+    /// Reads the statistics of a tree that was just opened.
     pub fn read(lsm: &AnyTree) -> Result<Self, StoreError> {
         let row = lsm.get(key::DELETED_BYTES, SeqNo::MAX)?;
         let row = row.and_then(|row| <[u8; 8]>::try_from(&*row).ok());
-        // A merge does not rewrite the row.
+        // A merge does not reset the row, so it is ignored once no tombstone is left.
         let row = row.filter(|_| lsm.tombstone_count() > 0);
         Ok(Self::measure(lsm).with_deleted(row.map_or(0, u64::from_le_bytes)))
     }
 
-    /// All but the deleted bytes, which the tree does not know.
+    /// Measures everything but `deleted_bytes`, which the library does not track.
     pub fn measure(lsm: &AnyTree) -> Self {
         let version = lsm.current_version();
         Self {
@@ -95,7 +95,7 @@ impl Waste {
         }
     }
 
-    /// Each checkpoint adds a value file, and opening the tree reads the end of each.
+    /// Whether there are too many small value files. Each checkpoint adds one, and opening the tree reads the end of each.
     fn is_fragmented(self) -> bool {
         let full_files = self.value_bytes / VALUE_FILE_BYTES;
         self.value_files > 64 + 2 * full_files + (self.value_bytes >> 12).isqrt()
@@ -103,7 +103,7 @@ impl Waste {
 }
 
 impl Tree {
-    /// See the module's documentation.
+    /// Runs both stages, as far as the garbage justifies them at this effort.
     pub(super) fn reclaim(&self, effort: Effort, space: &Space) -> Result<(), StoreError> {
         if !self.waste().is_worth(effort) {
             return Ok(());
@@ -138,7 +138,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Waits for short reads, and deletes the files that they have kept.
+    /// Waits briefly for the views of older versions, and deletes the files that they pinned. Returns whether that succeeded.
     fn wait_for_old_views(&self) -> bool {
         let began = Instant::now();
         while self.has_old_views() && began.elapsed() < VIEW_TIMEOUT {
@@ -172,7 +172,7 @@ impl Tree {
     }
 }
 
-/// Writes about `bytes` of the rows in value files again, from the key `first` on. Gives the next key.
+/// Rewrites about `bytes` of the rows in value files, from the key `first` on. Returns the key at which to continue.
 fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Slice>, StoreError> {
     let mut batch = Batch::begin(lsm)?;
     let mut next = None;
@@ -183,7 +183,8 @@ fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Sl
         }
         let (key, value) = row.into_inner()?;
         if value.len() >= MAX_INLINE_BYTES {
-            // The length in a value file has no checksum, and the copy would get a valid one.
+            // The length in a value file has no checksum, so it is verified here. The copy would hide the damage behind a valid
+            // one.
             if lsm.size_of(&key, SeqNo::MAX)? != u32::try_from(value.len()).ok() {
                 return Err(invalid("a value has another length than its table says"));
             }

@@ -1,4 +1,4 @@
-//! The check of all bytes of a tree against the checksums in its manifest.
+//! The scrub of one tree, which verifies all its bytes against the checksums in its manifest.
 //!
 //! The check neither opens the tree nor pins its files, so it delays no rewrite and keeps no group in memory.
 
@@ -9,7 +9,7 @@ use super::tree::Tree;
 use crate::error::StoreError;
 
 impl Store {
-    /// Checks a group's files, and keeps any damage for [`Self::take_finding`]. `should_continue` is asked after each read.
+    /// Verifies a group's files, and records any damage for [`Self::take_finding`]. `should_continue` is called after each read.
     pub fn scrub(
         &self,
         group: GroupId,
@@ -52,7 +52,7 @@ impl Store {
         Ok(())
     }
 
-    /// The damage of a group's present tree. A finding ends with its tree, so a group that was refilled has none.
+    /// Takes the damage report of a group's current tree. The report belongs to the tree, so a restored group has none.
     pub fn take_finding(&self, group: GroupId) -> Option<String> {
         self.tree(group)?.finding.lock().take()
     }

@@ -1,7 +1,7 @@
-//! The store's claims on its volume's [`Account`], and waiting for space or for file descriptors.
+//! Reserves disk space for the store in its volume's [`Account`], and retries work that lacks space or file descriptors.
 //!
-//! A full disk takes no checkpoint. Entries are then applied in memory up to the limit of unstored changes, and the apply
-//! stage waits for free space after that.
+//! No checkpoint can be written to a full disk. Entries are then applied in memory up to the limit of unstored changes, and after
+//! that the apply stage waits for free space.
 //!
 //! Merges and rewrites need space before they free any. They take turns within [`Account::room_to_rewrite`].
 
@@ -18,17 +18,17 @@ use parking_lot::{Condvar, Mutex};
 use crate::disk_space::volume;
 use crate::error::{StoreError, io_cause, is_transient};
 
-/// What a write needs beside its rows: indexes, manifests and directories.
+/// The space that a write needs beyond its rows: table indexes, manifests and directories.
 const OVERHEAD_BYTES: u64 = 1 << 20;
-/// The files and directories of a group's first checkpoint, with a margin.
+/// The number of inodes for a group's first checkpoint, with a margin.
 const CHECKPOINT_INODES: u64 = 16;
-/// Between two attempts on a full disk.
+/// The time between two attempts after a full disk or another transient error.
 const RETRY_PERIOD: Duration = Duration::from_millis(200);
 
-/// See the module's documentation.
+/// The store's disk space reservations, and the state of its retries.
 pub(crate) struct Space {
     dir: PathBuf,
-    /// The last checkpoint found no room.
+    /// Whether the last checkpoint failed for lack of space.
     is_full: AtomicBool,
     pub account: Arc<Account>,
     is_stopping: AtomicBool,
@@ -67,7 +67,7 @@ impl Space {
         }
     }
 
-    /// Asks the file system.
+    /// Measures the free bytes of the file system.
     pub fn free_bytes(&self) -> u64 {
         self.account.measure().free_bytes
     }
@@ -79,13 +79,13 @@ impl Space {
         claim.map_err(|_| StoreError::Full)
     }
 
-    /// The same for a write that has its [`Reservation`], or that is alone.
+    /// Checks that [`Self::claim`] would succeed, for a write that already has a [`Reservation`] or has no competitors.
     pub fn check(&self, bytes: u64) -> Result<(), StoreError> {
         self.claim(bytes).map(drop)
     }
 
-    /// Waits until a rewrite of at most `bytes` fits into [`Account::room_to_rewrite`] beside the others. A larger one waits until
-    /// it is alone, and must limit itself.
+    /// Waits until a rewrite of at most `bytes` fits into [`Account::room_to_rewrite`] beside the others. A larger one waits
+    /// until it is alone, and must limit itself.
     pub(super) fn reserve(&self, bytes: u64) -> Reservation<'_> {
         let _queue = self.queue.lock();
         let mut reserved = self.reserved_bytes.lock();
@@ -110,7 +110,7 @@ impl Space {
         self.check(self.account.floor(Priority::Entries) / 2)
     }
 
-    /// Notes whether a checkpoint found room.
+    /// Records whether a checkpoint has failed for lack of space.
     pub fn record_write(&self, is_full: bool) {
         if self.is_full.swap(is_full, Ordering::Relaxed) != is_full && is_full {
             let free_mib = self.free_bytes() >> 20;
@@ -118,7 +118,7 @@ impl Space {
         }
     }
 
-    /// Measures the volume. `unstored_bytes` are those of applied entries that no checkpoint has yet.
+    /// Measures the volume. `unstored_bytes` is the size of the applied changes that wait for a checkpoint.
     pub fn measure(&self, unstored_bytes: u64) {
         self.account.set_unstored(unstored_bytes);
         self.account.measure();
@@ -127,23 +127,23 @@ impl Space {
         }
     }
 
-    /// A file system without a fixed number of inodes reports none at all.
+    /// Whether too few inodes are free for a checkpoint. A file system without a fixed number of inodes reports a total of zero.
     fn lacks_inodes(&self) -> bool {
         rustix::fs::statvfs(&self.dir)
             .is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < CHECKPOINT_INODES)
     }
 
-    /// Whether the last checkpoint found no room.
+    /// Whether the last checkpoint failed for lack of space.
     pub fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
     }
 
-    /// Whether work of this priority has room.
+    /// Whether there is enough free space for work of this priority.
     pub fn admits(&self, priority: Priority) -> bool {
         !self.is_full() && self.account.admits(priority)
     }
 
-    /// Repeats a write until it finds room and descriptors, or the node stops.
+    /// Retries a write while the disk is full or the error is transient, until the node stops.
     pub fn retry_while_full(
         &self,
         mut write: impl FnMut() -> Result<(), StoreError>,
@@ -156,7 +156,7 @@ impl Space {
         }
     }
 
-    /// Repeats a call until it finds file descriptors, memory and a working device, or the node stops.
+    /// Retries a call while it lacks file descriptors, memory or a working device, until the node stops.
     pub fn retry_on_shortage<T, E: std::error::Error + 'static>(
         &self,
         mut call: impl FnMut() -> Result<T, E>,
@@ -174,7 +174,7 @@ impl Space {
         }
     }
 
-    /// Waits before another attempt. False: the node stops.
+    /// Sleeps before a retry. Returns false if the node is stopping.
     pub fn pause(&self) -> bool {
         let is_running = !self.is_stopping();
         if is_running {
@@ -183,7 +183,7 @@ impl Space {
         is_running
     }
 
-    /// Ends all waiting for room, and all work that can be left to the next start.
+    /// Ends all retries, and all work that can be left to the next start.
     pub fn stop_waiting(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }

@@ -1,22 +1,22 @@
-//! The count of the syncs that the library makes.
+//! Counts the `fsync` calls of the LSM library, for the metrics.
 //!
-//! The library has no hook for them, so they are counted by the files that it has written. The figures are those of its pinned
+//! The library has no hook for them, so they are inferred from the files that it has written. The constants match its pinned
 //! version, and a test compares their sum with the system calls. The syncs of a failed change are not counted.
 
 use std::collections::BTreeSet;
 
 use lsm_tree::{AbstractTree, AnyTree, Table};
 
-/// The manifest and the directory; then the file that names it, before and after its rename, and the directory again.
+/// The syncs for a new manifest: the manifest, the directory, the file `current` before and after its rename, and the directory.
 const MANIFEST: u64 = 5;
-/// The file and its directory.
+/// The syncs for a new table: the file and its directory.
 const TABLE: u64 = 2;
-/// Two directories and the first manifest.
+/// The syncs for creating a tree: two directories and the first manifest.
 pub(super) const CREATION: u64 = 2 + MANIFEST;
-/// The directory of the value files.
+/// The syncs for opening a tree: the directory of the value files.
 pub(super) const OPENING: u64 = 1;
 
-/// The files of a tree whose syncs are counted.
+/// The files of a tree whose syncs have already been counted.
 pub(super) struct Counted {
     manifest: u64,
     tables: BTreeSet<u64>,
@@ -33,7 +33,7 @@ impl Counted {
         }
     }
 
-    /// Returns the syncs of the files that are new since the last call.
+    /// Returns the number of syncs for the files that are new since the last call.
     pub fn advance(&mut self, lsm: &AnyTree) -> u64 {
         let before = std::mem::replace(self, Self::of(lsm));
         let manifests = self.manifest.saturating_sub(before.manifest);

@@ -1,4 +1,4 @@
-//! One generation of a group's tree: its directory, its open files, and the versions that views have pinned.
+//! One generation of a group's LSM tree: its directory, its open files, and the versions that views have pinned.
 //!
 //! The library removes unreferenced files when it opens a tree, so a tree is closed only while no view exists.
 
@@ -40,23 +40,24 @@ const TRASH: &str = "trash";
 pub(super) const TABLE_BYTES: u64 = 2 << 20;
 /// The size of value files. Each is synced when it is full, so no sync holds up the log for long.
 pub(super) const VALUE_FILE_BYTES: u64 = 8 << 20;
-/// Checkpoints whose tables are merged together.
+/// The number of checkpoint tables at which a merge is due.
 const MERGED_TABLES: u8 = 12;
-/// Unmerged checkpoints with which a write must merge first. A manifest holds at most 255.
+/// The number of unmerged checkpoint tables at which a write must merge first. A manifest holds at most 255.
 const MAX_UNMERGED: usize = 100;
 
-/// What all trees share.
+/// The caches and counters that all trees share.
 pub(super) struct Caches {
     blocks: Arc<Cache>,
     files: Arc<DescriptorTable>,
-    /// The directories of deleted trees whose removal has found no descriptor.
+    /// The directories of deleted trees whose removal has failed for lack of file descriptors.
     trash: Mutex<Vec<PathBuf>>,
     pub device: Device,
     pub syncs: Counter,
 }
 
 impl Caches {
-    /// Open files take a sixteenth of the process's limit: it has files for the log, peers and clients too.
+    /// Creates the caches. Open tree files get a sixteenth of the descriptor limit, because the log, peers and clients need some
+    /// too.
     pub fn new(block_bytes: u64, device: Device) -> Self {
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let files = usize::try_from((limit / 16).clamp(10, 8192)).expect("a small number");
@@ -74,7 +75,7 @@ impl Caches {
         sync_dir(dir)
     }
 
-    /// Repeats the removals that have found no descriptor.
+    /// Retries the removals that have failed for lack of file descriptors.
     pub fn empty_trash(&self) {
         let trash = std::mem::take(&mut *self.trash.lock());
         for dir in trash {
@@ -96,7 +97,7 @@ impl Caches {
     }
 }
 
-/// See the module's documentation.
+/// A group's LSM tree. It is opened on demand, and closed when the group is idle.
 pub(super) struct Tree {
     group: GroupId,
     dir: PathBuf,
@@ -104,12 +105,12 @@ pub(super) struct Tree {
     /// False if a crash came before the first manifest. Such a tree is empty, and is never opened.
     is_created: AtomicBool,
     is_retired: AtomicBool,
-    /// A change has failed, and its manifest may be in force on disk.
+    /// Whether a change has failed, whose manifest may nevertheless be the current one on disk.
     is_unsettled: AtomicBool,
     disk_bytes: AtomicU64,
     /// Held for merges and for all of [`Self::collect_garbage`]. Locked first.
     pub(super) merging: Mutex<()>,
-    /// Held while rows are written, which goes on beside a merge. Locked before `state`.
+    /// Held while rows are written, which may overlap with a merge. Locked before `state`.
     writing: Mutex<()>,
     state: Mutex<State>,
     /// The damage that a scrub has found.
@@ -119,16 +120,16 @@ pub(super) struct Tree {
 #[derive(Default)]
 struct State {
     open: Option<Open>,
-    /// Known from the first opening on.
+    /// The garbage statistics; `None` until the tree is first opened.
     waste: Option<Waste>,
 }
 
 struct Open {
     lsm: AnyTree,
     counted: Counted,
-    /// Rises with each new version of the tree.
+    /// The visible sequence number, which rises with each new version of the tree.
     visible: SequenceNumberCounter,
-    /// Shared by the views of the newest version.
+    /// The sequence number of the newest version. Each view of that version holds a reference.
     pin: Arc<SeqNo>,
     /// The pins of the older versions that are still on disk, oldest first.
     old_pins: Vec<Weak<SeqNo>>,
@@ -145,7 +146,7 @@ impl Open {
         oldest.is_some_and(|pin| pin.strong_count() == 0)
     }
 
-    /// The oldest version that a view reads.
+    /// Returns the sequence number of the oldest version that a view still reads.
     fn watermark(&self) -> SeqNo {
         let oldest = self.old_pins.iter().find_map(Weak::upgrade);
         oldest.map_or(*self.pin, |pin| *pin)
@@ -156,7 +157,7 @@ pub(super) fn name(group: GroupId, generation: u64) -> String {
     format!("{group}.{generation}")
 }
 
-/// The group and the generation of a tree's directory.
+/// Parses the name of a tree's directory into its group and generation.
 pub(super) fn parse_name(dir: &Path) -> Option<(GroupId, u64)> {
     let (group, generation) = dir.file_name()?.to_str()?.split_once('.')?;
     Some((GroupId(group.parse().ok()?), generation.parse().ok()?))
@@ -167,7 +168,7 @@ pub(super) fn is_trash(dir: &Path) -> bool {
 }
 
 impl Tree {
-    /// The closed tree of an existing directory.
+    /// Returns a handle for the tree in an existing directory, without opening the tree.
     pub fn at(group: GroupId, dir: PathBuf, caches: &Arc<Caches>) -> Result<Arc<Self>, StoreError> {
         let has = |file: &str| dir.join(file).try_exists().map(AtomicBool::new);
         Ok(Arc::new(Self {
@@ -200,7 +201,7 @@ impl Tree {
         self.is_created.load(Ordering::Relaxed)
     }
 
-    /// Marks the tree as deleted, durably. Its directory goes when the last reference does.
+    /// Marks the tree as deleted, durably. Its directory is removed when the last reference is dropped.
     pub fn retire(&self) -> Result<(), StoreError> {
         let mark = self.dir.join(RETIRED);
         let marked = match File::create(&mark) {
@@ -257,13 +258,13 @@ impl Tree {
         Ok(state.open.as_mut().expect("opened above"))
     }
 
-    /// The files that the manifest on disk lists. Waits for a change under way.
+    /// Returns the files that the manifest on disk lists. Waits for any change in progress.
     pub fn files(&self) -> Result<Vec<ListedFile>, StoreError> {
         let _unchanged = (self.merging.lock(), self.writing.lock());
         self.read(|| manifest::files(&self.dir))
     }
 
-    /// Deletes what a crash has left of the library's atomic writes.
+    /// Deletes the temporary files that a crash has left from the library's atomic writes.
     fn remove_temporaries(&self) -> io::Result<()> {
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
@@ -274,7 +275,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Names this tree in an error.
+    /// Adds this tree's path to an error, and lets the device decide whether the error is damage.
     pub fn failed(&self, error: impl Into<StoreError>) -> StoreError {
         let error = self
             .caches
@@ -283,7 +284,7 @@ impl Tree {
         error.at(&self.dir)
     }
 
-    /// Runs a short read of this tree's files, whose time and outcome count for the device.
+    /// Runs a short read of this tree's files. Its duration and outcome count towards the device's health.
     pub fn read<T, E: Into<StoreError>>(
         &self,
         read: impl FnOnce() -> Result<T, E>,
@@ -294,7 +295,7 @@ impl Tree {
 
     fn open(&self) -> lsm_tree::Result<Open> {
         let (next, visible) = <(SequenceNumberCounter, SequenceNumberCounter)>::default();
-        // The library would move values in any merge, whatever room the disk has. `reclaim` moves them in steps.
+        // By default the library moves values in any merge, regardless of free space. `reclaim` moves them in steps instead.
         let values = KvSeparationOptions::default()
             .separation_threshold(u32::try_from(MAX_INLINE_BYTES).expect("a small number"))
             .file_target_size(VALUE_FILE_BYTES)
@@ -305,7 +306,8 @@ impl Tree {
             .use_descriptor_table(Some(Arc::clone(&self.caches.files)))
             .filter_policy(FilterPolicy::disabled())
             .index_block_pinning_policy(PinningPolicy::disabled())
-            // A restore writes tables of 64 MiB. The cache would reject their whole index, and each get would read it.
+            // A restore writes tables of 64 MiB. An unpartitioned index would not fit the cache, so each get would read all of
+            // it.
             .index_block_partitioning_policy(PinningPolicy::all(true))
             .with_kv_separation(Some(values))
             .open()?;
@@ -334,12 +336,13 @@ impl Tree {
         let Some(open) = state.open.take_if(is_unread) else {
             return;
         };
-        // The shared table of descriptors would keep deleted files on disk.
+        // The shared descriptor table must drop this tree's files, or deleted ones would keep their disk space.
         let ids = |folder: &str| {
             let files = fs::read_dir(self.dir.join(folder)).into_iter().flatten();
             files.filter_map(|file| file.ok()?.file_name().to_str()?.parse::<u64>().ok())
         };
-        // A listing has the files of failed changes too, but needs a descriptor itself.
+        // A directory listing also finds the files of failed changes, but may fail for lack of a descriptor. Both sources are
+        // used.
         let version = open.lsm.current_version();
         let global = |id: u64| (open.lsm.id(), id).into();
         let tables = ids(TABLES).chain(version.iter_tables().map(lsm_tree::Table::id));
@@ -352,9 +355,9 @@ impl Tree {
             .for_each(|id| self.caches.files.remove_for_blob_file(&id));
     }
 
-    /// Makes a new version of the tree, shows it to later views, and deletes the versions that nobody reads.
+    /// Runs `change` to create a new version of the tree, publishes it to later views, and deletes the versions without readers.
     ///
-    /// The caller holds `merging` or `writing`. `change` gets the tree and the oldest version that is read.
+    /// The caller holds `merging` or `writing`. `change` gets the tree and the oldest version that is still read.
     pub(super) fn change<T, E: From<StoreError>>(
         &self,
         change: impl FnOnce(&AnyTree, SeqNo) -> Result<T, E>,
@@ -375,8 +378,8 @@ impl Tree {
         Ok(done)
     }
 
-    /// Withdraws the manifest of a failed change. Otherwise: 1. the library puts a manifest in force, and finds no descriptor
-    /// to sync it; 2. the next change overwrites that file, and fails too; 3. the file no longer matches its checksum.
+    /// Rolls back the manifest of a failed change. Otherwise: 1. the library makes a manifest current, but has no descriptor to
+    /// sync it; 2. the next change overwrites that file, and fails too; 3. the file no longer matches its checksum.
     fn settle(&self, lsm: &AnyTree, visible: &SequenceNumberCounter) -> Result<(), StoreError> {
         if !self.is_unsettled.swap(false, Ordering::Relaxed) {
             return Ok(());
@@ -391,7 +394,7 @@ impl Tree {
         }
     }
 
-    /// As [`Self::change`], for new rows.
+    /// Works like [`Self::change`], for writing new rows. Takes the `writing` lock.
     pub(super) fn ingest<T, E: From<StoreError>>(
         &self,
         ingest: impl FnOnce(&AnyTree) -> Result<T, E>,
@@ -400,7 +403,7 @@ impl Tree {
         self.change(|lsm, _| ingest(lsm))
     }
 
-    /// Gives the oldest version that is still read.
+    /// Makes the newest version visible to new views. Returns the oldest version that is still read.
     fn publish(&self, waste: Waste) -> SeqNo {
         let mut state = self.state.lock();
         let deleted_bytes = state.waste.unwrap_or_default().deleted_bytes;
@@ -416,7 +419,7 @@ impl Tree {
         open.watermark()
     }
 
-    /// Opening the tree again deletes the files of a failed attempt. That needs a moment without views.
+    /// After an error, reopens the tree, which deletes the files of the failed attempt. That works only while no view exists.
     fn clean_up_after<E>(&self, result: Result<(), E>) -> Result<(), E> {
         if result.is_err() && !self.is_retired() {
             self.close();
@@ -427,7 +430,7 @@ impl Tree {
         result
     }
 
-    /// See [`super::Store::write`].
+    /// Writes one batch, and merges first if too many tables are unmerged; see [`super::Store::write`].
     pub fn write<E: From<StoreError>>(
         &self,
         space: &Space,
@@ -450,7 +453,7 @@ impl Tree {
         }))
     }
 
-    /// See [`super::Store::needs_gc`].
+    /// Whether the tree has garbage to collect or tables to merge, or should be closed; see [`super::Store::needs_gc`].
     pub fn needs_gc(&self, effort: Effort, is_loaded: bool) -> bool {
         let Some(state) = self.state.try_lock() else {
             return false;
@@ -464,7 +467,7 @@ impl Tree {
                 && (open.is_some_and(is_idle) || waste.is_worth(effort)))
     }
 
-    /// See [`super::Store::collect_garbage`].
+    /// Deletes unpinned versions, runs the merges that are due, and reclaims space; see [`super::Store::collect_garbage`].
     pub fn collect_garbage(&self, effort: Effort, space: &Space) -> Result<(), StoreError> {
         if !self.is_created() || self.is_retired() {
             return Ok(());
@@ -475,7 +478,7 @@ impl Tree {
             if self.waste().unmerged >= MERGED_TABLES.into() {
                 self.merge(space)?;
             }
-            // Under an old view a rewrite would only add files.
+            // While a view pins an old version, a rewrite would only add files.
             if effort == Effort::Complete || !self.has_old_views() {
                 self.reclaim(effort, space)?;
             }
@@ -485,7 +488,7 @@ impl Tree {
             .map_err(|error| self.failed(error))
     }
 
-    /// Does the merges that are due. They rewrite a few tables each, and no value files.
+    /// Runs the merges that are due. Each rewrites a few tables, and no value files.
     fn merge(&self, space: &Space) -> Result<(), StoreError> {
         let strategy = Leveled::default()
             .with_l0_threshold(MERGED_TABLES)
@@ -526,7 +529,7 @@ impl Drop for Tree {
             return;
         }
         self.close();
-        // The rename comes first: a directory that had lost only its mark would count as a group again.
+        // The rename comes first. Otherwise a crash could leave the directory without its `retired` file, as a live group.
         let mut trash = self.dir.clone().into_os_string();
         trash.push(format!(".{TRASH}"));
         match fs::rename(&self.dir, &trash) {

@@ -1,4 +1,4 @@
-//! Reads of one group's rows as they were at one moment.
+//! Point-in-time reads of one group's stored rows.
 
 use std::sync::Arc;
 
@@ -16,14 +16,14 @@ use crate::rows::head::{is_head, join_change};
 use crate::rows::key::{self, Part};
 use crate::rows::{MAX_ROW_VALUE_BYTES, Revision, RowKind, Summary};
 
-/// Keeps the files that it shows on disk, also after the group is restored or removed.
+/// A consistent view of a group's tree. It keeps its files on disk, even after the group is restored or removed.
 pub(crate) struct View {
     group: GroupId,
-    /// `None`: the group has no rows.
+    /// The pinned version; `None` if the group has no rows.
     pinned: Option<Pinned>,
 }
 
-/// The fields are dropped in this order: the tree may be closed once the pin is gone.
+/// A pinned version of a tree. The fields must be dropped in this order, because the tree may be closed once the pin is gone.
 struct Pinned {
     lsm: AnyTree,
     pin: Arc<SeqNo>,
@@ -51,7 +51,7 @@ impl View {
         value.map(|value| pinned.copy(&value)).transpose()
     }
 
-    /// The rows from `first` up to `end` whose keys `wants` accepts. The values of the others are not read.
+    /// Returns the rows from `first` up to `end` whose keys `wants` accepts. The values of other rows are not read.
     fn scan(
         &self,
         first: &[u8],
@@ -70,7 +70,7 @@ impl View {
         rows.into_iter().flatten()
     }
 
-    /// `None`: no checkpoint was written.
+    /// Returns the group's summary, or `None` if no checkpoint was written.
     pub fn summary(&self) -> Result<Option<Summary>, StoreError> {
         let (group, keyspace) = (self.group, "groups");
         let decode =
@@ -78,30 +78,30 @@ impl View {
         self.get(&key::SUMMARY)?.map(decode).transpose()
     }
 
-    /// The last checkpoint of the group's leases, unless it is missing or damaged.
+    /// Returns the last checkpoint of the group's leases, unless it is missing or damaged.
     pub fn lease_checkpoint(&self) -> Result<Option<Checkpoint>, StoreError> {
         let row = self.get(&key::LEASE_CHECKPOINT)?;
         Ok(row.and_then(|row| Checkpoint::from_row(&row)))
     }
 
-    /// All settings, by key.
+    /// Returns all settings, in key order.
     pub fn settings(&self) -> impl Iterator<Item = Result<(Vec<u8>, Bytes), StoreError>> {
         let rows = self.scan(&key::setting(&[]), &key::LEASE_CHECKPOINT, |_| true);
         rows.map(|row| row.map(|(key, value)| (key::of_setting(&key).to_vec(), value)))
     }
 
-    /// `None`: the change is not stored, or not any more.
+    /// Returns the change at this revision, or `None` if the store does not have it.
     pub fn change(&self, revision: Revision) -> Result<Option<Arc<Change>>, StoreError> {
         let head = self.get(&key::change(revision, Part::Head))?;
         head.map(|head| self.complete(revision, head)).transpose()
     }
 
-    /// A change of which the index says that it is there.
+    /// Returns a change that the index lists. A missing change is damage.
     pub fn expect_change(&self, revision: Revision) -> Result<Arc<Change>, StoreError> {
         self.change(revision)?.ok_or_else(|| self.damaged())
     }
 
-    /// The rows of the changes from a revision on, without long values.
+    /// Returns the rows of the changes from a revision on, without reading long values.
     pub fn heads(
         &self,
         first: Revision,
@@ -114,7 +114,7 @@ impl View {
         })
     }
 
-    /// As [`Self::heads`], up to `end`.
+    /// Works like [`Self::heads`], and stops before `end`.
     pub fn heads_between(
         &self,
         first: Revision,
@@ -124,7 +124,7 @@ impl View {
             .take_while(move |row| !matches!(row, Ok((at, _)) if *at >= end))
     }
 
-    /// The change of a row of [`Self::heads`].
+    /// Decodes a row from [`Self::heads`] into a whole change, and reads its long value if it has one.
     pub fn complete(&self, revision: Revision, mut row: Bytes) -> Result<Arc<Change>, StoreError> {
         if is_head(&row) {
             let value = self.get(&key::change(revision, Part::Value))?;
@@ -135,7 +135,7 @@ impl View {
         Ok(Arc::new(change))
     }
 
-    /// The changes from `first` up to `end`.
+    /// Returns the changes from `first` up to, but excluding, `end`.
     pub fn changes(
         &self,
         first: Revision,
@@ -151,9 +151,9 @@ impl View {
 }
 
 impl Pinned {
-    /// A slice would keep its whole block in memory.
+    /// Copies a value, because a slice would keep its whole block in memory.
     ///
-    /// The length of a long value has no checksum. A wrong one takes no memory until the value is copied.
+    /// The stored length of a long value has no checksum. A damaged length takes no memory until the copy, so it is checked here.
     fn copy(&self, value: &Slice) -> Result<Bytes, StoreError> {
         if value.len() > MAX_ROW_VALUE_BYTES {
             return Err(self.tree.failed(invalid("a value is longer than any row")));

@@ -1,4 +1,4 @@
-//! The way back to the store of release 0.1.1.
+//! Converts a store back to the format of release 0.1.1, for a downgrade.
 
 use std::path::Path;
 use std::{fs, io};
@@ -17,8 +17,8 @@ const CACHE_BYTES: u64 = 8 << 20;
 
 /// Converts the store in `dir` to the format of release 0.1.1. The store must not be open.
 ///
-/// Gives the number of converted groups, or `None` if the store has that format already. A call that fails or is
-/// killed leaves the store as it was.
+/// Returns the number of converted groups, or `None` if the store already has that format. A call that fails or is killed leaves
+/// the store as it was.
 pub fn downgrade(dir: &Path) -> Result<Option<usize>, StoreError> {
     match format::read(dir)? {
         Format::Current => {}
@@ -35,7 +35,7 @@ pub fn downgrade(dir: &Path) -> Result<Option<usize>, StoreError> {
         move_files(&work, dir)?;
         fs::rename(work.join(format::FILE), dir.join(format::FILE))?;
         sync_dir(dir)?;
-        // No tree may stay half deleted under its name.
+        // The trees are moved before they are deleted, so that a crash leaves no partly deleted tree under its real name.
         fs::rename(dir.join(GROUPS), work.join(GROUPS))?;
         sync_dir(dir)?;
         Ok(Some(count))

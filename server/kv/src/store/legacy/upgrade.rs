@@ -1,7 +1,7 @@
-//! The migration of an earlier release's store, one group at a time.
+//! Migrates an earlier release's store to the current format, one group at a time.
 //!
-//! The old database stays complete until all groups are copied. A start after a kill skips the groups whose tree has
-//! the state of their old row.
+//! The old database stays complete until all groups are copied. After an interruption, the next start skips each group whose new
+//! tree already has the state that the old database records.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,9 +17,9 @@ use crate::rows::{GroupState, RowKind, Summary, revision_of};
 use crate::store::{Batch, Store, damaged_row, format};
 
 const PROGRESS_PERIOD: Duration = Duration::from_secs(5);
-/// The files and directories of an empty tree.
+/// The disk space of an empty tree's files and directories.
 const TREE_BYTES: u64 = 32 << 10;
-/// The key and the index entries of a row, at most.
+/// An upper bound for the disk space of a row's key and index entries.
 const ROW_BYTES: u64 = 128;
 
 /// A row of the keyspace `groups`.
@@ -35,7 +35,7 @@ enum Row {
 pub(in crate::store) fn upgrade(store: &Store) -> Result<(), StoreError> {
     let legacy = Legacy::open(&store.dir)?;
     let groups = groups(&legacy)?;
-    // The earlier release may have run again after an interrupted migration.
+    // The earlier release may have run again after an interrupted migration, and may have removed groups.
     let known: BTreeSet<GroupId> = groups.iter().map(|(group, _)| *group).collect();
     for group in store.groups().into_iter().filter(|id| !known.contains(id)) {
         store.remove(group)?;
@@ -170,7 +170,7 @@ fn copy_rows(
             batch.put_row(kind, key, &value, &mut summary)?;
         }
     }
-    // A power failure could take a group's newest changes and leave its row.
+    // In the old format, a power failure could lose a group's newest changes but keep its state row.
     if !state.fits(last) {
         return Err(damaged_row(group, RowKind::Revision));
     }
