@@ -24,7 +24,7 @@ pub(crate) use self::principal::Principal;
 use crate::config::{Config, Role, Roles, decode_text};
 
 /// A shorter token could be guessed.
-const SHORTEST_TOKEN: usize = 24;
+const MIN_TOKEN_BYTES: usize = 24;
 
 /// The rules in force; a reload replaces them.
 pub type SharedAccess = watch::Sender<Arc<Access>>;
@@ -95,17 +95,17 @@ fn read_tokens(path: &Path) -> Result<BTreeMap<[u8; 32], ClientCertificate>, Cer
     let bytes = file.read()?;
     let text = decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
     for (line, number) in text.lines().zip(1..) {
-        let is_good = match line.split_whitespace().collect::<Vec<_>>()[..] {
+        let is_valid = match line.split_whitespace().collect::<Vec<_>>()[..] {
             [] => true,
             [first, ..] if first.starts_with('#') => true,
-            [name, token] if token.len() >= SHORTEST_TOKEN => tokens
+            [name, token] if token.len() >= MIN_TOKEN_BYTES => tokens
                 .insert(hash(token.as_bytes()), ClientCertificate::named(name))
                 .is_none(),
             _ => false,
         };
-        if !is_good {
+        if !is_valid {
             return Err(file.unusable(format!(
-                "line {number}: write NAME TOKEN, with a token of its own of {SHORTEST_TOKEN} characters or more (`openssl rand -hex 16`)"
+                "line {number}: write NAME TOKEN, with a token of its own of {MIN_TOKEN_BYTES} characters or more (`openssl rand -hex 16`)"
             )));
         }
     }

@@ -13,7 +13,7 @@ use super::{Access, SharedAccess, hash, unknown};
 use crate::methods::is_grpc;
 
 /// How long a connection lives without a name, where each call needs one.
-const STRANGER_TIME: Duration = Duration::from_secs(10);
+const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Principal {
     access: Option<SharedAccess>,
@@ -55,7 +55,7 @@ impl Principal {
     }
 
     /// Returns when the connection is to end. To be called before its first request.
-    pub fn lapse(self: Arc<Self>) -> impl Future<Output = ()> {
+    pub fn access_lost(self: Arc<Self>) -> impl Future<Output = ()> {
         let rules = self
             .access
             .as_ref()
@@ -65,17 +65,17 @@ impl Principal {
                 return std::future::pending().await;
             };
             loop {
-                let is_stranger = || {
+                let is_anonymous = || {
                     old.needs_identity
                         && self.certificate.is_none()
                         && self.tokens.lock().is_empty()
                 };
                 tokio::select! {
                     _ = rules.changed() => {}
-                    () = tokio::time::sleep(STRANGER_TIME), if is_stranger() => if is_stranger() { return },
+                    () = tokio::time::sleep(ANONYMOUS_TIMEOUT), if is_anonymous() => if is_anonymous() { return },
                 }
                 let new = Arc::clone(&rules.borrow_and_update());
-                if self.loses(&old, &new) {
+                if self.loses_access(&old, &new) {
                     return;
                 }
                 old = new;
@@ -83,17 +83,17 @@ impl Principal {
         }
     }
 
-    fn loses(&self, old: &Access, new: &Access) -> bool {
+    fn loses_access(&self, old: &Access, new: &Access) -> bool {
         let tokens = self.tokens.lock();
         let names = tokens.iter().map(|token| {
             [old, new].map(|rules| rules.tokens.get(token).and_then(ClientCertificate::names))
         });
-        let own = self
+        let certificate_names = self
             .certificate
             .iter()
             .filter_map(ClientCertificate::names)
             .map(|names| [Some(names); 2]);
-        names.chain(own).any(|[before, now]| {
+        names.chain(certificate_names).any(|[before, now]| {
             let Some(names) = now.filter(|_| before.is_none() || before == now) else {
                 return true;
             };

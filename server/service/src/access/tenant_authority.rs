@@ -75,7 +75,7 @@ pub(crate) trait TenantKeys: Debug + Send + Sync {
 /// Verifies the certificates of tenants' authorities, and leaves all others to the CA file and its allowed names.
 #[derive(Debug)]
 pub(super) struct TenantVerifier {
-    usual: Arc<dyn ClientCertVerifier>,
+    inner: Arc<dyn ClientCertVerifier>,
     names: HostCheck,
     keys: Option<Arc<dyn TenantKeys>>,
     /// Go's TLS library withholds a certificate whose issuer the server does not list.
@@ -84,20 +84,20 @@ pub(super) struct TenantVerifier {
 
 impl TenantVerifier {
     pub fn around(
-        usual: Arc<dyn ClientCertVerifier>,
+        inner: Arc<dyn ClientCertVerifier>,
         names: HostCheck,
         keys: Option<Arc<dyn TenantKeys>>,
     ) -> Arc<dyn ClientCertVerifier> {
         if keys.is_none() && !names.filters() {
-            return usual;
+            return inner;
         }
         let subjects = [
-            usual.root_hint_subjects(),
+            inner.root_hint_subjects(),
             &[DistinguishedName::in_sequence(SUBJECT)],
         ]
         .concat();
         Arc::new(Self {
-            usual,
+            inner,
             names,
             keys,
             subjects,
@@ -117,7 +117,7 @@ impl ClientCertVerifier for TenantVerifier {
         }
         let parsed = X509Certificate::from_der(leaf).ok();
         let Some(claim) = parsed.and_then(|(_, parsed)| issuing_tenant(&parsed)) else {
-            return self.usual.verify_client_cert(leaf, intermediates, now);
+            return self.inner.verify_client_cert(leaf, intermediates, now);
         };
         let key = claim
             .ok()
@@ -139,7 +139,7 @@ impl ClientCertVerifier for TenantVerifier {
     }
 
     fn client_auth_mandatory(&self) -> bool {
-        self.usual.client_auth_mandatory()
+        self.inner.client_auth_mandatory()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -152,7 +152,7 @@ impl ClientCertVerifier for TenantVerifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        self.usual.verify_tls12_signature(message, leaf, signed)
+        self.inner.verify_tls12_signature(message, leaf, signed)
     }
 
     fn verify_tls13_signature(
@@ -161,10 +161,10 @@ impl ClientCertVerifier for TenantVerifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        self.usual.verify_tls13_signature(message, leaf, signed)
+        self.inner.verify_tls13_signature(message, leaf, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        self.inner.supported_verify_schemes()
     }
 }

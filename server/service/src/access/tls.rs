@@ -72,8 +72,8 @@ impl Certificates {
     /// Verifies a client's chain as a handshake would now. An empty chain passes unless a certificate is required.
     pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), TlsError> {
         match (self.0.current().1, chain) {
-            (Some(verifier), [own, others @ ..]) => verifier
-                .verify_client_cert(own, others, AgreedTime::now())
+            (Some(verifier), [leaf, intermediates @ ..]) => verifier
+                .verify_client_cert(leaf, intermediates, ClusterTime::now())
                 .map(drop),
             (Some(verifier), []) if verifier.client_auth_mandatory() => {
                 Err(TlsError::NoCertificatesPresented)
@@ -111,15 +111,15 @@ impl Certificates {
 
 /// The time for clients' certificates. A node whose own clock is behind would accept expired ones.
 #[derive(Debug)]
-struct AgreedTime;
+struct ClusterTime;
 
-impl AgreedTime {
+impl ClusterTime {
     fn now() -> UnixTime {
         UnixTime::since_unix_epoch(multiraft_kv::clock::agreed())
     }
 }
 
-impl TimeProvider for AgreedTime {
+impl TimeProvider for ClusterTime {
     fn current_time(&self) -> Option<UnixTime> {
         Some(Self::now())
     }
@@ -189,7 +189,7 @@ fn server_config(
         Uncertified::Connected => found.optional_verifier,
     };
     let verifier =
-        verifier.map(|usual| TenantVerifier::around(usual, policy.clients.clone(), tenants));
+        verifier.map(|inner| TenantVerifier::around(inner, policy.clients.clone(), tenants));
     let builder = match verifier.clone() {
         Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
@@ -207,7 +207,7 @@ fn server_config(
     // A resumed session would let a certificate in that has expired since.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    config.time_provider = Arc::new(AgreedTime);
+    config.time_provider = Arc::new(ClusterTime);
     // The pages are also for those who know no newer HTTP.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok((Arc::new(config), verifier))

@@ -30,15 +30,15 @@ use super::{Cost, Tenants};
 const UNIT_FRAMES: u32 = 16;
 const UNIT: i64 = UNIT_FRAMES as i64;
 /// What a new connection has.
-const FIRST_BALANCE: i64 = 64 * UNIT;
+const INITIAL_BALANCE: i64 = 64 * UNIT;
 /// What it has instead if its address opens connections as fast as its rate allows. Else each would bring more than it costs.
 const THROTTLED_BALANCE: i64 = 4 * UNIT;
 /// What a connection can save. The frames of many calls arrive before the first call is answered.
-const MOST_BALANCE: i64 = 1024 * UNIT;
+const MAX_BALANCE: i64 = 1024 * UNIT;
 /// A connection gets one frame in this time, for its pings and probes: four units a second.
-const FRAME_TIME: Duration = Duration::from_micros(15_625);
+const REFILL_INTERVAL: Duration = Duration::from_micros(15_625);
 /// The most that one payment covers under a rate. A bucket forgives a larger debt, and the balance may rise meanwhile.
-const MOST_PAID: u32 = 64 * UNIT_FRAMES;
+const MAX_CHARGE_FRAMES: u32 = 64 * UNIT_FRAMES;
 /// So many bytes that are decoded for no group are one unit.
 const DECODED_BYTES: usize = 8 << 10;
 /// So many bytes of headers, of settings or of HTTP/1 count as one more frame.
@@ -101,7 +101,7 @@ pub(crate) struct FrameCredit(AtomicI64);
 
 impl Default for FrameCredit {
     fn default() -> Self {
-        Self(AtomicI64::new(FIRST_BALANCE))
+        Self(AtomicI64::new(INITIAL_BALANCE))
     }
 }
 
@@ -146,7 +146,7 @@ impl FrameCredit {
     }
 
     /// So many bytes of an answer leave. A client acknowledges them by frames.
-    pub fn on_answer(&self, bytes: usize) {
+    pub fn on_response(&self, bytes: usize) {
         self.add(3 + signed(bytes / DATA_BYTES));
     }
 }
@@ -189,9 +189,9 @@ impl Frames {
     fn count(&mut self, mut bytes: &[u8]) -> usize {
         let scanner = match self {
             Self::Http2(scanner) => scanner,
-            Self::Http1(rest) => {
-                let all = *rest + bytes.len();
-                *rest = all % CONTROL_BYTES;
+            Self::Http1(remainder) => {
+                let all = *remainder + bytes.len();
+                *remainder = all % CONTROL_BYTES;
                 return (all / CONTROL_BYTES).max((!bytes.is_empty()).into());
             }
         };
@@ -209,9 +209,9 @@ pub(crate) struct FrameLimiter {
     from: IpAddr,
     tenants: Arc<Tenants>,
     /// Up to when the allowance was given.
-    allowed: Instant,
+    refilled_at: Instant,
     /// It gives the frames that the address has paid for.
-    paying: Option<JoinHandle<i64>>,
+    pending_charge: Option<JoinHandle<i64>>,
 }
 
 impl FrameLimiter {
@@ -230,24 +230,24 @@ impl FrameLimiter {
             frames,
             from,
             tenants,
-            allowed: Instant::now(),
-            paying: None,
+            refilled_at: Instant::now(),
+            pending_charge: None,
         }
     }
 
     /// These bytes were read.
     pub fn count(&mut self, bytes: &[u8]) {
-        self.balance.0.fetch_min(MOST_BALANCE, Relaxed);
+        self.balance.0.fetch_min(MAX_BALANCE, Relaxed);
         self.balance.add(-signed(self.frames.count(bytes)));
     }
 
     /// Ready when the connection may be read.
     pub fn poll_paid(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
-            if let Some(paying) = &mut self.paying {
+            if let Some(pending_charge) = &mut self.pending_charge {
                 self.balance
-                    .add(ready!(Pin::new(paying).poll(cx)).unwrap_or(0));
-                self.paying = None;
+                    .add(ready!(Pin::new(pending_charge).poll(cx)).unwrap_or(0));
+                self.pending_charge = None;
             }
             let Some(frames) = self.deficit() else {
                 return Poll::Ready(());
@@ -255,7 +255,7 @@ impl FrameLimiter {
             let address = self.tenants.of_address(self.from);
             let is_limited = address.is_limited();
             let frames = if is_limited {
-                frames.min(MOST_PAID)
+                frames.min(MAX_CHARGE_FRAMES)
             } else {
                 frames
             };
@@ -263,9 +263,9 @@ impl FrameLimiter {
             let (cost, covered) = (Cost::of_units(units), i64::from(units) * UNIT);
             if is_limited {
                 // A task of its own: a connection that cannot write is not polled, and would keep its address's turn.
-                self.paying = Some(tokio::spawn(async move {
+                self.pending_charge = Some(tokio::spawn(async move {
                     let paid = timeout(
-                        frames * FRAME_TIME,
+                        frames * REFILL_INTERVAL,
                         address.pay_for_address(AddressLane::Traffic, cost),
                     );
                     paid.await.map_or(0, |_| covered)
@@ -282,12 +282,12 @@ impl FrameLimiter {
         if self.balance.0.load(Relaxed) >= 0 {
             return None;
         }
-        let periods = self.allowed.elapsed().as_micros() / FRAME_TIME.as_micros();
+        let periods = self.refilled_at.elapsed().as_micros() / REFILL_INTERVAL.as_micros();
         let periods = u32::try_from(periods).unwrap_or(u32::MAX);
-        self.allowed += periods * FRAME_TIME;
-        self.balance.add(FIRST_BALANCE.min(periods.into()));
-        let lacking = (-self.balance.0.load(Relaxed)).min(u32::MAX.into());
-        u32::try_from(lacking).ok().filter(|frames| *frames > 0)
+        self.refilled_at += periods * REFILL_INTERVAL;
+        self.balance.add(INITIAL_BALANCE.min(periods.into()));
+        let missing = (-self.balance.0.load(Relaxed)).min(u32::MAX.into());
+        u32::try_from(missing).ok().filter(|frames| *frames > 0)
     }
 }
 

@@ -32,7 +32,7 @@ struct Taken<K> {
 /// A part of the budget, given back when it is dropped.
 #[derive(Debug)]
 pub struct Reservation<K: Copy + Eq + Hash> {
-    shares: Arc<Budget<K>>,
+    budget: Arc<Budget<K>>,
     holder: K,
     amount: usize,
 }
@@ -67,19 +67,19 @@ impl<K: Copy + Eq + Hash> Budget<K> {
     }
 
     /// The most that one holder can have.
-    pub fn most(&self) -> usize {
+    pub fn max_per_holder(&self) -> usize {
         let limit = self.limit();
         limit - limit / 4
     }
 
     /// Takes `amount` for a holder, if there is room for it.
     pub fn take(self: &Arc<Self>, holder: K, amount: usize) -> Option<Reservation<K>> {
-        let mut share = self.nothing(holder);
-        share.grow_to(amount).then_some(share)
+        let mut reservation = self.empty_reservation(holder);
+        reservation.grow_to(amount).then_some(reservation)
     }
 
     /// Whether [`Self::take`] would succeed now.
-    pub fn has_room(&self, holder: K, amount: usize) -> bool {
+    pub fn can_take(&self, holder: K, amount: usize) -> bool {
         let taken = self.taken.lock();
         self.fits(
             taken.by_holder.get(&holder).unwrap_or(&0) + amount,
@@ -93,7 +93,7 @@ impl<K: Copy + Eq + Hash> Budget<K> {
     }
 
     fn fits(&self, own: usize, total: usize) -> bool {
-        if own <= self.floor || total <= self.most() {
+        if own <= self.floor || total <= self.max_per_holder() {
             return true;
         }
         // The allowance falls with the square of what the other holders have left of the last quarter.
@@ -102,16 +102,16 @@ impl<K: Copy + Eq + Hash> Budget<K> {
     }
 
     /// Counts what is there already, with or without room.
-    pub fn overdraw(self: &Arc<Self>, holder: K, amount: usize) -> Reservation<K> {
-        let mut share = self.nothing(holder);
-        share.add_if(amount, |_, _, _| true);
-        share
+    pub fn force_take(self: &Arc<Self>, holder: K, amount: usize) -> Reservation<K> {
+        let mut reservation = self.empty_reservation(holder);
+        reservation.add_if(amount, |_, _, _| true);
+        reservation
     }
 
     /// A share that may grow.
-    pub fn nothing(self: &Arc<Self>, holder: K) -> Reservation<K> {
+    pub fn empty_reservation(self: &Arc<Self>, holder: K) -> Reservation<K> {
         Reservation {
-            shares: Arc::clone(self),
+            budget: Arc::clone(self),
             holder,
             amount: 0,
         }
@@ -141,7 +141,7 @@ impl<K: Copy + Eq + Hash> Reservation<K> {
             return;
         }
         self.amount = amount;
-        let mut taken = self.shares.taken.lock();
+        let mut taken = self.budget.taken.lock();
         taken.total -= surplus;
         let left = taken.by_holder.remove(&self.holder).unwrap_or(0) - surplus;
         if left > 0 {
@@ -153,9 +153,9 @@ impl<K: Copy + Eq + Hash> Reservation<K> {
         if more == 0 {
             return true;
         }
-        let mut taken = self.shares.taken.lock();
+        let mut taken = self.budget.taken.lock();
         let own = taken.by_holder.get(&self.holder).unwrap_or(&0) + more;
-        if !fits(&self.shares, own, taken.total + more) {
+        if !fits(&self.budget, own, taken.total + more) {
             return false;
         }
         taken.total += more;
@@ -166,14 +166,14 @@ impl<K: Copy + Eq + Hash> Reservation<K> {
 }
 
 /// The same bytes, which keep something alive. HTTP/2 holds an answer's bytes for as long as its client does not read.
-pub fn keeping(bytes: Bytes, kept: impl Send + 'static) -> Bytes {
+pub fn attach_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
     struct Owner<T>(Bytes, T);
     impl<T> AsRef<[u8]> for Owner<T> {
         fn as_ref(&self) -> &[u8] {
             &self.0
         }
     }
-    Bytes::from_owner(Owner(bytes, kept))
+    Bytes::from_owner(Owner(bytes, guard))
 }
 
 impl<K: Copy + Eq + Hash> Drop for Reservation<K> {
@@ -188,21 +188,21 @@ mod tests {
 
     #[test]
     fn a_greedy_holder_leaves_room_for_modest_ones() {
-        let shares = Budget::new(64);
-        let all_of = |holder| -> Vec<_> { std::iter::from_fn(|| shares.take(holder, 1)).collect() };
+        let budget = Budget::new(64);
+        let all_of = |holder| -> Vec<_> { std::iter::from_fn(|| budget.take(holder, 1)).collect() };
         let held = [0, 1, 2, 3, 4, 5].map(all_of);
         assert_eq!(held.each_ref().map(Vec::len), [48, 4, 2, 1, 1, 1]);
         drop(held);
-        assert!(shares.taken.lock().by_holder.is_empty());
+        assert!(budget.taken.lock().by_holder.is_empty());
         assert_eq!(all_of(5).len(), 48);
     }
 
     #[test]
     fn a_whole_subnet_does_not_take_all_calls() {
-        let shares = &Budget::new(32_768);
-        let all_of = |holder| std::iter::from_fn(move || shares.take(holder, 1));
+        let budget = &Budget::new(32_768);
+        let all_of = |holder| std::iter::from_fn(move || budget.take(holder, 1));
         let mut held: Vec<_> = (0..256).flat_map(all_of).collect();
-        assert!(shares.has_room(256, 1));
+        assert!(budget.can_take(256, 1));
         held.extend((256..1000).flat_map(all_of));
         assert_eq!(held.len(), 32_768);
     }

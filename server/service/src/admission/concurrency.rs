@@ -12,42 +12,42 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// See the module's documentation. Another key than the group has turns in the same way.
 #[derive(Debug)]
 pub struct ConcurrencyLimit<K = GroupId> {
-    most: usize,
+    limit: usize,
     /// Nothing is kept of a group that does nothing, but for its entry here, which goes when the map would grow.
     groups: Mutex<HashMap<K, Weak<Semaphore>>>,
 }
 
 impl<K: Eq + Hash> ConcurrencyLimit<K> {
     /// So many at a time.
-    pub fn new(most: usize) -> Self {
+    pub fn new(limit: usize) -> Self {
         Self {
-            most,
+            limit,
             groups: Mutex::default(),
         }
     }
 
     /// Waits for the group's next turn. It ends when the permit is dropped, by whoever does the work.
     pub async fn take(&self, group: K) -> OwnedSemaphorePermit {
-        let turn = self.of(group).acquire_owned().await;
-        turn.expect("nobody closes it")
+        let permit = self.semaphore(group).acquire_owned().await;
+        permit.expect("nobody closes it")
     }
 
     /// The group's next turn, if it need not wait for it.
     pub fn try_take(&self, group: K) -> Option<OwnedSemaphorePermit> {
-        self.of(group).try_acquire_owned().ok()
+        self.semaphore(group).try_acquire_owned().ok()
     }
 
-    fn of(&self, group: K) -> Arc<Semaphore> {
+    fn semaphore(&self, group: K) -> Arc<Semaphore> {
         let mut groups = self.groups.lock();
-        if let Some(turns) = groups.get(&group).and_then(Weak::upgrade) {
-            return turns;
+        if let Some(semaphore) = groups.get(&group).and_then(Weak::upgrade) {
+            return semaphore;
         }
         if groups.len() == groups.capacity() {
-            groups.retain(|_, turns| turns.strong_count() > 0);
+            groups.retain(|_, semaphore| semaphore.strong_count() > 0);
         }
-        let turns = Arc::new(Semaphore::new(self.most));
-        groups.insert(group, Arc::downgrade(&turns));
-        turns
+        let semaphore = Arc::new(Semaphore::new(self.limit));
+        groups.insert(group, Arc::downgrade(&semaphore));
+        semaphore
     }
 }
 
@@ -60,32 +60,32 @@ mod tests {
 
     #[tokio::test]
     async fn a_group_waits_for_its_own_turns_alone() {
-        let turns = ConcurrencyLimit::new(2);
-        let first = turns.take(GroupId(1)).await;
-        let _second = turns.take(GroupId(1)).await;
-        let mut third = pin!(turns.take(GroupId(1)));
+        let semaphore = ConcurrencyLimit::new(2);
+        let first = semaphore.take(GroupId(1)).await;
+        let _second = semaphore.take(GroupId(1)).await;
+        let mut third = pin!(semaphore.take(GroupId(1)));
         let mut context = Context::from_waker(Waker::noop());
         assert!(third.as_mut().poll(&mut context).is_pending());
-        assert!(turns.try_take(GroupId(1)).is_none());
-        assert!(turns.try_take(GroupId(2)).is_some());
+        assert!(semaphore.try_take(GroupId(1)).is_none());
+        assert!(semaphore.try_take(GroupId(2)).is_some());
         for group in 2..1000 {
-            drop(turns.take(GroupId(group)).await);
+            drop(semaphore.take(GroupId(group)).await);
         }
-        assert!(turns.groups.lock().len() < 100, "they have ended");
+        assert!(semaphore.groups.lock().len() < 100, "they have ended");
         drop(first);
         assert!(matches!(third.poll(&mut context), Poll::Ready(_)));
     }
 
     #[test]
     fn a_refusal_leaves_the_only_turn_with_its_holder() {
-        let turns = ConcurrencyLimit::new(1);
-        let first = turns.try_take(GroupId(7));
+        let semaphore = ConcurrencyLimit::new(1);
+        let first = semaphore.try_take(GroupId(7));
         assert!(first.is_some());
         for _ in 0..2 {
-            assert!(turns.try_take(GroupId(7)).is_none());
+            assert!(semaphore.try_take(GroupId(7)).is_none());
         }
-        assert!(turns.try_take(GroupId(8)).is_some());
+        assert!(semaphore.try_take(GroupId(8)).is_some());
         drop(first);
-        assert!(turns.try_take(GroupId(7)).is_some());
+        assert!(semaphore.try_take(GroupId(7)).is_some());
     }
 }

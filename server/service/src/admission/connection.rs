@@ -28,11 +28,11 @@ use crate::telemetry::counts::GroupCounts;
 /// Smaller requests are not counted: an open call takes as much in any case.
 pub(super) const SMALL_BYTES: usize = 4 << 10;
 /// Bytes a second that a client must read while an answer has waited for a whole period.
-const SLOWEST_READER: u64 = 16 << 10;
+const MIN_READ_BYTES_PER_SECOND: u64 = 16 << 10;
 /// Periods that any answer may wait, and that a connection may be without calls.
-const MOST_PERIODS: usize = 30;
+const MAX_PERIODS: usize = 30;
 /// Refusals that may wait for one client: they take memory too.
-const MOST_REFUSALS: usize = 1024;
+const MAX_UNSENT_REFUSALS: usize = 1024;
 
 /// What all connections share, by address.
 #[derive(Debug)]
@@ -76,8 +76,8 @@ type Slot = (Reservation<IpAddr>, Option<Reservation<()>>);
 
 /// One call.
 pub(crate) struct OpenCall {
-    account: Arc<ConnectionUsage>,
-    place: Result<Slot, Arc<()>>,
+    usage: Arc<ConnectionUsage>,
+    slot: Result<Slot, Arc<()>>,
     request: Mutex<Option<(Reservation<()>, Reservation<IpAddr>)>>,
     /// The most that the request has wanted to take.
     bytes: AtomicUsize,
@@ -108,12 +108,12 @@ impl ConnectionBudgets {
     }
 
     /// A connection may have three quarters of what its address may have.
-    pub fn account(self: &Arc<Self>, from: IpAddr) -> Arc<ConnectionUsage> {
+    pub fn new_usage(self: &Arc<Self>, from: IpAddr) -> Arc<ConnectionUsage> {
         Arc::new(ConnectionUsage {
             balance: Arc::default(),
             from,
             budgets: Arc::clone(self),
-            uploads: Budget::new(self.uploads.most()),
+            uploads: Budget::new(self.uploads.max_per_holder()),
             streams: Budget::new(self.calls.limit()),
             period: Mutex::default(),
             calls: AtomicU64::new(0),
@@ -127,10 +127,10 @@ impl ConnectionUsage {
     /// One more call, with a place if there is one.
     pub fn open(self: &Arc<Self>, method: Method) -> Arc<OpenCall> {
         self.calls.fetch_add(1, Relaxed);
-        if Arc::strong_count(&self.refusals) > MOST_REFUSALS {
+        if Arc::strong_count(&self.refusals) > MAX_UNSENT_REFUSALS {
             self.flooded.notify_one();
         }
-        let place = if method.is_long_lived() {
+        let slot = if method.is_long_lived() {
             let own = self.streams.take((), 1);
             own.and_then(|own| Some((self.budgets.streams.take(self.from, 1)?, Some(own))))
         } else {
@@ -139,10 +139,10 @@ impl ConnectionUsage {
                 .take(self.from, 1)
                 .map(|call| (call, None))
         };
-        let place = place.ok_or_else(|| Arc::clone(&self.refusals));
+        let slot = slot.ok_or_else(|| Arc::clone(&self.refusals));
         Arc::new(OpenCall {
-            account: Arc::clone(self),
-            place,
+            usage: Arc::clone(self),
+            slot,
             request: Mutex::default(),
             bytes: AtomicUsize::new(0),
             decoding: Mutex::default(),
@@ -152,30 +152,30 @@ impl ConnectionUsage {
     }
 
     /// Looks at the connection once a period, until it is to end. It has no calls yet when this is called.
-    pub fn judge(
+    pub fn monitor(
         self: Arc<Self>,
         period: Duration,
         written: Arc<AtomicU64>,
     ) -> impl Future<Output = CloseReason> {
-        let without_calls = Arc::strong_count(&self);
+        let idle_references = Arc::strong_count(&self);
         async move {
             let (mut earlier, mut idle) = (VecDeque::<Weak<()>>::new(), 0);
             while tokio::time::timeout(period, self.flooded.notified())
                 .await
                 .is_err()
             {
-                while earlier.front().is_some_and(|mark| mark.strong_count() == 0) {
+                while earlier.front().is_some_and(|period_token| period_token.strong_count() == 0) {
                     earlier.pop_front();
                 }
-                let is_slow = written.swap(0, Relaxed) / SLOWEST_READER < period.as_secs().max(1);
-                if earlier.len() >= if is_slow { 1 } else { MOST_PERIODS } {
+                let is_slow = written.swap(0, Relaxed) / MIN_READ_BYTES_PER_SECOND < period.as_secs().max(1);
+                if earlier.len() >= if is_slow { 1 } else { MAX_PERIODS } {
                     return CloseReason::Unread;
                 }
                 earlier.push_back(Arc::downgrade(&std::mem::take(&mut *self.period.lock())));
                 let is_used =
-                    self.calls.swap(0, Relaxed) > 0 || Arc::strong_count(&self) > without_calls;
+                    self.calls.swap(0, Relaxed) > 0 || Arc::strong_count(&self) > idle_references;
                 idle = if is_used { 0 } else { idle + 1 };
-                if idle == MOST_PERIODS {
+                if idle == MAX_PERIODS {
                     return CloseReason::Idle;
                 }
             }
@@ -185,13 +185,13 @@ impl ConnectionUsage {
 }
 
 impl OpenCall {
-    pub fn has_place(&self) -> bool {
-        self.place.is_ok()
+    pub fn has_slot(&self) -> bool {
+        self.slot.is_ok()
     }
 
     /// The largest message that a service takes.
     pub fn message_bytes(&self) -> usize {
-        self.account.budgets.message_bytes
+        self.usage.budgets.message_bytes
     }
 
     /// As [`Self::may_take`], but a few bytes are not counted.
@@ -206,11 +206,11 @@ impl OpenCall {
             budgets,
             uploads,
             ..
-        } = &*self.account;
+        } = &*self.usage;
         self.bytes.fetch_max(bytes, Relaxed);
         let mut request = self.request.lock();
         let (own, shared) =
-            request.get_or_insert_with(|| (uploads.nothing(()), budgets.uploads.nothing(*from)));
+            request.get_or_insert_with(|| (uploads.empty_reservation(()), budgets.uploads.empty_reservation(*from)));
         own.grow_to(bytes) && shared.grow_to(bytes)
     }
 
@@ -228,7 +228,7 @@ impl OpenCall {
 
     /// The balance of the call's connection.
     pub fn balance(&self) -> &FrameCredit {
-        &self.account.balance
+        &self.usage.balance
     }
 
     /// The same, if the call is served: its messages earn nothing otherwise.
@@ -236,15 +236,15 @@ impl OpenCall {
         matches!(*self.outcome.lock(), Outcome::Paid | Outcome::Served).then(|| self.balance())
     }
 
-    fn mark(&self) -> Arc<()> {
-        Arc::clone(&self.account.period.lock())
+    fn period_token(&self) -> Arc<()> {
+        Arc::clone(&self.usage.period.lock())
     }
 
     /// The same answer, which keeps the call open until it has left.
     pub fn follow(self: Arc<Self>, mut response: Response<Body>) -> Response<Body> {
-        let mark = self.mark();
+        let period_token = self.period_token();
         if response.body().is_end_stream() {
-            let name = keeping(Bytes::from_static(b"multiraft"), (self, mark));
+            let name = attach_guard(Bytes::from_static(b"multiraft"), (self, period_token));
             let mut name = HeaderValue::from_maybe_shared(name).expect("it is plain text");
             name.set_sensitive(true); // else the table of HPACK would keep it
             response.headers_mut().insert(header::SERVER, name);
@@ -259,7 +259,7 @@ impl OpenCall {
                 body,
                 call: self,
                 held,
-                waiting: Some(mark),
+                waiting: Some(period_token),
             })
         })
     }
@@ -296,13 +296,13 @@ impl hyper::body::Body for ResponseBody {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         let counted = |bytes: Bytes| {
             if let Some(balance) = self.call.earning() {
-                balance.on_answer(bytes.len());
+                balance.on_response(bytes.len());
             }
             if let Some(group) = self.call.group.get() {
                 group.sent_bytes.fetch_add(bytes.len() as u64, Relaxed);
             }
-            self.waiting = Some(self.call.mark());
-            keeping(
+            self.waiting = Some(self.call.period_token());
+            attach_guard(
                 bytes,
                 (
                     Arc::clone(&self.call),
@@ -332,18 +332,18 @@ mod tests {
 
     #[tokio::test]
     async fn a_quiet_call_keeps_its_connection_and_an_unread_answer_ends_it() {
-        for verdict in [CloseReason::Idle, CloseReason::Unread] {
-            let account =
-                ConnectionBudgets::new(8, 8, 1 << 20, 1 << 20).account([127, 0, 0, 1].into());
-            let mut judged =
-                pin!(Arc::clone(&account).judge(Duration::from_millis(1), Arc::default()));
-            let call = account.open(Method::of("/"));
-            tokio::time::timeout(Duration::from_millis(200), &mut judged)
+        for reason in [CloseReason::Idle, CloseReason::Unread] {
+            let usage =
+                ConnectionBudgets::new(8, 8, 1 << 20, 1 << 20).new_usage([127, 0, 0, 1].into());
+            let mut monitored =
+                pin!(Arc::clone(&usage).monitor(Duration::from_millis(1), Arc::default()));
+            let call = usage.open(Method::of("/"));
+            tokio::time::timeout(Duration::from_millis(200), &mut monitored)
                 .await
                 .unwrap_err();
             let _unread =
-                Some(call.follow(Response::default())).filter(|_| verdict == CloseReason::Unread);
-            assert_eq!(judged.await, verdict);
+                Some(call.follow(Response::default())).filter(|_| reason == CloseReason::Unread);
+            assert_eq!(monitored.await, reason);
         }
     }
 }

@@ -33,8 +33,8 @@ impl Cost {
     }
 
     /// So many glances at a watcher.
-    pub fn of_looking(glances: usize) -> Self {
-        Self(glances as f64 / 8192.0)
+    pub fn of_looking(watchers: usize) -> Self {
+        Self(watchers as f64 / 8192.0)
     }
 
     /// A task wakes up for a change, and sorts so many watchers by their wishes.

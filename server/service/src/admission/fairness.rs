@@ -53,11 +53,11 @@ impl Fairness {
 
     /// Moves the ceiling. `hurts_others` gets the largest load, and is asked only if that load could be lowered.
     pub fn decide(&self, hurts_others: impl FnOnce(u32) -> bool) {
-        let (peak, least) = (self.peak.swap(0, Relaxed), self.guaranteed());
+        let (peak, guaranteed) = (self.peak.swap(0, Relaxed), self.guaranteed());
         let next = match self.ceiling() {
-            ceiling if least > 0 && peak > 0 && hurts_others(peak) => {
+            ceiling if guaranteed > 0 && peak > 0 && hurts_others(peak) => {
                 let highest = ceiling.map_or(peak, |ceiling| ceiling.min(peak));
-                (highest - highest / 3).max(least)
+                (highest - highest / 3).max(guaranteed)
             }
             Some(ceiling) if ceiling / 4 < peak => ceiling.saturating_add(ceiling.div_ceil(16)),
             Some(_) | None => 0,

@@ -81,13 +81,13 @@ use crate::telemetry::counts::CountsByGroup;
 use crate::telemetry::process;
 
 /// Connections of one port that may be in their handshake at a time.
-const MOST_HANDSHAKES: usize = 4096;
+const MAX_HANDSHAKES: usize = 4096;
 /// An idle stream takes about 8 KiB, so by default all streams may take a sixteenth of the memory.
 const MEMORY_PER_STREAM: u64 = 128 << 10;
 /// Audited calls that a group's own clients may make in one period. A flood would push other entries out of the audit log.
-const MOST_AUDITED_CALLS: usize = 30;
+const MAX_AUDITED_CALLS: usize = 30;
 /// Threads that may look up the sender of a write, for one group.
-const MOST_IDENTITY_LOOKUPS: usize = 2;
+const MAX_IDENTITY_LOOKUPS: usize = 2;
 /// Expensive writes of one group between admission and the state machine.
 pub(crate) const MOST_EXPENSIVE_WRITES: usize = 8;
 /// Threads that may wait for the disk, for one lane of a group. The node has several hundred.
@@ -151,10 +151,10 @@ impl Admission {
             settings,
             counts: CountsByGroup::default(),
             tenants: Arc::new(Tenants::new(limits.request_bytes)),
-            audited_calls: ConcurrencyLimit::new(MOST_AUDITED_CALLS),
+            audited_calls: ConcurrencyLimit::new(MAX_AUDITED_CALLS),
             responses,
             growth: Growth::default(),
-            identity_lookups: ConcurrencyLimit::new(MOST_IDENTITY_LOOKUPS),
+            identity_lookups: ConcurrencyLimit::new(MAX_IDENTITY_LOOKUPS),
             expensive_writes: ConcurrencyLimit::new(MOST_EXPENSIVE_WRITES),
             store_reads: ConcurrencyLimit::new(MOST_STORE_READS),
             password_hashes: NestedLimit {
@@ -193,7 +193,7 @@ pub(crate) type ConnectionSlot = [Reservation<IpAddr>; 2];
 impl ConnectionSlots {
     /// For connections that may take so many files together.
     pub fn new(files: usize) -> Self {
-        let handshakes = (files / 4).min(MOST_HANDSHAKES);
+        let handshakes = (files / 4).min(MAX_HANDSHAKES);
         Self {
             handshakes: Pending::new(handshakes),
             all: Budget::new(files - handshakes),

@@ -27,7 +27,7 @@ use super::frames::{RST_STREAM, Scanner};
 /// Frames that `h2` receives in one poll of its task.
 pub(crate) const BATCH_FRAMES: usize = 256;
 /// More resets than this within [`RESET_PERIOD`] are a flood (CVE-2023-44487).
-const MOST_RESETS: usize = 16 << 10;
+const MAX_RESETS: usize = 16 << 10;
 const RESET_PERIOD: Duration = Duration::from_secs(10);
 
 /// The state that a connection's task shares with its socket and its calls.
@@ -103,7 +103,7 @@ impl Pacer {
                 self.resets += 1;
             }
             // A flood is not paced, so it reaches the limit of `h2`, which ends the connection with ENHANCE_YOUR_CALM.
-            left -= usize::from(self.resets <= MOST_RESETS);
+            left -= usize::from(self.resets <= MAX_RESETS);
         }
         self.batches.frames_left.store(left, Relaxed);
         bytes.len() - rest.len()

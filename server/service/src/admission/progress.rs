@@ -20,25 +20,25 @@ pub(crate) const STUCK_TIME: Duration = Duration::from_secs(3);
 pub(super) const PIECE_BYTES: usize = 256 << 10;
 
 /// The last progress of each group that has made some within [`STUCK_TIME`].
-pub(super) type Moments = Arc<Mutex<HashMap<GroupId, Instant>>>;
+pub(super) type ProgressTimes = Arc<Mutex<HashMap<GroupId, Instant>>>;
 
 /// The progress of one group's responses. A large response has it among its extensions.
 #[derive(Debug, Clone)]
 pub(crate) struct Progress {
     pub(super) group: GroupId,
-    pub(super) moments: Moments,
+    pub(super) times: ProgressTimes,
 }
 
 impl Progress {
     pub(super) fn record(&self) {
-        let (mut moments, now) = (self.moments.lock(), Instant::now());
-        if moments.insert(self.group, now).is_none() {
-            moments.retain(|_, at| now - *at <= STUCK_TIME);
+        let (mut times, now) = (self.times.lock(), Instant::now());
+        if times.insert(self.group, now).is_none() {
+            times.retain(|_, at| now - *at <= STUCK_TIME);
         }
     }
 
     pub(super) fn is_recent(&self) -> bool {
-        let last = self.moments.lock().get(&self.group).copied();
+        let last = self.times.lock().get(&self.group).copied();
         last.is_some_and(|at| at.elapsed() <= STUCK_TIME)
     }
 }

@@ -12,11 +12,11 @@ use super::cost::Cost;
 use super::fairness::Fairness;
 
 /// Seconds after which a waiting request looks whether its rate has risen.
-const LOOK_SECONDS: f64 = 0.1;
+const RECHECK_SECONDS: f64 = 0.1;
 /// Throttled requests leave together after so many seconds. One by one each would cost a round of Raft, ten times as much.
 const BATCH_SECONDS: f64 = 0.01;
 /// One request, however large, stops its group for at most so many seconds.
-const MOST_DEBT_SECONDS: f64 = 5.0;
+const MAX_DEBT_SECONDS: f64 = 5.0;
 /// A group counts as throttled for so long after a request has waited, and is forgotten after ten times as long.
 const RECENT: Duration = Duration::from_secs(2);
 
@@ -90,7 +90,7 @@ impl Usage {
         let seconds = (now - self.at).as_secs_f64();
         for used in &mut self.used {
             *used = rate.map_or(0.0, |rate| {
-                (used.min(rate * (1.0 + MOST_DEBT_SECONDS)) - rate * seconds).max(0.0)
+                (used.min(rate * (1.0 + MAX_DEBT_SECONDS)) - rate * seconds).max(0.0)
             });
         }
         (self.load, self.at) = (self.load(now), now);
@@ -143,7 +143,7 @@ impl RateLimit {
         let burst = if self.fairness.ceiling().is_some() {
             // The burst must last from one batch to the next, or it would bound the rate.
             rate.min(self.fairness.guaranteed().into())
-                .max(rate * LOOK_SECONDS)
+                .max(rate * RECHECK_SECONDS)
         } else {
             rate
         };
@@ -160,23 +160,23 @@ impl RateLimit {
 
     pub(super) async fn wait_in(&self, lane: usize) -> Option<OwnedMutexGuard<()>> {
         self.is_limited().then_some(())?;
-        let turn = Arc::clone(&self.queues[lane]).lock_owned().await;
+        let queue_guard = Arc::clone(&self.queues[lane]).lock_owned().await;
         while let Some(seconds) = self.debt(lane) {
             tokio::time::sleep(Duration::from_secs_f64(
-                seconds.clamp(BATCH_SECONDS, LOOK_SECONDS),
+                seconds.clamp(BATCH_SECONDS, RECHECK_SECONDS),
             ))
             .await;
         }
         let throttled = self.usage.lock().throttled[lane];
         throttled.is_some_and(|at| at.elapsed() < RECENT).then(|| {
             self.fairness.throttled.inc();
-            turn
+            queue_guard
         })
     }
 
     /// Waits until a lane is out of debt, however long that takes, and counts more work.
     pub async fn pay(&self, lane: Lane, cost: Cost) {
-        let _turn = self.wait(lane).await;
+        let _queue_guard = self.wait(lane).await;
         self.charge(lane, cost);
     }
 
@@ -187,9 +187,9 @@ impl RateLimit {
 
     /// As [`Self::pay`], for an address. Returns whether the lane is throttled.
     pub(super) async fn pay_for_address(&self, lane: AddressLane, cost: Cost) -> bool {
-        let turn = self.wait_in(lane as usize).await;
+        let queue_guard = self.wait_in(lane as usize).await;
         self.charge_address(lane, cost);
-        turn.is_some()
+        queue_guard.is_some()
     }
 
     /// As [`Self::charge`], for an address.
@@ -211,7 +211,7 @@ impl RateLimit {
         (usage.load(now), usage.is_throttled(now))
     }
 
-    pub(super) fn is_quiet(&self, now: Instant) -> bool {
+    pub(super) fn is_idle(&self, now: Instant) -> bool {
         now - self.usage.lock().at > 10 * RECENT
     }
 }

@@ -43,7 +43,7 @@ fn too_large(call: &OpenCall) -> Status {
 }
 
 /// The error for a message that takes longer than [`MESSAGE_TIME`].
-pub(crate) fn too_late() -> Status {
+pub(crate) fn message_timeout() -> Status {
     Status::deadline_exceeded("multiraft: the request did not arrive within a minute")
 }
 
@@ -126,7 +126,7 @@ impl RequestBody {
         let headers = headers.map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
         let path = request.uri().path_and_query();
         let head_bytes = headers.sum::<usize>() + path.map_or(0, |path| path.as_str().len());
-        if !call.has_place() || !call.may_hold(head_bytes) {
+        if !call.has_slot() || !call.may_hold(head_bytes) {
             return Err(BackendError::Busy.into());
         }
         Ok(request.map(|body| Self {
@@ -162,7 +162,7 @@ impl RequestBody {
     }
 
     /// A frame of a stream has so many bytes, and the ends of so many messages.
-    fn settle_messages(&self, bytes: usize, ended: usize) {
+    fn record_messages(&self, bytes: usize, ended: usize) {
         if self.method.kind == Kind::Reflection {
             let bytes = self.framing.largest;
             (0..ended).for_each(|_| self.call.balance().on_call(bytes, Outcome::Served));
@@ -172,14 +172,14 @@ impl RequestBody {
     }
 
     /// Ready when the call may wait no longer for its client.
-    fn poll_refusal(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
+    fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         if self.method.has_request_stream() && self.framing.received == 0 {
             return Poll::Pending;
         }
         let deadline = self
             .deadline
             .get_or_insert_with(|| Box::pin(sleep(MESSAGE_TIME)));
-        deadline.as_mut().poll(cx).map(|()| too_late())
+        deadline.as_mut().poll(cx).map(|()| message_timeout())
     }
 }
 
@@ -193,7 +193,7 @@ impl Body for RequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
             let frame = match Pin::new(&mut self.body).poll_frame(cx) {
-                Poll::Pending => return self.poll_refusal(cx).map(|refusal| Some(Err(refusal))),
+                Poll::Pending => return self.poll_deadline(cx).map(|refusal| Some(Err(refusal))),
                 Poll::Ready(None) => return Poll::Ready(self.held.take().map(Ok)),
                 Poll::Ready(Some(frame)) => frame.map_err(Status::from_error)?,
             };
@@ -209,12 +209,12 @@ impl Body for RequestBody {
             }
             let ended = self.framing.feed(data);
             let announced = self.framing.received + self.framing.missing() - PREFIX_BYTES;
-            if self.method.is_etcds() && announced > self.call.message_bytes() {
+            if self.method.is_etcd_api() && announced > self.call.message_bytes() {
                 // The decoder's code for this is etcd's for a compacted revision.
                 return Poll::Ready(Some(Err(too_large(&self.call))));
             }
             if self.method.has_request_stream() {
-                self.settle_messages(data.len(), ended);
+                self.record_messages(data.len(), ended);
             }
             let bytes = self.head_bytes + self.framing.largest.max(data.len()) + self.unread_bytes;
             if !self.call.may_hold(bytes) {

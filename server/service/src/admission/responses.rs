@@ -21,7 +21,7 @@ use tonic::{Response as Reply, Status};
 
 use super::budget::{Budget, Reservation, keeping};
 use super::concurrency::ConcurrencyLimit;
-use super::progress::{Moments, PIECE_BYTES, Progress, STUCK_TIME};
+use super::progress::{ProgressTimes, PIECE_BYTES, Progress, STUCK_TIME};
 use crate::error::BackendError;
 
 /// Answers are counted in whole units of this size. An open call takes as much in any case.
@@ -31,7 +31,7 @@ const FLOOR_BYTES: usize = 64 << 10;
 /// A write whose answer may have values begins only with so much room: more than any one value.
 const WRITE_BYTES: usize = 2 << 20;
 /// How long the first of the queue holds up the others before it goes to the back.
-const TURN: Duration = Duration::from_millis(100);
+const QUEUE_TIME_SLICE: Duration = Duration::from_millis(100);
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 
 /// See the module's documentation.
@@ -46,7 +46,7 @@ pub struct ResponseBudget {
     deposit_bytes: Arc<AtomicUsize>,
     /// One read of each group is in the node's queue, `None`. The others wait in that of their group.
     queues: Arc<ConcurrencyLimit<Option<GroupId>>>,
-    moments: Moments,
+    times: ProgressTimes,
 }
 
 /// Goes with an answer as long as it is here: in its extensions, then with its bytes.
@@ -76,16 +76,16 @@ pub struct PartialResponse {
     progress: Progress,
     bytes: usize,
     /// The limit of `share`.
-    most: usize,
+    max_bytes: usize,
     /// The room beyond that limit.
-    large: Option<LargeRoom>,
+    large: Option<LargeShare>,
     deposit: Option<Reservation<GroupId>>,
 }
 
-struct LargeRoom {
+struct LargeShare {
     /// It is empty until it replaces the response's share.
     share: Reservation<GroupId>,
-    most: usize,
+    max_bytes: usize,
     deposit_bytes: usize,
 }
 
@@ -98,7 +98,7 @@ impl ResponseBudget {
             all: Budget::with_floor(bytes, FLOOR_BYTES),
             reserve: Budget::with_floor(bytes / 4, WRITE_BYTES),
             queues: Arc::new(ConcurrencyLimit::new(1)),
-            moments: Arc::default(),
+            times: Arc::default(),
         }
     }
 
@@ -114,17 +114,17 @@ impl ResponseBudget {
     }
 
     fn progress(&self, group: GroupId) -> Progress {
-        let moments = Arc::clone(&self.moments);
-        Progress { group, moments }
+        let times = Arc::clone(&self.times);
+        Progress { group, times }
     }
 
     /// An answer without bytes so far.
     pub fn begin(&self, group: GroupId) -> PartialResponse {
         PartialResponse {
-            share: self.all.nothing(group),
+            share: self.all.empty_reservation(group),
             progress: self.progress(group),
             bytes: 0,
-            most: self.all.most(),
+            max_bytes: self.all.max_per_holder(),
             large: None,
             deposit: None,
         }
@@ -132,11 +132,11 @@ impl ResponseBudget {
 
     /// The same for a read, which may exceed [`Self::most`].
     pub(crate) fn begin_read(&self, group: GroupId) -> PartialResponse {
-        let most = self.large.most();
+        let max_bytes = self.large.max_per_holder();
         PartialResponse {
-            large: (most > self.most()).then(|| LargeRoom {
-                share: self.large.nothing(group),
-                most,
+            large: (max_bytes > self.most()).then(|| LargeShare {
+                share: self.large.empty_reservation(group),
+                max_bytes,
                 deposit_bytes: self.deposit_bytes.load(Ordering::Relaxed),
             }),
             ..self.begin(group)
@@ -156,20 +156,20 @@ impl ResponseBudget {
         let _first_of_group = queue(Some(group)).await;
         loop {
             let _first = queue(None).await;
-            let mut answer = self.begin_read(group); // the budget may have shrunk since the last turn
+            let mut partial = self.begin_read(group); // the budget may have shrunk since the last turn
             let began = Instant::now();
-            while began.elapsed() < TURN {
-                if answer.reserve(bytes.min(answer.limit())) {
+            while began.elapsed() < QUEUE_TIME_SLICE {
+                if partial.reserve(bytes.min(partial.limit())) {
                     if bytes > WRITE_BYTES {
                         // Responses of one size replace each other without a change of the amount held.
-                        answer.progress.record();
+                        partial.progress.record();
                     }
-                    return Ok(answer);
+                    return Ok(partial);
                 }
                 let before = std::mem::replace(&mut held, self.all.held(group));
                 if held != before || held < self.most() / 2 {
                     changed = Instant::now();
-                } else if changed.elapsed() > STUCK_TIME && !answer.progress.is_recent() {
+                } else if changed.elapsed() > STUCK_TIME && !partial.progress.is_recent() {
                     return Err(BackendError::Busy.into());
                 }
                 tokio::time::sleep(POLL_PERIOD).await;
@@ -183,11 +183,11 @@ impl ResponseBudget {
         group: GroupId,
         bytes: usize,
     ) -> Result<Option<ResponseReservation>, Status> {
-        let mut answer = self.begin(group);
-        if answer.add(bytes) {
-            Ok(answer.end())
+        let mut partial = self.begin(group);
+        if partial.add(bytes) {
+            Ok(partial.end())
         } else {
-            Err(answer.refusal())
+            Err(partial.refusal())
         }
     }
 
@@ -199,13 +199,13 @@ impl ResponseBudget {
 
     /// The most that one group can have.
     pub fn most(&self) -> usize {
-        self.all.most()
+        self.all.max_per_holder()
     }
 
     /// Whether a write may begin whose answer may have values.
     pub fn check_reserve(&self, group: GroupId) -> Result<(), BackendError> {
         self.reserve
-            .has_room(group, WRITE_BYTES)
+            .can_take(group, WRITE_BYTES)
             .then_some(())
             .ok_or(BackendError::Busy)
     }
@@ -228,7 +228,7 @@ impl ResponseBudget {
     /// little for small ones, so that stuck watchers do not silence the others.
     pub fn room_for(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         let bytes = bytes.min(self.most() / 4);
-        if bytes >= FLOOR_BYTES / 2 && !self.all.has_room(group, bytes + self.most() / 64) {
+        if bytes >= FLOOR_BYTES / 2 && !self.all.can_take(group, bytes + self.most() / 64) {
             return None;
         }
         self.all.take(group, bytes)
@@ -236,8 +236,8 @@ impl ResponseBudget {
 
     /// The same bytes, counted as long as they live.
     pub fn count(&self, group: GroupId, bytes: Bytes) -> Bytes {
-        let share = self.all.overdraw(group, bytes.len());
-        keeping(bytes, share)
+        let share = self.all.force_take(group, bytes.len());
+        attach_guard(bytes, share)
     }
 }
 
@@ -249,16 +249,16 @@ impl PartialResponse {
     }
 
     fn limit(&self) -> usize {
-        self.large.as_ref().map_or(self.most, |large| large.most)
+        self.large.as_ref().map_or(self.max_bytes, |large| large.max_bytes)
     }
 
     /// Large answers leave room for their group's gets.
     fn reserve(&mut self, bytes: usize) -> bool {
-        if bytes > self.most && !self.move_to_large(bytes) {
+        if bytes > self.max_bytes && !self.move_to_large(bytes) {
             return false;
         }
         let headroom = if bytes > WRITE_BYTES {
-            (self.most - bytes).min(self.most / 64)
+            (self.max_bytes - bytes).min(self.max_bytes / 64)
         } else {
             0
         };
@@ -267,7 +267,7 @@ impl PartialResponse {
 
     /// Takes both the large room and the deposit, or neither.
     fn move_to_large(&mut self, bytes: usize) -> bool {
-        let fits = |large: &mut LargeRoom| {
+        let fits = |large: &mut LargeShare| {
             let has_both = large.share.grow_to(bytes) && self.share.grow_to(large.deposit_bytes);
             if !has_both {
                 large.share.shrink_to(0);
@@ -279,7 +279,7 @@ impl PartialResponse {
         };
         self.share.shrink_to(large.deposit_bytes);
         self.deposit = Some(std::mem::replace(&mut self.share, large.share));
-        self.most = large.most;
+        self.max_bytes = large.max_bytes;
         true
     }
 
@@ -287,10 +287,10 @@ impl PartialResponse {
     pub(crate) fn wanted(&self) -> Option<usize> {
         // An answer that grew step by step may grow further.
         let wanted = self.bytes + self.bytes / 8 + self.share.amount();
-        let most = [self.most, self.limit()]
+        let max_bytes = [self.max_bytes, self.limit()]
             .into_iter()
-            .find(|most| self.bytes <= *most)?;
-        Some(wanted.min(most))
+            .find(|max_bytes| self.bytes <= *max_bytes)?;
+        Some(wanted.min(max_bytes))
     }
 
     /// Why there was none.
@@ -339,12 +339,12 @@ mod tests {
 
     #[tokio::test]
     async fn reads_without_room_wait_and_groups_take_turns() -> Result<(), Status> {
-        let answers = ResponseBudget::new(16 * MIB);
-        let blocker = answers.hold(GroupId(9), 11 * MIB)?;
+        let budget = ResponseBudget::new(16 * MIB);
+        let blocker = budget.hold(GroupId(9), 11 * MIB)?;
         let served = parking_lot::Mutex::new(Vec::new());
         let read = async |group| {
-            let room = answers.wait_for(GroupId(group), 11 * MIB).await;
-            served.lock().push((group, room.is_ok()));
+            let partial = budget.wait_for(GroupId(group), 11 * MIB).await;
+            served.lock().push((group, partial.is_ok()));
         };
         tokio::join!(biased; read(1), read(1), read(1), read(2), async { drop(blocker) });
         let mut first = served.lock()[..2].to_vec();
@@ -356,12 +356,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_queue_that_moves_is_not_stuck() -> Result<(), Status> {
-        let answers = ResponseBudget::new(16 * MIB);
-        let read = || Box::pin(answers.wait_for(GROUP, 11 * MIB));
+        let budget = ResponseBudget::new(16 * MIB);
+        let read = || Box::pin(budget.wait_for(GROUP, 11 * MIB));
         let (first, mut second, mut third) = (read().await?, read(), read());
         assert!((&mut second).now_or_never().is_none());
         assert!((&mut third).now_or_never().is_none());
-        tokio::time::sleep(STUCK_TIME + TURN).await;
+        tokio::time::sleep(STUCK_TIME + QUEUE_TIME_SLICE).await;
         drop(first);
         let second = second.await?;
         assert!((&mut third).now_or_never().is_none());
@@ -371,69 +371,69 @@ mod tests {
 
     #[tokio::test]
     async fn lists_leave_room_for_a_get_of_their_group() {
-        let answers = ResponseBudget::new(256 * MIB);
-        let lists: Vec<_> = std::iter::from_fn(|| answers.hold(GroupId(1), 3 * MIB).ok()).collect();
+        let budget = ResponseBudget::new(256 * MIB);
+        let lists: Vec<_> = std::iter::from_fn(|| budget.hold(GroupId(1), 3 * MIB).ok()).collect();
         assert!(lists.len() >= 60);
         tokio::select! {
             biased;
-            _ = answers.wait_for(GroupId(1), 3 * MIB) => panic!("a list has no room"),
-            get = answers.wait_for(GroupId(1), MIB) => assert!(get.is_ok()),
+            _ = budget.wait_for(GroupId(1), 3 * MIB) => panic!("a list has no room"),
+            get = budget.wait_for(GroupId(1), MIB) => assert!(get.is_ok()),
         }
     }
 
     #[test]
     fn large_answers_have_a_bound_together() {
-        let answers = ResponseBudget::new(16 * MIB);
-        let refusal = |bytes| answers.hold(GROUP, bytes).unwrap_err().message().to_owned();
+        let budget = ResponseBudget::new(16 * MIB);
+        let refusal = |bytes| budget.hold(GROUP, bytes).unwrap_err().message().to_owned();
         assert!(refusal(12 * MIB + 1).contains("in pages"));
-        let first = answers.hold(GROUP, 12 * MIB).unwrap();
+        let first = budget.hold(GROUP, 12 * MIB).unwrap();
         assert!(refusal(UNIT_BYTES).contains("too many requests"));
-        assert!(answers.hold(GROUP, UNIT_BYTES - 1).unwrap().is_none());
+        assert!(budget.hold(GROUP, UNIT_BYTES - 1).unwrap().is_none());
         let others =
-            [2, 3, 4, 5].map(|group| answers.hold(GroupId(group), (4 * MIB) >> group).unwrap());
-        answers.hold(GroupId(6), MIB).unwrap_err();
-        answers.hold(GroupId(6), FLOOR_BYTES).unwrap();
+            [2, 3, 4, 5].map(|group| budget.hold(GroupId(group), (4 * MIB) >> group).unwrap());
+        budget.hold(GroupId(6), MIB).unwrap_err();
+        budget.hold(GroupId(6), FLOOR_BYTES).unwrap();
         drop((first, others));
-        assert!(answers.room_for(GROUP, 100 * MIB).is_some());
+        assert!(budget.room_for(GROUP, 100 * MIB).is_some());
     }
 
     #[test]
     fn an_answer_is_counted_as_long_as_its_bytes_are_somewhere() {
-        let answers = ResponseBudget::new(MIB);
-        let part = answers.count(GROUP, vec![0; MIB].into()).slice(..1);
-        assert!(answers.room_for(GROUP, 1).is_none());
+        let budget = ResponseBudget::new(MIB);
+        let part = budget.count(GROUP, vec![0; MIB].into()).slice(..1);
+        assert!(budget.room_for(GROUP, 1).is_none());
         drop(part);
-        assert!(answers.room_for(GROUP, 1).is_some());
+        assert!(budget.room_for(GROUP, 1).is_some());
     }
 
     #[test]
     fn a_large_read_holds_its_deposit_until_the_client_has_it() -> Result<(), Status> {
-        let answers = ResponseBudget::new(16 * MIB);
-        answers.resize_large(19 * MIB, 8 * MIB);
-        let [mut refused, mut large] = [(); 2].map(|()| answers.begin_read(GROUP));
-        let other = answers.hold(GroupId(2), 5 * MIB)?;
+        let budget = ResponseBudget::new(16 * MIB);
+        budget.resize_large(19 * MIB, 8 * MIB);
+        let [mut refused, mut large] = [(); 2].map(|()| budget.begin_read(GROUP));
+        let other = budget.hold(GroupId(2), 5 * MIB)?;
         assert!(!refused.add(19 * MIB) && refused.wanted().is_some());
         drop(other);
         assert!((0..19).all(|_| large.add(MIB)));
         let unread = large.end();
-        answers.hold(GroupId(2), 3 * MIB)?;
-        answers.hold(GroupId(2), 5 * MIB).unwrap_err();
+        budget.hold(GroupId(2), 3 * MIB)?;
+        budget.hold(GroupId(2), 5 * MIB).unwrap_err();
         drop(unread);
-        answers.hold(GroupId(2), 12 * MIB).map(drop)
+        budget.hold(GroupId(2), 12 * MIB).map(drop)
     }
 
     #[tokio::test]
     async fn a_read_beyond_its_share_waits_for_the_room_of_large_ones() -> Result<(), Status> {
-        let answers = ResponseBudget::new(16 * MIB);
-        answers.resize_large(30 * MIB, 0);
-        let [mut first, mut second, mut small] = [(); 3].map(|()| answers.begin_read(GROUP));
+        let budget = ResponseBudget::new(16 * MIB);
+        budget.resize_large(30 * MIB, 0);
+        let [mut first, mut second, mut small] = [(); 3].map(|()| budget.begin_read(GROUP));
         assert!((0..30).all(|_| first.add(MIB)));
         assert!(!first.add(1) && first.wanted().is_none());
         assert!(first.refusal().message().contains("--answer-memory"));
-        let _unread = answers.hold(GROUP, MIB)?;
+        let _unread = budget.hold(GROUP, MIB)?;
         assert!(!small.add(12 * MIB) && small.wanted() == Some(12 * MIB));
         assert!(!second.add(20 * MIB));
-        let mut waiting = Box::pin(answers.wait_for(GROUP, second.wanted().unwrap()));
+        let mut waiting = Box::pin(budget.wait_for(GROUP, second.wanted().unwrap()));
         assert!((&mut waiting).now_or_never().is_none());
         drop(first);
         assert!(waiting.await?.add(20 * MIB));

@@ -87,7 +87,7 @@ impl Tenant {
     }
 
     /// So many of the watches, the busiest first.
-    pub fn busiest_watches(&self, most: usize) -> Vec<WatchLoad> {
+    pub fn busiest_watches(&self, limit: usize) -> Vec<WatchLoad> {
         let mut all: Vec<_> = self
             .watches
             .lock()
@@ -95,7 +95,7 @@ impl Tenant {
             .filter_map(Weak::upgrade)
             .collect();
         all.sort_by_cached_key(|watch| std::cmp::Reverse(watch.events.load(Relaxed)));
-        let shown = all.iter().take(most).map(|watch| WatchLoad {
+        let shown = all.iter().take(limit).map(|watch| WatchLoad {
             key: watch.key.clone(),
             is_range: watch.is_range,
             events: watch.events.load(Relaxed),

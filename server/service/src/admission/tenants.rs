@@ -27,8 +27,8 @@ use crate::error::BackendError;
 use crate::telemetry::traces::{Kind, Traces};
 
 /// How long a request waits for its group's rate before it is refused.
-const MOST_WAIT: Duration = Duration::from_secs(30);
-const TEND_PERIOD: Duration = Duration::from_secs(2);
+const MAX_WAIT: Duration = Duration::from_secs(30);
+const CLEANUP_PERIOD: Duration = Duration::from_secs(2);
 const DECISION_PERIOD: Duration = Duration::from_millis(100);
 /// Smaller users without which nobody is slowed: a group that has the node to itself may saturate it.
 const PROTECTED_GROUPS: usize = 3;
@@ -38,7 +38,7 @@ const SMALL_BYTES: usize = 4 << 10;
 /// What a watch or a renewal takes at least.
 const ITEM_BYTES: usize = 512;
 /// So many addresses have a rate of their own. All further ones share the rate of [`OTHER_ADDRESSES`].
-const MOST_ADDRESSES: usize = 16 << 10;
+const MAX_ADDRESSES: usize = 16 << 10;
 const OTHER_ADDRESSES: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
 /// All groups with recent requests.
@@ -64,7 +64,7 @@ pub struct Permit<'a> {
     pub timeline: Arc<Timeline>,
     has_failed: bool,
     _memory: Reservation<GroupId>,
-    turn: Option<OwnedMutexGuard<()>>,
+    queue_guard: Option<OwnedMutexGuard<()>>,
 }
 
 impl Default for Tenants {
@@ -119,7 +119,7 @@ impl Tenants {
     /// The rate of a client's address.
     pub fn of_address(&self, from: IpAddr) -> Arc<RateLimit> {
         let mut addresses = self.addresses.lock();
-        let has_own = addresses.len() < MOST_ADDRESSES || addresses.contains_key(&from);
+        let has_own = addresses.len() < MAX_ADDRESSES || addresses.contains_key(&from);
         let bucket = addresses.entry(if has_own { from } else { OTHER_ADDRESSES });
         Arc::clone(bucket.or_insert_with(|| Arc::new(RateLimit::new(Arc::clone(&self.fairness)))))
     }
@@ -133,7 +133,7 @@ impl Tenants {
         bytes: usize,
     ) -> Result<Permit<'_>, BackendError> {
         let counted = if bytes < SMALL_BYTES { 0 } else { bytes };
-        let ticket = Permit {
+        let permit = Permit {
             _memory: self
                 .memory
                 .take(tenant.group, counted)
@@ -144,15 +144,15 @@ impl Tenants {
             kind,
             timeline: Timeline::new(Instant::now()),
             has_failed: true,
-            turn: None,
+            queue_guard: None,
         };
         let cost = if kind == Kind::Renewal {
             Cost::MESSAGE
         } else {
             Cost::of_request(bytes)
         };
-        ticket.pay(cost).await?;
-        Ok(ticket)
+        permit.pay(cost).await?;
+        Ok(permit)
     }
 
     /// Room for something that a stream keeps, a watch or a renewal, with so many bytes of its own.
@@ -163,11 +163,11 @@ impl Tenants {
     /// The same for a watch. Watches stay, so they leave room for writes and renewals.
     pub fn room_for_watch(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         self.room_in_stream(group, bytes)
-            .filter(|_| self.memory.has_room(group, self.memory.most() / 64))
+            .filter(|_| self.memory.can_take(group, self.memory.max_per_holder() / 64))
     }
 
     /// So many of the groups, the busiest first: their units a second, and whether they are throttled.
-    pub fn busiest(&self, most: usize) -> Vec<(GroupId, f64, bool)> {
+    pub fn busiest(&self, limit: usize) -> Vec<(GroupId, f64, bool)> {
         let now = Instant::now();
         let load = |tenant: &Arc<Tenant>| {
             let (units, is_throttled) = tenant.bucket.load(now);
@@ -175,7 +175,7 @@ impl Tenants {
         };
         let mut all: Vec<_> = self.groups.read().values().filter_map(load).collect();
         all.sort_unstable_by(|a, b| b.1.total_cmp(&a.1));
-        all.truncate(most);
+        all.truncate(limit);
         all
     }
 
@@ -202,13 +202,13 @@ impl Tenants {
     pub async fn tend(&self) {
         let mut warned = None::<Instant>;
         loop {
-            tokio::time::sleep(TEND_PERIOD).await;
+            tokio::time::sleep(CLEANUP_PERIOD).await;
             let now = Instant::now();
             self.groups
                 .write()
-                .retain(|_, tenant| Arc::strong_count(tenant) > 1 || !tenant.bucket.is_quiet(now));
+                .retain(|_, tenant| Arc::strong_count(tenant) > 1 || !tenant.bucket.is_idle(now));
             let mut addresses = self.addresses.lock();
-            addresses.retain(|_, bucket| Arc::strong_count(bucket) > 1 || !bucket.is_quiet(now));
+            addresses.retain(|_, bucket| Arc::strong_count(bucket) > 1 || !bucket.is_idle(now));
             let mut throttled = addresses.iter().filter(|(_, bucket)| bucket.load(now).1);
             if warned.is_none_or(|at| now - at > WARNING_PERIOD)
                 && let Some((from, _)) = throttled.next()
@@ -227,7 +227,7 @@ impl Permit<'_> {
             return Ok(None);
         }
         let waited = Box::pin(tokio::time::timeout(
-            MOST_WAIT,
+            MAX_WAIT,
             self.tenant.bucket.wait(self.lane),
         ));
         waited.await.map_err(|_| BackendError::Busy)
@@ -235,7 +235,7 @@ impl Permit<'_> {
 
     /// Waits until the group is out of debt, and counts more work. The next request sees that debt.
     pub async fn pay(&self, cost: Cost) -> Result<(), BackendError> {
-        let _turn = self.wait().await?;
+        let _queue_guard = self.wait().await?;
         self.charge(cost);
         Ok(())
     }
@@ -249,7 +249,7 @@ impl Permit<'_> {
     /// The next scan of a throttled group waits for this one's end.
     pub async fn before_reading(&mut self) -> Result<(), BackendError> {
         if self.kind == Kind::Scan {
-            self.turn = self.wait().await?;
+            self.queue_guard = self.wait().await?;
         }
         Ok(())
     }
@@ -293,10 +293,10 @@ mod tests {
         let tenants = Tenants::default();
         let of = |number: usize| tenants.of_address(Ipv6Addr::from(1 + number as u128).into());
         let first = of(0);
-        (1..2 * MOST_ADDRESSES).for_each(|number| drop(of(number)));
-        assert_eq!(tenants.addresses.lock().len(), MOST_ADDRESSES + 1);
+        (1..2 * MAX_ADDRESSES).for_each(|number| drop(of(number)));
+        assert_eq!(tenants.addresses.lock().len(), MAX_ADDRESSES + 1);
         assert!(Arc::ptr_eq(&first, &of(0)));
-        assert!(Arc::ptr_eq(&of(MOST_ADDRESSES), &of(MOST_ADDRESSES + 1)));
+        assert!(Arc::ptr_eq(&of(MAX_ADDRESSES), &of(MAX_ADDRESSES + 1)));
     }
 
     #[tokio::test]

@@ -21,7 +21,7 @@ use multiraft_server_client::export::UNCONFIRMED;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Reply, patience};
+use super::{Reply, call_timeout};
 use crate::groups::{NodeParts, convert};
 use crate::operations::lifecycle::{BootstrapMode, Refusals};
 use crate::operations::{OnRefusal, Operations};
@@ -58,9 +58,9 @@ impl Admin for AdminService {
     }
 
     async fn join_groups(&self, request: Request<JoinGroupsRequest>) -> Reply<JoinGroupsResponse> {
-        let patience = patience(&request);
+        let timeout = call_timeout(&request);
         let groups = memberships(request.into_inner().groups, convert::group)?;
-        let refused = encode(&self.0.lifecycle().join_all(groups, patience).await?);
+        let refused = encode(&self.0.lifecycle().join_all(groups, timeout).await?);
         Ok(Response::new(JoinGroupsResponse { refused }))
     }
 

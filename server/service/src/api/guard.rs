@@ -47,7 +47,7 @@ async fn admit(
     if method.kind == Kind::Membership && gate.mode().is_root_operator() {
         return gate.admit(head, Need::Root).await.map(drop); // as in etcd
     }
-    if !method.is_etcds() {
+    if !method.is_etcd_api() {
         check_node_port(head.extensions())?;
     }
     if let Some(role) = method.role() {
@@ -69,14 +69,14 @@ async fn admit(
         return gate.check_role(head.extensions(), role);
     }
     let group = gate.admit(head, Need::Root).await?;
-    let turn = gate
+    let permit = gate
         .admission
         .audited_calls
         .try_take(group)
         .ok_or(BackendError::Busy)?;
     tokio::spawn(async {
         tokio::time::sleep(AUDITED_PERIOD).await;
-        drop(turn);
+        drop(permit);
     });
     Ok(())
 }
@@ -119,7 +119,7 @@ pub(crate) async fn guard(
         request: String::new(),
         code: Code::Cancelled,
     };
-    let most = if role == Some(Role::Operate) {
+    let max_bytes = if role == Some(Role::Operate) {
         REQUEST_BYTES
     } else {
         SMALL_REQUEST_BYTES
@@ -127,7 +127,7 @@ pub(crate) async fn guard(
     // A stream of requests carries data.
     let known = methods::descriptor(uri.path()).filter(|_| !method.has_request_stream());
     let input = known.map(|known| known.input());
-    let response = match audit.read(request, most, input).await {
+    let response = match audit.read(request, max_bytes, input).await {
         Ok(request) => {
             audit.write("begun"); // also for a call whose end this process does not see
             next.run(request).await
@@ -162,14 +162,14 @@ impl Audit {
     async fn read(
         &mut self,
         request: Request,
-        most_bytes: usize,
+        max_bytes: usize,
         input: Option<MessageDescriptor>,
     ) -> Result<Request, Status> {
         let Some(input) = input else {
             return Ok(request);
         };
         let (head, body) = request.into_parts();
-        let body = to_bytes(body, most_bytes).await;
+        let body = to_bytes(body, max_bytes).await;
         let body = body.map_err(|error| Status::from_error(error.into_inner()))?;
         // Bytes behind the message would hide it from the audit, and not from the service.
         let message = DynamicMessage::decode(input, body.get(PREFIX_BYTES..).unwrap_or_default());

@@ -16,6 +16,6 @@ mod tests;
 type Reply<T> = Result<tonic::Response<T>, tonic::Status>;
 
 /// How long a call may wait for other nodes.
-fn patience<T>(request: &tonic::Request<T>) -> std::time::Duration {
+fn call_timeout<T>(request: &tonic::Request<T>) -> std::time::Duration {
     crate::groups::convert::patience(request.metadata()).unwrap_or(crate::operations::PATIENCE)
 }

@@ -13,7 +13,7 @@ use multiraft_proto::node::{
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
-use super::{Reply, patience};
+use super::{Reply, call_timeout};
 use crate::groups::convert;
 use crate::groups::events::EventHub;
 use crate::groups::events::feed::Lost;
@@ -38,7 +38,7 @@ impl Node for NodeService {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<Event, Status>> + Send>>;
 
     async fn bootstrap(&self, request: Request<BootstrapRequest>) -> Reply<BootstrapResponse> {
-        let mode = BootstrapMode::Confirmed(patience(&request));
+        let mode = BootstrapMode::Confirmed(call_timeout(&request));
         let group = convert::new_group(request.into_inner().group)?;
         match self.0.bootstrap(vec![group], mode).await.pop() {
             Some((_, refusal)) => Err(refusal),
@@ -47,16 +47,16 @@ impl Node for NodeService {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Reply<JoinResponse> {
-        let patience = patience(&request);
+        let timeout = call_timeout(&request);
         let (group, membership) = convert::group(request.into_inner().group)?;
-        self.0.join(group, membership, patience).await?;
+        self.0.join(group, membership, timeout).await?;
         Ok(Response::new(JoinResponse {}))
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Reply<LeaveResponse> {
-        let patience = patience(&request);
+        let timeout = call_timeout(&request);
         let group = convert::group_id(request.into_inner().group_id)?;
-        self.0.leave(group, patience).await?;
+        self.0.leave(group, timeout).await?;
         Ok(Response::new(LeaveResponse {}))
     }
 

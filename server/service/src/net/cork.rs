@@ -18,8 +18,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::yield_now;
 
 /// A write waits while this many bytes are buffered.
-const MOST_BYTES: usize = 32 << 10;
-const FIRST_BYTES: usize = 8 << 10;
+const MAX_BUFFER_BYTES: usize = 32 << 10;
+const INITIAL_BUFFER_BYTES: usize = 8 << 10;
 
 /// A stream whose flushes take effect in [`Self::drive`].
 pub(super) struct Corked<S>(Arc<Mutex<Shared<S>>>);
@@ -110,12 +110,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         let mut shared = self.0.lock();
-        if shared.buffer.len() >= MOST_BYTES {
+        if shared.buffer.len() >= MAX_BUFFER_BYTES {
             ready!(shared.poll_drain(cx))?;
         }
-        let taken = buf.len().min(MOST_BYTES);
+        let taken = buf.len().min(MAX_BUFFER_BYTES);
         if shared.buffer.is_empty() {
-            shared.buffer.reserve(FIRST_BYTES);
+            shared.buffer.reserve(INITIAL_BUFFER_BYTES);
         }
         shared.buffer.extend_from_slice(&buf[..taken]);
         Poll::Ready(Ok(taken))
@@ -176,7 +176,7 @@ mod tests {
         );
         let user = async {
             stream.write_all(&sent).await.unwrap();
-            assert!(stream.0.lock().buffer.len() < 2 * MOST_BYTES);
+            assert!(stream.0.lock().buffer.len() < 2 * MAX_BUFFER_BYTES);
             stream.shutdown().await.unwrap();
         };
         let ((), read) = tokio::join!(cork.drive(Box::pin(user)), far.read_to_end(&mut received));

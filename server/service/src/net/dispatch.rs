@@ -106,7 +106,7 @@ pub(crate) struct Dispatcher<K> {
 
 impl<K: KeysService> Dispatcher<K> {
     /// `json` is the gateway's endpoint and the client's version of HTTP, if the request has come there.
-    fn answer(
+    fn dispatch(
         &self,
         mut request: Request<Incoming>,
         json: Option<(&Endpoint, hyper::Version)>,
@@ -119,50 +119,50 @@ impl<K: KeysService> Dispatcher<K> {
         let is_call = is_grpc(&request);
         let (call, resolved) = self.begin(&mut request, method, &open);
         let timeout = convert::timeout(request.headers()).filter(|_| is_call);
-        let is_own = matches!(method.kind, Kind::Node(_));
+        let is_node_api = matches!(method.kind, Kind::Node(_));
         let outcome = match is_call {
             true if method.is_data() && !method.has_request_stream() => Outcome::Paid,
             true => Outcome::Served,
             false => Outcome::Failed,
         };
-        let goes_on = method.is_data() && json.is_none() && goes_on_elsewhere(request.headers());
-        let may_go_on = goes_on && method.kind != Kind::Recipe; // a place in line may have been taken
+        let client_retries = method.is_data() && json.is_none() && retries_refused_streams(request.headers());
+        let may_retry = client_retries && method.kind != Kind::Recipe; // a place in line may have been taken
         let is_keys = is_call && method.kind == Kind::Keys && method.shape == Shape::Unary;
         let keys = self.keys.as_ref();
         let keys = keys.filter(|_| is_keys && !request_body::is_compressed(&request));
         let admitted = known.and_then(|()| {
-            let way = self.way(&mut request, method, json.is_some(), client);
+            let target = self.target(&mut request, method, json.is_some(), client);
             let request = request.map(|body| match json {
                 Some((endpoint, version)) => {
                     Either::Right(endpoint.requests(body, version, Arc::clone(&open)))
                 }
                 None => Either::Left(body),
             });
-            Ok((RequestBody::of(request, method, Arc::clone(&open))?, way))
+            Ok((RequestBody::of(request, method, Arc::clone(&open))?, target))
         });
         let is_forwarded = matches!(admitted, Ok((_, Target::Forward(..))));
-        let is_refused = self.failed.get() != 0 && goes_on && !is_forwarded;
+        let is_refused = self.failed.get() != 0 && client_retries && !is_forwarded;
         let for_router = |request| RequestBody::for_router(request, &client.batches);
         let serve = |request| -> BoxFuture<_, _> {
             if let Some(keys) = keys {
                 return keys.clone().call(request);
             }
-            let answer = self.others.clone().call(for_router(request));
-            Box::pin(async { answer.await.map(|response| response.map(Body::new)) })
+            let reply = self.others.clone().call(for_router(request));
+            Box::pin(async { reply.await.map(|response| response.map(Body::new)) })
         };
-        let answer: BoxFuture<_, _> = match admitted {
+        let reply: BoxFuture<_, _> = match admitted {
             Ok((request, Target::Local)) => serve(request),
             Ok((request, Target::Hosted(forwarder, group))) => {
                 hosted(serve(request), forwarder, group, method)
             }
-            Ok((request, Target::Forward(forwarder, detour))) => {
+            Ok((request, Target::Forward(forwarder, destination))) => {
                 let (call, chain) = (
                     (for_router(request), Arc::clone(&open)),
                     Arc::clone(&client.chain),
                 );
-                let answer = forwarder.forward(
+                let reply = forwarder.forward(
                     call,
-                    detour,
+                    destination,
                     Credentials {
                         chain,
                         bearer,
@@ -171,7 +171,7 @@ impl<K: KeysService> Dispatcher<K> {
                     self.others.clone(),
                 );
                 Box::pin(async {
-                    Ok(answer
+                    Ok(reply
                         .await
                         .map_or_else(Status::into_http, |response| response.map(Body::new)))
                 })
@@ -188,33 +188,33 @@ impl<K: KeysService> Dispatcher<K> {
             }
         };
         // A peer must hear at once that its call is declined.
-        let answer = if client.is_tunnel {
-            answer
+        let reply = if client.is_tunnel {
+            reply
         } else {
-            self.after_opening(method, answer)
+            self.after_opening(method, reply)
         };
-        let time = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
+        let deadline = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
         ResponseFuture {
-            answer,
+            reply,
             call,
             resolved,
             open: Some(open),
-            time,
-            is_own,
+            deadline,
+            is_node_api,
             outcome,
             is_refused,
-            may_go_on,
+            may_retry,
         }
     }
 
-    fn after_opening(&self, method: Method, answer: Reply) -> Reply {
-        let forwarder = self.forwarder.as_ref().filter(|_| method.is_etcds());
+    fn after_opening(&self, method: Method, reply: Reply) -> Reply {
+        let forwarder = self.forwarder.as_ref().filter(|_| method.is_etcd_api());
         match forwarder.and_then(|forwarder| forwarder.opening()) {
             Some(opened) => Box::pin(async {
                 opened.await;
-                answer.await
+                reply.await
             }),
-            None => answer,
+            None => reply,
         }
     }
 
@@ -228,7 +228,7 @@ impl<K: KeysService> Dispatcher<K> {
         if !is_grpc(request) {
             return (None, None);
         }
-        let forwarder = self.forwarder.as_ref().filter(|_| method.is_etcds());
+        let forwarder = self.forwarder.as_ref().filter(|_| method.is_etcd_api());
         let resolved = forwarder.and_then(|forwarder| forwarder.resolve(request, open));
         let (path, group) = (request.uri().path(), open.group.get().map(Arc::as_ref));
         (self.requests.begin_for(path, group), resolved)
@@ -255,7 +255,7 @@ impl<K: KeysService> Dispatcher<K> {
         routes.map_or(Ok(()), |routes| authority::restore(request, routes))
     }
 
-    fn way(
+    fn target(
         &self,
         request: &mut Request<Incoming>,
         method: Method,
@@ -276,7 +276,7 @@ impl<K: KeysService> Dispatcher<K> {
             Protocol::Json
         } else if !is_grpc(request) {
             Protocol::Page
-        } else if goes_on_elsewhere(request.headers()) {
+        } else if retries_refused_streams(request.headers()) {
             Protocol::BalancedGrpc
         } else {
             Protocol::Grpc
@@ -299,7 +299,7 @@ enum Target {
 }
 
 /// Whether a client's library sends a refused call again by itself, as gRPC's own ones do. A program may prefix its own name.
-fn goes_on_elsewhere(headers: &HeaderMap) -> bool {
+fn retries_refused_streams(headers: &HeaderMap) -> bool {
     let agent = headers.get(header::USER_AGENT);
     let agent = agent.map_or(&[][..], HeaderValue::as_bytes);
     let mut products = agent.split(|byte| *byte == b' ');
@@ -308,21 +308,21 @@ fn goes_on_elsewhere(headers: &HeaderMap) -> bool {
 
 /// A request on its way.
 struct ResponseFuture {
-    answer: Reply,
+    reply: Reply,
     call: Option<Call>,
     /// Valid until the call first waits.
     resolved: Option<Arc<ResolvedCall>>,
     open: Option<Arc<OpenCall>>,
     /// Its caller waits no longer. A connection that is lost may not tell that.
-    time: Option<Pin<Box<Sleep>>>,
+    deadline: Option<Pin<Box<Sleep>>>,
     /// The call belongs to the node's own services, and not to etcd's.
-    is_own: bool,
+    is_node_api: bool,
     /// The outcome that the call is settled with, unless its response has an error code.
     outcome: Outcome,
     /// The node has failed, and refuses the call without running it.
     is_refused: bool,
     /// The client repeats a refused call on another connection by itself.
-    may_go_on: bool,
+    may_retry: bool,
 }
 
 impl Future for ResponseFuture {
@@ -332,15 +332,15 @@ impl Future for ResponseFuture {
         if self.is_refused {
             return Poll::Ready(Err(Reason::REFUSED_STREAM.into()));
         }
-        let polled = self.answer.as_mut().poll(cx);
+        let polled = self.reply.as_mut().poll(cx);
         if let Some(resolved) = self.resolved.take() {
             resolved.expire();
         }
-        let response = match (polled, &mut self.time) {
+        let response = match (polled, &mut self.deadline) {
             (Poll::Ready(Ok(response)), _) => response,
-            (Poll::Pending, Some(time)) => {
-                ready!(time.as_mut().poll(cx));
-                if self.is_own {
+            (Poll::Pending, Some(deadline)) => {
+                ready!(deadline.as_mut().poll(cx));
+                if self.is_node_api {
                     Status::deadline_exceeded("there was no answer in time").into_http()
                 } else {
                     Status::from(BackendError::Timeout).into_http()
@@ -349,7 +349,7 @@ impl Future for ResponseFuture {
             (Poll::Pending, None) => return Poll::Pending,
         };
         // As the answer of a group that was moved to other nodes: else each third write of a cluster would fail.
-        if self.may_go_on && response.headers().contains_key(ELSEWHERE) {
+        if self.may_retry && response.headers().contains_key(ELSEWHERE) {
             return Poll::Ready(Err(Reason::REFUSED_STREAM.into()));
         }
         let mut response = match self.call.take() {
@@ -372,7 +372,7 @@ struct Client<K> {
     /// The group whose own port it has connected to.
     group: Option<GroupId>,
     protocols: Protocols,
-    account: Arc<ConnectionUsage>,
+    usage: Arc<ConnectionUsage>,
     batches: Arc<Batches>,
     chain: Arc<[CertificateDer<'static>]>,
     /// Each request has a client of its own, whom the forwarder identifies.
@@ -384,10 +384,10 @@ impl<K> Client<K> {
     fn open(&self, method: Method, headers: &HeaderMap) -> (Arc<OpenCall>, SocketAddr) {
         let origin = self.is_tunnel.then(|| forward::client_address(headers));
         let Some(from) = origin.flatten() else {
-            return (self.account.open(method), self.from);
+            return (self.usage.open(method), self.from);
         };
         let connections = &self.dispatcher.admission.connections;
-        (connections.account(holder(from.ip())).open(method), from)
+        (connections.new_usage(holder(from.ip())).open(method), from)
     }
 }
 
@@ -407,11 +407,11 @@ impl<K: KeysService> Client<K> {
     fn respond(&self, mut request: Request<Incoming>) -> Responding {
         let peers = self.dispatcher.forwarder.as_ref();
         if let Some(forwarder) =
-            peers.filter(|_| self.is_tunnel && methods::is_for_peers(request.uri().path()))
+            peers.filter(|_| self.is_tunnel && methods::is_peer_call(request.uri().path()))
         {
-            let answer = forwarder.peer_service.clone().call(request);
+            let reply = forwarder.peer_service.clone().call(request);
             return future::Either::Right(Box::pin(async {
-                let Ok(response) = answer.await;
+                let Ok(response) = reply.await;
                 Ok(response.map(Body::new))
             }));
         }
@@ -422,16 +422,16 @@ impl<K: KeysService> Client<K> {
             gateway::translate(&mut request)
         };
         future::Either::Right(match endpoint {
-            None => return future::Either::Left(self.dispatcher.answer(request, None, self)),
+            None => return future::Either::Left(self.dispatcher.dispatch(request, None, self)),
             Some(Ok(endpoint)) => {
-                let answer = self
+                let reply = self
                     .dispatcher
-                    .answer(request, Some((endpoint, version)), self);
-                Box::pin(async { Ok(endpoint.respond(answer.await?).await) })
+                    .dispatch(request, Some((endpoint, version)), self);
+                Box::pin(async { Ok(endpoint.respond(reply.await?).await) })
             }
             Some(Err(status)) => {
                 let refusal = self
-                    .account
+                    .usage
                     .open(Method::of(""))
                     .follow(gateway::failure(&status, false));
                 Box::pin(future::ok(refusal))
@@ -445,7 +445,7 @@ pub(super) fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
-        // This timer also runs between two requests. `ConnectionUsage::judge` closes idle connections.
+        // This timer also runs between two requests. `ConnectionUsage::monitor` closes idle connections.
         .header_read_timeout(None)
         .max_buf_size(HEAD_BYTES);
     builder
@@ -482,13 +482,13 @@ pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
     let mut until = pin!(until);
     let mut clients = JoinSet::new(); // whoever ends this task ends them
     loop {
-        let (mut connection, place) = tokio::select! {
+        let (mut connection, slot) = tokio::select! {
             () = &mut until => break,
             Some(_) = clients.join_next() => continue,
-            (connection, place) = port.next() => (connection, Some(place)),
+            (connection, slot) = port.next() => (connection, Some(slot)),
             Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
         };
-        let lapse = port.lapse(&connection);
+        let certificate_invalid = port.certificate_invalid(&connection);
         let closed = Box::pin(connection.door.closed());
         let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
         let batches = Arc::<Batches>::default();
@@ -499,10 +499,10 @@ pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
             from: connection.from,
             group: connection.door.group,
             protocols: connection.door.protocols,
-            account: dispatcher
+            usage: dispatcher
                 .admission
                 .connections
-                .account(holder(connection.from.ip())),
+                .new_usage(holder(connection.from.ip())),
             batches: Arc::clone(&batches),
             chain: Arc::clone(&connection.chain),
             is_tunnel: connection.is_tunnel,
@@ -510,47 +510,47 @@ pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
         let is_tunnel = client.is_tunnel;
         if !is_tunnel {
             let tenants = Arc::clone(&dispatcher.admission.tenants);
-            connection.meter(Arc::clone(&client.account.balance), tenants);
+            connection.meter(Arc::clone(&client.usage.balance), tenants);
         }
-        let unwelcome = Arc::clone(&client.principal).lapse();
+        let access_lost = Arc::clone(&client.principal).access_lost();
         let revocation = (dispatcher
             .forwarder
             .as_ref()
             .zip(connection.certificate.as_ref()))
         .and_then(|(forwarder, certificate)| forwarder.revocation(certificate));
         let revocation = future::OptionFuture::from(revocation.map(Box::pin));
-        let judged =
-            Arc::clone(&client.account).judge(limits.timeout, Arc::clone(&connection.written));
+        let monitored =
+            Arc::clone(&client.usage).monitor(limits.timeout, Arc::clone(&connection.written));
         let builder = if is_tunnel { &for_tunnels } else { &builder };
         let mut stopping = stopping.clone();
         let (connection, cork) = Corked::pair(connection);
         // An async block would hold each of these twice for the life of the connection: as captured, and as pinned.
         let served = builder.serve_connection(TokioIo::new(connection), client);
         let mut served = Box::pin(served.into_owned());
-        let (lapse, unwelcome, judged) = (Box::pin(lapse), Box::pin(unwelcome), Box::pin(judged));
+        let (certificate_invalid, access_lost, monitored) = (Box::pin(certificate_invalid), Box::pin(access_lost), Box::pin(monitored));
         // `Ok(None)`: the node stops.
         let ending = when_woken(async move {
             tokio::select! {
-                () = lapse => Err("its certificate has expired, or is revoked"),
+                () = certificate_invalid => Err("its certificate has expired, or is revoked"),
                 () = closed => Err("its port no longer serves its group"),
-                () = unwelcome => Err("it has no name, or has lost a right"),
+                () = access_lost => Err("it has no name, or has lost a right"),
                 Some(()) = revocation => Err("its tenant is deleted, or its credentials are revoked"),
-                verdict = judged, if !is_tunnel => Ok(Some(verdict)),
+                close_reason = monitored, if !is_tunnel => Ok(Some(close_reason)),
                 _ = stopping.changed() => Ok(None),
             }
         });
         let serving = async move {
-            let _place = place;
+            let _slot = slot;
             let ended = tokio::select! {
                 ended = served.as_mut() => ended,
                 ending = ending => match ending {
                     Err(reason) => Err(reason.into()),
-                    Ok(Some(verdict)) => {
-                        if verdict == CloseReason::Idle {
+                    Ok(Some(close_reason)) => {
+                        if close_reason == CloseReason::Idle {
                             served.as_mut().graceful_shutdown();
                             drop(tokio::time::timeout(limits.timeout, served).await);
                         }
-                        Err(verdict.into())
+                        Err(close_reason.into())
                     }
                     Ok(None) => {
                         served.as_mut().graceful_shutdown();
@@ -587,49 +587,49 @@ mod tests {
             .unwrap();
         request.extensions_mut().insert(Arc::clone(&resolved));
         request.extensions_mut().insert(PortGroup(GROUPS[1]));
-        let answer = Box::pin(async move {
+        let reply = Box::pin(async move {
             assert_eq!(gate.sender(&request).unwrap().0, GROUPS[0]);
             tokio::task::yield_now().await;
             assert_eq!(gate.sender(&request).unwrap().0, GROUPS[1]);
             Ok(Response::default())
         });
         let response = ResponseFuture {
-            answer,
+            reply,
             call: None,
             resolved: Some(resolved),
             open: None,
-            time: None,
-            is_own: false,
+            deadline: None,
+            is_node_api: false,
             outcome: Outcome::Served,
             is_refused: false,
-            may_go_on: false,
+            may_retry: false,
         };
         response.await.unwrap();
     }
 
     #[tokio::test]
     async fn a_call_ends_when_its_caller_waits_no_longer() {
-        let answering = |answer, millis, is_own| ResponseFuture {
-            answer,
+        let responding = |reply, millis, is_node_api| ResponseFuture {
+            reply,
             call: None,
             resolved: None,
             open: None,
-            time: Some(Box::pin(tokio::time::sleep(Duration::from_millis(millis)))),
-            is_own,
+            deadline: Some(Box::pin(tokio::time::sleep(Duration::from_millis(millis)))),
+            is_node_api,
             outcome: Outcome::Served,
             is_refused: false,
-            may_go_on: false,
+            may_retry: false,
         };
         // A client of etcd's repeats a write after any other answer than the second one.
-        for (is_own, code) in [(true, Code::DeadlineExceeded), (false, Code::Unavailable)] {
+        for (is_node_api, code) in [(true, Code::DeadlineExceeded), (false, Code::Unavailable)] {
             let never = Box::pin(std::future::pending());
-            let ended = answering(never, 1, is_own).await.unwrap();
+            let ended = responding(never, 1, is_node_api).await.unwrap();
             let status = Status::from_header_map(ended.headers()).unwrap();
             assert_eq!(status.code(), code);
-            assert_eq!(!is_own, status.message() == "etcdserver: request timed out");
+            assert_eq!(!is_node_api, status.message() == "etcdserver: request timed out");
         }
         let at_once = Box::pin(std::future::ready(Ok(Response::default())));
-        let ended = answering(at_once, 0, false).await.unwrap();
+        let ended = responding(at_once, 0, false).await.unwrap();
         assert!(Status::from_header_map(ended.headers()).is_none());
     }
 }

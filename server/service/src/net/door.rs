@@ -19,7 +19,7 @@ use crate::methods::is_grpc;
 /// After so much silence the kernel asks whether a client is still there.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
 /// The pause after a failed accept: there may be no file left, which does not change at once.
-const REFUSAL_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// The first byte of a connection with TLS.
 const TLS_HANDSHAKE: u8 = 0x16;
 
@@ -88,15 +88,15 @@ impl Door {
 
 /// Brings the connections of further addresses to a [`Listener`](super::listener::Listener).
 #[derive(Clone)]
-pub(crate) struct Doors(
+pub(crate) struct ExtraListeners(
     pub(super) mpsc::Sender<(Accepted, Door)>,
     pub(super) Arc<Budget<IpAddr>>,
 );
 
-impl Doors {
+impl ExtraListeners {
     /// Until it is dropped, or the listener is.
     pub async fn accept(self, listener: impl Into<Bound>, mut door: Door) {
-        let _slot = self.1.overdraw(Ipv4Addr::UNSPECIFIED.into(), 1);
+        let _slot = self.1.force_take(Ipv4Addr::UNSPECIFIED.into(), 1);
         let serving = watch::Sender::new(());
         door.open = Some(serving.subscribe());
         let incoming = listener.into();
@@ -119,7 +119,7 @@ pub(super) async fn accept(incoming: &Bound) -> Accepted {
             },
             Err(error) => tracing::debug!(%error, "no client can be accepted"),
         }
-        sleep(REFUSAL_PAUSE).await;
+        sleep(ACCEPT_BACKOFF).await;
     }
 }
 

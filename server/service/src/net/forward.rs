@@ -64,10 +64,10 @@ const SICK: &str = "multiraft-sick";
 /// Beside both marks: the member is a [`Fitness::FullLeader`]. An earlier release takes it for sick.
 const LEADS: &str = "multiraft-leads";
 /// How long a call waits for the end of a replay here before it is forwarded. Most replays take one round trip.
-const REPLAY_PATIENCE: Duration = Duration::from_millis(50);
+const REPLAY_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a routed call waits for a member that takes it. The copy of the records may be behind a move.
-const ROUTE_PATIENCE: Duration = Duration::from_secs(2);
-const ROUTE_PAUSE: Duration = Duration::from_millis(100);
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(2);
+const ROUTE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Members that store a group's data, with their Raft addresses.
 type Members = Vec<(NodeId, PeerAddress)>;
@@ -80,8 +80,8 @@ pub(crate) struct Forwarder {
     pub peer_service: Router,
     has_peer_tls: bool,
     /// The members of all groups whose data is elsewhere. Listing them looks at every group.
-    of_any_group: Mutex<Option<(Instant, Members)>>,
-    verified: Mutex<hosting::Verified>,
+    members_of_all_groups: Mutex<Option<(Instant, Members)>>,
+    verified: Mutex<hosting::VerifiedChains>,
 }
 
 /// Where a call is to go.
@@ -106,19 +106,19 @@ pub(crate) struct Route {
 /// Calls `look` with a request's headers as metadata, without a copy.
 fn with_metadata<B, T>(
     request: &mut Request<B>,
-    look: impl FnOnce(&MetadataMap, &Extensions) -> T,
+    inspect: impl FnOnce(&MetadataMap, &Extensions) -> T,
 ) -> T {
     let metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
-    let seen = look(&metadata, request.extensions());
+    let result = inspect(&metadata, request.extensions());
     *request.headers_mut() = metadata.into_headers();
-    seen
+    result
 }
 
 impl Forwarder {
     pub fn new(node: NodeParts, agent: Arc<Agent>) -> Arc<Self> {
         Arc::new(Self {
             has_peer_tls: node.transport.certificate().is_some(),
-            of_any_group: Mutex::default(),
+            members_of_all_groups: Mutex::default(),
             verified: Mutex::default(),
             peer_service: agent.peer_service(),
             agent,
@@ -194,7 +194,7 @@ impl Forwarder {
                     self.agent.confirm().await?;
                     is_confirmed = true;
                 }
-                ForwardTarget::Nodes(route) if self.ends_replay(route).await => {}
+                ForwardTarget::Nodes(route) if self.wait_for_replay(route).await => {}
                 ForwardTarget::Nodes(route) => match offer
                     .make(route)
                     .await
@@ -204,8 +204,8 @@ impl Forwarder {
                         let payer = (&*self.node.gate.admission, route.id.unwrap_or(GroupId(0)));
                         return relay::relay(response, (method, protocol), refusal, payer).await;
                     }
-                    Offered::Again => tokio::time::sleep(ROUTE_PAUSE).await,
-                    Offered::Here => {
+                    Offered::Retry => tokio::time::sleep(ROUTE_RETRY_INTERVAL).await,
+                    Offered::Local => {
                         self.check_stream(route, method)?;
                         break;
                     }
@@ -223,7 +223,7 @@ impl Forwarder {
     }
 
     /// Whether the replica here was replaying, and has caught up after a short wait.
-    async fn ends_replay(&self, route: &Route) -> bool {
+    async fn wait_for_replay(&self, route: &Route) -> bool {
         let backend = self.node.gate.backend();
         let is_near_end = |group: &GroupId| {
             backend.has_leader(*group) && backend.obstacle(*group) == Some(Obstacle::Replaying)
@@ -231,7 +231,7 @@ impl Forwarder {
         let Some(group) = route.id.filter(is_near_end) else {
             return false;
         };
-        tokio::time::timeout(REPLAY_PATIENCE, backend.catch_up(group)).await == Ok(Ok(()))
+        tokio::time::timeout(REPLAY_TIMEOUT, backend.catch_up(group)).await == Ok(Ok(()))
     }
 }
 

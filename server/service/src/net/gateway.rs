@@ -28,7 +28,7 @@ use tonic::{Code, Status};
 
 use crate::admission::budget::keeping;
 use crate::admission::connection::OpenCall;
-use crate::admission::request_body::{MESSAGE_TIME, too_late};
+use crate::admission::request_body::{MESSAGE_TIME, message_timeout};
 use crate::error::BackendError;
 use crate::methods::{self, PREFIX_BYTES};
 use crate::transcode::{Requests, ResponseWriter};
@@ -148,7 +148,7 @@ impl Endpoint {
         let mut next = move || {
             let mut piece = String::new();
             writer.write(&mut piece, PIECE_BYTES)?;
-            Ok::<_, Status>((keeping(piece.into(), Arc::clone(&frames)), writer.is_done()))
+            Ok::<_, Status>((attach_guard(piece.into(), Arc::clone(&frames)), writer.is_done()))
         };
         let (first, is_done) = next()?;
         if is_done {
@@ -173,13 +173,13 @@ impl Endpoint {
             let mut line = String::from(r#"{"result":"#);
             ResponseWriter::new(output.clone(), message).write(&mut line, usize::MAX)?;
             line.push_str("}\n");
-            Ok(keeping(line.into(), frames))
+            Ok(attach_guard(line.into(), frames))
         };
         let rest = unfold(Some(messages), async |messages| {
             let mut messages = messages?;
             let next = messages.next().await.transpose()?;
-            let goes_on = next.is_ok();
-            Some((next, goes_on.then_some(messages)))
+            let is_ok = next.is_ok();
+            Some((next, is_ok.then_some(messages)))
         });
         let all = once(std::future::ready(Ok(first))).chain(rest);
         Body::new(StreamBody::new(all.map(move |next| {
@@ -220,7 +220,7 @@ impl Upload {
                 let deadline = *deadline.get_or_insert(began + MESSAGE_TIME);
                 timeout_at(deadline.into(), body.frame())
                     .await
-                    .map_err(|_| too_late())?
+                    .map_err(|_| message_timeout())?
             };
             let Some(frame) = frame else {
                 self.body = None;

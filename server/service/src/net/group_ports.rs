@@ -9,7 +9,7 @@ use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::GroupId;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::door::{Door, Doors};
+use super::door::{Door, ExtraListeners};
 use crate::groups::route::host_of;
 use crate::groups::{Backend, NodeParts};
 
@@ -17,9 +17,9 @@ use crate::groups::{Backend, NodeParts};
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// Opens and closes the ports as the groups' options say, until it is dropped.
-pub(crate) async fn keep(node: NodeParts, doors: Doors) {
+pub(crate) async fn keep(node: NodeParts, doors: ExtraListeners) {
     let backend = node.gate.backend();
-    let (mut wishes, mut records) = (node.host.machine().ports(), backend.records().changes());
+    let (mut port_changes, mut records) = (node.host.machine().ports(), backend.records().changes());
     let (mut open, mut tasks) = (
         HashMap::<(GroupId, u16), AbortHandle>::new(),
         JoinSet::new(),
@@ -31,10 +31,10 @@ pub(crate) async fn keep(node: NodeParts, doors: Doors) {
             *groups.entry(*port).or_default() += 1;
         }
         // Clients of a port that two groups claim could reach the wrong one.
-        let is_due = |&(group, port): &(GroupId, u16)| {
+        let should_listen = |&(group, port): &(GroupId, u16)| {
             wanted.get(&group) == Some(&port) && groups[&port] == 1
         };
-        for (_, task) in open.extract_if(|key, _| !is_due(key)) {
+        for (_, task) in open.extract_if(|key, _| !should_listen(key)) {
             task.abort();
         }
         while tasks.len() > open.len() {
@@ -43,14 +43,14 @@ pub(crate) async fn keep(node: NodeParts, doors: Doors) {
         let mut states = BTreeMap::new();
         for (&group, &port) in &wanted {
             let opening = async {
-                if !is_due(&(group, port)) {
+                if !should_listen(&(group, port)) {
                     return Err(format!("another group on this node has port {port} too"));
                 }
                 let shifted = backend.shifted_port(port)?;
-                if let Entry::Vacant(place) = open.entry((group, port)) {
+                if let Entry::Vacant(vacant) = open.entry((group, port)) {
                     let door = Door::of_group(group);
                     let accepting = doors.clone().accept(backend.listen(port).await?, door);
-                    place.insert(tasks.spawn(accepting));
+                    vacant.insert(tasks.spawn(accepting));
                 }
                 let host = host_of(&node.about.api_address)
                     .trim_matches(['[', ']'])
@@ -72,7 +72,7 @@ pub(crate) async fn keep(node: NodeParts, doors: Doors) {
         let has_failures = states.values().any(Result::is_err);
         backend.set_port_states(states);
         tokio::select! {
-            _ = wishes.changed() => {}
+            _ = port_changes.changed() => {}
             _ = records.changed() => {}
             () = tokio::time::sleep(RETRY_PERIOD), if has_failures => {}
         }

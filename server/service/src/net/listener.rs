@@ -29,7 +29,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use super::authority::Escaper;
-use super::door::{Accepted, Door, Doors, Io, accept};
+use super::door::{Accepted, Door, ExtraListeners, Io, accept};
 use crate::access::certificate::ClientCertificate;
 use crate::access::chain::without_unrelated;
 use crate::access::tls::{Certificates, handshake_failure};
@@ -38,7 +38,7 @@ use crate::admission::pacing::{Batches, Pacer};
 use crate::admission::{ConnectionSlot, ConnectionSlots, Tenants};
 
 /// How long a client may take to show who it is, and which HTTP it speaks.
-const GREETING_TIME: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How HTTP/2 begins. Behind it, and from the first byte that differs, hyper has timers of its own.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -48,11 +48,11 @@ pub(crate) struct Listener {
     /// The door of `incoming`.
     pub door: Door,
     /// The connections of further addresses. They share all limits.
-    others: (Doors, mpsc::Receiver<(Accepted, Door)>),
+    others: (ExtraListeners, mpsc::Receiver<(Accepted, Door)>),
     certificates: Option<Certificates>,
-    toll: ConnectionRate,
-    greetings: JoinSet<io::Result<Connection>>,
-    greeting_time: Duration,
+    connection_rate: ConnectionRate,
+    handshakes: JoinSet<io::Result<Connection>>,
+    handshake_timeout: Duration,
     slots: ConnectionSlots,
     warnings: Throttle,
 }
@@ -162,46 +162,46 @@ impl Listener {
         listener: impl Into<Bound>,
         certificates: Option<Certificates>,
         files: usize,
-        toll: ConnectionRate,
+        connection_rate: ConnectionRate,
     ) -> Self {
         let (sender, others) = mpsc::channel(1);
         let slots = ConnectionSlots::new(files);
         Self {
             incoming: listener.into(),
             door: Door::default(),
-            others: (Doors(sender, slots.budget()), others),
+            others: (ExtraListeners(sender, slots.budget()), others),
             certificates,
-            toll,
-            greetings: JoinSet::new(),
-            greeting_time: GREETING_TIME,
+            connection_rate,
+            handshakes: JoinSet::new(),
+            handshake_timeout: HANDSHAKE_TIMEOUT,
             slots,
             warnings: Throttle::default(),
         }
     }
 
-    pub fn doors(&self) -> Doors {
+    pub fn doors(&self) -> ExtraListeners {
         self.others.0.clone()
     }
 
     /// The next connection that is let in, and its place. Dropping the future loses none.
     pub async fn next(&mut self) -> (Connection, ConnectionSlot) {
         loop {
-            let greeted = tokio::select! {
+            let finished = tokio::select! {
                 biased;
-                Some(greeted) = self.greetings.join_next() => greeted,
+                Some(finished) = self.handshakes.join_next() => finished,
                 Some((stream, door)) = self.others.1.recv() => {
-                    self.begin_greeting(stream, door);
+                    self.begin_handshake(stream, door);
                     continue;
                 }
                 stream = accept(&self.incoming) => {
-                    self.begin_greeting(stream, self.door.clone());
+                    self.begin_handshake(stream, self.door.clone());
                     continue;
                 }
             };
-            match greeted.unwrap_or_else(|error| Err(error.into())) {
+            match finished.unwrap_or_else(|error| Err(error.into())) {
                 Ok(connection) => {
-                    if let Some(place) = self.take_place(&connection) {
-                        return (connection, place);
+                    if let Some(slot) = self.take_slot(&connection) {
+                        return (connection, slot);
                     }
                 }
                 Err(error) => tracing::debug!(%error, "a client does not come in"),
@@ -210,7 +210,7 @@ impl Listener {
     }
 
     /// Returns when a connection's certificate expires or is revoked.
-    pub fn lapse(&self, connection: &Connection) -> impl Future<Output = ()> + use<> {
+    pub fn certificate_invalid(&self, connection: &Connection) -> impl Future<Output = ()> + use<> {
         let valid_for = connection
             .certificate
             .as_ref()
@@ -229,45 +229,45 @@ impl Listener {
         }
     }
 
-    fn begin_greeting(&mut self, (stream, from): Accepted, mut door: Door) {
-        let mut place = self.slots.handshakes.admit(from.ip());
+    fn begin_handshake(&mut self, (stream, from): Accepted, mut door: Door) {
+        let mut slot = self.slots.handshakes.admit(from.ip());
         let tls = self.certificates.as_ref().map(Certificates::acceptor);
-        let (paid, time) = (self.toll.pay(holder(from.ip())), self.greeting_time);
-        let greeting = async move {
+        let (paid, time) = (self.connection_rate.pay(holder(from.ip())), self.handshake_timeout);
+        let handshaking = async move {
             let is_throttled = timeout(time, paid).await?;
             timeout(time, door.detect_scheme(&stream)).await??;
             let (stream, tls) = (Box::new(stream), tls.filter(|_| !door.is_plain));
-            let mut connection = timeout(time, greet(stream, from, tls, is_throttled)).await??;
+            let mut connection = timeout(time, handshake(stream, from, tls, is_throttled)).await??;
             if door.is_plain {
                 connection.certificate = Some(ClientCertificate::nameless());
             }
             connection.door = door;
             Ok(connection)
         };
-        self.greetings.spawn(async move {
+        self.handshakes.spawn(async move {
             tokio::select! {
                 biased;
-                greeted = greeting => greeted,
-                () = place.lost() => Err(io::Error::other("newer connections have taken its place")),
+                finished = handshaking => finished,
+                () = slot.lost() => Err(io::Error::other("newer connections have taken its place")),
             }
         });
     }
 
-    fn take_place(
+    fn take_slot(
         &self,
         Connection {
             from, certificate, ..
         }: &Connection,
     ) -> Option<ConnectionSlot> {
-        let is_guest =
+        let is_anonymous =
             certificate.is_none() && self.certificates.as_ref().is_some_and(Certificates::asks);
-        let place = self.slots.take(holder(from.ip()), is_guest);
-        if place.is_none()
+        let slot = self.slots.take(holder(from.ip()), is_anonymous);
+        if slot.is_none()
             && let Some(refused) = self.warnings.pass()
         {
             tracing::warn!(%from, refused, "too many connections: end some, or let this process open more files (LimitNOFILE, ulimit -n)");
         }
-        place
+        slot
     }
 }
 
@@ -282,7 +282,7 @@ fn log_refusal(from: SocketAddr, error: &io::Error) {
     }
 }
 
-async fn greet(
+async fn handshake(
     socket: Box<dyn Io>,
     from: SocketAddr,
     tls: Option<TlsAcceptor>,
@@ -375,12 +375,12 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut port = Listener::new(listener, None, 64, ConnectionRate::of_api(Arc::default()));
-        port.greeting_time = Duration::from_millis(50);
-        for said in [0, 1, PREFACE.len() - 1] {
+        port.handshake_timeout = Duration::from_millis(50);
+        for sent in [0, 1, PREFACE.len() - 1] {
             let mut client = TcpStream::connect(address).await.unwrap();
-            client.write_all(&PREFACE[..said]).await.unwrap();
+            client.write_all(&PREFACE[..sent]).await.unwrap();
             tokio::select! {
-                _ = port.next() => panic!("{said} bytes are let in"),
+                _ = port.next() => panic!("{sent} bytes are let in"),
                 ended = timeout(Duration::from_secs(60), client.read_u8()) => drop(ended.unwrap().unwrap_err()),
             }
         }
@@ -417,23 +417,23 @@ mod tests {
         let bucket = tenants.of_address(holder(address.ip()));
         bucket.set_quota(1);
         let mut port = Listener::new(listener, None, 64, ConnectionRate::of_api(tenants));
-        port.greeting_time = Duration::from_secs(60);
+        port.handshake_timeout = Duration::from_secs(60);
         let mut clients = Vec::new();
         for _ in 0..15 {
             let mut client = TcpStream::connect(address).await.unwrap();
             client.write_all(PREFACE).await.unwrap();
             clients.push(client);
         }
-        let mut greeted = 0;
+        let mut finished = 0;
         while timeout(Duration::from_millis(200), port.next())
             .await
             .is_ok()
         {
-            greeted += 1;
+            finished += 1;
         }
-        assert!(greeted < 10, "{greeted} have come in at once");
+        assert!(finished < 10, "{finished} have come in at once");
         bucket.set_quota(0);
-        for _ in greeted..clients.len() {
+        for _ in finished..clients.len() {
             port.next().await;
         }
     }

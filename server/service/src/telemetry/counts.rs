@@ -13,7 +13,7 @@ use prometheus_client::metrics::MetricType;
 use tonic::Code;
 
 /// Upper ends of the times that are told apart, seconds.
-const SECONDS: [f64; 14] = [
+const BUCKET_SECONDS: [f64; 14] = [
     0.0005,
     0.001,
     0.0025,
@@ -44,7 +44,7 @@ pub(super) struct MethodLabels {
 struct MethodCounts {
     started: u64,
     handled: [u64; CODES],
-    buckets: [u64; SECONDS.len()],
+    buckets: [u64; BUCKET_SECONDS.len()],
     seconds: f64,
 }
 
@@ -116,7 +116,7 @@ impl CallCounts {
         self.update(method, |counts| {
             counts.handled[code as usize] += 1;
             if let Some(seconds) = time.map(|time| time.as_secs_f64()) {
-                counts.buckets[SECONDS.partition_point(|end| *end < seconds)] += 1;
+                counts.buckets[BUCKET_SECONDS.partition_point(|end| *end < seconds)] += 1;
                 counts.seconds += seconds;
             }
         });
@@ -164,7 +164,7 @@ impl Collector for CallCounts {
             MetricType::Histogram,
         )?;
         for (method, counts) in &all {
-            let buckets: Vec<_> = SECONDS.into_iter().zip(counts.buckets).collect();
+            let buckets: Vec<_> = BUCKET_SECONDS.into_iter().zip(counts.buckets).collect();
             let (labels, count) = (method.labels(), counts.buckets.iter().sum());
             let mut series = times.encode_family(&labels)?;
             series.encode_histogram::<NoLabelSet>(counts.seconds, count, &buckets, None)?;

@@ -29,13 +29,13 @@ static OF_PROCESS: OnceLock<LogQueue> = OnceLock::new();
 #[derive(Clone)]
 pub struct LogQueue {
     jobs: mpsc::Sender<Job>,
-    ordinary: Arc<Account>,
-    audit: Arc<Account>,
+    ordinary: Arc<LineCounters>,
+    audit: Arc<LineCounters>,
 }
 
 /// The counters of one kind of lines.
 #[derive(Default)]
-struct Account {
+struct LineCounters {
     waiting_bytes: AtomicUsize,
     dropped: Counter,
     /// The dropped lines that no warning has reported yet.
@@ -43,7 +43,7 @@ struct Account {
 }
 
 enum Job {
-    Line(Vec<u8>, Arc<Account>),
+    Line(Vec<u8>, Arc<LineCounters>),
     Call(Box<dyn FnOnce() + Send>),
 }
 
@@ -111,7 +111,7 @@ impl LogQueue {
     }
 }
 
-impl Account {
+impl LineCounters {
     fn on_dropped(&self) {
         self.dropped.inc();
         self.unreported.fetch_add(1, Relaxed);
@@ -121,18 +121,18 @@ impl Account {
 fn write_lines(
     jobs: mpsc::Receiver<Job>,
     output: &impl for<'a> MakeWriter<'a>,
-    ordinary: &Account,
-    audit: &Account,
+    ordinary: &LineCounters,
+    audit: &LineCounters,
 ) {
     for job in jobs {
         match job {
             Job::Call(call) => call(),
-            Job::Line(line, account) => {
+            Job::Line(line, counters) => {
                 let written = output.make_writer().write_all(&line);
-                account.waiting_bytes.fetch_sub(line.len(), Relaxed);
+                counters.waiting_bytes.fetch_sub(line.len(), Relaxed);
                 match written {
                     Ok(()) => report_drops(ordinary, audit),
-                    Err(_) => account.on_dropped(),
+                    Err(_) => counters.on_dropped(),
                 }
             }
         }
@@ -140,7 +140,7 @@ fn write_lines(
 }
 
 /// The warning passes the queue too, so it waits until that has room.
-fn report_drops(ordinary: &Account, audit: &Account) {
+fn report_drops(ordinary: &LineCounters, audit: &LineCounters) {
     if ordinary.waiting_bytes.load(Relaxed) > QUEUE_BYTES / 2 {
         return;
     }
@@ -158,18 +158,18 @@ fn report_drops(ordinary: &Account, audit: &Account) {
 /// Queues each write as one line. `tracing` writes each event with one call.
 pub struct LineWriter<'a> {
     queue: &'a LogQueue,
-    account: &'a Arc<Account>,
+    counters: &'a Arc<LineCounters>,
 }
 
 impl Write for LineWriter<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let waiting = &self.account.waiting_bytes;
+        let waiting = &self.counters.waiting_bytes;
         if waiting.load(Relaxed) < QUEUE_BYTES {
             waiting.fetch_add(line.len(), Relaxed);
-            let job = Job::Line(line.to_vec(), Arc::clone(self.account));
+            let job = Job::Line(line.to_vec(), Arc::clone(self.counters));
             self.queue.send(job);
         } else {
-            self.account.on_dropped();
+            self.counters.on_dropped();
         }
         Ok(line.len())
     }
@@ -185,18 +185,18 @@ impl<'a> MakeWriter<'a> for LogQueue {
     fn make_writer(&'a self) -> Self::Writer {
         LineWriter {
             queue: self,
-            account: &self.ordinary,
+            counters: &self.ordinary,
         }
     }
 
     fn make_writer_for(&'a self, event: &Metadata<'_>) -> Self::Writer {
-        let account = match event.target() {
+        let counters = match event.target() {
             "audit" => &self.audit,
             _ => &self.ordinary,
         };
         LineWriter {
             queue: self,
-            account,
+            counters,
         }
     }
 }

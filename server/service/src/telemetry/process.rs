@@ -10,11 +10,11 @@ use rustix::time::{ClockId, clock_gettime};
 use super::cgroup::MemoryLimit;
 
 /// What a process may open where the system does not say.
-const USUAL_FILES: u64 = 1024;
+const DEFAULT_FILE_LIMIT: u64 = 1024;
 
 /// The files that clients of the API may take. A quarter is left to log, store and peers.
 pub(crate) fn files_for_clients() -> usize {
-    let files = raise_open_files().unwrap_or(USUAL_FILES);
+    let files = raise_open_files().unwrap_or(DEFAULT_FILE_LIMIT);
     usize::try_from(files - files / 4).unwrap_or(usize::MAX)
 }
 

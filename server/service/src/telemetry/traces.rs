@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
 /// Slow requests that are kept.
-const MOST_KEPT: usize = 256;
+const MAX_SLOW_REQUESTS: usize = 256;
 /// One group has one trace in this time at most: an overloaded group must not push the others out.
 const GROUP_PERIOD: Duration = Duration::from_millis(250);
 
@@ -121,9 +121,9 @@ impl Traces {
                 })
                 .collect(),
         };
-        recent.slow.truncate(MOST_KEPT - 1);
+        recent.slow.truncate(MAX_SLOW_REQUESTS - 1);
         recent.slow.push_front((end, request));
-        recent.new = MOST_KEPT.min(recent.new + 1);
+        recent.new = MAX_SLOW_REQUESTS.min(recent.new + 1);
     }
 
     /// The requests since the last call.
@@ -132,8 +132,8 @@ impl Traces {
     }
 
     /// So many slow requests, the newest first.
-    pub(crate) fn newest(&self, most: usize) -> Vec<SlowRequest> {
-        self.recent.lock().newest(most)
+    pub(crate) fn newest(&self, limit: usize) -> Vec<SlowRequest> {
+        self.recent.lock().newest(limit)
     }
 
     /// The slow requests since the last call.
@@ -145,10 +145,10 @@ impl Traces {
 }
 
 impl Recent {
-    fn newest(&self, most: usize) -> Vec<SlowRequest> {
+    fn newest(&self, limit: usize) -> Vec<SlowRequest> {
         self.slow
             .iter()
-            .take(most)
+            .take(limit)
             .map(|(_, request)| request.clone())
             .collect()
     }

@@ -10,15 +10,15 @@ use tonic::Status;
 use crate::methods::PREFIX_BYTES;
 
 /// The deepest nesting of objects and lists. A nested transaction takes three levels.
-const MOST_DEPTH: usize = 100;
+const MAX_DEPTH: usize = 100;
 /// The most objects, lists and commas. Each may take a hundred bytes while it is parsed.
-const MOST_PARTS: usize = 64 << 10;
+const MAX_PARTS: usize = 64 << 10;
 
 /// The requests of one call.
 #[derive(Debug)]
 pub struct Requests {
     input: MessageDescriptor,
-    most_bytes: usize,
+    max_bytes: usize,
     buffer: BytesMut,
     scan: Scan,
 }
@@ -38,7 +38,7 @@ impl Requests {
     pub fn new(input: MessageDescriptor, message_bytes: usize) -> Self {
         Self {
             input,
-            most_bytes: message_bytes + message_bytes / 3, // base64
+            max_bytes: message_bytes + message_bytes / 3, // base64
             buffer: BytesMut::new(),
             scan: Scan::default(),
         }
@@ -60,10 +60,10 @@ impl Requests {
             }
         }
         let is_whole = self.scan.advance(&self.buffer)?;
-        if self.scan.bytes > self.most_bytes {
+        if self.scan.bytes > self.max_bytes {
             return Err(Status::resource_exhausted(format!(
                 "multiraft: the request has more than {} bytes of JSON",
-                self.most_bytes
+                self.max_bytes
             )));
         }
         if !is_whole {
@@ -119,13 +119,13 @@ impl Scan {
                 b'}' | b']' => self.depth -= 1,
                 _ => {}
             }
-            if self.depth > MOST_DEPTH {
+            if self.depth > MAX_DEPTH {
                 return Err(invalid(&format!(
-                    "it is nested more than {MOST_DEPTH} levels deep"
+                    "it is nested more than {MAX_DEPTH} levels deep"
                 )));
             }
-            if self.parts > MOST_PARTS {
-                return Err(invalid(&format!("it has more than {MOST_PARTS} values")));
+            if self.parts > MAX_PARTS {
+                return Err(invalid(&format!("it has more than {MAX_PARTS} values")));
             }
         }
         Ok(false)

@@ -69,17 +69,17 @@ impl Memory {
             .max(self.guaranteed_bytes())
     }
 
-    fn estimated_room(self) -> u64 {
+    fn estimated_free_bytes(self) -> u64 {
         self.capacity_bytes().saturating_sub(self.index_bytes)
     }
 
-    fn measured_room(self) -> u64 {
+    fn measured_free_bytes(self) -> u64 {
         self.available_bytes.saturating_sub(self.limit_bytes / 8)
     }
 
     /// The bytes by which the indexes may still grow.
     pub fn room_bytes(self) -> u64 {
-        self.estimated_room().min(self.measured_room())
+        self.estimated_free_bytes().min(self.measured_free_bytes())
     }
 
     /// Whether no further index may be built. That stops reads too, so the estimate and the kernel must agree.
@@ -88,7 +88,7 @@ impl Memory {
     /// indexes; 2. other threads build them again, within the estimate; 3. the node needs that memory twice.
     pub fn is_exhausted(self) -> bool {
         let is_critical = self.available_bytes < CRITICAL_BYTES.min(self.limit_bytes / 12);
-        (self.estimated_room() == 0 && self.measured_room() == 0)
+        (self.estimated_free_bytes() == 0 && self.measured_free_bytes() == 0)
             || (is_critical && self.index_bytes > self.guaranteed_bytes())
     }
 }
@@ -103,11 +103,11 @@ fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
     let equal_part = shared / resident.clone().count().max(1) as u64;
 
     let largest = groups.iter().map(|it| it.loaded_bytes).max().unwrap_or(0);
-    let dwarfed_bytes = shared.min(largest / 8);
-    let dwarfed = resident.filter(|it| it.loaded_bytes <= dwarfed_bytes);
-    let used: u64 = dwarfed.map(|it| it.resident_bytes).sum();
+    let small_index_bytes = shared.min(largest / 8);
+    let small_indexes = resident.filter(|it| it.loaded_bytes <= small_index_bytes);
+    let used: u64 = small_indexes.map(|it| it.resident_bytes).sum();
     if used <= shared && memory.available_bytes > memory.limit_bytes / 16 {
-        equal_part.max(dwarfed_bytes)
+        equal_part.max(small_index_bytes)
     } else {
         equal_part
     }
@@ -120,7 +120,7 @@ pub(crate) fn decide(memory: Memory, groups: &[Footprint], before: &Verdict) -> 
     let capacity = memory.capacity_bytes();
     // A state ends only with this much further room, so that it does not flap.
     let hysteresis = |holds: bool| if holds { capacity / 32 } else { 0 };
-    let small_bytes = exempt_bytes(memory, groups);
+    let exempt_limit = exempt_bytes(memory, groups);
 
     let tenants = groups.iter().filter(|it| !is_directory(it.group.0));
     let mut stops = Stops::new();
@@ -132,12 +132,12 @@ pub(crate) fn decide(memory: Memory, groups: &[Footprint], before: &Verdict) -> 
         if memory.index_bytes + unloaded <= memory.guaranteed_bytes() {
             continue;
         }
-        let room = memory.room_bytes().saturating_sub(unloaded);
-        is_low |= room < capacity / 3 + hysteresis(before.warning.is_some());
+        let free_bytes = memory.room_bytes().saturating_sub(unloaded);
+        is_low |= free_bytes < capacity / 3 + hysteresis(before.warning.is_some());
         let is_due = |stop: &Stop| {
             let holds = before.stops.get(&tenant.group) >= Some(stop);
-            let room = room.saturating_sub(hysteresis(holds));
-            tenant.loaded_bytes > room.saturating_mul(stop.factor()).max(small_bytes)
+            let free_bytes = free_bytes.saturating_sub(hysteresis(holds));
+            tenant.loaded_bytes > free_bytes.saturating_mul(stop.factor()).max(exempt_limit)
         };
         if let Some(stop) = [Stop::All, Stop::Large].into_iter().find(is_due) {
             stops.insert(tenant.group, stop);

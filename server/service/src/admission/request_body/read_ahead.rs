@@ -43,13 +43,13 @@ struct Buffer {
 }
 
 /// The reader's side of a buffer. The reader is dropped with its connection, which ends the stream.
-struct Filling(Arc<Mutex<Buffer>>);
+struct BufferWriter(Arc<Mutex<Buffer>>);
 
-impl Drop for Filling {
+impl Drop for BufferWriter {
     fn drop(&mut self) {
         let mut buffer = self.0.lock();
         if buffer.end.is_none() {
-            buffer.take(Some(Err(Status::cancelled("the connection has ended"))));
+            buffer.push(Some(Err(Status::cancelled("the connection has ended"))));
         }
     }
 }
@@ -58,13 +58,13 @@ impl ReadAhead {
     /// The connection's task reads `upload` after each batch of frames.
     pub fn new(mut upload: RequestBody, batches: &Batches) -> Self {
         let (buffer, call) = (Arc::<Mutex<Buffer>>::default(), Arc::clone(&upload.call));
-        let filled = Filling(Arc::clone(&buffer));
+        let filled = BufferWriter(Arc::clone(&buffer));
         let (reader, reading) = abortable(poll_fn(move |cx| {
-            let Filling(filled) = &filled;
+            let BufferWriter(filled) = &filled;
             loop {
                 upload.unread_bytes = filled.lock().bytes.len();
                 let frame = ready!(Pin::new(&mut upload).poll_frame(cx));
-                if filled.lock().take(frame) {
+                if filled.lock().push(frame) {
                     return Poll::Ready(());
                 }
             }
@@ -80,7 +80,7 @@ impl ReadAhead {
 
 impl Buffer {
     /// Returns whether the stream has ended.
-    fn take(&mut self, frame: Option<Result<Frame<Bytes>, Status>>) -> bool {
+    fn push(&mut self, frame: Option<Result<Frame<Bytes>, Status>>) -> bool {
         match frame {
             Some(Ok(frame)) => self.bytes.extend(&*frame.into_data().unwrap_or_default()),
             Some(Err(status)) => self.end = Some(Err(status)),

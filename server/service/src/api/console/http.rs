@@ -45,7 +45,7 @@ const FILES: [(&str, &str); 15] = [
     ("tenants.js", include_str!("page/tenants.js")),
 ];
 /// The page asks no other address, runs no script but its own, and stands in no other page.
-const POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
+const SECURITY_POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
 /// The page, in front of these services.
 pub fn router(services: Router, console: Arc<Console>) -> Router {
@@ -62,24 +62,24 @@ pub fn router(services: Router, console: Arc<Console>) -> Router {
         };
         let headers = [
             (header::CONTENT_TYPE, kind),
-            (header::CONTENT_SECURITY_POLICY, POLICY),
+            (header::CONTENT_SECURITY_POLICY, SECURITY_POLICY),
             (header::CACHE_CONTROL, "no-cache"),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         ];
         router = router.route(&path, get((headers, text)));
     }
     for path in console_paths() {
-        let answer = async move |State((services, node)), request| {
+        let handler = async move |State((services, node)), request| {
             call(services, &node, path, request)
                 .await
-                .unwrap_or_else(|status| refusal(&status))
+                .unwrap_or_else(|status| error_response(&status))
         };
-        router = router.route(&format!("/console{path}"), post(answer));
+        router = router.route(&format!("/console{path}"), post(handler));
     }
     router.with_state((services, node))
 }
 
-fn refusal(status: &Status) -> Response {
+fn error_response(status: &Status) -> Response {
     let code = match status.code() {
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,
         Code::PermissionDenied => StatusCode::FORBIDDEN,
@@ -127,7 +127,7 @@ fn admit(node: &NodeParts, path: &str, head: &Parts) -> Result<(), Status> {
 
 async fn tenants(State(console): State<Arc<Console>>, head: Parts) -> Response {
     let json = Box::pin(async { Ok(console.tenants().await) });
-    rows(console.node(), &head, json).await
+    serve_json(console.node(), &head, json).await
 }
 
 async fn restore_points(
@@ -135,22 +135,22 @@ async fn restore_points(
     Path(group): Path<u32>,
     head: Parts,
 ) -> Response {
-    rows(console.node(), &head, console.restore_points(group)).await
+    serve_json(console.node(), &head, console.restore_points(group)).await
 }
 
 /// Serves JSON that only the page reads.
-async fn rows(
+async fn serve_json(
     node: &NodeParts,
     head: &Parts,
     json: impl Future<Output = Result<Bytes, Status>>,
 ) -> Response {
     let admitted = admit(node, head.uri.path(), head);
     if let Err(status) = admitted.and_then(|()| check_node_port(&head.extensions)) {
-        return refusal(&status);
+        return error_response(&status);
     }
     match json.await {
         Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
-        Err(status) => refusal(&status),
+        Err(status) => error_response(&status),
     }
 }
 

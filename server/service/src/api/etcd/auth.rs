@@ -42,19 +42,19 @@ impl<B: Backend> AuthService<B> {
     }
 
     /// Does work that hashes one password. It has its leave until the end, also if the client has gone.
-    async fn hashing<T: Send + 'static>(
+    async fn run_hashing<T: Send + 'static>(
         &self,
         group: GroupId,
         work: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
         let limit = &self.gate.admission.password_hashes;
-        let turn = limit.group.take(group).await;
+        let group_permit = limit.group.take(group).await;
         self.gate.tenant(group).bucket.wait(Lane::Passwords).await; // before what all groups share
-        let leave = limit.node.take(()).await;
+        let node_permit = limit.node.take(()).await;
         let done = self
             .gate
-            .ask_in(turn, Some(Lane::Passwords), group, move |machine| {
-                let _leave = leave;
+            .ask_in(group_permit, Some(Lane::Passwords), group, move |machine| {
+                let _node_permit = node_permit;
                 work(machine)
             });
         done.await
@@ -77,7 +77,7 @@ impl<B: Backend> AuthService<B> {
         let hash = move |_: &KvMachine| {
             Ok(password::hash_with_cost(&password, cost).map_err(Refusal::Auth)?)
         };
-        self.hashing(group, hash).await
+        self.run_hashing(group, hash).await
     }
 
     /// Puts a change of the rules into the group's log.
@@ -93,23 +93,23 @@ impl<B: Backend> AuthService<B> {
     }
 
     /// Asks the rules something, once all that was committed before is applied here.
-    async fn ask<T: Send + 'static, A: Send + 'static>(
+    async fn query<T: Send + 'static, A: Send + 'static>(
         &self,
         request: Request<T>,
-        ask: impl FnOnce(&Rules, &Caller, T) -> Result<A, AuthRefusal> + Send + 'static,
+        query: impl FnOnce(&Rules, &Caller, T) -> Result<A, AuthRefusal> + Send + 'static,
     ) -> Result<(GroupId, Option<ResponseHeader>, A), Status> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let request = request.into_inner();
         let needed = gate.barrier(group, false).await?;
-        let told = self.gate.ask(group, move |machine| {
+        let result = self.gate.ask(group, move |machine| {
             machine.ask_auth(group, needed, &from, |rules, caller| {
-                ask(rules, caller, request)
+                query(rules, caller, request)
             })
         });
-        let (header, answer) = told.await?;
+        let (header, value) = result.await?;
         let mut header = Some(header);
         self.gate.sign_for(group, &mut header);
-        Ok((group, header, answer))
+        Ok((group, header, value))
     }
 }
 
@@ -132,7 +132,7 @@ impl<B: Backend> Auth for AuthService<B> {
     }
 
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Reply<AuthStatusResponse> {
-        let status = self.ask(request, |rules, caller, _| rules.status(caller));
+        let status = self.query(request, |rules, caller, _| rules.status(caller));
         let (_, header, (enabled, auth_revision)) = status.await?;
         Ok(Response::new(AuthStatusResponse {
             header,
@@ -166,16 +166,16 @@ impl<B: Backend> Auth for AuthService<B> {
         if self.gate.mode().member().is_some() {
             self.gate.replace_blank_key(needed).await?;
         }
-        let life = self
+        let token_ttl = self
             .gate
             .mode()
             .member()
             .and_then(|member| member.token_life)
             .unwrap_or(TOKEN_LIFE);
-        let given = self.hashing(group, move |machine| {
-            machine.authenticate_for(life, group, needed, &name, &password)
+        let issued = self.run_hashing(group, move |machine| {
+            machine.authenticate_for(token_ttl, group, needed, &name, &password)
         });
-        let (header, token) = given.await?;
+        let (header, token) = issued.await?;
         let mut header = Some(header);
         self.gate.sign_for(group, &mut header);
         Ok(Response::new(AuthenticateResponse { header, token }))
@@ -194,7 +194,7 @@ impl<B: Backend> Auth for AuthService<B> {
     }
 
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Reply<AuthUserGetResponse> {
-        let roles = self.ask(request, |rules, caller, request| {
+        let roles = self.query(request, |rules, caller, request| {
             rules.user_roles(caller, &request.name)
         });
         let (group, header, roles) = roles.await?;
@@ -207,7 +207,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<AuthUserListRequest>,
     ) -> Reply<AuthUserListResponse> {
-        let users = self.ask(request, |rules, caller, _| rules.users(caller));
+        let users = self.query(request, |rules, caller, _| rules.users(caller));
         let (group, header, users) = users.await?;
         self.gate
             .answers()
@@ -255,7 +255,7 @@ impl<B: Backend> Auth for AuthService<B> {
     }
 
     async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Reply<AuthRoleGetResponse> {
-        let perm = self.ask(request, |rules, caller, request| {
+        let perm = self.query(request, |rules, caller, request| {
             rules.permissions(caller, &request.role)
         });
         let (group, header, perm) = perm.await?;
@@ -268,7 +268,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<AuthRoleListRequest>,
     ) -> Reply<AuthRoleListResponse> {
-        let roles = self.ask(request, |rules, caller, _| rules.roles(caller));
+        let roles = self.query(request, |rules, caller, _| rules.roles(caller));
         let (group, header, roles) = roles.await?;
         self.gate
             .answers()
@@ -310,7 +310,7 @@ mod tests {
         let backend = GroupOfOne::new();
         *backend.rate.lock().unwrap() = 1;
         let service = AuthService::new(Gate::new(backend));
-        let hashed = service.hashing(GROUPS[0], |_| {
+        let hashed = service.run_hashing(GROUPS[0], |_| {
             std::thread::sleep(Duration::from_millis(5));
             Ok(())
         });

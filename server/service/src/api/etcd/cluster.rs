@@ -24,7 +24,7 @@ use multiraft_transport::socket;
 use tonic::codegen::http::Uri;
 use tonic::{Request, Response, Status};
 
-use self::reach::Choice;
+use self::reach::GroupSelection;
 use crate::api::Reply;
 use crate::api::admin::AdminService;
 use crate::error::BackendError;
@@ -46,7 +46,7 @@ pub struct ClusterService<B> {
 /// How the client that asks for members has reached this node.
 struct RequestOrigin {
     authority: Option<String>,
-    choice: Choice,
+    selection: GroupSelection,
 }
 
 impl<B: Backend> ClusterService<B> {
@@ -57,20 +57,20 @@ impl<B: Backend> ClusterService<B> {
         Self { gate, operations }
     }
 
-    fn asked<T>(&self, request: &Request<T>) -> Result<RequestOrigin, Status> {
+    fn origin<T>(&self, request: &Request<T>) -> Result<RequestOrigin, Status> {
         let authority = request.extensions().get::<Authority>();
         let authority = authority.map(|Authority(name)| name.clone());
-        let choice = self.choice(request, authority.as_deref())?;
-        Ok(RequestOrigin { authority, choice })
+        let selection = self.selection(request, authority.as_deref())?;
+        Ok(RequestOrigin { authority, selection })
     }
 
-    fn choice<T>(&self, request: &Request<T>, authority: Option<&str>) -> Result<Choice, Status> {
+    fn selection<T>(&self, request: &Request<T>, authority: Option<&str>) -> Result<GroupSelection, Status> {
         if let Some(PortGroup(group)) = request.extensions().get() {
             let ports = self.operations.node.gate.backend().ports();
-            return Ok(Choice::Port(ports.get(group).copied()));
+            return Ok(GroupSelection::Port(ports.get(group).copied()));
         }
         if self.gate.mode().sole_group().is_some() {
-            return Ok(Choice::Carried);
+            return Ok(GroupSelection::Explicit);
         }
         let routes = self.gate.backend().routes();
         if let Some(authority) = authority
@@ -78,7 +78,7 @@ impl<B: Backend> ClusterService<B> {
             && let Some((label, domain)) = host_of(authority).split_once('.')
         {
             let domain = domain.trim_end_matches('.');
-            return Ok(Choice::Host {
+            return Ok(GroupSelection::Host {
                 label: label.to_owned(),
                 shared_domain: (!domain.eq_ignore_ascii_case(&routes.own))
                     .then(|| domain.to_owned()),
@@ -87,13 +87,13 @@ impl<B: Backend> ClusterService<B> {
         if request.metadata().contains_key(GROUP_METADATA)
             || self.gate.certified(request.extensions())?.is_some()
         {
-            return Ok(Choice::Carried);
+            return Ok(GroupSelection::Explicit);
         }
-        Ok(Choice::Default(self.gate.configured_default()?))
+        Ok(GroupSelection::Default(self.gate.configured_default()?))
     }
 
     /// The members as etcd shows them. A witness serves no client, so it has no client URL.
-    fn members(&self, membership: &Membership, asked: &RequestOrigin) -> Vec<Member> {
+    fn members(&self, membership: &Membership, origin: &RequestOrigin) -> Vec<Member> {
         let own = self.operations.node.about.node;
         let peers = self.operations.node.gate.backend().peer_entries();
         let has_tls = self.operations.node.about.has_tls;
@@ -102,9 +102,9 @@ impl<B: Backend> ClusterService<B> {
             let address = if role == MemberRole::Witness {
                 return None;
             } else if node == own {
-                self.own_address(asked, &peers)
+                self.own_address(origin, &peers)
             } else {
-                asked.choice.address_at(peers.get(&node.get())?)?
+                origin.selection.address_at(peers.get(&node.get())?)?
             };
             Some(format!("{scheme}://{address}"))
         };
@@ -158,7 +158,7 @@ impl<B: Backend> ClusterService<B> {
     }
 
     /// The address that is stored for these URLs. An etcd member may have several, of which the first one counts.
-    fn free_address(
+    fn unused_address(
         &self,
         group: GroupId,
         urls: &[String],
@@ -174,22 +174,22 @@ impl<B: Backend> ClusterService<B> {
         let mut all = all
             .ok_or_else(|| Status::invalid_argument("etcdserver: given member URLs are invalid"))?;
         all.iter()
-            .try_for_each(|address| self.check_free(group, address, own))?;
+            .try_for_each(|address| self.check_unused(group, address, own))?;
         Ok(all.swap_remove(0))
     }
 
     /// The address that the client has used, which may lead through a proxy. But etcd's 3.5 clients send their first endpoint
     /// to every node: if it is a peer's, this node gives the address that it advertises.
-    fn own_address(&self, asked: &RequestOrigin, peers: &BTreeMap<u32, Entry>) -> String {
-        let Some(authority) = &asked.authority else {
+    fn own_address(&self, origin: &RequestOrigin, peers: &BTreeMap<u32, Entry>) -> String {
+        let Some(authority) = &origin.authority else {
             return self.operations.node.about.api_address.clone();
         };
         let mut of_peers = peers
             .values()
-            .filter_map(|peer| asked.choice.address_at(peer));
+            .filter_map(|peer| origin.selection.address_at(peer));
         let is_peers = of_peers.any(|address| address.eq_ignore_ascii_case(authority));
         let own = self.operations.node.gate.backend().own_entry();
-        let advertised = own.and_then(|own| asked.choice.address_at(&own));
+        let advertised = own.and_then(|own| origin.selection.address_at(&own));
         advertised
             .filter(|_| is_peers)
             .unwrap_or_else(|| authority.clone())
@@ -201,7 +201,7 @@ impl<B: Backend> ClusterService<B> {
     }
 
     /// Refuses an address that another member than this one has.
-    fn check_free(
+    fn check_unused(
         &self,
         group: GroupId,
         address: &PeerAddress,
@@ -253,17 +253,17 @@ fn peer_address(url: &str) -> Option<PeerAddress> {
 #[tonic::async_trait]
 impl<B: Backend> Cluster for ClusterService<B> {
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Reply<MemberAddResponse> {
-        let asked = self.asked(&request)?;
+        let origin = self.origin(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
-        let address = self.free_address(group, &request.peer_ur_ls, None)?;
+        let address = self.unused_address(group, &request.peer_ur_ls, None)?;
         let role = if request.is_learner {
             Role::Observer
         } else {
             Role::Member
         };
         let added = u64::from(self.operations.add(group, &address, role).await?.get());
-        let members = self.members(&self.membership(group)?, &asked);
+        let members = self.members(&self.membership(group)?, &origin);
         let member = members.iter().find(|member| member.id == added).cloned();
         let header = self.gate.header(group, 0);
         Ok(Response::new(MemberAddResponse {
@@ -277,7 +277,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Reply<MemberRemoveResponse> {
-        let asked = self.asked(&request)?;
+        let origin = self.origin(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         let member = self.member(group, request.into_inner().id)?;
         if self
@@ -292,7 +292,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
             ));
         }
         self.operations.remove(group, member).await?;
-        let members = self.members(&self.membership(group)?, &asked);
+        let members = self.members(&self.membership(group)?, &origin);
         let header = self.gate.header(group, 0);
         Ok(Response::new(MemberRemoveResponse { header, members }))
     }
@@ -301,26 +301,26 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Reply<MemberUpdateResponse> {
-        let asked = self.asked(&request)?;
+        let origin = self.origin(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
         let member = self.member(group, request.id)?;
-        let address = self.free_address(group, &request.peer_ur_ls, Some(member))?;
+        let address = self.unused_address(group, &request.peer_ur_ls, Some(member))?;
         self.operations.relocate(group, member, address).await?;
-        let members = self.members(&self.membership(group)?, &asked);
+        let members = self.members(&self.membership(group)?, &origin);
         let header = self.gate.header(group, 0);
         Ok(Response::new(MemberUpdateResponse { header, members }))
     }
 
     async fn member_list(&self, request: Request<MemberListRequest>) -> Reply<MemberListResponse> {
-        let asked = self.asked(&request)?;
+        let origin = self.origin(&request)?;
         let group = self.gate.admit_without_quorum(&request).await?;
         if request.into_inner().linearizable {
             self.gate.barrier(group, false).await?;
         }
         Ok(Response::new(MemberListResponse {
             header: self.gate.header(group, 0),
-            members: self.members(&self.membership(group)?, &asked),
+            members: self.members(&self.membership(group)?, &origin),
         }))
     }
 
@@ -328,14 +328,14 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Reply<MemberPromoteResponse> {
-        let asked = self.asked(&request)?;
+        let origin = self.origin(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         let member = self.member(group, request.into_inner().id)?;
         self.check_promotable(group, member)?;
         self.operations
             .promote(group, member, OnRefusal::Fail(NOT_IN_SYNC))
             .await?;
-        let members = self.members(&self.membership(group)?, &asked);
+        let members = self.members(&self.membership(group)?, &origin);
         let header = self.gate.header(group, 0);
         Ok(Response::new(MemberPromoteResponse { header, members }))
     }

@@ -30,7 +30,7 @@ impl<B: Backend> ElectionService<B> {
     }
 
     /// The answers of `Observe`.
-    pub(super) async fn leaders(
+    pub(super) async fn stream_leaders(
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<MessageStream<LeaderResponse>, Status> {
@@ -38,14 +38,14 @@ impl<B: Backend> ElectionService<B> {
         let group = binding.group;
         binding.gate.barrier(group, true).await?;
         let name = request.into_inner().name;
-        let line = WaitQueue::new(binding.gate.clone(), group, from, &name);
+        let queue = WaitQueue::new(binding.gate.clone(), group, from, &name);
         let gate = self.gate.clone();
         // The line keeps the name, and so do both ends of its range.
-        let room = gate.tenants().room_for_watch(group, 3 * name.len());
-        let room = room.ok_or(BackendError::Busy)?;
+        let reservation = gate.tenants().room_for_watch(group, 3 * name.len());
+        let reservation = reservation.ok_or(BackendError::Busy)?;
         Ok(produce(move |sink| async move {
-            let _room = room;
-            binding.guard(observe(gate, &binding, line, sink)).await
+            let _reservation = reservation;
+            binding.guard(observe(gate, &binding, queue, sink)).await
         }))
     }
 }
@@ -59,14 +59,14 @@ impl<B: Backend> Election for ElectionService<B> {
         let group = binding.group;
         let CampaignRequest { name, lease, value } = request.into_inner();
         let lease = grant_if_none(&binding.gate, group, &from, lease).await?;
-        let line = WaitQueue::new(binding.gate.clone(), group, from, &name);
-        let (place, header) = binding
-            .guard(line.join(lease, Some(value)).await?.wait())
+        let queue = WaitQueue::new(binding.gate.clone(), group, from, &name);
+        let (entry, header) = binding
+            .guard(queue.join(lease, Some(value)).await?.wait())
             .await?;
         let leader = LeaderKey {
             name,
-            key: place.key,
-            rev: place.revision,
+            key: entry.key,
+            rev: entry.revision,
             lease,
         };
         let leader = Some(leader);
@@ -76,9 +76,9 @@ impl<B: Backend> Election for ElectionService<B> {
     async fn proclaim(&self, request: Request<ProclaimRequest>) -> Reply<ProclaimResponse> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
-        let (name, place) = place_of(leader)?;
-        let line = WaitQueue::new(gate, group, from, &name);
-        let header = line.change(&place, value).await?;
+        let (name, entry) = entry_of(leader)?;
+        let queue = WaitQueue::new(gate, group, from, &name);
+        let header = queue.change(&entry, value).await?;
         // As etcd says it: somebody else leads, or nobody.
         let header = Some(header.ok_or_else(|| Status::unknown("election: not leader"))?);
         Ok(Response::new(ProclaimResponse { header }))
@@ -87,8 +87,8 @@ impl<B: Backend> Election for ElectionService<B> {
     async fn leader(&self, request: Request<LeaderRequest>) -> Reply<LeaderResponse> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let name = request.into_inner().name;
-        let line = WaitQueue::new(gate, group, from, &name);
-        let (header, first) = line.first().await?;
+        let queue = WaitQueue::new(gate, group, from, &name);
+        let (header, first) = queue.first().await?;
         let kv = Some(first.ok_or_else(|| Status::unknown("election: no leader"))?);
         let header = Some(header);
         self.gate
@@ -97,14 +97,14 @@ impl<B: Backend> Election for ElectionService<B> {
     }
 
     async fn observe(&self, request: Request<LeaderRequest>) -> Reply<Self::ObserveStream> {
-        self.leaders(request).await.map(MessageStream::into_reply)
+        self.stream_leaders(request).await.map(MessageStream::into_reply)
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Reply<ResignResponse> {
         let (gate, group, from) = self.gate.enter(&request)?;
-        let (name, place) = place_of(request.into_inner().leader)?;
+        let (name, entry) = entry_of(request.into_inner().leader)?;
         let header = WaitQueue::new(gate, group, from, &name)
-            .resign(&place)
+            .resign(&entry)
             .await?;
         Ok(Response::new(ResignResponse { header }))
     }
@@ -114,20 +114,20 @@ impl<B: Backend> Election for ElectionService<B> {
 async fn observe<B: Backend>(
     gate: Gate<B>,
     binding: &Binding<B>,
-    line: WaitQueue<B>,
+    queue: WaitQueue<B>,
     sink: Sink<LeaderResponse>,
 ) -> Result<(), Status> {
     let group = binding.group;
-    let mut news = gate.backend().machine().news(group);
+    let mut changes = gate.backend().machine().news(group);
     let mut last = 0;
     loop {
-        news.mark_unchanged();
-        let (header, first) = line.first().await?;
+        changes.mark_unchanged();
+        let (header, first) = queue.first().await?;
         binding.check()?;
         // The key shares its memory with the value.
         let holder = first
             .as_ref()
-            .map(|kv| line.keep(&kv.key).map(|key| (key, kv.mod_revision)))
+            .map(|kv| queue.copy_key(&kv.key).map(|key| (key, kv.mod_revision)))
             .transpose()?;
         if let Some(kv) = first.filter(|kv| kv.mod_revision != last) {
             last = kv.mod_revision;
@@ -138,16 +138,16 @@ async fn observe<B: Backend>(
             };
             sink.send(response, held).await;
         }
-        line.next(&mut news, holder).await?;
+        queue.wait_for_change(&mut changes, holder).await?;
     }
 }
 
-fn place_of(leader: Option<LeaderKey>) -> Result<(bytes::Bytes, QueueEntry), Status> {
+fn entry_of(leader: Option<LeaderKey>) -> Result<(bytes::Bytes, QueueEntry), Status> {
     let missing = || Status::unknown("\"leader\" field must be provided"); // etcd has no code for it
     let leader = leader.ok_or_else(missing)?;
-    let place = QueueEntry {
+    let entry = QueueEntry {
         key: leader.key,
         revision: leader.rev,
     };
-    Ok((leader.name, place))
+    Ok((leader.name, entry))
 }

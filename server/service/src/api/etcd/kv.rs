@@ -46,7 +46,7 @@ impl<B: Backend> KvService<B> {
     }
 
     /// The answers of `RangeStream`.
-    pub(super) async fn in_parts(
+    pub(super) async fn stream_range(
         &self,
         request: Request<RangeRequest>,
     ) -> Result<MessageStream<RangeStreamResponse>, Status> {
@@ -78,8 +78,8 @@ impl<B: Backend> KvService<B> {
         request: RangeRequest,
     ) -> Result<(RangeResponse, Option<ResponseReservation>), Status> {
         check_range(&request).map_err(refused)?;
-        let ask = |is_serializable| self.read_after(group, &from, &request, is_serializable);
-        here_or_newest(request.serializable, ask).await
+        let read = |is_serializable| self.read_after(group, &from, &request, is_serializable);
+        local_or_linearizable(request.serializable, read).await
     }
 
     /// Reads a range part by part, as fast as its client takes them. `last` has its revision and its count.
@@ -97,15 +97,15 @@ impl<B: Backend> KvService<B> {
         }
         loop {
             let bytes = request.encoded_len();
-            let mut ticket = self.gate.ticket(group, &from, Kind::Scan, bytes).await?;
-            let needed = self.barrier(&mut ticket, group, true).await?;
+            let mut permit = self.gate.ticket(group, &from, Kind::Scan, bytes).await?;
+            let needed = self.barrier(&mut permit, group, true).await?;
             let read =
                 self.gate
-                    .read_on(ticket.lane, group, &from, move |machine, from, goes_on| {
-                        machine.range_part(group, needed, from, &request, PART_BYTES, goes_on)
+                    .read_on(permit.lane, group, &from, move |machine, from, should_continue| {
+                        machine.range_part(group, needed, from, &request, PART_BYTES, should_continue)
                     });
             let ((kvs, rest), held) = read.await?;
-            ticket.succeed(kvs.iter().map(Message::encoded_len).sum());
+            permit.succeed(kvs.iter().map(Message::encoded_len).sum());
             let Some(rest) = rest else {
                 sink.send(streamed(RangeResponse { kvs, ..last }), held)
                     .await;
@@ -137,7 +137,7 @@ impl<B: Backend> KvService<B> {
         } else {
             Kind::Scan
         };
-        let mut ticket = self
+        let mut permit = self
             .gate
             .ticket(
                 group,
@@ -146,7 +146,7 @@ impl<B: Backend> KvService<B> {
                 request.key.len() + request.range_end.len(),
             )
             .await?;
-        let needed = self.barrier(&mut ticket, group, is_serializable).await?;
+        let needed = self.barrier(&mut permit, group, is_serializable).await?;
         let now = self
             .gate
             .backend()
@@ -160,27 +160,27 @@ impl<B: Backend> KvService<B> {
             let request = request.clone();
             let read =
                 self.gate
-                    .read_on(ticket.lane, group, from, move |machine, from, goes_on| {
-                        machine.range_while(group, needed, from, &request, goes_on)
+                    .read_on(permit.lane, group, from, move |machine, from, should_continue| {
+                        machine.range_while(group, needed, from, &request, should_continue)
                     });
             Box::pin(read).await?
         };
         self.gate.sign_for(group, &mut response.header);
-        ticket.succeed(response.encoded_len());
+        permit.succeed(response.encoded_len());
         Ok((response, held))
     }
 
     /// A read waits for its peers, and then for the store: the stages before each take no time.
     async fn barrier(
         &self,
-        ticket: &mut Permit<'_>,
+        permit: &mut Permit<'_>,
         group: GroupId,
         is_serializable: bool,
     ) -> Result<Index, Status> {
-        ticket.stamp(&[Stage::Admission, Stage::Log]);
+        permit.stamp(&[Stage::Admission, Stage::Log]);
         let needed = self.gate.barrier(group, is_serializable).await?;
-        ticket.stamp(&[Stage::Peers, Stage::Apply]);
-        ticket.before_reading().await?;
+        permit.stamp(&[Stage::Peers, Stage::Apply]);
+        permit.before_reading().await?;
         Ok(needed)
     }
 
@@ -202,18 +202,18 @@ impl<B: Backend> KvService<B> {
 
     /// Answers a transaction that only reads, as a range is answered: also where the disk is full, and, if it wants no more,
     /// without a quorum. `None`: the group has forgotten meanwhile what was being read.
-    async fn consult(
+    async fn read_only_txn(
         &self,
         group: GroupId,
         from: &Credentials,
         request: &TxnRequest,
         is_serializable: bool,
     ) -> Result<Option<Response<TxnResponse>>, Status> {
-        let mut ticket = self
+        let mut permit = self
             .gate
             .ticket(group, from, Kind::Scan, txn_bytes(request))
             .await?;
-        let needed = self.barrier(&mut ticket, group, is_serializable).await?;
+        let needed = self.barrier(&mut permit, group, is_serializable).await?;
         if let Some(reach) = self
             .gate
             .backend()
@@ -223,15 +223,15 @@ impl<B: Backend> KvService<B> {
             self.gate.work(group, &reach).await?;
         }
         let request = request.clone();
-        let answer = self
+        let result = self
             .gate
-            .read_on(ticket.lane, group, from, move |machine, from, goes_on| {
-                machine.consult(group, needed, from, &request, goes_on)
+            .read_on(permit.lane, group, from, move |machine, from, should_continue| {
+                machine.consult(group, needed, from, &request, should_continue)
             });
-        let (response, held) = answer.await?;
+        let (response, held) = result.await?;
         Ok(response.map(|mut response| {
             self.gate.sign_for(group, &mut response.header);
-            ticket.succeed(response.encoded_len());
+            permit.succeed(response.encoded_len());
             counted(response, held)
         }))
     }
@@ -242,15 +242,15 @@ impl<B: Backend> KvService<B> {
 /// A client that is content may name a revision that is not here yet: another node has told it of that one. So it is answered
 /// when this node has it. Else: 1. a transaction of etcd's client library reads its first key at one node, and all others at that
 /// revision, wherever its client's turn leads; 2. that node is a moment behind, and the transaction fails for good.
-async fn here_or_newest<T, F: Future<Output = Result<T, Status>>>(
+async fn local_or_linearizable<T, F: Future<Output = Result<T, Status>>>(
     is_serializable: bool,
-    ask: impl Fn(bool) -> F,
+    read: impl Fn(bool) -> F,
 ) -> Result<T, Status> {
-    match ask(is_serializable).await {
+    match read(is_serializable).await {
         Err(ahead) if is_serializable && has_cause(&ahead, &Refusal::FutureRevision) => {
-            ask(false).await.map_err(|_| ahead) // as without a quorum
+            read(false).await.map_err(|_| ahead) // as without a quorum
         }
-        answer => answer,
+        result => result,
     }
 }
 
@@ -265,7 +265,7 @@ impl<B: Backend> Kv for KvService<B> {
     }
 
     async fn range_stream(&self, request: Request<RangeRequest>) -> Reply<Self::RangeStreamStream> {
-        self.in_parts(request).await.map(MessageStream::into_reply)
+        self.stream_range(request).await.map(MessageStream::into_reply)
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Reply<PutResponse> {
@@ -291,9 +291,9 @@ impl<B: Backend> Kv for KvService<B> {
         let (call, group, from) = self.enter(&request)?;
         let request = request.into_inner();
         check_txn_within(&request, call.gate.settings().max_txn_ops).map_err(refused)?;
-        let ask = |is_serializable| call.consult(group, &from, &request, is_serializable);
+        let read = |is_serializable| call.read_only_txn(group, &from, &request, is_serializable);
         if let Some(needs) = Consultation::of(&request)
-            && let Some(response) = here_or_newest(needs == Consultation::Serializable, ask).await?
+            && let Some(response) = local_or_linearizable(needs == Consultation::Serializable, read).await?
         {
             return Ok(response);
         }

@@ -9,7 +9,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use keep_alive::{keep_alive, paid};
+use keep_alive::{keep_alive, rate_limited};
 use multiraft_engine::types::GroupId;
 use multiraft_kv::auth::Need;
 use multiraft_kv::check::check_lease;
@@ -40,7 +40,7 @@ const MIN_SECONDS: i64 = 2;
 /// How long a lease lives that no client has asked for, as in etcd.
 const SESSION_SECONDS: i64 = 60;
 /// Answers to renewals that wait for a client to read them.
-const MOST_ANSWERS: usize = 64;
+const MAX_QUEUED_RESPONSES: usize = 64;
 
 /// The service.
 #[derive(Debug, Clone)]
@@ -88,11 +88,11 @@ impl<B: Backend> Lease for LeaseService<B> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let (group, binding) = (binding.group, Arc::new(binding));
         let sender = Arc::new((binding.gate.clone(), from));
-        let payer = Arc::clone(&sender);
-        let requests = paid(request.into_inner(), move || {
-            let payer = Arc::clone(&payer);
+        let charged_sender = Arc::clone(&sender);
+        let requests = rate_limited(request.into_inner(), move || {
+            let charged_sender = Arc::clone(&charged_sender);
             async move {
-                let (gate, from) = &*payer;
+                let (gate, from) = &*charged_sender;
                 gate.pay_for_keep_alives(group, from, Cost::of_units(1))
                     .await;
             }
@@ -108,14 +108,14 @@ impl<B: Backend> Lease for LeaseService<B> {
                 binding.check().and(renewed)
             }
         };
-        let (answers, stream) = mpsc::channel(MOST_ANSWERS);
+        let (responses, stream) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let gate = self.gate.clone();
         tokio::spawn(async move {
-            let room = |bytes| gate.tenants().room_in_stream(group, bytes);
+            let reserve = |bytes| gate.tenants().room_in_stream(group, bytes);
             tokio::select! {
-                () = keep_alive(requests, answers.clone(), room, renew) => {}
-                status = binding.broken() => drop(answers.send(Err(status)).await),
-                status = gate.evicted(group) => drop(answers.send(Err(status)).await),
+                () = keep_alive(requests, responses.clone(), reserve, renew) => {}
+                status = binding.broken() => drop(responses.send(Err(status)).await),
+                status = gate.evicted(group) => drop(responses.send(Err(status)).await),
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -131,9 +131,9 @@ impl<B: Backend> Lease for LeaseService<B> {
         let need = if keys { Need::Lease(id) } else { Need::Known };
         let lease = self
             .gate
-            .read_counted(group, &from, move |machine, from, goes_on| {
+            .read_counted(group, &from, move |machine, from, should_continue| {
                 machine.check(group, from, &need)?;
-                machine.lease_while(group, needed, id, keys.then_some(goes_on))
+                machine.lease_while(group, needed, id, keys.then_some(should_continue))
             });
         let ((header, lease), held) = lease.await?;
         let mut response = LeaseTimeToLiveResponse {

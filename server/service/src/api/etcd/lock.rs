@@ -32,9 +32,9 @@ impl<B: Backend> Lock for LockService<B> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let (LockRequest { name, lease }, group) = (request.into_inner(), binding.group);
         let lease = grant_if_none(&binding.gate, group, &from, lease).await?;
-        let line = WaitQueue::new(binding.gate.clone(), group, from, &name);
-        let (place, header) = binding.guard(line.join(lease, None).await?.wait()).await?;
-        let key = place.key;
+        let queue = WaitQueue::new(binding.gate.clone(), group, from, &name);
+        let (entry, header) = binding.guard(queue.join(lease, None).await?.wait()).await?;
+        let key = entry.key;
         Ok(Response::new(LockResponse { header, key }))
     }
 

@@ -37,9 +37,9 @@ use crate::methods::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::operations::Operations;
 
 /// How long handing over may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often it is asked for, and looked at.
-const LOOK_PERIOD: Duration = Duration::from_millis(20);
+const TRANSFER_POLL_PERIOD: Duration = Duration::from_millis(20);
 
 /// The service.
 pub struct MaintenanceService<B> {
@@ -126,8 +126,8 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     /// A full disk, or a group at its quota, is told as etcd's alarm of that kind. It ends by itself when there is room
     /// again, so that nothing is to be disarmed. CORRUPT is kept in the group's state, and so are the alarms of clients.
     async fn alarm(&self, request: Request<AlarmRequest>) -> Reply<AlarmResponse> {
-        let is_question = request.get_ref().action == AlarmAction::Get as i32;
-        let need = if is_question { Need::Known } else { Need::Root };
+        let is_get = request.get_ref().action == AlarmAction::Get as i32;
+        let need = if is_get { Need::Known } else { Need::Root };
         let group = self.gate.admit(&request, need.clone()).await?;
         self.catch_up(group).await?;
         self.gate.admit(&request, need).await?;
@@ -274,17 +274,17 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let target = u32::try_from(request.into_inner().target_id).ok();
         let target = target.and_then(NodeId::new);
         let replica = self.replica(group).await?;
-        let heir = target.filter(|id| replica.membership.configuration().may_lead(*id));
-        let heir =
-            heir.ok_or_else(|| Status::failed_precondition("etcdserver: bad leader transferee"))?;
+        let transferee = target.filter(|id| replica.membership.configuration().may_lead(*id));
+        let transferee =
+            transferee.ok_or_else(|| Status::failed_precondition("etcdserver: bad leader transferee"))?;
         let moving = async {
-            while self.replica(group).await?.leader != Some(heir) {
-                self.host.transfer_leadership(group, heir);
-                tokio::time::sleep(LOOK_PERIOD).await;
+            while self.replica(group).await?.leader != Some(transferee) {
+                self.host.transfer_leadership(group, transferee);
+                tokio::time::sleep(TRANSFER_POLL_PERIOD).await;
             }
             Ok::<(), Status>(())
         };
-        let moved = tokio::time::timeout(PATIENCE, moving).await;
+        let moved = tokio::time::timeout(TRANSFER_TIMEOUT, moving).await;
         moved.map_err(|_| {
             Status::unavailable("etcdserver: request timed out, leader transfer took too long")
         })??;

@@ -87,13 +87,13 @@ pub(crate) fn router<B: Backend>(gate: &Gate<B>) -> Router {
     let (ranges, elections) = (gate.clone(), gate.clone());
     let range = move |request| async move {
         let service = KvService::new(ranges);
-        serve(request, |request| service.in_parts(request))
+        serve(request, |request| service.stream_range(request))
             .await
             .unwrap_or_else(Status::into_http)
     };
     let observe = move |request| async move {
         let service = ElectionService::new(elections);
-        serve(request, |request| service.leaders(request))
+        serve(request, |request| service.stream_leaders(request))
             .await
             .unwrap_or_else(Status::into_http)
     };
@@ -142,7 +142,7 @@ impl<T: Message> hyper::body::Body for MessageStream<T> {
                 bytes.put_u8(0); // not compressed
                 bytes.put_u32(length.try_into().expect("a message has a few MiB"));
                 message.encode(&mut bytes).expect("the buffer grows");
-                Frame::data(keeping(bytes.into(), held))
+                Frame::data(attach_guard(bytes.into(), held))
             }
             Err(status) => {
                 self.has_ended = true;

@@ -73,11 +73,11 @@ impl<B: Backend> WaitQueue<B> {
         let sign = if lease < 0 { "-" } else { "" }; // etcd's clients spell their keys so too
         let name = format!("{sign}{:x}", lease.unsigned_abs());
         let key = Bytes::from([&self.prefix, name.as_bytes()].concat());
-        let room = self
+        let reservation = self
             .gate
             .tenants()
             .room_in_stream(self.group, TASK_BYTES + 2 * key.len());
-        let room = Arc::new(room.ok_or(BackendError::Busy)?);
+        let reservation = Arc::new(reservation.ok_or(BackendError::Busy)?);
         let value = value.as_deref().map(Bytes::copy_from_slice); // a slice would keep the whole request
         let put = PutRequest {
             key: key.clone(),
@@ -85,13 +85,13 @@ impl<B: Backend> WaitQueue<B> {
             lease,
             ..PutRequest::default()
         };
-        let mut place = QueueEntry { key, revision: 0 };
+        let mut entry = QueueEntry { key, revision: 0 };
         let txn = command::Request::Txn(TxnRequest {
-            failure: only(Request::RequestRange(get(&place.key))),
-            ..when(created(&place), Request::RequestPut(put))
+            failure: only(Request::RequestRange(get(&entry.key))),
+            ..when(created(&entry), Request::RequestPut(put))
         });
         // A cancelled call leaves first. Else it would delete the key that its repetition has found.
-        let turn = self.gate.lock_queues.take(self.id_of(&place)).await;
+        let permit = self.gate.lock_queues.take(self.permit_key(&entry)).await;
         // A proposal cannot be taken back. So a task waits for it, and drops the waiter if the client has gone meanwhile.
         let (mut call, _is_open) = oneshot::channel::<()>();
         let joining = tokio::spawn(async move {
@@ -104,41 +104,41 @@ impl<B: Backend> WaitQueue<B> {
                 Some(_) | None => None,
             };
             let now = done.header.unwrap_or_default().revision;
-            place.revision = known.as_ref().map_or(now, |known| known.create_revision);
+            entry.revision = known.as_ref().map_or(now, |known| known.create_revision);
             Ok::<_, Status>((
                 Waiter {
-                    line: Arc::new(self),
-                    place,
+                    queue: Arc::new(self),
+                    entry,
                     is_granted: false,
-                    room,
-                    turn: Some(turn),
+                    reservation,
+                    permit: Some(permit),
                 },
                 known,
             ))
         });
         let (mut waiter, known) = joining.await.map_err(|_| BackendError::Stopped)??;
-        waiter.turn = None;
+        waiter.permit = None;
         if let Some(value) = value.filter(|value| known.is_some_and(|known| known.value != value)) {
-            waiter.line.change(&waiter.place, value).await?;
+            waiter.queue.change(&waiter.entry, value).await?;
         }
         Ok(waiter)
     }
 
-    fn id_of(&self, place: &QueueEntry) -> (GroupId, u64) {
+    fn permit_key(&self, entry: &QueueEntry) -> (GroupId, u64) {
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
         // A stranger is refused only in its turn, so it takes no user's.
-        let is_stranger = matches!(self.from, Credentials::None);
-        (self.group, hasher.hash_one((&place.key, is_stranger)))
+        let is_anonymous = matches!(self.from, Credentials::None);
+        (self.group, hasher.hash_one((&entry.key, is_anonymous)))
     }
 
     /// A copy of a key that a call keeps while it waits. A long one counts against the group's memory.
-    pub fn keep(&self, key: &[u8]) -> Result<Bytes, BackendError> {
+    pub fn copy_key(&self, key: &[u8]) -> Result<Bytes, BackendError> {
         let copy = || Bytes::copy_from_slice(key);
         if key.len() <= SHORT_KEY_BYTES {
             return Ok(copy());
         }
-        let room = self.gate.tenants().room_for_watch(self.group, key.len());
-        room.map(|room| keeping(copy(), room))
+        let reservation = self.gate.tenants().room_for_watch(self.group, key.len());
+        reservation.map(|reservation| attach_guard(copy(), reservation))
             .ok_or(BackendError::Busy)
     }
 
@@ -154,48 +154,48 @@ impl<B: Backend> WaitQueue<B> {
     }
 
     /// Waits until somebody else has the name than `holder`, or that one says something else.
-    pub async fn next(
+    pub async fn wait_for_change(
         &self,
-        news: &mut watch::Receiver<i64>,
+        changes: &mut watch::Receiver<i64>,
         holder: Option<(Bytes, i64)>,
     ) -> Result<(), Status> {
         let Some((key, known)) = holder else {
-            let anybody = RangeRequest {
+            let any_entry = RangeRequest {
                 count_only: true,
                 ..self.all(SortOrder::None)
             };
             // Many deleted keys are too much for a quick look. Then any news of the group ends the wait.
-            let since = news.clone();
+            let since = changes.clone();
             let is_free = |machine: &KvMachine| {
-                let now = machine.range_now(self.group, Index::ZERO, &self.from, &anybody);
+                let now = machine.range_now(self.group, Index::ZERO, &self.from, &any_entry);
                 Some(match now {
                     Some(found) => found.is_ok_and(|found| found.count == 0),
                     None => matches!(since.has_changed(), Ok(false)),
                 })
             };
-            return self.while_so(news, is_free).await;
+            return self.wait_while(changes, is_free).await;
         };
         let is_held = |machine: &KvMachine| {
             let (_, modified) = machine.key_now(self.group, &key)?;
             Some(modified == known)
         };
-        self.while_so(news, is_held).await
+        self.wait_while(changes, is_held).await
     }
 
     /// Waits while something is so in the group's memory here; `None`: that cannot be said now.
-    async fn while_so(
+    async fn wait_while(
         &self,
-        news: &mut watch::Receiver<i64>,
-        is_so: impl Fn(&KvMachine) -> Option<bool>,
+        changes: &mut watch::Receiver<i64>,
+        condition: impl Fn(&KvMachine) -> Option<bool>,
     ) -> Result<(), Status> {
         let gone = |_| Status::from(BackendError::Elsewhere(self.group));
         let backend = self.gate.backend();
-        let (tenant, mut unpaid) = (self.gate.tenant(self.group), PendingCost::default());
+        let (tenant, mut pending_cost) = (self.gate.tenant(self.group), PendingCost::default());
         loop {
-            unpaid.add(&tenant, Cost::of_waking(1)).await;
-            match is_so(backend.machine()) {
+            pending_cost.add(&tenant, Cost::of_waking(1)).await;
+            match condition(backend.machine()) {
                 Some(true) => {
-                    let changed = tokio::time::timeout(LOOK_PERIOD, news.changed()).await;
+                    let changed = tokio::time::timeout(LOOK_PERIOD, changes.changed()).await;
                     changed.unwrap_or(Ok(())).map_err(gone)?;
                 }
                 Some(false) => return Ok(()),
@@ -216,29 +216,29 @@ impl<B: Backend> WaitQueue<B> {
     /// Changes the value of a place. `None`: it is not there any more.
     pub async fn change(
         &self,
-        place: &QueueEntry,
+        entry: &QueueEntry,
         value: Bytes,
     ) -> Result<Option<ResponseHeader>, Status> {
         let put = PutRequest {
-            key: place.key.clone(),
+            key: entry.key.clone(),
             value,
             ignore_lease: true,
             ..PutRequest::default()
         };
-        let done = self.txn(created(place), Request::RequestPut(put)).await?;
+        let done = self.txn(created(entry), Request::RequestPut(put)).await?;
         Ok(done.header.filter(|_| done.succeeded))
     }
 
     /// Gives a place up.
-    pub async fn resign(&self, place: &QueueEntry) -> Result<Option<ResponseHeader>, Status> {
-        Ok(self.txn(created(place), delete(place)).await?.header)
+    pub async fn resign(&self, entry: &QueueEntry) -> Result<Option<ResponseHeader>, Status> {
+        Ok(self.txn(created(entry), delete(entry)).await?.header)
     }
 
     /// Gives a place up, but only while another is before it. Else: 1. a client gives up; 2. it asks again with the same lease,
     /// and gets the lock; 3. the first call leaves, and another client gets the lock too.
-    async fn leave(&self, place: &QueueEntry) -> Result<(), Status> {
-        while let Some(before) = self.before(place).await? {
-            let own = Request::RequestTxn(when(created(place), delete(place)));
+    async fn leave(&self, entry: &QueueEntry) -> Result<(), Status> {
+        while let Some(before) = self.predecessor(entry).await? {
+            let own = Request::RequestTxn(when(created(entry), delete(entry)));
             if self.txn(created(&before), own).await?.succeeded {
                 break;
             }
@@ -247,9 +247,9 @@ impl<B: Backend> WaitQueue<B> {
     }
 
     /// The place right before this one.
-    async fn before(&self, place: &QueueEntry) -> Result<Option<QueueEntry>, Status> {
+    async fn predecessor(&self, entry: &QueueEntry) -> Result<Option<QueueEntry>, Status> {
         let before = RangeRequest {
-            max_create_revision: place.revision - 1,
+            max_create_revision: entry.revision - 1,
             keys_only: true,
             ..self.all(SortOrder::Descend)
         };
@@ -257,7 +257,7 @@ impl<B: Backend> WaitQueue<B> {
             return Ok(None);
         };
         Ok(Some(QueueEntry {
-            key: self.keep(&found.key)?,
+            key: self.copy_key(&found.key)?,
             revision: found.create_revision,
         }))
     }
@@ -282,8 +282,8 @@ impl<B: Backend> WaitQueue<B> {
         let needed = self.gate.barrier(group, false).await?;
         let read = self
             .gate
-            .read_counted(group, &self.from, move |machine, from, goes_on| {
-                machine.range_while(group, needed, from, &request, goes_on)
+            .read_counted(group, &self.from, move |machine, from, should_continue| {
+                machine.range_while(group, needed, from, &request, should_continue)
             });
         let (mut response, _) = read.await?;
         self.gate.sign_for(group, &mut response.header);
@@ -317,32 +317,32 @@ fn only(request: Request) -> Vec<RequestOp> {
     }]
 }
 
-fn delete(place: &QueueEntry) -> Request {
+fn delete(entry: &QueueEntry) -> Request {
     Request::RequestDeleteRange(DeleteRangeRequest {
-        key: place.key.clone(),
+        key: entry.key.clone(),
         ..DeleteRangeRequest::default()
     })
 }
 
 /// Whether the place is still there; with revision 0, whether its key is absent.
-fn created(place: &QueueEntry) -> Compare {
+fn created(entry: &QueueEntry) -> Compare {
     Compare {
         result: CompareResult::Equal as i32,
         target: CompareTarget::Create as i32,
-        key: place.key.clone(),
-        target_union: Some(TargetUnion::CreateRevision(place.revision)),
+        key: entry.key.clone(),
+        target_union: Some(TargetUnion::CreateRevision(entry.revision)),
         range_end: Bytes::new(),
     }
 }
 
 /// One call in the line. A call that is dropped gives its place up: the others would wait until its lease ends.
 pub(crate) struct Waiter<B: Backend> {
-    line: Arc<WaitQueue<B>>,
-    place: QueueEntry,
+    queue: Arc<WaitQueue<B>>,
+    entry: QueueEntry,
     is_granted: bool,
-    room: Arc<Reservation<GroupId>>,
+    reservation: Arc<Reservation<GroupId>>,
     /// A call that is cancelled while it joins leaves in the same turn.
-    turn: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl<B: Backend> Waiter<B> {
@@ -351,29 +351,29 @@ impl<B: Backend> Waiter<B> {
     /// A waiter looks only at the place right before, and only in the index, as long as that is taken: others may
     /// change the group all the time, and hundreds may wait.
     pub async fn wait(mut self) -> Result<(QueueEntry, Option<ResponseHeader>), Status> {
-        let (line, place) = (&self.line, &self.place);
-        let mut news = line.gate.backend().machine().news(line.group);
+        let (queue, entry) = (&self.queue, &self.entry);
+        let mut changes = queue.gate.backend().machine().news(queue.group);
         loop {
-            news.mark_unchanged();
-            let Some(before) = line.before(place).await? else {
+            changes.mark_unchanged();
+            let Some(before) = queue.predecessor(entry).await? else {
                 break;
             };
             let is_taken = |machine: &KvMachine| {
-                let (created, _) = machine.key_now(line.group, &before.key)?;
+                let (created, _) = machine.key_now(queue.group, &before.key)?;
                 Some(created == before.revision)
             };
-            line.while_so(&mut news, is_taken).await?;
+            queue.wait_while(&mut changes, is_taken).await?;
         }
-        let own = line.read(get(&place.key)).await?;
-        let is_there = own
+        let own = queue.read(get(&entry.key)).await?;
+        let exists = own
             .kvs
             .iter()
-            .any(|kv| kv.create_revision == place.revision);
-        if !is_there {
+            .any(|kv| kv.create_revision == entry.revision);
+        if !exists {
             return Err(Status::unknown("mutex: session is expired")); // as etcd says that the lease has ended
         }
         self.is_granted = true;
-        Ok((place.clone(), own.header))
+        Ok((entry.clone(), own.header))
     }
 }
 
@@ -382,21 +382,21 @@ impl<B: Backend> Drop for Waiter<B> {
         if self.is_granted {
             return;
         }
-        let (line, room) = (Arc::clone(&self.line), Arc::clone(&self.room));
-        let place = self.place.clone();
-        let id = line.id_of(&place);
-        let turn = self
-            .turn
+        let (queue, reservation) = (Arc::clone(&self.queue), Arc::clone(&self.reservation));
+        let entry = self.entry.clone();
+        let id = queue.permit_key(&entry);
+        let permit = self
+            .permit
             .take()
-            .or_else(|| line.gate.lock_queues.try_take(id));
+            .or_else(|| queue.gate.lock_queues.try_take(id));
         tokio::spawn(async move {
-            let _room = room;
-            let _turn = match turn {
-                Some(turn) => turn,
-                None => line.gate.lock_queues.take(id).await,
+            let _reservation = reservation;
+            let _permit = match permit {
+                Some(permit) => permit,
+                None => queue.gate.lock_queues.take(id).await,
             };
             for _ in 0..LEAVE_ATTEMPTS {
-                match line.leave(&place).await {
+                match queue.leave(&entry).await {
                     Ok(()) => return,
                     Err(status)
                         if matches!(
@@ -409,7 +409,7 @@ impl<B: Backend> Drop for Waiter<B> {
                     Err(_) => break,
                 }
             }
-            tracing::debug!(group = %line.group, "a place in line stays until its lease ends");
+            tracing::debug!(group = %queue.group, "a place in line stays until its lease ends");
         });
     }
 }

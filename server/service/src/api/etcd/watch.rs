@@ -20,7 +20,7 @@ mod dispatcher;
 mod encoding;
 mod filter;
 mod index;
-mod newcomers;
+mod unsynced;
 mod ranges;
 mod session;
 #[cfg(test)]
@@ -51,7 +51,7 @@ use crate::groups::gate::{Gate, needs_leader};
 /// Bytes of changes that are read from the store at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 /// Answers that wait for a client to read them.
-const MOST_WAITING: usize = 4;
+const MAX_QUEUED_RESPONSES: usize = 4;
 
 /// The service, for a router. The generated one would encode what it tells for each watcher anew.
 #[derive(Debug)]
@@ -98,11 +98,11 @@ impl<B: Backend> WatchService<B> {
             }
             status
         })?;
-        let (answers, stream) = mpsc::channel(MOST_WAITING);
+        let (responses, stream) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let dispatcher = self.dispatchers.of(&self.gate, group);
         let budget = self.gate.answers().clone();
         let body = dispatcher.backlogs.body(stream, budget, group);
-        let session = Session::new(self.gate, dispatcher, binding, from, needs_leader, answers);
+        let session = Session::new(self.gate, dispatcher, binding, from, needs_leader, responses);
         tokio::spawn(session.run(request.into_inner()));
         let mut response = http::Response::new(Body::new(body));
         response

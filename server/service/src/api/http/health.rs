@@ -31,7 +31,7 @@ const METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
 /// The pages, for a node behind this gate.
 pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
     let page =
-        async move |State(gate): State<Gate<B>>, request: Request| match page_of(&gate, &request) {
+        async move |State(gate): State<Gate<B>>, request: Request| match metrics_scope(&gate, &request) {
             Ok((Some(group), shows_node)) => metrics.group_page(group, shows_node).await,
             Ok((None, _)) => metrics.page().await,
             Err(status)
@@ -89,7 +89,7 @@ impl<'a> Query<'a> {
 /// Whose metrics a request gets: a group's, or with `None` the node's. And whether it may see the node's series.
 ///
 /// A client without a role gets the page of a group whose keys it may reach. It must have a name, or select the group.
-fn page_of<B: Backend>(
+fn metrics_scope<B: Backend>(
     gate: &Gate<B>,
     request: &Request,
 ) -> Result<(Option<GroupId>, bool), Status> {
@@ -111,22 +111,22 @@ fn page_of<B: Backend>(
 }
 
 async fn health<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Response {
-    if let Some(health) = of_node(&gate, &request) {
+    if let Some(health) = node_health(&gate, &request) {
         return as_json(health);
     }
     let (group, uri) = (group_of(&gate, &request), request.uri().clone());
-    of_group(&gate, group, Query::of(&uri)).await
+    group_health(&gate, group, Query::of(&uri)).await
 }
 
 /// Whether a group answers, and has no alarm: with `?serializable=true` here, else with its quorum. An alarm that is named by
 /// `exclude` does not count.
-pub(super) async fn of_group<B: Backend>(
+pub(super) async fn group_health<B: Backend>(
     gate: &Gate<B>,
     group: Result<GroupId, Status>,
     query: Query<'_>,
 ) -> Response {
     let counts = group.as_ref().ok().and_then(|group| gate.counts(*group));
-    let asked = async {
+    let check = async {
         let group = group?;
         let is_serializable = query.has("serializable=true");
         // Liveness probes ask so, and a restart helps neither a slow disk nor a replica that waits for its quorum.
@@ -143,7 +143,7 @@ pub(super) async fn of_group<B: Backend>(
         }
         Ok(())
     };
-    let health = asked.await;
+    let health = check.await;
     if let Some(counts) = counts {
         let counter = if health.is_ok() {
             &counts.health_successes
@@ -210,18 +210,18 @@ async fn livez<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Res
 }
 
 async fn readyz<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Response {
-    if let Some(health) = of_node(&gate, &request) {
-        return told(health);
+    if let Some(health) = node_health(&gate, &request) {
+        return as_text(health);
     }
     let (group, uri) = (group_of(&gate, &request), request.uri().clone());
     match group {
         Ok(group) => checks::page(&gate, group, &uri).await,
-        Err(status) => told(Err(status)),
+        Err(status) => as_text(Err(status)),
     }
 }
 
 /// The health of an enrolled node, if a request selects no group and the cluster has no default one. A load balancer asks so.
-fn of_node<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(), Status>> {
+fn node_health<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(), Status>> {
     let catalog = gate.backend().records().read();
     let is_selected = gate.selects_group(&metadata_of(request).ok()?, request.extensions());
     let default = gate
@@ -259,8 +259,8 @@ fn group_of<B: Backend>(gate: &Gate<B>, request: &Request) -> Result<GroupId, St
     gate.meant_by(&metadata_of(request)?, request.extensions())
 }
 
-fn told(asked: Result<(), Status>) -> Response {
-    match asked {
+fn as_text(health: Result<(), Status>) -> Response {
+    match health {
         Ok(()) => "ok\n".into_response(),
         Err(status) => {
             let text = format!("{}\n", status.message());

@@ -17,8 +17,8 @@ use tonic_prost::ProstCodec;
 
 use crate::methods::{self, PREFIX_BYTES};
 
-const REQUEST_BYTES: usize = 16 << 10;
-const ANSWER_BYTES: usize = 8 << 20;
+const MAX_REQUEST_BYTES: usize = 16 << 10;
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
 /// Calls the method at `path` with the JSON in `body`. The only response stream that it supports is a snapshot, which becomes a file.
 pub(crate) async fn call(
@@ -28,7 +28,7 @@ pub(crate) async fn call(
     body: Body,
 ) -> Result<Response, Status> {
     let method = methods::descriptor(path).expect("the path is that of a method");
-    let json = to_bytes(body, REQUEST_BYTES).await.map_err(invalid)?;
+    let json = to_bytes(body, MAX_REQUEST_BYTES).await.map_err(invalid)?;
     let message = DynamicMessage::deserialize(
         method.input(),
         &mut serde_json::Deserializer::from_slice(&json),
@@ -54,14 +54,14 @@ pub(crate) async fn call(
         return Ok(Body::from_stream(parts.map(|part| part.map(|part| part.blob))).into_response());
     }
     let (mut head, body) = response.into_parts();
-    let answer = to_bytes(body, ANSWER_BYTES).await.map_err(invalid)?;
-    let answer = DynamicMessage::decode(
+    let output = to_bytes(body, MAX_RESPONSE_BYTES).await.map_err(invalid)?;
+    let output = DynamicMessage::decode(
         method.output(),
-        answer.get(PREFIX_BYTES..).unwrap_or_default(),
+        output.get(PREFIX_BYTES..).unwrap_or_default(),
     )
     .map_err(invalid)?;
     let mut json = serde_json::Serializer::new(Vec::new());
-    answer
+    output
         .serialize_with_options(
             &mut json,
             &SerializeOptions::new().skip_default_fields(false),

@@ -124,7 +124,7 @@ impl Metrics {
     /// A node is alive unless it needs a restart, and ready while it serves or forwards, once it has caught up after its start.
     ///
     /// `?group=` selects a group's page or health. `/health` is that of the default group if that is here, else the node's.
-    async fn answer(&self, uri: &Uri) -> Response {
+    async fn respond(&self, uri: &Uri) -> Response {
         let (gate, query) = (&self.node.gate, health::Query::of(uri));
         let named = crate::groups::route::group_in_query(uri);
         let group = named.map(|named| named.parse().and_then(|named| Ok(gate.find(named)?)));
@@ -139,7 +139,7 @@ impl Metrics {
             ("/metrics", Some(group), _) => self.group_page(group, sole.is_some()).await,
             ("/metrics", None, _) => self.page().await,
             ("/health", Some(group), _) | ("/health", None, Some(group)) => {
-                health::of_group(gate, Ok(group), query).await
+                health::group_health(gate, Ok(group), query).await
             }
             ("/health", None, None) => health::as_json(health::check_node(gate)),
             (_, Some(group), _) => health::checks::page(gate, group, uri).await,
@@ -367,8 +367,8 @@ fn process() -> Registry {
     }
     let seconds = ConstCounter::new(process::cpu_time().as_secs_f64());
     registry.register("cpu_seconds", "Processor time", seconds);
-    if let Some(most) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
-        registry.register("max_fds", "Files that may be open", gauge(most));
+    if let Some(limit) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
+        registry.register("max_fds", "Files that may be open", gauge(limit));
     }
     if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
         let open = i64::try_from(files.count()).unwrap_or(i64::MAX);
@@ -391,7 +391,7 @@ pub(crate) async fn serve_with(
     let tenants = Arc::clone(metrics.node.gate.tenants());
     metrics_port::serve(listener, certificates, tenants, move |uri| {
         let metrics = Arc::clone(&metrics);
-        async move { metrics.answer(&uri).await }
+        async move { metrics.respond(&uri).await }
     })
     .await;
 }

@@ -14,7 +14,7 @@ use crate::net::forward::Forwarder;
 
 /// The response to a peer's call, unless this node gives the call up.
 pub(super) fn hosted(
-    answer: Reply,
+    reply: Reply,
     forwarder: Arc<Forwarder>,
     group: GroupId,
     method: Method,
@@ -22,8 +22,8 @@ pub(super) fn hosted(
     Box::pin(async move {
         tokio::select! {
             biased;
-            response = answer => response,
-            status = forwarder.given_up(group, method) => Ok(status.into_http()),
+            response = reply => response,
+            status = forwarder.abandoned(group, method) => Ok(status.into_http()),
         }
     })
 }

@@ -24,31 +24,31 @@ use crate::groups::route::{Authority, PortGroup};
 use crate::methods::{Kind, Method, is_group_page};
 
 /// How long a verified chain is not verified again, unless the node's authorities or revocation lists change.
-const VERIFIED_TIME: Duration = Duration::from_secs(60);
+const VERIFIED_TTL: Duration = Duration::from_secs(60);
 /// The most bytes of chains that are remembered.
-const MOST_VERIFIED_BYTES: usize = 32 << 20;
+const MAX_VERIFIED_BYTES: usize = 32 << 20;
 
 /// How often a forwarded call that takes long checks its replica.
 const CHECK_PERIOD: Duration = Duration::from_millis(200);
 
 /// The chains of recent forwarded calls. A verification takes several times as long as a call.
 #[derive(Default)]
-pub(super) struct Verified {
+pub(super) struct VerifiedChains {
     /// What they were verified with, and since when.
     by: Option<(Arc<dyn ClientCertVerifier>, Instant)>,
     chains: HashMap<Vec<HeaderValue>, ClientCertificate>,
     bytes: usize,
 }
 
-impl Verified {
+impl VerifiedChains {
     fn chains(
         &mut self,
         verifier: &Arc<dyn ClientCertVerifier>,
     ) -> &mut HashMap<Vec<HeaderValue>, ClientCertificate> {
         let holds = |(by, since): &(_, Instant)| {
-            Arc::ptr_eq(by, verifier) && since.elapsed() < VERIFIED_TIME
+            Arc::ptr_eq(by, verifier) && since.elapsed() < VERIFIED_TTL
         };
-        if !self.by.as_ref().is_some_and(holds) || self.bytes > MOST_VERIFIED_BYTES {
+        if !self.by.as_ref().is_some_and(holds) || self.bytes > MAX_VERIFIED_BYTES {
             *self = Self {
                 by: Some((Arc::clone(verifier), Instant::now())),
                 ..Self::default()
@@ -61,7 +61,7 @@ impl Verified {
 impl Forwarder {
     /// Identifies the client of a call from a tunnel. Declines a call that this node cannot serve, or would refuse.
     ///
-    /// Returns the call's group if the call is to end with [`Self::given_up`].
+    /// Returns the call's group if the call is to end with [`Self::abandoned`].
     pub fn admit<B>(
         &self,
         request: &mut Request<B>,
@@ -89,7 +89,7 @@ impl Forwarder {
             ));
         }
         let is_page = is_group_page(request.uri().path());
-        let is_routed = method.is_etcds() || method.role().is_some() || is_page;
+        let is_routed = method.is_etcd_api() || method.role().is_some() || is_page;
         if !(method.is_forwardable() || (is_routed && self.agent.is_enrolled())) {
             return Err(Status::permission_denied("this call cannot be forwarded"));
         }
@@ -102,7 +102,7 @@ impl Forwarder {
         if let Some(name) = authority.map(str::to_owned) {
             request.extensions_mut().insert(Authority(name));
         }
-        if !method.is_etcds() && !request.headers().contains_key(GROUP_METADATA) {
+        if !method.is_etcd_api() && !request.headers().contains_key(GROUP_METADATA) {
             return Ok(None);
         }
         let group = with_metadata(request, |metadata, known| {
@@ -153,7 +153,7 @@ impl Forwarder {
     /// Returns when an open forwarded call is better off at another member.
     ///
     /// A read is declined after all. A write loses its outcome, so it ends only when its group goes on without this replica.
-    pub async fn given_up(&self, group: GroupId, method: Method) -> Status {
+    pub async fn abandoned(&self, group: GroupId, method: Method) -> Status {
         let election_time = self.node.gate.backend().election_time();
         tokio::time::sleep(election_time * if method.is_repeatable() { 1 } else { 2 }).await;
         loop {

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use super::relay::Upload;
 use super::{
-    Credentials, DECLINED, Forwarder, LAST_RESORT, LEADS, ROUTE_PATIENCE, Route, SICK, envelope,
+    Credentials, DECLINED, Forwarder, LAST_RESORT, LEADS, ROUTE_TIMEOUT, Route, SICK, envelope,
 };
 use crate::admission::connection::OpenCall;
 use crate::cluster::links::{LARGE_HEAD_BYTES, Lane, USUAL_HEAD_BYTES, Unanswered};
@@ -39,9 +39,9 @@ pub(super) struct Offer<'a> {
 pub(super) enum Offered {
     Taken(Response<Body>),
     /// A member may take it soon.
-    Again,
+    Retry,
     /// No member is better than this node.
-    Here,
+    Local,
 }
 
 /// What one member says.
@@ -85,14 +85,14 @@ impl<'a> Offer<'a> {
         let Some(mut head) = self.outgoing(route)? else {
             return self
                 .falls_back(route)
-                .then_some(Offered::Here)
+                .then_some(Offered::Local)
                 .ok_or_else(without_tls);
         };
         let lane = self.lane(&head)?;
-        let is_last = self.began.elapsed() > ROUTE_PATIENCE;
+        let is_last = self.began.elapsed() > ROUTE_TIMEOUT;
         let (mut declined, mut is_overdue) = (Vec::new(), false);
         for member in &route.members {
-            match self.ask(route, member, &head, lane).await? {
+            match self.try_member(route, member, &head, lane).await? {
                 Reply::Taken(response) => return Ok(Offered::Taken(response)),
                 Reply::Declined(fitness) => declined.push((member.0, fitness)),
                 Reply::Overdue => is_overdue = true,
@@ -102,22 +102,22 @@ impl<'a> Offer<'a> {
             .iter()
             .any(|(_, fitness)| *fitness == Fitness::Waiting);
         if is_electing && !is_last && self.is_stream() && head.headers.contains_key(NEEDS_LEADER) {
-            return Ok(Offered::Again);
+            return Ok(Offered::Retry);
         }
         head.headers
             .insert(LAST_RESORT, HeaderValue::from_static("1"));
         let own = self.own_fitness(route);
         for node in last_resorts(own, declined) {
             if let Some(member) = route.members.iter().find(|member| member.0 == node)
-                && let Reply::Taken(response) = self.ask(route, member, &head, lane).await?
+                && let Reply::Taken(response) = self.try_member(route, member, &head, lane).await?
             {
                 return Ok(Offered::Taken(response));
             }
         }
         if own == Fitness::Unable && !is_last && (route.is_recorded || is_overdue) {
-            Ok(Offered::Again)
+            Ok(Offered::Retry)
         } else if self.falls_back(route) {
-            Ok(Offered::Here)
+            Ok(Offered::Local)
         } else {
             Err(unreachable(route.group.as_ref(), &route.members))
         }
@@ -171,7 +171,7 @@ impl<'a> Offer<'a> {
         }
     }
 
-    async fn ask(
+    async fn try_member(
         &mut self,
         route: &Route,
         (peer, address): &(NodeId, PeerAddress),

@@ -28,7 +28,7 @@ use crate::groups::gate::unanswered;
 use crate::methods::{Method, PREFIX_BYTES, Shape};
 
 /// A client that takes no frame for so long counts as not reading.
-const STALL: Duration = Duration::from_millis(200);
+const STALL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Why this node has broken off a client's request stream. The member sees only a reset, which looks like a lost tunnel.
 #[derive(Clone, Default)]
@@ -205,12 +205,12 @@ async fn charge(
     if let Ok(held) = budget.hold(group, bytes) {
         return Ok(held);
     }
-    let room = tokio::time::timeout(admission.limits.timeout, budget.wait_for(group, bytes));
-    let mut room = Box::pin(room).await.map_err(|_| BackendError::Busy)??;
-    if room.add(bytes) {
-        Ok(room.end())
+    let reservation = tokio::time::timeout(admission.limits.timeout, budget.wait_for(group, bytes));
+    let mut reservation = Box::pin(reservation).await.map_err(|_| BackendError::Busy)??;
+    if reservation.add(bytes) {
+        Ok(reservation.end())
     } else {
-        Err(room.refusal())
+        Err(reservation.refusal())
     }
 }
 
@@ -232,7 +232,7 @@ async fn charge_while_unread(
             Some(frame) => frame,
         };
         let Err(mpsc::error::SendTimeoutError::Timeout(frame)) =
-            client.send_timeout(frame, STALL).await
+            client.send_timeout(frame, STALL_TIMEOUT).await
         else {
             continue;
         };

@@ -22,9 +22,9 @@ use crate::groups::route::{PortGroup, metadata_of};
 use crate::methods::{Method, is_group_page};
 
 /// How long the list of members for unknown names is used.
-const LIST_TIME: Duration = Duration::from_secs(1);
+const MEMBER_CACHE_TTL: Duration = Duration::from_secs(1);
 
-type Way = Result<Option<ForwardTarget>, Status>;
+type RouteResult = Result<Option<ForwardTarget>, Status>;
 
 /// How a client has sent a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub(crate) enum Protocol {
 impl Forwarder {
     /// The way of an identified client's request. A request that this node's rules refuse stays here, where its service refuses
     /// and audits it.
-    pub fn route<B>(&self, request: &mut Request<B>, method: Method, protocol: Protocol) -> Way {
+    pub fn route<B>(&self, request: &mut Request<B>, method: Method, protocol: Protocol) -> RouteResult {
         let is_enrolled = self.agent.is_enrolled();
         let is_joining = !is_enrolled && self.agent.is_joining() && self.node.events.is_empty();
         // Without a directory, the command line relies on each node's own response.
@@ -54,7 +54,7 @@ impl Forwarder {
                 .flatten());
         }
         with_metadata(request, |metadata, extensions| {
-            if !method.is_etcds() {
+            if !method.is_etcd_api() {
                 return self.route_to_node(metadata, extensions, method);
             }
             if is_joining {
@@ -86,7 +86,7 @@ impl Forwarder {
         metadata: &MetadataMap,
         extensions: &Extensions,
         method: Method,
-    ) -> Way {
+    ) -> RouteResult {
         let (Some(text), Some(role)) = (metadata.get(NODE_METADATA), method.role()) else {
             return Ok(None);
         };
@@ -201,7 +201,7 @@ impl Forwarder {
                 .filter_map(located)
                 .collect(),
             (None, Some(id)) => events.other_data_members(id),
-            (None, None) => self.of_any_group(), // names are part of a group's data, which a witness never has
+            (None, None) => self.members_of_all_groups(), // names are part of a group's data, which a witness never has
         };
         let candidate = |node: NodeId, address: &PeerAddress| Candidate {
             node,
@@ -242,9 +242,9 @@ impl Forwarder {
         Ok(())
     }
 
-    fn of_any_group(&self) -> Members {
-        let mut list = self.of_any_group.lock();
-        list.take_if(|(made, _)| made.elapsed() > LIST_TIME);
+    fn members_of_all_groups(&self) -> Members {
+        let mut list = self.members_of_all_groups.lock();
+        list.take_if(|(made, _)| made.elapsed() > MEMBER_CACHE_TTL);
         let make = || (Instant::now(), self.node.events.remote_data_members());
         list.get_or_insert_with(make).1.clone()
     }

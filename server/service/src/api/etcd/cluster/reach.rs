@@ -28,9 +28,9 @@ use crate::groups::local::addresses::client_address;
 const LOCALHOST: &str = "localhost";
 
 /// How a client has chosen its group.
-pub(super) enum Choice {
+pub(super) enum GroupSelection {
     /// By metadata or by its certificate, which it also sends to other nodes.
-    Carried,
+    Explicit,
     /// Not at all: it uses this default group.
     Default(GroupRef),
     /// By the group's own port. `None`: the group has lost that port since the client connected.
@@ -44,7 +44,7 @@ pub(super) enum Choice {
     },
 }
 
-impl Choice {
+impl GroupSelection {
     /// Host and port for the client. `None`: no host name chooses its group on that node.
     pub fn address_at(&self, peer: &Entry) -> Option<String> {
         let mut address = client_address(peer)?;
@@ -59,7 +59,7 @@ impl Choice {
                 address.port = (*port)?.checked_add(peer.port_offset.try_into().ok()?)?;
                 return Some(address.to_string());
             }
-            Self::Carried | Self::Default(_) => return Some(address.to_string()),
+            Self::Explicit | Self::Default(_) => return Some(address.to_string()),
             Self::Host {
                 label,
                 shared_domain,
@@ -91,18 +91,18 @@ mod tests {
 
     #[test]
     fn an_address_chooses_the_clients_group_or_is_left_out() {
-        let host = |shared_domain: Option<&str>| Choice::Host {
+        let host = |shared_domain: Option<&str>| GroupSelection::Host {
             label: "orders".to_owned(),
             shared_domain: shared_domain.map(str::to_owned),
         };
-        let default = |group: u32| Choice::Default(GroupRef::from(group));
+        let default = |group: u32| GroupSelection::Default(GroupRef::from(group));
         let all = Some("all.test");
-        for (choice, peer, domains, want) in [
-            (Choice::Carried, "10.0.0.2", "", Some("10.0.0.2:7")),
+        for (selection, peer, domains, want) in [
+            (GroupSelection::Explicit, "10.0.0.2", "", Some("10.0.0.2:7")),
             (default(1), "two.test", "two.test", Some("two.test:7")),
             (default(5), "two.test", "two.test", Some("g5.two.test:7")),
             (default(5), "10.0.0.2", "", None),
-            (Choice::Port(Some(90)), "10.0.0.2", "", Some("10.0.0.2:92")),
+            (GroupSelection::Port(Some(90)), "10.0.0.2", "", Some("10.0.0.2:92")),
             (
                 host(None),
                 "two.test",
@@ -136,7 +136,7 @@ mod tests {
                 port_offset: 2,
                 ..Entry::default()
             };
-            assert_eq!(choice.address_at(&peer).as_deref(), want, "{peer:?}");
+            assert_eq!(selection.address_at(&peer).as_deref(), want, "{peer:?}");
         }
     }
 }

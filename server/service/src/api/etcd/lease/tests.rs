@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::Code;
 
-use super::keep_alive::{Answer, MOST_PROPOSALS, PAID_TOGETHER, seconds_left};
+use super::keep_alive::{RenewalResult, MAX_PROPOSALS, REQUESTS_PER_CHARGE, seconds_left};
 use super::*;
 use crate::admission::Lane;
 use crate::api::testing::connect;
@@ -36,8 +36,8 @@ async fn renewals_are_under_way_together_and_answered_in_order() {
     let requests = ids.iter().map(|&id| Ok(LeaseKeepAliveRequest { id }));
     let requests = tokio_stream::iter(requests.collect::<Vec<_>>());
     let together = Arc::new(Barrier::new(ids.len()));
-    let (answers, mut stream) = mpsc::channel(1);
-    let renewing = keep_alive(requests, answers, Some, move |id| {
+    let (responses, mut stream) = mpsc::channel(1);
+    let renewing = keep_alive(requests, responses, Some, move |id| {
         let together = Arc::clone(&together);
         async move {
             together.wait().await; // for ever, if one waits for the other
@@ -60,14 +60,14 @@ async fn renewals_are_under_way_together_and_answered_in_order() {
 struct Scripted {
     requests: mpsc::Sender<Result<LeaseKeepAliveRequest, Status>>,
     proposed: mpsc::UnboundedReceiver<(i64, oneshot::Sender<i64>)>,
-    answers: mpsc::Receiver<Answer>,
+    responses: mpsc::Receiver<RenewalResult>,
 }
 
 impl Scripted {
     fn start() -> Self {
         let (requests, asked) = mpsc::channel(1);
         let (proposing, proposed) = mpsc::unbounded_channel();
-        let (answering, answers) = mpsc::channel(1);
+        let (answering, responses) = mpsc::channel(1);
         let renew = move |id| {
             let (end, ttl) = oneshot::channel();
             proposing.send((id, end)).unwrap();
@@ -87,7 +87,7 @@ impl Scripted {
         Self {
             requests,
             proposed,
-            answers,
+            responses,
         }
     }
 
@@ -114,7 +114,7 @@ impl Scripted {
     }
 
     async fn ttl(&mut self) -> Result<i64, Status> {
-        let answer = timeout(PATIENCE, self.answers.recv()).await.unwrap();
+        let answer = timeout(PATIENCE, self.responses.recv()).await.unwrap();
         answer.unwrap().map(|renewed| renewed.ttl)
     }
 }
@@ -122,7 +122,7 @@ impl Scripted {
 #[tokio::test]
 async fn repeated_requests_share_a_renewal_that_waits_or_is_under_way() {
     const TIMES: usize = 100;
-    for leases_ahead in [0, MOST_PROPOSALS] {
+    for leases_ahead in [0, MAX_PROPOSALS] {
         let (mut stream, mut ahead) = (Scripted::start(), Vec::new());
         for id in (100..).take(leases_ahead) {
             ahead.push(stream.renewal_of_request(id).await);
@@ -202,7 +202,7 @@ async fn a_refused_stream_is_told_why() {
 async fn the_renewals_of_a_client_that_has_gone_are_dropped() {
     let mut stream = Scripted::start();
     let mut end = stream.renewal_of_request(1).await;
-    stream.answers.close();
+    stream.responses.close();
     timeout(PATIENCE, end.closed()).await.unwrap();
 }
 
@@ -213,13 +213,13 @@ async fn requests_are_read_only_as_fast_as_they_are_paid_for() {
         let rate = Arc::clone(&rate);
         async move { rate.acquire().await.unwrap().forget() }
     };
-    let requests = paid(tokio_stream::iter(1..100 * PAID_TOGETHER), pay);
+    let requests = rate_limited(tokio_stream::iter(1..100 * REQUESTS_PER_CHARGE), pay);
     let (mut requests, mut read) = (pin!(requests), 0);
     while let Ok(Some(number)) = timeout(Duration::from_millis(200), requests.next()).await {
         read = number;
     }
     assert!(
-        (PAID_TOGETHER - 1..3 * PAID_TOGETHER).contains(&read),
+        (REQUESTS_PER_CHARGE - 1..3 * REQUESTS_PER_CHARGE).contains(&read),
         "{read}"
     );
 }
@@ -236,7 +236,7 @@ async fn a_flood_of_requests_that_share_renewals_is_paid_for() {
         .unwrap();
     *backend.hanging.lock().unwrap() = Some(GROUPS[0]);
     let mut client = LeaseClient::new(connect(LeaseServer::new(service), None).await);
-    let flood = (0..100 * PAID_TOGETHER).map(|_| LeaseKeepAliveRequest { id: 7 });
+    let flood = (0..100 * REQUESTS_PER_CHARGE).map(|_| LeaseKeepAliveRequest { id: 7 });
     let _answers = client
         .lease_keep_alive(tokio_stream::iter(flood))
         .await

@@ -25,12 +25,12 @@ async fn with_lease() -> Gate<GroupOfOne> {
     gate
 }
 
-fn line(gate: &Gate<GroupOfOne>) -> WaitQueue<GroupOfOne> {
+fn queue(gate: &Gate<GroupOfOne>) -> WaitQueue<GroupOfOne> {
     WaitQueue::new(gate.clone(), GROUPS[0], Credentials::None, b"lock")
 }
 
 async fn join(gate: &Gate<GroupOfOne>) -> Waiter<GroupOfOne> {
-    line(gate).join(LEASE, None).await.unwrap()
+    queue(gate).join(LEASE, None).await.unwrap()
 }
 
 /// The revision, and whether the lock is held, when all tasks have ended.
@@ -42,14 +42,14 @@ async fn outcome(gate: &Gate<GroupOfOne>) -> (i64, bool) {
     {
         tokio::task::yield_now().await;
     }
-    let (header, first) = line(gate).first().await.unwrap();
+    let (header, first) = queue(gate).first().await.unwrap();
     (header.revision, first.is_some())
 }
 
 #[tokio::test]
 async fn a_call_that_is_cancelled_while_it_joins_leaves_the_line() {
     let gate = with_lease().await;
-    let _holder = line(&gate).join(0, None).await.unwrap();
+    let _holder = queue(&gate).join(0, None).await.unwrap();
     tokio::select! {
         biased;
         _ = join(&gate) => panic!("the proposal is not under way"),
@@ -91,13 +91,13 @@ async fn errors_without_a_code_of_etcd_have_its_texts() {
 #[tokio::test]
 async fn two_calls_of_one_lease_wait_behind_a_holder() {
     let gate = with_lease().await;
-    let holder = line(&gate).join(0, None).await.unwrap();
+    let holder = queue(&gate).join(0, None).await.unwrap();
     let (held, _) = holder.wait().await.unwrap();
     drop([join(&gate).await, join(&gate).await]);
     assert_eq!(outcome(&gate).await.0, 4, "their place is deleted");
 
     let (first, second) = (join(&gate).await, join(&gate).await);
-    line(&gate).resign(&held).await.unwrap();
+    queue(&gate).resign(&held).await.unwrap();
     first.wait().await.unwrap();
     drop(second);
     assert_eq!(outcome(&gate).await, (6, true));
@@ -106,12 +106,12 @@ async fn two_calls_of_one_lease_wait_behind_a_holder() {
 #[tokio::test]
 async fn a_call_that_is_repeated_at_once_keeps_its_place() {
     let gate = with_lease().await;
-    let holder = line(&gate).join(0, None).await.unwrap();
+    let holder = queue(&gate).join(0, None).await.unwrap();
     let (held, _) = holder.wait().await.unwrap();
     drop(join(&gate).await);
     let repeated = join(&gate).await;
     outcome(&gate).await;
-    line(&gate).resign(&held).await.unwrap();
+    queue(&gate).resign(&held).await.unwrap();
     repeated.wait().await.unwrap();
 }
 
@@ -137,29 +137,29 @@ async fn waiters_behind_a_long_key_count_against_the_memory_of_their_group() {
     };
     let gate = Gate::with_limits(GroupOfOne::new(), &limits);
     put(&gate, &"k".repeat(1 << 20)).await;
-    let (place, mut kept) = (put(&gate, "own").await, Vec::new());
+    let (entry, mut kept) = (put(&gate, "own").await, Vec::new());
     for _ in 0..8 {
-        kept.push(line(&gate).before(&place).await);
+        kept.push(queue(&gate).predecessor(&entry).await);
     }
     assert_eq!(
         kept.pop().unwrap().unwrap_err().code(),
         Code::ResourceExhausted
     );
     kept.clear();
-    line(&gate).before(&place).await.unwrap();
+    queue(&gate).predecessor(&entry).await.unwrap();
 }
 
 #[tokio::test]
 async fn an_observer_waits_for_a_leader_also_after_many_have_resigned() {
     let gate = with_lease().await;
-    let line = line(&gate);
+    let queue = queue(&gate);
     for number in 0..1100 {
-        line.resign(&put(&gate, &number.to_string()).await)
+        queue.resign(&put(&gate, &number.to_string()).await)
             .await
             .unwrap();
     }
-    let mut news = gate.backend().machine().news(GROUPS[0]);
-    let mut next = std::pin::pin!(line.next(&mut news, None));
+    let mut changes = gate.backend().machine().news(GROUPS[0]);
+    let mut next = std::pin::pin!(queue.wait_for_change(&mut changes, None));
     tokio::select! {
         biased;
         _ = &mut next => panic!("nothing has changed"),

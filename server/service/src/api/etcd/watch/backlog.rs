@@ -24,7 +24,7 @@ use crate::admission::responses::ResponseBudget;
 /// The most bytes of events that HTTP/2 is given at once.
 const PIECE_BYTES: usize = 32 << 10;
 /// The shortest time between two looks at all streams.
-const LOOK_PERIOD: Duration = Duration::from_millis(250);
+const EVICTION_PERIOD: Duration = Duration::from_millis(250);
 
 type Responses = mpsc::Receiver<Result<EncodedResponse, Status>>;
 
@@ -35,7 +35,7 @@ pub(super) struct Backlogs(Mutex<Registry>);
 #[derive(Debug, Default)]
 struct Registry {
     all: Vec<Weak<Mutex<Backlog>>>,
-    looked: Option<Instant>,
+    last_eviction: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -47,7 +47,7 @@ struct Backlog {
     /// The status for the trailers, until they are sent.
     end: Option<Status>,
     /// When HTTP/2 took the last piece, unless it has asked for another one since.
-    blocked: Option<Instant>,
+    blocked_since: Option<Instant>,
 }
 
 /// The body of a stream. An encoder of tonic would copy large events for each stream, and keep that room for good.
@@ -68,7 +68,7 @@ impl Backlogs {
             responses: Some(responses),
             events: Bytes::new(),
             end: None,
-            blocked: None,
+            blocked_since: None,
         }));
         let all = &mut self.0.lock().all;
         if all.len() == all.capacity() {
@@ -86,10 +86,10 @@ impl Backlogs {
     /// Ends the streams that are not read. Their sessions then free what they hold.
     pub fn evict_unread(&self) {
         let mut registry = self.0.lock();
-        if registry.looked.is_some_and(|at| at.elapsed() < LOOK_PERIOD) {
+        if registry.last_eviction.is_some_and(|at| at.elapsed() < EVICTION_PERIOD) {
             return;
         }
-        registry.looked = Some(Instant::now());
+        registry.last_eviction = Some(Instant::now());
         registry.all.retain(|backlog| {
             backlog
                 .upgrade()
@@ -100,7 +100,7 @@ impl Backlogs {
 
 impl Backlog {
     fn evict_if_unread(&mut self) -> bool {
-        let is_unread = self.blocked.is_some_and(|at| at.elapsed() >= STUCK_TIME);
+        let is_unread = self.blocked_since.is_some_and(|at| at.elapsed() >= STUCK_TIME);
         if is_unread && (self.responses.is_some() || !self.events.is_empty()) {
             self.events = Bytes::new();
             self.finish(Status::unavailable(
@@ -119,8 +119,8 @@ impl Backlog {
         let mut piece = BytesMut::new();
         while piece.len() < PIECE_BYTES {
             if !self.events.is_empty() {
-                let room = PIECE_BYTES - piece.len();
-                piece.put((&mut self.events).take(room));
+                let free_bytes = PIECE_BYTES - piece.len();
+                piece.put((&mut self.events).take(free_bytes));
                 continue;
             }
             let polled = self.responses.as_mut().map(|all| all.poll_recv(cx));
@@ -150,7 +150,7 @@ impl Body for BacklogBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let mut backlog = self.backlog.lock();
         let piece = backlog.next_piece(cx);
-        backlog.blocked = (!piece.is_empty()).then(Instant::now);
+        backlog.blocked_since = (!piece.is_empty()).then(Instant::now);
         if !piece.is_empty() {
             let piece = self.budget.count(self.group, piece.freeze());
             return Poll::Ready(Some(Ok(Frame::data(piece))));

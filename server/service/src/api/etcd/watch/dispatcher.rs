@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 use super::CHUNK_BYTES;
 use super::backlog::Backlogs;
 use super::index::{Inbox, Index, Wait};
-use super::newcomers::Newcomers;
+use super::unsynced::Unsynced;
 use super::ranges::KeyRange;
 use crate::admission::{Cost, Lane, PendingCost};
 use crate::groups::{Backend, Gate};
@@ -42,7 +42,7 @@ struct Shared {
     state: Mutex<State>,
     /// The last revision that was matched. It changes under the lock of `state`, and is sent again for each change of the group.
     position: watch::Sender<i64>,
-    has_newcomers: Notify,
+    has_unsynced: Notify,
     /// The group has left this node.
     closed: SetOnce<()>,
 }
@@ -50,7 +50,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     current: Index,
-    newcomers: Newcomers,
+    unsynced: Unsynced,
     serial: u64,
 }
 
@@ -71,8 +71,8 @@ impl Dispatchers {
             all.retain(|_, dispatcher| dispatcher.strong_count() > 0);
         }
         let shared = Arc::<Shared>::default();
-        let news = gate.backend().machine().news(group);
-        let task = tokio::spawn(Arc::clone(&shared).run(gate.clone(), group, news));
+        let revisions = gate.backend().machine().news(group);
+        let task = tokio::spawn(Arc::clone(&shared).run(gate.clone(), group, revisions));
         let new = Arc::new(Dispatcher {
             backlogs: Arc::clone(&self.backlogs),
             shared,
@@ -122,16 +122,16 @@ impl Dispatcher {
     pub fn search(&self, range: KeyRange, watch_id: i64, next: i64, inbox: &Arc<Inbox>) -> u64 {
         let mut state = self.shared.state.lock();
         let wait = state.new_wait(watch_id, next, true);
-        state.newcomers.insert(range, wait, Arc::clone(inbox));
-        self.shared.has_newcomers.notify_one();
+        state.unsynced.insert(range, wait, Arc::clone(inbox));
+        self.shared.has_unsynced.notify_one();
         wait.serial
     }
 
     /// Gives up a wait.
-    pub fn forget(&self, range: &KeyRange, serial: u64) {
+    pub fn cancel_wait(&self, range: &KeyRange, serial: u64) {
         let mut state = self.shared.state.lock();
         state.current.remove(range, serial);
-        state.newcomers.remove(serial);
+        state.unsynced.remove(serial);
     }
 
     /// Returns when the group has left this node.
@@ -157,17 +157,17 @@ impl Shared {
         self: Arc<Self>,
         gate: Gate<B>,
         group: GroupId,
-        news: watch::Receiver<i64>,
+        revisions: watch::Receiver<i64>,
     ) {
         let mut readers = [(); 2].map(|()| Reader {
             gate: &gate,
             group,
-            unpaid: PendingCost::default(),
+            pending_cost: PendingCost::default(),
         });
         let [live, past] = &mut readers;
         tokio::select! {
-            () = self.follow(live, news) => {}
-            () = self.scan_for_newcomers(past) => {}
+            () = self.follow(live, revisions) => {}
+            () = self.scan_for_unsynced(past) => {}
         }
         self.closed.set(()).ok(); // nobody else sets it
     }
@@ -188,9 +188,9 @@ impl Shared {
     }
 
     /// Matches each new change, until the group leaves this node.
-    async fn follow<B: Backend>(&self, reader: &mut Reader<'_, B>, mut news: watch::Receiver<i64>) {
+    async fn follow<B: Backend>(&self, reader: &mut Reader<'_, B>, mut revisions: watch::Receiver<i64>) {
         loop {
-            let newest = *news.borrow_and_update();
+            let newest = *revisions.borrow_and_update();
             while !self.skip_to(newest) {
                 let from = *self.position.borrow() + 1;
                 let keys = reader.read(from, false).await;
@@ -198,7 +198,7 @@ impl Shared {
                     break;
                 }
             }
-            if news.changed().await.is_err() {
+            if revisions.changed().await.is_err() {
                 return;
             }
         }
@@ -222,11 +222,11 @@ impl Shared {
     }
 
     /// Serves the least and the most behind in turn, one chunk each. A resuming client thus never waits for a long scan.
-    async fn scan_for_newcomers<B: Backend>(&self, reader: &mut Reader<'_, B>) {
+    async fn scan_for_unsynced<B: Backend>(&self, reader: &mut Reader<'_, B>) {
         for is_newest in [true, false].into_iter().cycle() {
-            let from = self.state.lock().newcomers.next_scan(is_newest);
+            let from = self.state.lock().unsynced.next_scan(is_newest);
             let Some(from) = from else {
-                self.has_newcomers.notified().await;
+                self.has_unsynced.notified().await;
                 continue;
             };
             let present = *self.position.borrow();
@@ -238,11 +238,11 @@ impl Shared {
                 let waits =
                     self.state
                         .lock()
-                        .newcomers
+                        .unsynced
                         .scan(from, &keys.changed, keys.next, present);
                 reader.charge(Cost::of_waking(waits)).await;
             } else {
-                self.state.lock().newcomers.give_up(from);
+                self.state.lock().unsynced.wake_at(from);
             }
             tokio::task::yield_now().await;
         }
@@ -253,7 +253,7 @@ impl Shared {
 struct Reader<'a, B> {
     gate: &'a Gate<B>,
     group: GroupId,
-    unpaid: PendingCost,
+    pending_cost: PendingCost,
 }
 
 impl<B: Backend> Reader<'_, B> {
@@ -278,11 +278,11 @@ impl<B: Backend> Reader<'_, B> {
         } else {
             let read = gate.ask_on(Lane::Watches, group, move |machine| {
                 let mut changed = Vec::new();
-                let mut note = |revision, key: &Bytes, _| {
+                let mut record = |revision, key: &Bytes, _| {
                     changed.push((revision, key.clone()));
                     false
                 };
-                let read = machine.changes_where(group, from, is_new, CHUNK_BYTES, &mut note)?;
+                let read = machine.changes_where(group, from, is_new, CHUNK_BYTES, &mut record)?;
                 Ok(read.ok().map(|read| Keys {
                     changed,
                     next: read.next,
@@ -295,6 +295,6 @@ impl<B: Backend> Reader<'_, B> {
     }
 
     async fn charge(&mut self, cost: Cost) {
-        self.unpaid.add(&self.gate.tenant(self.group), cost).await;
+        self.pending_cost.add(&self.gate.tenant(self.group), cost).await;
     }
 }

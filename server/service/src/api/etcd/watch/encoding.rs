@@ -38,15 +38,15 @@ pub struct Part {
 #[derive(Debug)]
 pub struct EncodedResponse {
     /// A channel keeps room for dozens.
-    answer: Box<WatchResponse>,
+    message: Box<WatchResponse>,
     events: Bytes,
 }
 
 impl From<WatchResponse> for EncodedResponse {
-    fn from(answer: WatchResponse) -> Self {
+    fn from(message: WatchResponse) -> Self {
         let events = Bytes::new();
         Self {
-            answer: Box::new(answer),
+            message: Box::new(message),
             events,
         }
     }
@@ -55,14 +55,14 @@ impl From<WatchResponse> for EncodedResponse {
 impl EncodedResponse {
     /// Writes the message up to its events, and returns those. A message's fields may come in any order.
     pub fn begin(self, out: &mut BytesMut) -> Result<Bytes, Status> {
-        let length = u32::try_from(self.answer.encoded_len() + self.events.len());
+        let length = u32::try_from(self.message.encoded_len() + self.events.len());
         let length = length.map_err(|_| {
             Status::resource_exhausted("multiraft: the revision is too large for one message")
         })?;
         out.reserve(64 + self.events.len().min(RESERVED_BYTES));
         out.put_u8(0); // not compressed
         out.put_u32(length);
-        self.answer.encode(out).expect("the buffer grows");
+        self.message.encode(out).expect("the buffer grows");
         Ok(self.events)
     }
 }
@@ -109,11 +109,11 @@ impl Part {
     }
 
     /// What one watcher is told of it.
-    pub fn answer(&self, answer: WatchResponse) -> EncodedResponse {
+    pub fn response(&self, message: WatchResponse) -> EncodedResponse {
         EncodedResponse {
-            answer: Box::new(WatchResponse {
+            message: Box::new(WatchResponse {
                 fragment: self.is_fragment,
-                ..answer
+                ..message
             }),
             events: self.events.clone(),
         }
@@ -164,7 +164,7 @@ mod tests {
     impl EncodedResponse {
         /// As a client reads it.
         pub fn read(&self) -> WatchResponse {
-            let mut bytes = self.answer.encode_to_vec();
+            let mut bytes = self.message.encode_to_vec();
             bytes.extend_from_slice(&self.events);
             WatchResponse::decode(&bytes[..]).unwrap()
         }
@@ -192,7 +192,7 @@ mod tests {
         let changes = changes.unwrap().unwrap().changes;
         let befores = std::iter::once(None).chain(changes.iter().cloned().map(Some));
         let events: Vec<Event> = changes.iter().cloned().zip(befores).collect();
-        let told = Part::all(&events, false, |bytes| bytes)[0].answer(WatchResponse::default());
+        let encoded = Part::all(&events, false, |bytes| bytes)[0].response(WatchResponse::default());
         let want = events.iter().map(|(change, before)| mvccpb::Event {
             r#type: i32::from(change.is_deletion()),
             kv: Some(change.kv.clone()),
@@ -203,7 +203,7 @@ mod tests {
             ..WatchResponse::default()
         };
         assert_eq!(want.events.len(), 4);
-        assert_eq!(told.events, want.encode_to_vec());
-        assert_eq!(told.read(), want);
+        assert_eq!(encoded.events, want.encode_to_vec());
+        assert_eq!(encoded.read(), want);
     }
 }

@@ -35,7 +35,7 @@ use crate::groups::outage::Outage;
 /// A change takes room twice while it is encoded. With room for less, a session would read it again and again in vain.
 const COPIES: usize = 2;
 /// The longest pause of a session whose group has no room for answers.
-const ROOM_PAUSE: Duration = Duration::from_secs(1);
+const MAX_BUDGET_BACKOFF: Duration = Duration::from_secs(1);
 /// The id of answers that concern no watcher, or all.
 const NO_WATCHER: i64 = -1;
 
@@ -51,7 +51,7 @@ pub(super) struct Session<B> {
     opened: SystemTime,
     admitted: Admitted,
     needs_leader: bool,
-    answers: mpsc::Sender<Result<EncodedResponse, Status>>,
+    responses: mpsc::Sender<Result<EncodedResponse, Status>>,
     dispatcher: Arc<Dispatcher>,
     watchers: Watchers,
     next_id: i64,
@@ -61,14 +61,14 @@ pub(super) struct Session<B> {
     position: i64,
     positions: watch::Receiver<i64>,
     /// The client has asked for a progress notification, which must not be below this revision.
-    asked: Option<i64>,
+    progress_request: Option<i64>,
     /// A watcher has asked for periodic progress notifications.
     wants_progress: bool,
     /// The last events have found no room.
     is_starved: bool,
     outage: Outage,
     tenant: Arc<Tenant>,
-    unpaid: PendingCost,
+    pending_cost: PendingCost,
 }
 
 impl<B: Backend> Session<B> {
@@ -78,27 +78,27 @@ impl<B: Backend> Session<B> {
         binding: Binding<B>,
         from: Credentials,
         needs_leader: bool,
-        answers: mpsc::Sender<Result<EncodedResponse, Status>>,
+        responses: mpsc::Sender<Result<EncodedResponse, Status>>,
     ) -> Self {
         let group = binding.group;
         Self {
             binding: Arc::new(binding),
             tenant: gate.tenant(group),
-            unpaid: PendingCost::default(),
+            pending_cost: PendingCost::default(),
             gate,
             group,
             from,
             opened: SystemTime::UNIX_EPOCH + multiraft_kv::clock::agreed(),
             admitted: Admitted::ByRules,
             needs_leader,
-            answers,
+            responses,
             watchers: Watchers::new(Arc::clone(&dispatcher)),
             position: 0,
             positions: dispatcher.position(),
             dispatcher,
             next_id: 0,
             newest: 0,
-            asked: None,
+            progress_request: None,
             wants_progress: false,
             is_starved: false,
             outage: Outage::default(),
@@ -110,18 +110,18 @@ impl<B: Backend> Session<B> {
         let (binding, group) = (Arc::clone(&self.binding), self.group);
         tokio::select! {
             biased;
-            () = self.converse(requests) => {}
+            () = self.run_loop(requests) => {}
             status = binding.gate.evicted(group) => self.end(status).await.unwrap_or(()),
         }
     }
 
-    async fn converse(&mut self, mut requests: Streaming<WatchRequest>) {
+    async fn run_loop(&mut self, mut requests: Streaming<WatchRequest>) {
         let dispatcher = Arc::clone(&self.dispatcher);
         let mut closed = pin!(dispatcher.closed());
         let alarm = self.gate.alarm(self.group);
-        let mut look = tokio::time::interval(self.gate.settings().watch_progress_interval / 4);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut is_asking = true;
+        let mut progress_timer = tokio::time::interval(self.gate.settings().watch_progress_interval / 4);
+        progress_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut has_more_requests = true;
         let binding = Arc::clone(&self.binding);
         let mut broken = pin!(binding.broken());
         loop {
@@ -130,24 +130,24 @@ impl<B: Backend> Session<B> {
                 Err(Ended) => return,
             };
             let done = tokio::select! {
-                request = requests.next(), if is_asking => match request {
+                request = requests.next(), if has_more_requests => match request {
                     Some(Ok(request)) => self.on_request(request).await,
                     Some(Err(status)) => {
-                        self.answers.try_send(Err(status)).ok(); // its client may have gone
+                        self.responses.try_send(Err(status)).ok(); // its client may have gone
                         Err(Ended)
                     }
                     None => {
-                        is_asking = false; // it has said all, and still listens
+                        has_more_requests = false; // it has said all, and still listens
                         Ok(())
                     }
                 },
-                () = self.answers.closed() => Err(Ended),
+                () = self.responses.closed() => Err(Ended),
                 status = &mut broken => self.end(status).await,
                 () = &mut closed => self.end_elsewhere().await,
                 () = self.watchers.woken() => Ok(()),
-                _ = self.positions.changed(), if self.asked.is_some() || self.watchers.has_due() => Ok(()),
-                () = alarm.notified() => self.look().await,
-                _ = look.tick(), if self.wants_progress => self.tell_progress().await,
+                _ = self.positions.changed(), if self.progress_request.is_some() || self.watchers.has_due() => Ok(()),
+                () = alarm.notified() => self.check_leader().await,
+                _ = progress_timer.tick(), if self.wants_progress => self.send_progress().await,
                 () = ready(()), if has_more => Ok(()),
             };
             if done.is_err() {
@@ -167,11 +167,11 @@ impl<B: Backend> Session<B> {
                 }
                 let mut response = self.response(id, self.newest);
                 response.canceled = true;
-                self.answer(response).await
+                self.send(response).await
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.find_newest().await?;
-                self.asked = Some(self.newest);
+                self.progress_request = Some(self.newest);
                 Ok(())
             }
             None => Ok(()),
@@ -182,14 +182,14 @@ impl<B: Backend> Session<B> {
         self.find_newest().await?;
         let wanted_id = request.watch_id;
         let mut watcher = Watcher::new(&request, self.newest);
-        let room = self
+        let reservation = self
             .gate
             .tenants()
             .room_for_watch(self.group, request.key.len() + request.range_end.len());
-        watcher.counted = room.map(|room| {
+        watcher.counted = reservation.map(|reservation| {
             (
                 self.tenant.count_watch(&request.key, &request.range_end),
-                room,
+                reservation,
             )
         });
         let refusal = match self.check_reader(&watcher).await? {
@@ -209,7 +209,7 @@ impl<B: Backend> Session<B> {
             self.wants_progress |= watcher.wants_progress;
             self.watchers.insert(id, watcher);
         }
-        self.answer(response).await
+        self.send(response).await
     }
 
     /// Whether there can be such a watcher; if not, why, in etcd's words.
@@ -277,49 +277,49 @@ impl<B: Backend> Session<B> {
     /// comes with the log.
     async fn serve(&mut self) -> Result<bool, Ended> {
         self.refresh().await?;
-        let (position, mut is_moving) = (self.position, false);
-        let most = self
+        let (position, mut has_advanced) = (self.position, false);
+        let oldest = self
             .watchers
             .due(i64::MIN, position)
             .next()
             .map(|(_, watcher)| watcher.next);
-        if let Some(most) = most {
-            let least = self
+        if let Some(oldest) = oldest {
+            let newest = self
                 .watchers
-                .due(most, position)
+                .due(oldest, position)
                 .next_back()
-                .map_or(most, |(_, watcher)| watcher.next);
-            is_moving = self.tell(most).await?;
-            if least != most && self.watchers.due(least, least).next().is_some() {
-                is_moving |= self.tell(least).await?;
+                .map_or(oldest, |(_, watcher)| watcher.next);
+            has_advanced = self.send_from(oldest).await?;
+            if newest != oldest && self.watchers.due(newest, newest).next().is_some() {
+                has_advanced |= self.send_from(newest).await?;
             }
         }
         let is_behind = self.watchers.due(i64::MIN, position).next().is_some();
-        if !is_behind && self.asked.is_some_and(|asked| asked <= position) {
-            self.answer_progress_request().await?;
+        if !is_behind && self.progress_request.is_some_and(|progress_request| progress_request <= position) {
+            self.respond_to_progress_request().await?;
         }
         self.watchers.park();
-        Ok(is_behind && is_moving)
+        Ok(is_behind && has_advanced)
     }
 
     /// Responds if all watchers are at the position.
-    async fn answer_progress_request(&mut self) -> Result<(), Ended> {
-        let is_there = |watcher: &Watcher| watcher.is_at(self.position) || watcher.has_ended();
-        let there = self
+    async fn respond_to_progress_request(&mut self) -> Result<(), Ended> {
+        let is_synced = |watcher: &Watcher| watcher.is_at(self.position) || watcher.has_ended();
+        let synced = self
             .watchers
             .iter()
-            .take_while(|(_, watcher)| is_there(watcher))
+            .take_while(|(_, watcher)| is_synced(watcher))
             .count();
-        self.pay(Cost::of_looking(there)).await;
-        if there < self.watchers.len() {
+        self.pay(Cost::of_looking(synced)).await;
+        if synced < self.watchers.len() {
             return Ok(());
         }
-        self.asked = None;
-        self.answer(self.response(NO_WATCHER, self.position)).await
+        self.progress_request = None;
+        self.send(self.response(NO_WATCHER, self.position)).await
     }
 
     /// Sends the changes from a revision on to the due watchers at their revisions. Returns whether those come further.
-    async fn tell(&mut self, from: i64) -> Result<bool, Ended> {
+    async fn send_from(&mut self, from: i64) -> Result<bool, Ended> {
         let group = self.group;
         let is_new = self
             .watchers
@@ -331,8 +331,8 @@ impl<B: Backend> Session<B> {
         } else {
             machine.rest_now(group, from)
         };
-        let told = if let Some(told) = now {
-            told
+        let read = if let Some(read) = now {
+            read
         } else if self.is_starved
             && self
                 .gate
@@ -340,25 +340,25 @@ impl<B: Backend> Session<B> {
                 .room_for(group, COPIES * CHUNK_BYTES)
                 .is_none()
         {
-            return self.wait_for_room().await;
+            return self.wait_for_budget().await;
         } else {
             match self.read_store(from, is_new).await {
-                Ok(Some(told)) => told,
+                Ok(Some(read)) => read,
                 Ok(None) => {
                     self.is_starved = true;
-                    return self.wait_for_room().await;
+                    return self.wait_for_budget().await;
                 }
                 Err(status) => return self.end(status).await.map(|()| false),
             }
         };
-        match told {
+        match read {
             Ok(changes) => {
-                let is_moving = changes.next > from;
-                self.is_starved = !self.tell_changes(from, changes).await?;
+                let has_advanced = changes.next > from;
+                self.is_starved = !self.send_changes(from, changes).await?;
                 if self.is_starved {
-                    self.wait_for_room().await
+                    self.wait_for_budget().await
                 } else {
-                    Ok(is_moving)
+                    Ok(has_advanced)
                 }
             }
             Err(CompactedAt(compacted)) => {
@@ -382,26 +382,26 @@ impl<B: Backend> Session<B> {
         }
         self.pay(Cost::of_waking(due)).await;
         let read = move |machine: &KvMachine| {
-            let (mut bytes, mut has_room) = (0, true);
+            let (mut bytes, mut has_capacity) = (0, true);
             let mut wants = |_, key: &_, size| {
-                if !has_room || wanted.iter_overlaps(&ranges::single(key)).next().is_none() {
+                if !has_capacity || wanted.iter_overlaps(&ranges::single(key)).next().is_none() {
                     return false;
                 }
                 bytes += size;
-                has_room = budget.room_for(group, COPIES * bytes).is_some();
-                has_room
+                has_capacity = budget.room_for(group, COPIES * bytes).is_some();
+                has_capacity
             };
             let read = machine.changes_where(group, from, is_new, CHUNK_BYTES, &mut wants)?;
-            Ok(has_room.then_some(read))
+            Ok(has_capacity.then_some(read))
         };
         self.gate.ask_on(Lane::Watches, group, read).await
     }
 
     /// Other clients have to read their responses first, or lose them.
-    async fn wait_for_room(&self) -> Result<bool, Ended> {
+    async fn wait_for_budget(&self) -> Result<bool, Ended> {
         self.dispatcher.backlogs.evict_unread();
-        tokio::time::sleep(ROOM_PAUSE.mul_f64(rand::random())).await;
-        if self.answers.is_closed() {
+        tokio::time::sleep(MAX_BUDGET_BACKOFF.mul_f64(rand::random())).await;
+        if self.responses.is_closed() {
             Err(Ended)
         } else {
             Ok(true)
@@ -416,22 +416,22 @@ impl<B: Backend> Session<B> {
         is_new: bool,
         compacted: i64,
     ) -> Result<(), Ended> {
-        let gone = self
+        let affected = self
             .watchers
             .due(from, from)
             .filter(|(_, watcher)| watcher.is_new || !is_new);
-        for id in gone.map(|(id, _)| id).collect::<Vec<_>>() {
+        for id in affected.map(|(id, _)| id).collect::<Vec<_>>() {
             self.watchers.end(id);
             let mut response = self.response(id, self.newest);
             response.canceled = true;
             response.compact_revision = compacted;
-            self.answer(response).await?;
+            self.send(response).await?;
         }
         Ok(())
     }
 
     /// Ends a stream that needs a leader, once its group has had none for too long.
-    async fn look(&mut self) -> Result<(), Ended> {
+    async fn check_leader(&mut self) -> Result<(), Ended> {
         let backend = self.gate.backend();
         let lacks_leader = self.needs_leader && !backend.has_leader(self.group);
         let seen = match backend.check_news(self.group) {
@@ -445,25 +445,25 @@ impl<B: Backend> Session<B> {
     }
 
     /// Tells quiet watchers how far they are.
-    async fn tell_progress(&mut self) -> Result<(), Ended> {
+    async fn send_progress(&mut self) -> Result<(), Ended> {
         self.pay(Cost::of_looking(self.watchers.len())).await;
         self.refresh().await?;
         let (now, interval) = (Instant::now(), self.gate.settings().watch_progress_interval);
-        let is_quiet = |watcher: &Watcher| {
+        let is_idle = |watcher: &Watcher| {
             watcher.wants_progress
                 && now - watcher.last_response >= interval
                 && watcher.is_at(self.position)
         };
-        let quiet = self
+        let idle = self
             .watchers
             .iter()
-            .filter(|(_, watcher)| is_quiet(watcher));
-        for id in quiet.map(|(id, _)| id).collect::<Vec<_>>() {
+            .filter(|(_, watcher)| is_idle(watcher));
+        for id in idle.map(|(id, _)| id).collect::<Vec<_>>() {
             if let Some(watcher) = self.watchers.get_mut(id) {
                 watcher.last_response = now;
             }
             self.pay(Cost::MESSAGE).await;
-            self.answer(self.response(id, self.position)).await?;
+            self.send(self.response(id, self.position)).await?;
         }
         Ok(())
     }
@@ -477,8 +477,8 @@ impl<B: Backend> Session<B> {
     }
 
     /// Waits until the client has read enough of what came before.
-    async fn answer(&self, told: impl Into<EncodedResponse>) -> Result<(), Ended> {
-        self.answers.send(Ok(told.into())).await.map_err(|_| Ended)
+    async fn send(&self, response: impl Into<EncodedResponse>) -> Result<(), Ended> {
+        self.responses.send(Ok(response.into())).await.map_err(|_| Ended)
     }
 
     /// etcd's clients go on with another node that has the group.
@@ -495,7 +495,7 @@ impl<B: Backend> Session<B> {
             // This replica is corrupt. etcd's clients resume at another node only after UNAVAILABLE.
             status = Status::unavailable(status.message());
         }
-        self.answers.send(Err(status)).await.ok();
+        self.responses.send(Err(status)).await.ok();
         Err(Ended)
     }
 
@@ -507,7 +507,7 @@ impl<B: Backend> Session<B> {
             (response.canceled, response.cancel_reason) = (true, reason.to_owned());
             // Some clients watch again from this revision. It is not in the future of any group.
             response.compact_revision = 1;
-            self.answer(response).await?;
+            self.send(response).await?;
         }
         Ok(())
     }

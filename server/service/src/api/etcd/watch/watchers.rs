@@ -146,7 +146,7 @@ impl Watchers {
         match std::mem::replace(&mut watcher.state, State::Ended) {
             State::Due => drop(self.due.remove(&(watcher.next, id))),
             State::Waiting(serial) | State::Searching(serial) => {
-                self.dispatcher.forget(&watcher.filter.range(), serial);
+                self.dispatcher.cancel_wait(&watcher.filter.range(), serial);
             }
             State::Ended => {}
         }

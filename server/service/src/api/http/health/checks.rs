@@ -32,8 +32,8 @@ const CHECKS: [(&str, &str, Check); 5] = [
 impl Check {
     async fn run<B: Backend>(self, gate: &Gate<B>, group: GroupId) -> Result<(), Status> {
         let backend = gate.backend();
-        let fail_if = |is_so: bool, reason: &str| {
-            if is_so {
+        let fail_if = |has_failed: bool, reason: &str| {
+            if has_failed {
                 Err(Status::unavailable(reason))
             } else {
                 Ok(())

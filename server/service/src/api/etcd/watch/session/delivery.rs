@@ -21,14 +21,14 @@ use crate::api::etcd::watch::filter::WatchFilter;
 use crate::groups::backend::Backend;
 
 /// Comparisons of a change with a wish after which other tasks have their turn.
-const STEP: usize = 16 << 10;
+const COMPARISONS_PER_YIELD: usize = 16 << 10;
 
 /// The events that are told next, and the changes behind them.
 struct Slice {
     events: Vec<Event>,
     bytes: usize,
     /// For the previous values.
-    room: PartialResponse,
+    reservation: PartialResponse,
     rest: VecDeque<Arc<Change>>,
 }
 
@@ -45,7 +45,7 @@ impl Slice {
             }
             let before = before(change)?;
             let bytes = before.as_ref().map_or(0, |before| before.encoded().len());
-            if !self.room.add(bytes) {
+            if !self.reservation.add(bytes) {
                 return Ok(false);
             }
             self.bytes += bytes + change.encoded().len();
@@ -58,7 +58,7 @@ impl Slice {
 
 impl<B: Backend> Session<B> {
     /// Sends these changes to the watchers that are due at their revisions. False: some did not get all, for lack of room.
-    pub(super) async fn tell_changes(
+    pub(super) async fn send_changes(
         &mut self,
         from: i64,
         Changes { mut changes, next }: Changes,
@@ -76,7 +76,7 @@ impl<B: Backend> Session<B> {
         changes.retain(|change| (from..next).contains(&change.revision.main));
         changes.sort_by(|one, other| one.kv.key.cmp(&other.kv.key));
         // A small watch needs no room for the large values of others.
-        if cohorts.len() == 1 || cohorts.len() * changes.len() <= STEP {
+        if cohorts.len() == 1 || cohorts.len() * changes.len() <= COMPARISONS_PER_YIELD {
             changes.retain(|change| {
                 let alone = std::slice::from_ref(change);
                 cohorts
@@ -85,7 +85,7 @@ impl<B: Backend> Session<B> {
             });
         }
         let bytes = changes.iter().map(|change| change.encoded().len()).sum();
-        let Some(_room) = self.gate.answers().room_for(self.group, bytes) else {
+        let Some(_reservation) = self.gate.answers().room_for(self.group, bytes) else {
             return Ok(false);
         };
         let mut compared = 0;
@@ -99,18 +99,18 @@ impl<B: Backend> Session<B> {
             let mut rest = VecDeque::from(wanted);
             while let Some(first) = rest.front() {
                 self.advance(&ids, first.revision.main);
-                match Box::pin(self.tell_slice(&filter, &ids, rest, next - 1)).await? {
+                match Box::pin(self.send_slice(&filter, &ids, rest, next - 1)).await? {
                     Some(left) => rest = left,
                     None => return Ok(false),
                 }
             }
             self.advance(&ids, next);
             compared += within.len() + ids.len();
-            if compared >= STEP {
+            if compared >= COMPARISONS_PER_YIELD {
                 self.pay(Cost::of_looking(std::mem::take(&mut compared)))
                     .await;
                 tokio::task::yield_now().await;
-                if self.answers.is_closed() {
+                if self.responses.is_closed() {
                     return Err(Ended);
                 }
             }
@@ -129,18 +129,18 @@ impl<B: Backend> Session<B> {
             self.watchers.end(id);
             let mut response = self.response(id, self.newest);
             (response.canceled, response.cancel_reason) = (true, reason.to_owned());
-            self.answer(response).await?;
+            self.send(response).await?;
         }
         Ok(())
     }
 
     /// Counts work, and waits for the group's rate.
     pub(super) async fn pay(&mut self, cost: Cost) {
-        self.unpaid.add(&self.tenant, cost).await;
+        self.pending_cost.add(&self.tenant, cost).await;
     }
 
     /// Returns the changes that are left; `None`: there is no room.
-    async fn tell_slice(
+    async fn send_slice(
         &mut self,
         filter: &WatchFilter,
         ids: &[i64],
@@ -150,7 +150,7 @@ impl<B: Backend> Session<B> {
         let Slice {
             events,
             bytes,
-            room,
+            reservation,
             rest,
         } = match self.slice(filter, changes).await {
             Ok(Some(slice)) => slice,
@@ -161,30 +161,30 @@ impl<B: Backend> Session<B> {
             }
             Err(status) => return self.end(status).await.map(|()| None),
         };
-        drop(room); // the parts take its place
-        let (answers, count) = (self.gate.answers(), events.len() as u64);
-        let encode = |_room| {
+        drop(reservation); // the parts take its place
+        let (budget, count) = (self.gate.answers(), events.len() as u64);
+        let encode = |_reservation| {
             Part::all(&events, filter.fragments, |bytes| {
-                answers.count(self.group, bytes)
+                budget.count(self.group, bytes)
             })
         };
-        let Some(parts) = answers.room_for(self.group, bytes).map(encode) else {
+        let Some(parts) = budget.room_for(self.group, bytes).map(encode) else {
             return Ok(None);
         };
         drop(events);
-        let mut unpaid = CHUNK_BYTES;
+        let mut bytes_since_wait = CHUNK_BYTES;
         for &id in ids {
             for part in &parts {
                 // A stream of many watchers must not stand in line again for each message.
-                if unpaid >= CHUNK_BYTES {
+                if bytes_since_wait >= CHUNK_BYTES {
                     self.tenant.bucket.wait(Lane::Watches).await;
-                    unpaid = 0;
+                    bytes_since_wait = 0;
                 }
-                unpaid += part.bytes().max(1 << 10);
+                bytes_since_wait += part.bytes().max(1 << 10);
                 self.tenant
                     .bucket
                     .charge(Lane::Watches, Cost::of_answer(part.bytes()));
-                self.answer(part.answer(self.response(id, revision)))
+                self.send(part.response(self.response(id, revision)))
                     .await?;
             }
             if let Some(watcher) = self.watchers.get_mut(id) {
@@ -206,7 +206,7 @@ impl<B: Backend> Session<B> {
         let mut slice = Slice {
             events: Vec::new(),
             bytes: 0,
-            room: self.gate.answers().begin(group),
+            reservation: self.gate.answers().begin(group),
             rest,
         };
         let now = slice.fill(|change| {
@@ -216,8 +216,8 @@ impl<B: Backend> Session<B> {
                 Ok(None)
             }
         });
-        let (has_room, slice) = match now {
-            Ok(has_room) => (has_room, slice),
+        let (has_capacity, slice) = match now {
+            Ok(has_capacity) => (has_capacity, slice),
             Err(()) => {
                 self.gate
                     .ask_on(Lane::Watches, group, move |machine| {
@@ -231,6 +231,6 @@ impl<B: Backend> Session<B> {
                 "multiraft: the previous values of one revision are too large: watch without them, or raise the node's --answer-memory",
             ));
         }
-        Ok(has_room.then_some(slice))
+        Ok(has_capacity.then_some(slice))
     }
 }

@@ -35,11 +35,11 @@ async fn put_bytes(gate: &Gate<GroupOfOne>, bytes: usize) {
 
 fn session(
     gate: &Gate<GroupOfOne>,
-    answers: mpsc::Sender<Result<EncodedResponse, Status>>,
+    responses: mpsc::Sender<Result<EncodedResponse, Status>>,
 ) -> Session<GroupOfOne> {
     let (binding, from) = Binding::of(gate, &tonic::Request::new(())).unwrap();
     let dispatcher = Dispatchers::default().of(gate, GROUPS[0]);
-    Session::new(gate.clone(), dispatcher, binding, from, false, answers)
+    Session::new(gate.clone(), dispatcher, binding, from, false, responses)
 }
 
 /// Waits until the dispatcher has matched all changes.
@@ -63,8 +63,8 @@ fn watch_k(start_revision: i64) -> WatchCreateRequest {
 #[tokio::test]
 async fn a_watcher_from_before_authentication_gets_no_later_event() {
     let gate = Gate::new(GroupOfOne::new());
-    let (answers, mut told) = mpsc::channel(4);
-    let mut session = session(&gate, answers);
+    let (responses, mut told) = mpsc::channel(4);
+    let mut session = session(&gate, responses);
     assert!(session.create(watch_k(0)).await.is_ok() && told.try_recv().unwrap().is_ok());
 
     let auth = AuthService::new(gate.clone());
@@ -121,8 +121,8 @@ async fn a_client_that_asks_for_nothing_more_is_still_told() {
 async fn a_watcher_ahead_of_its_group_waits_for_news() {
     let gate = Gate::new(GroupOfOne::new());
     put(&gate).await; // revision 2
-    let (answers, _told) = mpsc::channel(1);
-    let mut session = session(&gate, answers);
+    let (responses, _told) = mpsc::channel(1);
+    let mut session = session(&gate, responses);
     // The group's state was replaced by an older one.
     session.dispatcher.observe(10);
     session.watchers.insert(1, Watcher::new(&watch_k(9), 10));
@@ -135,8 +135,8 @@ async fn a_watcher_ahead_of_its_group_waits_for_news() {
 async fn nobody_is_told_of_progress_below_the_revision_that_he_waits_for() {
     let gate = Gate::new(GroupOfOne::new());
     put(&gate).await; // revision 2
-    let (answers, mut told) = mpsc::channel(4);
-    let mut session = session(&gate, answers);
+    let (responses, mut told) = mpsc::channel(4);
+    let mut session = session(&gate, responses);
     // The client has heard of revision 4 from a node that is ahead.
     let mut watcher = Watcher::new(&watch_k(5), 2);
     watcher.wants_progress = true;
@@ -146,12 +146,12 @@ async fn nobody_is_told_of_progress_below_the_revision_that_he_waits_for() {
     session.asked = Some(2);
     for revision in 2..4 {
         settle(&mut session).await;
-        assert!(session.serve().await.is_ok() && session.tell_progress().await.is_ok());
+        assert!(session.serve().await.is_ok() && session.send_progress().await.is_ok());
         assert!(told.try_recv().is_err(), "at {revision}");
         put(&gate).await;
     }
     settle(&mut session).await;
-    assert!(session.serve().await.is_ok() && session.tell_progress().await.is_ok());
+    assert!(session.serve().await.is_ok() && session.send_progress().await.is_ok());
     for id in [NO_WATCHER, 1] {
         let progress = told.try_recv().unwrap().unwrap().read();
         assert_eq!((progress.watch_id, progress.events), (id, vec![]));
@@ -166,8 +166,8 @@ async fn no_answer_has_more_than_clients_take() {
     for _ in 2..8 {
         put_bytes(&gate, VALUE_BYTES).await;
     }
-    let (answers, mut told) = mpsc::channel(16);
-    let mut session = session(&gate, answers);
+    let (responses, mut told) = mpsc::channel(16);
+    let mut session = session(&gate, responses);
     assert!(session.find_newest().await.is_ok());
     session.watchers.insert(1, Watcher::new(&watch_k(2), 7));
     session.watchers.woken().await;
@@ -186,8 +186,8 @@ async fn no_answer_has_more_than_clients_take() {
 #[tokio::test]
 async fn a_write_wakes_only_the_watchers_of_its_key() {
     let gate = Gate::new(GroupOfOne::new());
-    let (answers, _told) = mpsc::channel(1);
-    let mut session = session(&gate, answers);
+    let (responses, _told) = mpsc::channel(1);
+    let mut session = session(&gate, responses);
     settle(&mut session).await;
     let ranges = [
         ("k", ""),

@@ -10,13 +10,13 @@ use super::ranges::KeyRange;
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
-pub(super) struct Newcomers {
+pub(super) struct Unsynced {
     /// By the revision that each has reached, and its serial number.
     waits: BTreeMap<(i64, u64), (KeyRange, Wait, Arc<Inbox>)>,
     revisions: HashMap<u64, i64>,
 }
 
-impl Newcomers {
+impl Unsynced {
     pub fn insert(&mut self, range: KeyRange, wait: Wait, inbox: Arc<Inbox>) {
         self.revisions.insert(wait.serial, wait.next);
         self.waits
@@ -51,7 +51,7 @@ impl Newcomers {
     }
 
     /// The history cannot be read from this revision. Each session that waits there meets the cause itself.
-    pub fn give_up(&mut self, from: i64) {
+    pub fn wake_at(&mut self, from: i64) {
         while let Some((_, wait, inbox)) = self.pop(from, from) {
             inbox.end(wait);
         }
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn a_scan_serves_the_waits_that_it_passes_and_no_others() {
-        let (mut newcomers, inbox) = (Newcomers::default(), Arc::<Inbox>::default());
+        let (mut unsynced, inbox) = (Unsynced::default(), Arc::<Inbox>::default());
         let starts = [
             ("a", 1),
             ("a", 10),
@@ -113,7 +113,7 @@ mod tests {
                 next,
                 is_new: true,
             };
-            newcomers.insert(single(&key.into()), wait, Arc::clone(&inbox));
+            unsynced.insert(single(&key.into()), wait, Arc::clone(&inbox));
         }
         let ended = || -> Vec<_> {
             let ended = std::mem::take(&mut *inbox.ended.lock());
@@ -122,22 +122,22 @@ mod tests {
                 .map(|wait| (wait.serial, wait.next, wait.is_new))
                 .collect()
         };
-        newcomers.remove(4);
+        unsynced.remove(4);
         let changed = [(11, "a".into()), (14, "a".into())];
-        assert_eq!(newcomers.scan(10, &changed, 20, 99), 3);
+        assert_eq!(unsynced.scan(10, &changed, 20, 99), 3);
         assert_eq!(ended(), [(1, 11, false), (2, 14, false)]);
 
         // The newest one need not wait for the oldest.
         assert_eq!(
-            [true, false].map(|is_newest| newcomers.next_scan(is_newest)),
+            [true, false].map(|is_newest| unsynced.next_scan(is_newest)),
             [Some(90), Some(1)]
         );
-        newcomers.scan(90, &[], 100, 99);
-        newcomers.give_up(1);
+        unsynced.scan(90, &[], 100, 99);
+        unsynced.wake_at(1);
         assert_eq!(ended(), [(5, 100, false), (0, 1, true)]);
 
-        assert_eq!(newcomers.next_scan(false), Some(20));
-        newcomers.remove(3);
-        assert_eq!(newcomers.next_scan(false), None);
+        assert_eq!(unsynced.next_scan(false), Some(20));
+        unsynced.remove(3);
+        assert_eq!(unsynced.next_scan(false), None);
     }
 }
