@@ -1,4 +1,4 @@
-//! Why a node has not served a request, and the gRPC status for each cause.
+//! The reasons why a node does not serve a request, and the gRPC status for each.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -7,55 +7,55 @@ use multiraft_engine::types::GroupId;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-/// Why the node did not do what the service asked.
+/// The reason why the node did not carry out a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackendError {
-    /// No replica of the group is here. Ask another node, or start the group.
+    /// This node has no replica of the group. Ask another node, or start the group.
     #[error(
         "group {0} is not on this node: `multiraft group list` shows the groups, and `multiraft group create {0}` starts it \
          (metadata multiraft-group, or a host name such as g{0}.localhost, chooses the group)"
     )]
     UnknownGroup(GroupId),
-    /// It was here, and other nodes have it. etcd's clients go there by themselves, as they do not after
-    /// [`Self::UnknownGroup`].
+    /// The group has left this node, and other nodes have it. etcd's clients retry at another node after this error, which they
+    /// do not after [`Self::UnknownGroup`].
     #[error("group {0} is not on this node any more: ask a node that has it")]
     Elsewhere(GroupId),
-    /// There is none of this name. Released command lines look for `group NAME` and a space in the text.
+    /// No known group has this name. Released command-line clients look for `group NAME` and a space in the text.
     #[error(
         "there is no group {0} that this node knows: check the name with `multiraft group list`, or start it with \
          `multiraft group create {0}`"
     )]
     UnknownName(String),
-    /// Two groups have the name.
+    /// Several groups have the same name.
     #[error(
         "{name} is the name of the groups {groups:?}: choose by id, and rename one with `multiraft group rename`"
     )]
     Ambiguous {
-        /// Their name.
+        /// The shared name.
         name: String,
-        /// Their ids.
+        /// The ids of the groups.
         groups: Vec<u32>,
     },
     /// Not accepted: a queue is full. Try again later.
     #[error("etcdserver: too many requests")]
     Busy,
-    /// Not accepted: the log has no room.
+    /// Not accepted: the log has no free disk space.
     #[error("etcdserver: mvcc: database space exceeded")]
     DiskFull,
     /// Not accepted: the group has no leader now.
     #[error("etcdserver: no leader")]
     NoLeader,
-    /// Not now; the text tells why.
+    /// The request cannot be served at the moment, for the given reason.
     #[error("multiraft: {0}")]
     Unavailable(String),
-    /// No answer in time; the outcome is unknown. Code and text are exactly etcd's: after any other its clients send a write
-    /// again, that may have taken effect.
+    /// The request timed out, and its outcome is unknown. The code and the text are exactly etcd's: after any other error, etcd's
+    /// clients resend a write that may have taken effect.
     #[error("etcdserver: request timed out")]
     Timeout,
     /// The node is stopping.
     #[error("etcdserver: server stopped")]
     Stopped,
-    /// The node's log is fenced after a failed write or sync, or its store has failed; ask another node.
+    /// The node's log has failed ("is fenced") after a write or sync error, or its store has failed. Ask another node.
     #[error(
         "multiraft: this node's log or store failed, and serves nothing until it is restarted; ask another node"
     )]
@@ -63,7 +63,7 @@ pub enum BackendError {
 }
 
 impl BackendError {
-    /// Whether nothing of the group is here.
+    /// Returns whether the error means that this node has no replica of the group.
     pub fn is_absence(&self) -> bool {
         matches!(self, Self::UnknownGroup(_) | Self::Elsewhere(_))
     }
@@ -92,19 +92,19 @@ impl From<BackendError> for Status {
     }
 }
 
-/// Attaches the error that a status stands for. It is not sent to the client.
+/// Attaches the error that caused a status. The error is not sent to the client.
 pub(crate) fn caused_by(mut status: Status, cause: impl Error + Send + Sync + 'static) -> Status {
     status.set_source(Arc::new(cause));
     status
 }
 
-/// Whether this process has made the status from this error.
+/// Returns whether this process created the status from `cause`.
 #[doc(hidden)]
 pub fn has_cause<E: Error + PartialEq + 'static>(status: &Status, cause: &E) -> bool {
     status.source().and_then(|source| source.downcast_ref()) == Some(cause)
 }
 
-/// In the metadata of a refusal: nothing was done for the call, and another node can do it.
+/// The metadata key that marks an error after which the call had no effect, and another node can serve it.
 pub const ELSEWHERE: &str = "multiraft-elsewhere";
 
 #[cfg(test)]

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | [`node`] | Opens the data directory, and wires and stops the parts |
 //! | [`api`] | gRPC services and HTTP pages |
-//! | `peers` | The inquiries of other nodes |
+//! | `peers` | The requests of other nodes |
 //! | `console` | The nodes' reports, and their diagnosis |
 //! | `net` | Listeners, dispatch of requests, forwarding to peers |
 //! | `operations` | The procedures that handlers call |

@@ -1,4 +1,4 @@
-//! The table of all RPC methods: who may call each, who pays for it, and where it may be served.
+//! The table of all RPC methods, with each one's required role, rate limiting and forwarding rules.
 //!
 //! A new RPC takes four steps:
 //!
@@ -19,18 +19,18 @@ use self::Kind::{
 };
 use crate::config::Role::{self, Operate, Read, Write};
 
-/// The version of etcd whose API this is: clients choose by it what they ask for.
+/// The etcd version whose API the node implements. Clients use it to decide which features to request.
 pub const ETCD_VERSION: &str = "3.7.0";
-/// The same without its patch number.
+/// [`ETCD_VERSION`] without its patch number.
 pub(crate) const CLUSTER_VERSION: &str = "3.7";
-/// A flag and a length stand before each message of gRPC.
+/// The size of the prefix of each gRPC message: a compression flag and a length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
 const PEER_SERVICE: &str = "multiraft.cluster.v1.Peer";
 
-/// The class of a method, from which its rules follow.
+/// The class of a method, which determines its rules.
 ///
-/// | Kind | Node role | Audited | Paid by | Forwarded without a directory | Retried by the client at another node |
+/// | Kind | Node role | Audited | Charged to | Forwarded without a directory | Retried by the client at another node |
 /// |---|---|---|---|---|---|
 /// | `Keys`, `Lease` | none | no | the group | yes | yes |
 /// | `Watch` | none | no | the group | yes | yes |
@@ -47,18 +47,18 @@ pub(crate) enum Kind {
     Watch,
     /// A lock or an election, which takes several proposals.
     Recipe,
-    /// Its messages carry passwords or tokens.
+    /// A method of etcd's `Auth` service. Its messages carry passwords or tokens.
     Auth,
-    /// For the root user of a group. It copies the group or changes its leader.
+    /// A method for the root user of a group, which copies the group or changes its leader.
     GroupRoot,
     /// A membership change through etcd's API.
     Membership,
-    /// The Node API. Its timeout is `DEADLINE_EXCEEDED`, where all others have etcd's error.
+    /// A method of the Node API. It reports a timeout as `DEADLINE_EXCEEDED`, while all other kinds use etcd's timeout error.
     Node(Role),
     Admin(Role),
-    /// Its handler does all checks. HTTP pages and unknown services are of this kind too.
+    /// A method whose handler does all checks. HTTP pages and unknown services are of this kind too.
     Local,
-    /// Each of its messages counts as a call.
+    /// Server reflection. Each message of the stream is charged as a call.
     Reflection,
 }
 
@@ -67,7 +67,7 @@ pub(crate) enum Kind {
 pub(crate) enum Shape {
     Unary,
     Responses,
-    /// The client alone. It may send gigabytes and has to wait for the disk, so its stream is not read ahead.
+    /// Only the client streams. It may send gigabytes and must wait for the disk, so its stream is not read ahead.
     Upload,
     Duplex,
 }
@@ -78,11 +78,11 @@ pub(crate) struct Method {
     name: &'static str,
     pub kind: Kind,
     pub shape: Shape,
-    /// The console's page may call it with JSON.
+    /// Whether the web console may call the method with JSON.
     is_in_console: bool,
-    /// It changes nothing.
+    /// Whether the method changes nothing.
     is_read: bool,
-    /// Its paths below `/v3/`, in etcd's JSON gateway.
+    /// The method's paths below `/v3/` in etcd's JSON gateway.
     gateway: &'static [&'static str],
 }
 
@@ -256,7 +256,7 @@ const SERVICES: &[Service] = &[
             unary("UpdateCluster", Admin(Operate)),
         ],
     },
-    // Only tunnels serve it.
+    // This service is served only on tunnels, the connections between nodes.
     Service {
         name: PEER_SERVICE,
         unlisted: Admin(Operate),
@@ -347,7 +347,7 @@ impl Method {
         Self { gateway, ..self }
     }
 
-    /// The row for the path of any request.
+    /// Returns the row for a request path. An unknown path gets a default row.
     pub fn of(path: &str) -> Self {
         BY_PATH.get(path).copied().unwrap_or_else(|| {
             let service = split(path)
@@ -356,7 +356,7 @@ impl Method {
         })
     }
 
-    /// Whether it is meant for a group without a quorum.
+    /// Returns whether the method is meant for a group without a quorum.
     pub(crate) fn is_recovery(self) -> bool {
         self.name == "RecoverQuorum"
     }
@@ -365,13 +365,13 @@ impl Method {
         self.name == "Export"
     }
 
-    /// Whether a second member may get the call while the first has not responded. The requests of a duplex stream are held
-    /// back until then.
+    /// Returns whether the call may be sent to a second member while the first has not responded. A duplex stream qualifies,
+    /// because its requests are held back until a member responds.
     pub fn is_repeatable(self) -> bool {
         self.is_read || self.shape == Shape::Duplex
     }
 
-    /// The role on the node that a caller needs.
+    /// Returns the role on the node that a caller needs.
     pub fn role(self) -> Option<Role> {
         match self.kind {
             Node(role) | Admin(role) => Some(role),
@@ -380,27 +380,28 @@ impl Method {
         }
     }
 
-    /// Whether each call gets entries in the audit log.
+    /// Returns whether each call is written to the audit log.
     pub fn is_audited(self) -> bool {
         self.kind == GroupRoot || self.role() > Some(Read)
     }
 
-    /// Whether it works on a group's data. The group pays for it, and a client may repeat it at another member.
+    /// Returns whether the method works on a group's data. Such a call is charged to the group, and may be retried
+    /// at another member.
     pub fn is_data(self) -> bool {
         matches!(self.kind, Keys | Lease | Watch | Recipe)
     }
 
-    /// Whether it belongs to etcd's API, and so to a group.
+    /// Returns whether the method belongs to etcd's API, and so addresses a group.
     pub fn is_etcds(self) -> bool {
         !self.gateway.is_empty()
     }
 
-    /// Whether every member gives the same response. Only such calls are forwarded without a directory.
+    /// Returns whether every member gives the same response. Only such calls are forwarded in a cluster without a directory.
     pub fn is_forwardable(self) -> bool {
         self.is_data() || self.kind == Auth
     }
 
-    /// Whether it stays open until its client ends it, as a watch does. An export or a streamed range ends by itself.
+    /// Returns whether a call stays open until its client ends it, as a watch does. An export or a streamed range ends by itself.
     pub fn is_long_lived(self) -> bool {
         self.shape == Shape::Duplex
             || (self.shape == Shape::Responses && matches!(self.kind, Recipe | Node(_) | Local))
@@ -417,13 +418,13 @@ impl Method {
     }
 }
 
-/// The paths of the methods that the console's page calls.
+/// Returns the paths of the methods that the web console calls.
 pub(crate) fn console_paths() -> impl Iterator<Item = &'static str> {
     let in_console = BY_PATH.iter().filter(|(_, method)| method.is_in_console);
     in_console.map(|(path, _)| path.as_str())
 }
 
-/// Each path of the gateway, with that of its method.
+/// Returns each path of the JSON gateway, with the gRPC path of its method.
 pub(crate) fn gateway_paths() -> impl Iterator<Item = (&'static str, &'static str)> {
     let paths = |(grpc, method): (&'static String, &Method)| {
         method.gateway.iter().map(|path| (*path, grpc.as_str()))
@@ -431,29 +432,30 @@ pub(crate) fn gateway_paths() -> impl Iterator<Item = (&'static str, &'static st
     BY_PATH.iter().flat_map(paths)
 }
 
-/// Whether a path is that of a call that nodes make for themselves.
+/// Returns whether a path belongs to the service that nodes use among themselves.
 pub(crate) fn is_for_peers(path: &str) -> bool {
     split(path).is_some_and(|(service, _)| service == PEER_SERVICE)
 }
 
-/// Whether a path is that of a page that can be about a group.
+/// Returns whether a path is an HTTP page that can refer to a group.
 pub(crate) fn is_group_page(path: &str) -> bool {
     matches!(path, "/health" | "/readyz" | "/metrics") || path.starts_with("/readyz/")
 }
 
-/// The service and the method of a path.
+/// Splits a path into its service and its method.
 pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
     path.strip_prefix('/')?.split_once('/')
 }
 
-/// The protobuf descriptor of the method at a path.
+/// Returns the protobuf descriptor of the method at a path.
 pub(crate) fn descriptor(path: &str) -> Option<MethodDescriptor> {
     let (service, name) = split(path)?;
     let service = descriptor_pool().get_service_by_name(service)?;
     service.methods().find(|method| method.name() == name)
 }
 
-/// Whether a request is one of gRPC, by its form. No browser makes such a one for a page of somebody else.
+/// Returns whether a request has the content type and HTTP version of gRPC. A browser never sends such a request for a page of
+/// another origin.
 pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
     let content = request.headers().get(header::CONTENT_TYPE);
     let is_named = content.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));

@@ -8,7 +8,9 @@ use tonic::Extensions;
 
 use super::certificate::{ClientCertificate, ClientNames};
 
-/// Tells the audit of a request whose client lacks a name or a role: one line a second, with their number.
+/// Writes an audit entry for a request that was refused because its client lacks an identity or a role.
+///
+/// At most one entry is written per second. It includes the number of refusals since the previous entry.
 pub(crate) fn audit_refusal(path: &str, extensions: &Extensions) {
     static REFUSALS: LazyLock<Throttle> = LazyLock::new(Throttle::default);
     if let Some(refusals) = REFUSALS.pass() {
@@ -19,7 +21,7 @@ pub(crate) fn audit_refusal(path: &str, extensions: &Extensions) {
     }
 }
 
-/// A client's name and address.
+/// Returns the name and the address of a request's client.
 pub(crate) fn caller(extensions: &Extensions) -> (Option<String>, Option<String>) {
     let names = ClientNames::of(extensions).ok().flatten();
     let from = extensions.get::<SocketAddr>().map(ToString::to_string);

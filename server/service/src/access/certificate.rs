@@ -1,4 +1,7 @@
-//! Who a client is by its certificate, where the API asks for one.
+//! Reads a client's identity from its TLS certificate.
+//!
+//! A tenant is the owner of one group. The directory, which holds the cluster's metadata, gives each tenant an id and a
+//! generation number that rises when the tenant's credentials are rotated.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,17 +12,18 @@ use x509_parser::prelude::{AttributeTypeAndValue, FromDer, GeneralName, X509Cert
 
 use super::tenant_authority::issuing_tenant;
 
-/// A certificate with this URI among its names is for one group. A node that finds no group in its host names refuses it.
+/// The URI name that restricts a certificate to one group. A node refuses such a certificate if none of its host names selects a
+/// group.
 pub const TENANT_URI: &str = "multiraft://tenant";
 
-/// The URI by which a certificate names a tenant and a generation of its credentials: `multiraft://DIRECTORY/tenant/ID/GENERATION`.
+/// Returns the URI that names a tenant and a generation of its credentials: `multiraft://DIRECTORY/tenant/ID/GENERATION`.
 ///
-/// A directory never gives a tenant's id to another one. Each new directory counts from the same id, so the URI names it.
+/// A directory never reuses a tenant's id. Different directories assign the same ids, so the URI includes the directory's id.
 pub fn tenant_uri(directory_id: u64, tenant_id: u32, generation: u32) -> String {
     format!("multiraft://{directory_id}/tenant/{tenant_id}/{generation}")
 }
 
-/// What a [`tenant_uri`] says, or the key identifier of a tenant's own authority.
+/// The tenant that a certificate claims, through a [`tenant_uri`] or through the key identifier of the tenant's own CA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TenantClaim {
     pub directory_id: u64,
@@ -28,7 +32,8 @@ pub(crate) struct TenantClaim {
 }
 
 impl TenantClaim {
-    /// `None`: the URI is not about a tenant. One that is malformed must not pass for that.
+    /// Parses a tenant URI. Returns `None` for an unrelated URI, and an error for a malformed tenant URI, which
+    /// must not be ignored.
     fn parse(uri: &str) -> Option<Result<Self, X509Error>> {
         let (cluster, rest) = uri.strip_prefix("multiraft://")?.split_once("/tenant/")?;
         let claim = rest.split_once('/').and_then(|(tenant, generation)| {
@@ -42,7 +47,7 @@ impl TenantClaim {
     }
 }
 
-/// When a certificate (DER) expires, in seconds since 1970.
+/// Returns the expiry time of a DER certificate, in seconds since 1970.
 pub fn expiry(certificate: &[u8]) -> Option<i64> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     Some(certificate.validity().not_after.timestamp())
@@ -55,13 +60,13 @@ pub struct ClientNames {
     pub common: Option<String>,
     /// The host names.
     pub hosts: Vec<String>,
-    /// Whether [`TENANT_URI`] is among them.
+    /// Whether the certificate is restricted to one group, by [`TENANT_URI`] or because a tenant's own CA issued it.
     pub is_tenant: bool,
-    /// The name is that of a token.
+    /// Whether the common name comes from a bearer token instead of a certificate.
     pub is_token: bool,
 }
 
-/// The certificate of a connection, read once: each of its requests has it in its extensions.
+/// A client's parsed certificate. It is parsed once per connection, and added to the extensions of each request.
 #[derive(Debug, Clone)]
 pub struct ClientCertificate(
     Arc<Result<ClientNames, X509Error>>,
@@ -69,34 +74,35 @@ pub struct ClientCertificate(
     Option<Tenant>,
 );
 
-/// What a certificate says of its tenant.
+/// The tenant information in a certificate.
 #[derive(Debug, Clone)]
 struct Tenant {
     claim: TenantClaim,
-    /// A common name that the tenant's own authority has chosen. It is not among the [`ClientNames`], which give rights on the node.
+    /// The common name, if the tenant's own CA chose it. It is kept out of [`ClientNames`], because those grant
+    /// rights on the node.
     user: Option<Arc<String>>,
 }
 
 impl ClientCertificate {
-    /// From its bytes, as DER.
+    /// Parses a DER certificate.
     pub fn read(certificate: &[u8]) -> Self {
         let mut tenant = None;
         let names = ClientNames::read_with(certificate, &mut tenant);
         Self(Arc::new(names), expiry(certificate), tenant)
     }
 
-    /// The tenant that it names.
+    /// Returns the tenant that the certificate claims.
     pub(crate) fn tenant(&self) -> Option<TenantClaim> {
         self.2.as_ref().map(|tenant| tenant.claim)
     }
 
-    /// The user, for etcd's authorization.
+    /// Returns the user name for etcd's authorization.
     pub(crate) fn user(&self) -> Option<&String> {
         let chosen = self.2.as_ref().and_then(|tenant| tenant.user.as_deref());
         chosen.or(self.names()?.common.as_ref())
     }
 
-    /// What stands for a certificate where a token has given the name.
+    /// Returns a placeholder certificate for a client that is identified by a bearer token.
     pub fn named(name: &str) -> Self {
         let names = ClientNames {
             common: Some(name.to_owned()),
@@ -106,17 +112,19 @@ impl ClientCertificate {
         Self(Arc::new(Ok(names)), None, None)
     }
 
-    /// What stands for a certificate on an address that asks for none, beside others that do.
+    /// Returns a placeholder certificate for a client of a listener that requires no certificate while other listeners do.
     pub(crate) fn nameless() -> Self {
         Self(Arc::new(Ok(ClientNames::default())), None, None)
     }
 
-    /// Its names, if they can be read.
+    /// Returns the certificate's names, if they could be parsed.
     pub fn names(&self) -> Option<&ClientNames> {
         self.0.as_ref().as_ref().ok()
     }
 
-    /// How long it is valid from now on; its last second counts. One that cannot be read has its requests refused.
+    /// Returns the remaining validity, including the certificate's last second.
+    ///
+    /// An unparsable certificate never expires, but its requests are refused.
     pub fn valid_for(&self) -> Duration {
         let end = self.1.map_or(u64::MAX, |last| last.unsigned_abs() + 1);
         let now = multiraft_kv::clock::agreed();
@@ -125,10 +133,10 @@ impl ClientCertificate {
 }
 
 impl ClientNames {
-    /// Those of whoever sent a request; `None`: it came without a certificate.
+    /// Returns the names of a request's client, or `None` if the request came without a certificate.
     ///
-    /// A certificate whose names cannot be read is refused. It may be for one group, and without that name it would open
-    /// all of them.
+    /// A certificate with unparsable names is refused. One of those names may restrict it to one group, so ignoring them would
+    /// grant access to all groups.
     pub fn of(extensions: &Extensions) -> Result<Option<&Self>, Status> {
         let Some(ClientCertificate(names, ..)) = extensions.get() else {
             return Ok(None);
@@ -143,7 +151,7 @@ impl ClientNames {
 
     fn read_with(certificate: &[u8], tenant: &mut Option<Tenant>) -> Result<Self, X509Error> {
         let (_, certificate) = X509Certificate::from_der(certificate)?;
-        let common = certificate.subject().iter_common_name().last(); // as in Go, and so in etcd
+        let common = certificate.subject().iter_common_name().last(); // Go, and so etcd, uses the last one
         let common = common.map(AttributeTypeAndValue::as_str).transpose()?;
         if let Some(claim) = issuing_tenant(&certificate).transpose()? {
             let user = common.map(|name| Arc::new(name.to_owned()));

@@ -1,9 +1,9 @@
-//! The part of a client's certificate chain that a verification can use. Each forwarded call carries it.
+//! Trims a client's certificate chain to the part that verification can use, because each forwarded call carries the chain.
 
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The client's own certificate, and one copy of each possible issuer above it. A chain that cannot be parsed stays whole.
+/// Returns the leaf certificate and one copy of each possible issuer above it. An unparsable chain is returned unchanged.
 pub(crate) fn without_unrelated(chain: &[CertificateDer<'static>]) -> Vec<CertificateDer<'static>> {
     let parsed = chain
         .iter()

@@ -1,4 +1,4 @@
-//! Who may do what with the node itself, and the audit of what was done. Keys are a matter of each group's `Auth`.
+//! Authentication, roles and audit logging for the node. Permissions on keys are checked by each group's etcd `Auth` instead.
 
 mod audit;
 pub mod certificate;
@@ -23,24 +23,24 @@ use self::certificate::{ClientCertificate, ClientNames};
 pub(crate) use self::principal::Principal;
 use crate::config::{Config, Role, Roles, decode_text};
 
-/// A shorter token could be guessed.
+/// Minimum length of a bearer token. A shorter token could be guessed.
 const MIN_TOKEN_BYTES: usize = 24;
 
-/// The rules in force; a reload replaces them.
+/// The current access rules. A reload of the configuration replaces them.
 pub type SharedAccess = watch::Sender<Arc<Access>>;
 
-/// Which names there are, and what they open.
+/// The node's access rules: the known client names, and the rights of each.
 pub struct Access {
-    /// Every call needs a certificate or a token. Else only those that need a role do.
+    /// Whether every call needs a certificate or a token. If false, only the calls that require a role need one.
     pub needs_identity: bool,
     roles: Roles,
     clients: Vec<String>,
-    /// Names by the hashes of tokens: the time of a look-up tells nothing of a token.
+    /// Client names by the SHA-256 hash of their token. Hashing keeps the lookup time from revealing anything about a token.
     tokens: BTreeMap<[u8; 32], ClientCertificate>,
 }
 
 impl Access {
-    /// `None`: the node has neither an authority nor tokens, and every client may do everything.
+    /// Loads the rules. Returns `None` if the node has neither a client CA nor tokens, so that every client has all rights.
     pub fn load(config: &Config) -> Result<Option<Self>, CertificateError> {
         let needs_identity = config
             .tls
@@ -59,7 +59,7 @@ impl Access {
         self.roles.get(name?).copied()
     }
 
-    /// Whether a name that is bound to no group reaches the keys of all.
+    /// Checks that a client that is not restricted to one group may access the keys of all groups.
     pub(crate) fn check_keys(&self, names: &ClientNames) -> Result<(), Status> {
         let name = names.common.as_deref();
         let is_listed = |name: &str| self.clients.iter().any(|client| client == name);
@@ -74,7 +74,7 @@ impl Access {
     }
 }
 
-/// The refusal of a client without a name.
+/// Returns the error for an unidentified client.
 pub(crate) fn unknown() -> Status {
     Status::unauthenticated(
         "the client has shown neither a certificate nor a token that this node knows",
@@ -85,7 +85,7 @@ fn hash(token: &[u8]) -> [u8; 32] {
     Sha256::digest(token).into()
 }
 
-/// An error names the line, and never quotes it.
+/// Reads the token file. An error gives the line number but never quotes the line, which may contain a secret.
 fn read_tokens(path: &Path) -> Result<BTreeMap<[u8; 32], ClientCertificate>, CertificateError> {
     let file = PemFile {
         name: "--token-file",

@@ -1,4 +1,6 @@
-//! Who is at the other end of one connection. A stream is admitted once, so its connection ends when a right is taken away.
+//! The identity of the client on one connection.
+//!
+//! A stream is authorized only when it opens, so the whole connection is closed when its client loses a right.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,13 +14,13 @@ use super::certificate::ClientCertificate;
 use super::{Access, SharedAccess, hash, unknown};
 use crate::methods::is_grpc;
 
-/// How long a connection lives without a name, where each call needs one.
+/// How long a connection may stay unidentified if every call needs an identity.
 const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Principal {
     access: Option<SharedAccess>,
     certificate: Option<ClientCertificate>,
-    /// The hashes of the valid tokens that it has shown.
+    /// The hashes of the valid tokens that the client has presented on this connection.
     tokens: Mutex<BTreeSet<[u8; 32]>>,
 }
 
@@ -31,8 +33,10 @@ impl Principal {
         })
     }
 
-    /// Gives a request the name of its token, or else that of the certificate. An unknown token may be one of a group's `Auth`.
-    /// A stranger's call is refused before its message is read.
+    /// Attaches the client's identity to a request: the name of its bearer token, or else the connection's certificate.
+    ///
+    /// An unknown token stays in the request, because it may belong to a group's etcd `Auth`. If an identity is required, an
+    /// anonymous gRPC call is refused here, before its message is read.
     pub fn identify<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
         let Some(access) = self.access.as_ref().map(SharedAccess::borrow) else {
             return Ok(());
@@ -54,7 +58,9 @@ impl Principal {
         Ok(())
     }
 
-    /// Returns when the connection is to end. To be called before its first request.
+    /// Returns a future that completes when the client loses a right, or stays anonymous for too long.
+    ///
+    /// Call this before the connection's first request.
     pub fn access_lost(self: Arc<Self>) -> impl Future<Output = ()> {
         let rules = self
             .access

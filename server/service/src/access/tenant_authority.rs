@@ -1,8 +1,8 @@
-//! Certificates that a tenant's own authority has signed.
+//! Verifies client certificates that were signed by a tenant's own certificate authority (CA).
 //!
-//! All these authorities have one subject. Their key identifier, which each of their certificates repeats, names the tenant.
-//! The holder of such a key chooses every byte of a certificate, so the identifier counts only because it selects the one key
-//! that verifies the signature. No other name in the certificate gives a right on the node.
+//! All tenant CAs have the same subject. The CA's key identifier, which each issued certificate repeats, names the tenant.
+//! A tenant controls every byte of the certificates that it issues. The identifier is trustworthy only because it selects the
+//! one public key that must verify the signature. No other name in the certificate grants a right on the node.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -22,14 +22,14 @@ use x509_parser::prelude::{FromDer, ParsedExtension, X509Certificate};
 
 use super::certificate::TenantClaim;
 
-/// The common name of each authority.
+/// The common name of every tenant CA.
 pub const NAME: &str = "multiraft tenant";
-/// The subject with that name, as DER without its outer sequence.
+/// The subject with the common name [`NAME`], as DER without its outer sequence.
 const SUBJECT: &[u8] = b"\x31\x19\x30\x17\x06\x03\x55\x04\x03\x0c\x10multiraft tenant";
-/// What precedes a point of P-256 within a `SubjectPublicKeyInfo` (RFC 5480 §2).
+/// The bytes that precede a P-256 point in a `SubjectPublicKeyInfo` (RFC 5480 §2).
 const KEY_PREFIX: &[u8] = b"\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00";
 
-/// The key identifier of the authority for one generation of a tenant's credentials.
+/// Returns the key identifier of the CA for one generation of a tenant's credentials.
 pub fn key_identifier(directory_id: u64, tenant_id: u32, generation: u32) -> Vec<u8> {
     [
         &directory_id.to_be_bytes()[..],
@@ -49,7 +49,7 @@ fn parse_identifier(bytes: &[u8]) -> Option<TenantClaim> {
     })
 }
 
-/// The tenant whose authority a certificate names as its issuer. `None`: it names another issuer.
+/// Returns the tenant whose CA a certificate names as its issuer, or `None` if the issuer is not a tenant CA.
 pub(super) fn issuing_tenant(
     certificate: &X509Certificate,
 ) -> Option<Result<TenantClaim, X509Error>> {
@@ -66,19 +66,19 @@ pub(super) fn issuing_tenant(
     })
 }
 
-/// The source of the authorities' keys.
+/// Provides the public keys of the tenant CAs.
 pub(crate) trait TenantKeys: Debug + Send + Sync {
-    /// `None`: the tenant or the generation is unknown, deleted or revoked.
+    /// Returns the CA's public key, or `None` if the tenant or the generation is unknown, deleted or revoked.
     fn public_key(&self, claim: TenantClaim) -> Option<Vec<u8>>;
 }
 
-/// Verifies the certificates of tenants' authorities, and leaves all others to the CA file and its allowed names.
+/// Checks the allowed names of each certificate, and verifies those issued by tenant CAs. All others go to the inner verifier.
 #[derive(Debug)]
 pub(super) struct TenantVerifier {
     inner: Arc<dyn ClientCertVerifier>,
     names: HostCheck,
     keys: Option<Arc<dyn TenantKeys>>,
-    /// Go's TLS library withholds a certificate whose issuer the server does not list.
+    /// The issuers that the server advertises. Go's TLS library withholds a certificate whose issuer is not listed.
     subjects: Vec<DistinguishedName>,
 }
 

@@ -1,4 +1,4 @@
-//! The certificates of the API port.
+//! The TLS configuration of the API port, which is reloaded when its certificate files change.
 
 use std::sync::Arc;
 
@@ -18,18 +18,18 @@ use tokio_rustls::rustls::{
 use super::tenant_authority::{TenantKeys, TenantVerifier};
 use crate::config::TlsPolicy;
 
-/// What the API shows its clients: always the newest certificates that its files have.
+/// The API's server certificate and client verifier, kept up to date with their files.
 #[derive(Clone)]
 pub struct Certificates(Arc<Renewed<InUse>>);
 
 type InUse = (Arc<ServerConfig>, Option<Arc<dyn ClientCertVerifier>>);
 
-/// What becomes of a client without a certificate, where there is an authority.
+/// How to treat a client without a certificate when a client CA is configured.
 #[derive(Debug, Clone, Copy)]
 pub enum Uncertified {
-    /// Its handshake fails.
+    /// The handshake fails.
     Refused,
-    /// It may show a token.
+    /// The handshake succeeds, and the client may present a token instead.
     Connected,
 }
 
@@ -54,17 +54,17 @@ impl Certificates {
         .map(Self)
     }
 
-    /// Whether clients are asked for certificates.
+    /// Returns whether clients are asked for certificates.
     pub fn asks(&self) -> bool {
         self.0.current().1.is_some()
     }
 
-    /// What verifies clients now. It is replaced when the authorities or revocation lists change.
+    /// Returns the current client verifier. It is replaced when the CAs or revocation lists change.
     pub(crate) fn verifier(&self) -> Option<Arc<dyn ClientCertVerifier>> {
         self.0.current().1
     }
 
-    /// For one handshake.
+    /// Returns an acceptor with the current certificates, for one handshake.
     pub fn acceptor(&self) -> TlsAcceptor {
         TlsAcceptor::from(self.0.current().0)
     }
@@ -82,7 +82,7 @@ impl Certificates {
         }
     }
 
-    /// Returns when a client's certificates no longer pass: a list has revoked one, or their authority was taken out.
+    /// Completes when a client's chain stops being valid, because a certificate was revoked or its CA was removed.
     pub async fn revoked(self, chain: Vec<CertificateDer<'static>>) {
         let mut renewals = self.0.subscribe();
         loop {
@@ -93,23 +93,25 @@ impl Certificates {
         }
     }
 
-    /// The certificate in use, as DER.
+    /// Returns the server certificate in use, as DER.
     pub fn shown(&self) -> Vec<u8> {
         self.0.shown()
     }
 
-    /// The flags of the files whose present contents are unusable.
+    /// Returns the command-line flags of the files whose current contents are unusable.
     pub(crate) fn refused_files(&self) -> Vec<&'static str> {
         self.0.refused_files()
     }
 
-    /// Looks at the files again and again, until it is dropped.
+    /// Reloads the files periodically, until the future is dropped.
     pub async fn renew_forever(self) {
         self.0.renew_forever().await;
     }
 }
 
-/// The time for clients' certificates. A node whose own clock is behind would accept expired ones.
+/// The clock for validating client certificates: the time on which the cluster's nodes agree.
+///
+/// With its own clock, a node that is behind would accept expired certificates.
 #[derive(Debug)]
 struct ClusterTime;
 
@@ -125,7 +127,7 @@ impl TimeProvider for ClusterTime {
     }
 }
 
-/// The cause of a failed handshake, with advice for the common ones.
+/// Describes why a handshake failed, with advice for the common causes.
 pub(crate) fn handshake_failure(error: &TlsError) -> String {
     let advice = match error {
         TlsError::NoCertificatesPresented => {
@@ -162,7 +164,7 @@ fn is_allowed(suite: SupportedCipherSuite, policy: &TlsPolicy) -> bool {
     if suite.tls13().is_some() {
         return !policy.refuses_tls13;
     }
-    // Go also knows the suites of ChaCha20 without the name of their hash.
+    // Go also accepts the names of the ChaCha20 suites without their hash suffix.
     let name = suite.suite().as_str().unwrap_or_default();
     let is_named =
         |allowed: &String| name == allowed || name.strip_suffix("_SHA256") == Some(allowed);
@@ -204,11 +206,11 @@ fn server_config(
             .unusable(format!("the key cannot be used; {SUPPORTED}")),
         error => files.key.unusable(error),
     })?;
-    // A resumed session would let a certificate in that has expired since.
+    // Disable session resumption, which would accept a certificate that has expired since the first handshake.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     config.time_provider = Arc::new(ClusterTime);
-    // The pages are also for those who know no newer HTTP.
+    // HTTP/1.1 is for clients of the HTTP pages that do not support HTTP/2.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok((Arc::new(config), verifier))
 }

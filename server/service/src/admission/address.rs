@@ -1,13 +1,14 @@
-//! A client's address pays for the work that no group pays for.
+//! Rate limiting by client address, for the work that is not charged to any group.
 //!
-//! Else no rate holds: 1. a client sends malformed calls, calls for no group, or bare frames of HTTP/2; 2. none of them gets as
-//! far as a group's rate; 3. the node's threads are busy with them, and all groups wait.
+//! Without it: 1. a client sends malformed calls, calls for no group, or bare HTTP/2 frames; 2. none of them reaches a group's
+//! rate limit; 3. they keep the node's threads busy, and all groups wait.
 //!
-//! Each connection has a balance. Frames and such calls lower it, and a group's calls raise it. A connection with a deficit is
-//! not read until its address has paid, at the rate of a busy group, or until its own allowance has. So a neighbour behind the same
-//! address can hold up a sound connection only for a moment. A new connection is paid for before its handshake ([`ConnectionRate`]).
+//! Each connection has a credit balance. Frames and calls of those kinds lower it, and calls that are charged to a group raise
+//! it. A connection with a negative balance is not read until the deficit is covered, either by its address's rate limit, which
+//! equals that of a busy group, or by the connection's own slow refill. An abuser behind the same address can therefore delay a
+//! well-behaved connection only briefly. A new connection is charged before its handshake ([`ConnectionRate`]).
 //!
-//! `docs/internals/admission.md#addresses` lists what each kind of work costs, and how long a new connection waits.
+//! `docs/internals/admission.md#addresses` lists the cost of each kind of work, and how long a new connection waits.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -26,30 +27,32 @@ use super::frames::{DATA, Scanner};
 use super::rate::AddressLane;
 use super::{Cost, Tenants};
 
-/// A balance is counted in frames. So many are one request unit.
+/// Frames per request unit. Balances are counted in frames.
 const UNIT_FRAMES: u32 = 16;
 const UNIT: i64 = UNIT_FRAMES as i64;
-/// What a new connection has.
+/// The balance of a new connection.
 const INITIAL_BALANCE: i64 = 64 * UNIT;
-/// What it has instead if its address opens connections as fast as its rate allows. Else each would bring more than it costs.
+/// The balance of a new connection whose address is throttled for opening too many. With the usual initial balance, each new
+/// connection would bring more credit than it costs.
 const THROTTLED_BALANCE: i64 = 4 * UNIT;
-/// What a connection can save. The frames of many calls arrive before the first call is answered.
+/// Upper bound for a balance. It is large because the frames of many calls arrive before the first call completes.
 const MAX_BALANCE: i64 = 1024 * UNIT;
-/// A connection gets one frame in this time, for its pings and probes: four units a second.
+/// A connection gains one frame per interval, for its pings and probes. This equals four units per second.
 const REFILL_INTERVAL: Duration = Duration::from_micros(15_625);
-/// The most that one payment covers under a rate. A bucket forgives a larger debt, and the balance may rise meanwhile.
+/// The largest single charge to a rate-limited address. The token bucket would forgive a larger debt, and the balance may rise
+/// during the wait.
 const MAX_CHARGE_FRAMES: u32 = 64 * UNIT_FRAMES;
-/// So many bytes that are decoded for no group are one unit.
+/// Bytes per unit, for a message whose decoding is not charged to a group.
 const DECODED_BYTES: usize = 8 << 10;
-/// So many bytes of headers, of settings or of HTTP/1 count as one more frame.
+/// Bytes of HTTP/2 headers or settings, or of HTTP/1 input, that count as one additional frame.
 const CONTROL_BYTES: usize = 256;
-/// So many bytes of a body in HTTP/1 count as one frame, as in HTTP/2.
+/// Bytes of an HTTP/1 body that count as one frame, as they would in HTTP/2.
 const BODY_BYTES: usize = 16 << 10;
-/// A group's payment for so many bytes covers one frame of their decoding. That is half of what the group pays.
+/// Message bytes charged to a group that refund one frame of decoding time. The refund is at most half of the group's charge.
 const COVERED_BYTES: usize = 128;
-/// Data that is served covers one frame for so many bytes.
+/// Bytes of served data that earn one frame.
 const DATA_BYTES: usize = 4 << 10;
-/// A thread's time that is one unit, as in [`Cost::of_time`].
+/// Thread time per unit, as in [`Cost::of_time`].
 const UNIT_TIME: Duration = Duration::from_micros(100);
 
 fn signed(count: usize) -> i64 {
@@ -61,7 +64,7 @@ fn frames_of(time: Duration) -> i64 {
     signed(usize::try_from(frames).unwrap_or(usize::MAX))
 }
 
-/// What an address pays for a new connection.
+/// Charges an address for each new connection.
 pub(crate) struct ConnectionRate {
     tenants: Arc<Tenants>,
     units: u32,
@@ -69,7 +72,7 @@ pub(crate) struct ConnectionRate {
 }
 
 impl ConnectionRate {
-    /// At the API's port: a handshake of TLS.
+    /// Returns the rate for the API port, where a connection costs one TLS handshake.
     pub fn of_api(tenants: Arc<Tenants>) -> Self {
         Self {
             tenants,
@@ -78,7 +81,7 @@ impl ConnectionRate {
         }
     }
 
-    /// At the port for metrics: the connection's one page.
+    /// Returns the rate for the metrics port, where a connection costs the one page that it serves.
     pub fn of_metrics(tenants: Arc<Tenants>) -> Self {
         Self {
             tenants,
@@ -87,7 +90,7 @@ impl ConnectionRate {
         }
     }
 
-    /// Waits until the address has paid. Returns whether its connections are throttled.
+    /// Waits for the address's rate limit, and charges one connection. Returns whether the address's connections are throttled.
     pub fn pay(&self, from: IpAddr) -> impl Future<Output = bool> + use<> {
         let (address, cost) = (self.tenants.of_address(from), Cost::of_units(self.units));
         let lane = self.lane;
@@ -95,7 +98,7 @@ impl ConnectionRate {
     }
 }
 
-/// One connection's balance.
+/// The credit balance of one connection, in frames.
 #[derive(Debug)]
 pub(crate) struct FrameCredit(AtomicI64);
 
@@ -110,12 +113,12 @@ impl FrameCredit {
         self.0.fetch_add(frames, Relaxed);
     }
 
-    /// The new connection's address opens many.
+    /// Lowers the initial balance, because the connection's address is throttled for opening too many connections.
     pub fn on_throttled(&self) {
         self.0.store(THROTTLED_BALANCE, Relaxed);
     }
 
-    /// A call has ended, whose largest message had so many bytes.
+    /// Accounts for a finished call. `bytes` is the size of its largest message.
     pub fn on_call(&self, bytes: usize, outcome: Outcome) {
         self.add(match outcome {
             Outcome::Paid => UNIT + signed(bytes / DATA_BYTES),
@@ -124,48 +127,49 @@ impl FrameCredit {
         });
     }
 
-    /// A stream that is served has brought a frame of so many bytes, in which so many messages end.
+    /// Credits a request frame of a served stream. The frame has `bytes` bytes, and completes `messages` messages.
     pub fn on_upload(&self, bytes: usize, messages: usize) {
         self.add((messages > 0 || bytes >= DATA_BYTES).into());
     }
 
-    /// A thread has worked so long on a request before it reached a group.
+    /// Charges the thread time that was spent on a request before it reached a group.
     pub fn on_work(&self, time: Duration) {
         self.add(-frames_of(time));
     }
 
-    /// A group has paid for a message of so many bytes, whose decoding took this time.
+    /// Refunds the decoding `time` of a message of `bytes` bytes that was charged to a group.
     pub fn on_paid_work(&self, time: Duration, bytes: usize) {
         self.add(frames_of(time).min(signed(bytes / COVERED_BYTES)));
     }
 
-    /// These bytes of a body have arrived in HTTP/1. The socket's count has taken them for headers.
+    /// Refunds the overcharge for a range of HTTP/1 body bytes, which the socket-level count treated as headers.
     pub fn on_http1_body(&self, bytes: Range<usize>) {
         let frames = |size| signed(bytes.end / size - bytes.start / size);
         self.add(frames(CONTROL_BYTES) - frames(BODY_BYTES));
     }
 
-    /// So many bytes of an answer leave. A client acknowledges them by frames.
+    /// Credits the frames with which a client acknowledges `bytes` bytes of a response.
     pub fn on_response(&self, bytes: usize) {
         self.add(3 + signed(bytes / DATA_BYTES));
     }
 }
 
-/// What a call is for its connection's balance.
+/// How a finished call affects its connection's balance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Its group has paid.
+    /// The call was charged to its group.
     Paid,
-    /// A stream, or a call of the node's own services.
+    /// The call was a stream, or went to one of the node's own services.
     Served,
-    /// A page, or a call that a sound client makes too: it has timed out, or found no leader or no room.
+    /// The request was for an HTTP page, or failed in a way that well-behaved clients also see: a timeout, no
+    /// leader, or no capacity.
     Failed,
-    /// The request may have been decoded before any group has paid for its bytes.
+    /// The call was rejected, possibly after its request was decoded but before any group was charged for the bytes.
     Rejected,
 }
 
 impl Outcome {
-    /// Of a call that has ended with this code.
+    /// Returns the outcome of a call that failed with `code`.
     pub fn of_failure(code: Code) -> Self {
         match code {
             Code::Cancelled
@@ -180,7 +184,7 @@ impl Outcome {
 /// Counts the frames in a connection's bytes.
 #[derive(Debug)]
 enum Frames {
-    /// With the bytes that are not counted yet.
+    /// Holds the number of bytes that have not been counted as a frame yet.
     Http1(usize),
     Http2(Scanner),
 }
@@ -202,20 +206,20 @@ impl Frames {
     }
 }
 
-/// Stands before a connection's reads.
+/// Delays the reads of a connection while its balance is negative.
 pub(crate) struct FrameLimiter {
     balance: Arc<FrameCredit>,
     frames: Frames,
     from: IpAddr,
     tenants: Arc<Tenants>,
-    /// Up to when the allowance was given.
+    /// The time up to which the periodic refill was credited.
     refilled_at: Instant,
-    /// It gives the frames that the address has paid for.
+    /// The task that waits for the address's rate limit. It returns the number of frames that the charge covers.
     pending_charge: Option<JoinHandle<i64>>,
 }
 
 impl FrameLimiter {
-    /// `preface`: the bytes before the first frame, if the connection speaks HTTP/2.
+    /// Creates a limiter. `preface` is the number of bytes before the first HTTP/2 frame, or `None` for HTTP/1.
     pub fn new(
         balance: Arc<FrameCredit>,
         preface: Option<usize>,
@@ -235,7 +239,7 @@ impl FrameLimiter {
         }
     }
 
-    /// These bytes were read.
+    /// Charges the frames in bytes that were just read.
     pub fn count(&mut self, bytes: &[u8]) {
         self.balance.0.fetch_min(MAX_BALANCE, Relaxed);
         self.balance.add(-signed(self.frames.count(bytes)));
@@ -262,7 +266,8 @@ impl FrameLimiter {
             let units = frames.div_ceil(UNIT_FRAMES);
             let (cost, covered) = (Cost::of_units(units), i64::from(units) * UNIT);
             if is_limited {
-                // A task of its own: a connection that cannot write is not polled, and would keep its address's turn.
+                // Wait in a separate task. A connection that cannot write is not polled, and would block its
+                // address's wait queue.
                 self.pending_charge = Some(tokio::spawn(async move {
                     let paid = timeout(
                         frames * REFILL_INTERVAL,
@@ -277,7 +282,7 @@ impl FrameLimiter {
         }
     }
 
-    /// The frames that the balance lacks after its allowance.
+    /// Applies the periodic refill, and returns the remaining deficit in frames, if there is one.
     fn deficit(&mut self) -> Option<u32> {
         if self.balance.0.load(Relaxed) >= 0 {
             return None;

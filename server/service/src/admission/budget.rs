@@ -1,7 +1,7 @@
-//! A budget of the node of which no single client or group gets all.
+//! A node-wide budget of bytes or slots that no single holder, such as a client address or a group, can exhaust.
 //!
-//! One holder can take three quarters of a budget. From the last quarter, the next holder gets a sixteenth of the budget, and each
-//! further holder less. A few holders therefore cannot use a budget up.
+//! One holder can take three quarters of a budget. From the last quarter, the next holder gets a sixteenth of the budget, and
+//! each further holder less. A few holders therefore cannot use a budget up.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -11,14 +11,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// A budget, and what each holder has taken of it.
+/// A budget, and the amount that each holder has reserved.
 ///
-/// The last quarter is kept for modest holders: the first may have a sixteenth of the whole, and each further one less. So it
-/// takes hundreds of holders to leave nothing.
+/// The last quarter is kept for holders with small reservations. The first of them may take a sixteenth of the whole budget, and
+/// each further one less. Exhausting the budget thus takes hundreds of holders.
 #[derive(Debug)]
 pub struct Budget<K> {
     limit: AtomicUsize,
-    /// What each holder may have even beyond the limit.
+    /// The amount that each holder may reserve even if the budget is exhausted.
     floor: usize,
     taken: Mutex<Taken<K>>,
 }
@@ -29,7 +29,7 @@ struct Taken<K> {
     by_holder: HashMap<K, usize>,
 }
 
-/// A part of the budget, given back when it is dropped.
+/// A reserved part of a budget. Dropping it releases the amount.
 #[derive(Debug)]
 pub struct Reservation<K: Copy + Eq + Hash> {
     budget: Arc<Budget<K>>,
@@ -38,12 +38,12 @@ pub struct Reservation<K: Copy + Eq + Hash> {
 }
 
 impl<K: Copy + Eq + Hash> Budget<K> {
-    /// Nothing is taken yet.
+    /// Creates a budget with nothing reserved.
     pub fn new(limit: usize) -> Arc<Self> {
         Self::with_floor(limit, 0)
     }
 
-    /// The same for holders that strangers cannot make up: each may always have so much.
+    /// Creates a budget in which each holder may always reserve `floor`. Use it only for holder keys that clients cannot invent.
     pub fn with_floor(limit: usize, floor: usize) -> Arc<Self> {
         let taken = Mutex::new(Taken {
             total: 0,
@@ -56,29 +56,29 @@ impl<K: Copy + Eq + Hash> Budget<K> {
         })
     }
 
-    /// The whole budget.
+    /// Returns the size of the whole budget.
     pub(super) fn limit(&self) -> usize {
         self.limit.load(Ordering::Relaxed)
     }
 
-    /// Reservations beyond a lower limit stay valid.
+    /// Changes the limit. Existing reservations stay valid, even if they exceed a lower limit.
     pub(super) fn resize(&self, limit: usize) {
         self.limit.store(limit, Ordering::Relaxed);
     }
 
-    /// The most that one holder can have.
+    /// Returns the largest amount that one holder can reserve.
     pub fn max_per_holder(&self) -> usize {
         let limit = self.limit();
         limit - limit / 4
     }
 
-    /// Takes `amount` for a holder, if there is room for it.
+    /// Reserves `amount` for a holder. Returns `None` if the budget does not allow it.
     pub fn take(self: &Arc<Self>, holder: K, amount: usize) -> Option<Reservation<K>> {
         let mut reservation = self.empty_reservation(holder);
         reservation.grow_to(amount).then_some(reservation)
     }
 
-    /// Whether [`Self::take`] would succeed now.
+    /// Returns whether [`Self::take`] would succeed now.
     pub fn can_take(&self, holder: K, amount: usize) -> bool {
         let taken = self.taken.lock();
         self.fits(
@@ -87,7 +87,7 @@ impl<K: Copy + Eq + Hash> Budget<K> {
         )
     }
 
-    /// What a holder has now.
+    /// Returns the amount that a holder has reserved.
     pub(super) fn held(&self, holder: K) -> usize {
         *self.taken.lock().by_holder.get(&holder).unwrap_or(&0)
     }
@@ -101,14 +101,14 @@ impl<K: Copy + Eq + Hash> Budget<K> {
         total <= limit && own <= ((limit - total + own).min(limit / 4).pow(2) / limit).max(1)
     }
 
-    /// Counts what is there already, with or without room.
+    /// Reserves `amount` even beyond the limit, for a resource that is already in use.
     pub fn force_take(self: &Arc<Self>, holder: K, amount: usize) -> Reservation<K> {
         let mut reservation = self.empty_reservation(holder);
         reservation.add_if(amount, |_, _, _| true);
         reservation
     }
 
-    /// A share that may grow.
+    /// Returns a reservation of zero, which can grow later.
     pub fn empty_reservation(self: &Arc<Self>, holder: K) -> Reservation<K> {
         Reservation {
             budget: Arc::clone(self),
@@ -119,12 +119,12 @@ impl<K: Copy + Eq + Hash> Budget<K> {
 }
 
 impl<K: Copy + Eq + Hash> Reservation<K> {
-    /// Whether the share has this amount now.
+    /// Grows the reservation to at least `amount`. Returns false if the budget does not allow it.
     pub fn grow_to(&mut self, amount: usize) -> bool {
         self.add_if(amount.saturating_sub(self.amount), Budget::fits)
     }
 
-    /// The same, if the holder could take so much more afterwards.
+    /// Like [`Self::grow_to`], but succeeds only if the holder could still reserve `left` more afterwards.
     pub(super) fn grow_leaving(&mut self, amount: usize, left: usize) -> bool {
         let fits = |budget: &Budget<K>, own, total| budget.fits(own + left, total + left);
         self.add_if(amount.saturating_sub(self.amount), fits)
@@ -134,7 +134,7 @@ impl<K: Copy + Eq + Hash> Reservation<K> {
         self.amount
     }
 
-    /// Gives back all beyond this amount.
+    /// Releases everything beyond `amount`.
     pub(super) fn shrink_to(&mut self, amount: usize) {
         let surplus = self.amount.saturating_sub(amount);
         if surplus == 0 {
@@ -165,7 +165,9 @@ impl<K: Copy + Eq + Hash> Reservation<K> {
     }
 }
 
-/// The same bytes, which keep something alive. HTTP/2 holds an answer's bytes for as long as its client does not read.
+/// Returns `bytes` with `guard` attached, so that the guard is dropped with the last reference to them.
+///
+/// HTTP/2 holds a response's bytes until the client reads them, and their reservation must last as long.
 pub fn attach_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
     struct Owner<T>(Bytes, T);
     impl<T> AsRef<[u8]> for Owner<T> {

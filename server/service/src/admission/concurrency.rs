@@ -1,5 +1,6 @@
-//! So many things at a time for each group. What is more waits its turn, and takes no thread meanwhile: the others find
-//! some free, whatever one group asks for.
+//! Limits the number of concurrent operations for each group.
+//!
+//! Further operations wait in a queue without occupying a thread, so one group cannot take all threads from the others.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -9,16 +10,16 @@ use multiraft_engine::types::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// See the module's documentation. Another key than the group has turns in the same way.
+/// A semaphore for each key. The key is a group by default.
 #[derive(Debug)]
 pub struct ConcurrencyLimit<K = GroupId> {
     limit: usize,
-    /// Nothing is kept of a group that does nothing, but for its entry here, which goes when the map would grow.
+    /// The semaphores in use. An idle group leaves only a dead entry, which is removed when the map would otherwise grow.
     groups: Mutex<HashMap<K, Weak<Semaphore>>>,
 }
 
 impl<K: Eq + Hash> ConcurrencyLimit<K> {
-    /// So many at a time.
+    /// Creates a limit that allows `limit` concurrent operations for each key.
     pub fn new(limit: usize) -> Self {
         Self {
             limit,
@@ -26,13 +27,13 @@ impl<K: Eq + Hash> ConcurrencyLimit<K> {
         }
     }
 
-    /// Waits for the group's next turn. It ends when the permit is dropped, by whoever does the work.
+    /// Waits for one of the group's permits. The code that does the work must hold the permit until it is done.
     pub async fn take(&self, group: K) -> OwnedSemaphorePermit {
         let permit = self.semaphore(group).acquire_owned().await;
         permit.expect("nobody closes it")
     }
 
-    /// The group's next turn, if it need not wait for it.
+    /// Returns one of the group's permits, if one is available without waiting.
     pub fn try_take(&self, group: K) -> Option<OwnedSemaphorePermit> {
         self.semaphore(group).try_acquire_owned().ok()
     }

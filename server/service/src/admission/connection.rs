@@ -1,6 +1,6 @@
-//! What one connection holds of the node, and when the connection is ended for it.
+//! Tracks the calls and memory that one connection uses, and decides when to close an idle, slow or flooding connection.
 //!
-//! A call counts from its first header until the last byte of its answer has left. So does its request's memory.
+//! A call and its request's memory are counted from the first header until the last byte of the response is sent.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -25,42 +25,43 @@ use super::responses::ResponseReservation;
 use crate::methods::Method;
 use crate::telemetry::counts::GroupCounts;
 
-/// Smaller requests are not counted: an open call takes as much in any case.
+/// Requests up to this size are not counted against the memory budget, because any open call uses about as much.
 pub(super) const SMALL_BYTES: usize = 4 << 10;
-/// Bytes a second that a client must read while an answer has waited for a whole period.
+/// The rate at which a client must read once a response has waited for a whole period.
 const MIN_READ_BYTES_PER_SECOND: u64 = 16 << 10;
-/// Periods that any answer may wait, and that a connection may be without calls.
+/// The number of periods for which a response may stay unread at any rate, and for which a connection may be idle.
 const MAX_PERIODS: usize = 30;
-/// Refusals that may wait for one client: they take memory too.
+/// Upper bound for the refusals that one client has not read yet. They use memory too.
 const MAX_UNSENT_REFUSALS: usize = 1024;
 
-/// What all connections share, by address.
+/// The budgets that all connections share. Their holders are client addresses.
 #[derive(Debug)]
 pub(crate) struct ConnectionBudgets {
     calls: Arc<Budget<IpAddr>>,
-    /// Streams stay open for hours. In the budget of calls, idle watches would leave no room for a write.
+    /// Slots for long-lived streams, which stay open for hours. In the budget for calls, idle watches could crowd out writes.
     streams: Arc<Budget<IpAddr>>,
     uploads: Arc<Budget<IpAddr>>,
-    /// The largest message that a service takes.
+    /// The size of the largest message that a service accepts.
     message_bytes: usize,
 }
 
-/// One connection.
+/// The resource usage of one connection.
 pub(crate) struct ConnectionUsage {
     pub balance: Arc<FrameCredit>,
     from: IpAddr,
     budgets: Arc<ConnectionBudgets>,
     uploads: Arc<Budget<()>>,
     streams: Arc<Budget<()>>,
-    /// Each answer that begins to wait for the client holds the mark of that period.
+    /// The token of the current period. A response that starts to wait for the client holds a clone, so a token that is still
+    /// alive shows that a response from that period is unread.
     period: Mutex<Arc<()>>,
     calls: AtomicU64,
-    /// Each refusal holds this until it has left.
+    /// Each refusal holds a clone until it is sent, so the reference count is the number of unsent refusals.
     refusals: Arc<()>,
     flooded: Notify,
 }
 
-/// Why a connection ends.
+/// The reason for closing a connection.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CloseReason {
     #[error("the connection is idle")]
@@ -71,20 +72,20 @@ pub(crate) enum CloseReason {
     Flood,
 }
 
-/// A call's part of its address's budget and, for a stream, of its connection's.
+/// A call's reservation in its address's budget and, for a stream, in its connection's budget.
 type Slot = (Reservation<IpAddr>, Option<Reservation<()>>);
 
-/// One call.
+/// The resource usage of one open call.
 pub(crate) struct OpenCall {
     usage: Arc<ConnectionUsage>,
     slot: Result<Slot, Arc<()>>,
     request: Mutex<Option<(Reservation<()>, Reservation<IpAddr>)>>,
-    /// The most that the request has wanted to take.
+    /// The largest number of bytes that the request has tried to reserve.
     bytes: AtomicUsize,
-    /// The time spent on JSON or gzip, and the bytes of messages that it gave.
+    /// The time spent on decoding JSON or gzip, and the size of the decoded messages.
     decoding: Mutex<(Duration, usize)>,
     outcome: Mutex<Outcome>,
-    /// The counters of its group, once that is known.
+    /// The counters of the call's group, once the group is known.
     pub group: OnceLock<Arc<GroupCounts>>,
 }
 
@@ -107,7 +108,7 @@ impl ConnectionBudgets {
         self.uploads.resize(request_bytes);
     }
 
-    /// A connection may have three quarters of what its address may have.
+    /// Starts tracking a new connection. It may use three quarters of the request memory that its address may use.
     pub fn new_usage(self: &Arc<Self>, from: IpAddr) -> Arc<ConnectionUsage> {
         Arc::new(ConnectionUsage {
             balance: Arc::default(),
@@ -124,7 +125,7 @@ impl ConnectionBudgets {
 }
 
 impl ConnectionUsage {
-    /// One more call, with a place if there is one.
+    /// Opens a call, and reserves a slot for it if one is available. See [`OpenCall::has_slot`].
     pub fn open(self: &Arc<Self>, method: Method) -> Arc<OpenCall> {
         self.calls.fetch_add(1, Relaxed);
         if Arc::strong_count(&self.refusals) > MAX_UNSENT_REFUSALS {
@@ -151,7 +152,8 @@ impl ConnectionUsage {
         })
     }
 
-    /// Looks at the connection once a period, until it is to end. It has no calls yet when this is called.
+    /// Checks the connection once per `period`, and completes when it must be closed. Call this before the
+    /// connection has any calls.
     pub fn monitor(
         self: Arc<Self>,
         period: Duration,
@@ -189,17 +191,17 @@ impl OpenCall {
         self.slot.is_ok()
     }
 
-    /// The largest message that a service takes.
+    /// Returns the size of the largest message that a service accepts.
     pub fn message_bytes(&self) -> usize {
         self.usage.budgets.message_bytes
     }
 
-    /// As [`Self::may_take`], but a few bytes are not counted.
+    /// Like [`Self::may_take`], but reserves nothing for a small request.
     pub fn may_hold(&self, bytes: usize) -> bool {
         bytes <= SMALL_BYTES || self.may_take(bytes)
     }
 
-    /// Whether the request may take so many bytes.
+    /// Grows the request's memory reservation to `bytes`. Returns false if a budget does not allow it.
     pub fn may_take(&self, bytes: usize) -> bool {
         let ConnectionUsage {
             from,
@@ -214,24 +216,26 @@ impl OpenCall {
         own.grow_to(bytes) && shared.grow_to(bytes)
     }
 
-    /// A thread has decoded so many bytes from JSON or gzip. The connection pays for the time until the call's group has paid.
+    /// Records that decoding JSON or gzip took `time` and produced `bytes`.
+    ///
+    /// The time is charged to the connection, and refunded later if the call is charged to a group.
     pub fn on_decoding(&self, time: Duration, bytes: usize) {
         self.balance().on_work(time);
         let mut sum = self.decoding.lock();
         *sum = (sum.0 + time, sum.1 + bytes);
     }
 
-    /// The call is answered so.
+    /// Sets the outcome that is applied to the connection's balance when the call ends.
     pub fn settle(&self, outcome: Outcome) {
         *self.outcome.lock() = outcome;
     }
 
-    /// The balance of the call's connection.
+    /// Returns the balance of the call's connection.
     pub fn balance(&self) -> &FrameCredit {
         &self.usage.balance
     }
 
-    /// The same, if the call is served: its messages earn nothing otherwise.
+    /// Returns the connection's balance if the call is being served. The messages of other calls earn no credit.
     pub fn earning(&self) -> Option<&FrameCredit> {
         matches!(*self.outcome.lock(), Outcome::Paid | Outcome::Served).then(|| self.balance())
     }
@@ -240,13 +244,13 @@ impl OpenCall {
         Arc::clone(&self.usage.period.lock())
     }
 
-    /// The same answer, which keeps the call open until it has left.
+    /// Wraps a response so that the call stays open until the response is sent.
     pub fn follow(self: Arc<Self>, mut response: Response<Body>) -> Response<Body> {
         let period_token = self.period_token();
         if response.body().is_end_stream() {
             let name = attach_guard(Bytes::from_static(b"multiraft"), (self, period_token));
             let mut name = HeaderValue::from_maybe_shared(name).expect("it is plain text");
-            name.set_sensitive(true); // else the table of HPACK would keep it
+            name.set_sensitive(true); // otherwise the HPACK table would keep the value, and with it the call
             response.headers_mut().insert(header::SERVER, name);
             return response;
         }
@@ -275,12 +279,12 @@ impl Drop for OpenCall {
     }
 }
 
-/// The body of an answer.
+/// A response body that keeps its call open and counts the bytes sent.
 struct ResponseBody {
     body: Body,
     call: Arc<OpenCall>,
     held: Option<ResponseReservation>,
-    /// Since when HTTP has not asked for more.
+    /// The token of the period in which the HTTP layer last took a frame. `None` once it has asked for the next frame.
     waiting: Option<Arc<()>>,
 }
 

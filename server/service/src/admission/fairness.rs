@@ -1,8 +1,8 @@
-//! Slows the largest users of the node while a shared resource is saturated, and only then.
+//! Throttles the heaviest users of the node, but only while a shared resource is saturated.
 //!
 //! One ceiling applies to the rate of every group and address. Under saturation it is set just below the largest load,
-//! so it reaches the next largest user only if that is not enough. Otherwise it rises until it binds nobody, and ends.
-//! It never falls below the guaranteed rate.
+//! so it affects the next largest user only if that is not enough. Without saturation it rises until it limits no user, and is
+//! then removed. It never falls below the guaranteed rate.
 //!
 //! `docs/internals/admission.md#saturation` says when a resource counts as saturated, and how fast the ceiling moves.
 
@@ -11,14 +11,14 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use prometheus_client::metrics::counter::Counter;
 
-/// See the module's documentation. Rates are request units a second.
+/// The rate ceiling that all groups and addresses share. Rates are in request units per second.
 #[derive(Debug, Default)]
 pub(super) struct Fairness {
-    /// 0: nobody is slowed.
+    /// The lower bound for the ceiling. Zero disables throttling.
     guaranteed: AtomicU32,
-    /// 0: there is none.
+    /// The current ceiling, or zero if there is none.
     ceiling: AtomicU32,
-    /// The largest load since the last decision; 0 if none was near the guaranteed rate.
+    /// The largest load since the last decision, or zero if no load was near the guaranteed rate.
     peak: AtomicU32,
     pub throttled: Counter,
 }
@@ -38,7 +38,7 @@ impl Fairness {
         Some(self.ceiling.load(Relaxed)).filter(|ceiling| *ceiling > 0)
     }
 
-    /// Notes the load of a group or an address.
+    /// Records the load of a group or an address.
     pub fn on_load(&self, load: f64) {
         #[expect(
             clippy::cast_possible_truncation,
@@ -51,7 +51,7 @@ impl Fairness {
         }
     }
 
-    /// Moves the ceiling. `hurts_others` gets the largest load, and is asked only if that load could be lowered.
+    /// Adjusts the ceiling. `hurts_others` receives the largest load, and is called only if that load could be lowered.
     pub fn decide(&self, hurts_others: impl FnOnce(u32) -> bool) {
         let (peak, guaranteed) = (self.peak.swap(0, Relaxed), self.guaranteed());
         let next = match self.ceiling() {

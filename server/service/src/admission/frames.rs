@@ -1,6 +1,6 @@
-//! Frame boundaries in the bytes that an HTTP/2 client sends (RFC 9113 §4.1).
+//! Finds the frame boundaries in the bytes that an HTTP/2 client sends (RFC 9113 §4.1).
 
-/// Length, type, flags and stream precede each frame.
+/// The size of a frame header: length, type, flags and stream id.
 pub(crate) const HEAD_BYTES: usize = 9;
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
@@ -30,12 +30,12 @@ pub(crate) struct Scanner {
     head: [u8; HEAD_BYTES],
     /// Bytes of `head` that have arrived.
     known: usize,
-    /// Bytes before the next header.
+    /// Bytes to skip before the next header.
     payload: usize,
 }
 
 impl Scanner {
-    /// The first frame follows a preface of so many bytes.
+    /// Creates a scanner whose first frame follows a preface of `preface_bytes` bytes.
     pub fn after(preface_bytes: usize) -> Self {
         Self {
             head: [0; HEAD_BYTES],
@@ -44,7 +44,7 @@ impl Scanner {
         }
     }
 
-    /// Advances `bytes` past the next header, or to their end.
+    /// Advances `bytes` past the next header and returns it. Returns `None` if the bytes end first.
     pub fn next(&mut self, bytes: &mut &[u8]) -> Option<Head> {
         let skipped = bytes.len().min(self.payload);
         self.payload -= skipped;

@@ -1,9 +1,10 @@
-//! The groups that may not grow, because a node with one of their replicas is short of memory.
+//! Tracks the groups that must refuse new data, because a node with one of their replicas is short of memory.
 //!
-//! A node refuses a request before it proposes it, and applies each committed entry. Replicas therefore cannot diverge.
+//! Such a restriction is called a stop. It is checked before a request is proposed, and every committed entry is still applied,
+//! so replicas cannot diverge.
 //!
-//! A node also obeys its peers. Otherwise: 1. puts enter at a node with room; 2. a fuller node must apply them; 3. the kernel
-//! kills that node, with all its groups.
+//! A node also enforces the stops that its peers announce. Otherwise: 1. puts enter at a node with free memory; 2. a fuller node
+//! must apply them; 3. the kernel kills that node, with all its groups.
 
 pub(crate) mod policy;
 
@@ -16,19 +17,19 @@ use parking_lot::{RwLock, RwLockReadGuard};
 
 use self::policy::{Stop, Stops, Verdict};
 
-/// A peer's notice outlasts that peer's restart, but not its loss.
+/// How long a peer's notice stays valid. The time is long enough to cover a restart of the peer, and ends if the peer stays down.
 const NOTICE_LIFETIME: Duration = Duration::from_secs(60);
 
-/// See the module's documentation.
+/// The stops that this node has decided, and those that its peers have announced.
 #[derive(Debug, Default)]
 pub(crate) struct Growth {
     own: RwLock<Verdict>,
-    /// The last notice of each peer that stops a group, with its time.
+    /// The stops of each peer that has any, with the time of its last notice.
     notices: RwLock<BTreeMap<NodeId, (Instant, Stops)>>,
 }
 
 impl Growth {
-    /// The strictest stop that any node asks for.
+    /// Returns the strictest stop that any node requests for a group.
     pub fn stop_of(&self, group: GroupId) -> Option<Stop> {
         let own = self.own().stops.get(&group).copied();
         let notices = self.notices.read();
@@ -36,7 +37,7 @@ impl Growth {
         of_peers.copied().max().max(own)
     }
 
-    /// The verdict on this node's memory.
+    /// Returns the stops and the warning that follow from this node's own memory.
     pub fn own(&self) -> RwLockReadGuard<'_, Verdict> {
         self.own.read()
     }
@@ -45,7 +46,8 @@ impl Growth {
         *self.own.write() = verdict;
     }
 
-    /// Replaces a peer's stops in a range of ids. Returns all of its stops if they now concern other groups.
+    /// Replaces a peer's stops for a range of group ids. Returns all of the peer's stops if the set of stopped
+    /// groups has changed.
     pub fn on_notice(
         &self,
         now: Instant,
@@ -66,7 +68,7 @@ impl Growth {
         changed
     }
 
-    /// Forgets the notices that were not repeated, and returns their senders.
+    /// Removes the notices that were not repeated in time, and returns their senders.
     pub fn expire(&self, now: Instant) -> Vec<NodeId> {
         let mut expired = Vec::new();
         self.notices.write().retain(|peer, (at, _)| {

@@ -3,7 +3,8 @@
 //! The checks guard different resources at different moments. Three primitives implement them:
 //!
 //! - A **budget** (`budget`) divides bytes or slots among holders, and refuses when it is used up.
-//! - A **rate limit** ([`RateLimit`]) counts request units ([`Cost`]), and delays a holder that is in debt.
+//! - A **rate limit** ([`RateLimit`]) is a token bucket of request units ([`Cost`]). It delays a holder that has
+//!   exceeded its rate.
 //! - A **concurrency limit** ([`ConcurrencyLimit`]) lets a fixed number of operations run for each key.
 //!
 //! `Admission::new` builds all pools of a node, and `ConnectionSlots::new` those of a port. A request meets the checks in this
@@ -23,7 +24,7 @@
 //! | | Request bytes | budget | connection, address | `Admission::connections` | `request_body` |
 //! | | Arrival of a message | deadline | call | | `request_body` |
 //! | Before the handler | Audited calls of a tenant | concurrency | group | `Admission::audited_calls` | `api::guard` |
-//! | Before proposing or reading | Room for a write's response | budget | group | `Admission::responses` | `api::etcd::kv` |
+//! | Before proposing or reading | Memory for a write's response | budget | group | `Admission::responses` | `api::etcd::kv` |
 //! | | Request bytes, watches, renewals | budget | group | `Admission::tenants` | [`Tenants::admit`] |
 //! | | Request units, fairness | rate | group | `Admission::tenants` | [`Tenants::admit`] |
 //! | | Storage quota | stored bytes | group | the state machine | `groups::gate` |
@@ -40,8 +41,8 @@
 //!
 //! `docs/limits.md` describes the same limits for operators.
 //!
-//! To add a check, build its pool in `Admission::new`, and describe it in the table above and in `docs/limits.md`. Apply it at the
-//! first stage that knows its key: `net` knows the address and the connection, and `groups::gate` knows the group.
+//! To add a check, build its pool in `Admission::new`, and describe it in the table above and in `docs/limits.md`. Apply it at
+//! the first stage that knows its key: `net` knows the address and the connection, and `groups::gate` knows the group.
 
 pub(crate) mod address;
 pub(crate) mod budget;
@@ -80,30 +81,30 @@ use crate::config::{ClientLimits, NodeSettings};
 use crate::telemetry::counts::CountsByGroup;
 use crate::telemetry::process;
 
-/// Connections of one port that may be in their handshake at a time.
+/// Upper bound for the concurrent handshakes of one port.
 const MAX_HANDSHAKES: usize = 4096;
-/// An idle stream takes about 8 KiB, so by default all streams may take a sixteenth of the memory.
+/// The node's memory per stream, for the default stream limit. An idle stream uses about 8 KiB, so all streams use a sixteenth.
 const MEMORY_PER_STREAM: u64 = 128 << 10;
 /// Audited calls that a group's own clients may make in one period. A flood would push other entries out of the audit log.
 const MAX_AUDITED_CALLS: usize = 30;
 /// Threads that may look up the sender of a write, for one group.
 const MAX_IDENTITY_LOOKUPS: usize = 2;
-/// Expensive writes of one group between admission and the state machine.
+/// Expensive writes of one group that may be admitted and not yet applied.
 pub(crate) const MOST_EXPENSIVE_WRITES: usize = 8;
-/// Threads that may wait for the disk, for one lane of a group. The node has several hundred.
+/// Threads that may wait for the disk, for one [`Lane`] of a group. The node has several hundred.
 pub(crate) const MOST_STORE_READS: usize = 4;
-/// Exports and imports of one group, so that a tenant leaves room for the others.
+/// Concurrent exports and imports of one group. The limit leaves capacity for other groups.
 pub(crate) const MOST_BACKUPS_OF_GROUP: usize = 2;
-/// Exports and imports of the node. Each holds a blocking thread, which store reads need too.
+/// Concurrent exports and imports of the node. Each holds a blocking thread, which store reads need too.
 pub(crate) const MOST_BACKUPS: usize = 16;
 
-/// The pools of a node.
+/// All budgets and limits of a node.
 #[derive(Debug)]
 pub(crate) struct Admission {
     pub limits: ClientLimits,
     pub settings: Arc<NodeSettings>,
     pub connections: Arc<ConnectionBudgets>,
-    /// What the calls of each group have taken.
+    /// The call counters of each group.
     pub counts: CountsByGroup,
     pub audited_calls: ConcurrencyLimit,
     pub responses: ResponseBudget,
@@ -135,7 +136,7 @@ impl Admission {
         });
         let shares = MemoryShares::of(&settings, process::memory_limit());
         let responses = ResponseBudget::new(limits.answer_bytes);
-        // A gate without a node may have limits that are not those of its settings.
+        // A `Gate` that is built without a node may have limits that differ from its settings.
         if shares.clients == *limits {
             responses.resize_large(shares.large_response, shares.large_deposit);
         }
@@ -179,7 +180,7 @@ impl Admission {
     }
 }
 
-/// The pools of a port. Each connection takes one of the process's files.
+/// The connection budgets of a port. Each connection uses one of the process's file descriptors.
 pub(crate) struct ConnectionSlots {
     pub handshakes: Arc<Pending>,
     all: Arc<Budget<IpAddr>>,
@@ -191,7 +192,7 @@ pub(crate) struct ConnectionSlots {
 pub(crate) type ConnectionSlot = [Reservation<IpAddr>; 2];
 
 impl ConnectionSlots {
-    /// For connections that may take so many files together.
+    /// Creates the budgets for connections that may use `files` file descriptors in total.
     pub fn new(files: usize) -> Self {
         let handshakes = (files / 4).min(MAX_HANDSHAKES);
         Self {
@@ -201,12 +202,13 @@ impl ConnectionSlots {
         }
     }
 
-    /// The budget from which each further port takes a slot, because it is an open file too.
+    /// Returns the budget of all connections. Each additional listener takes a slot from it, because it uses a file
+    /// descriptor too.
     pub fn budget(&self) -> Arc<Budget<IpAddr>> {
         Arc::clone(&self.all)
     }
 
-    /// A slot for a connection that has finished its handshake.
+    /// Reserves a slot for a connection that has finished its handshake.
     pub fn take(&self, from: IpAddr, is_anonymous: bool) -> Option<ConnectionSlot> {
         Some([
             self.anonymous.take(from, is_anonymous.into())?,

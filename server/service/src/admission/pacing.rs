@@ -1,14 +1,14 @@
 //! Backpressure for bursts of HTTP/2 frames.
 //!
 //! The `h2` library reads a socket until it is empty. It ends the connection when about 2,000 small DATA frames are unread, or
-//! when too many streams were reset before they were accepted. Ordinary clients reach both limits: etcd's Go client sends one frame
-//! for each lease that is due, and one reset for each call that has timed out.
+//! when too many streams were reset before they were accepted. Ordinary clients reach both limits: etcd's Go client sends one
+//! frame for each lease that is due, and one reset for each call that has timed out.
 //!
 //! ```text
 //! one poll of the connection's task: at most BATCH_FRAMES to h2 ─▶ new calls are accepted ─▶ request streams are drained ─▶ yield
 //! ```
-//! The rest of a burst waits in the socket. Request streams are drained by the same task, so no schedule of threads lets
-//! their frames pile up.
+//! The remainder of a burst waits in the socket. The same task drains the request streams, so their frames cannot pile up,
+//! however the threads are scheduled.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -56,14 +56,15 @@ impl Batches {
     }
 }
 
-/// Cuts the bytes of a socket into batches.
+/// Splits the bytes of a socket into batches of frames.
 pub(crate) struct Pacer {
     batches: Arc<Batches>,
     frames: Scanner,
-    /// The start of the current period, and its resets.
+    /// The start of the period in which `resets` were counted.
     since: Instant,
     resets: usize,
-    /// A tunnel carries the resets of many clients, each of which has its own limit at the peer.
+    /// Whether a peer forwards calls on this connection. It then carries the resets of many clients, which the peer
+    /// limits separately.
     is_tunnel: bool,
 }
 

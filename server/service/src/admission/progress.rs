@@ -1,6 +1,6 @@
-//! Tells a group whose clients read slowly from one whose clients read nothing.
+//! Distinguishes a group whose clients read their responses slowly from a group whose clients read nothing.
 //!
-//! A response keeps its memory until its last byte has left, so the amount that a group holds does not show the difference.
+//! A response keeps all its memory until its last byte is sent, so a group's reserved amount does not show the difference.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,15 +14,16 @@ use multiraft_engine::types::GroupId;
 use parking_lot::Mutex;
 use tonic::body::Body;
 
-/// A client that reads nothing for so long is stuck. A stuck group with half of its room is refused instead of queued.
+/// A client that reads nothing for this long is stuck. If a stuck group holds half of its share of the response budget, its
+/// further reads are refused instead of queued.
 pub(crate) const STUCK_TIME: Duration = Duration::from_secs(3);
-/// A larger response leaves in pieces of this size.
+/// A larger response is sent in pieces of this size.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
 
-/// The last progress of each group that has made some within [`STUCK_TIME`].
+/// The time of each group's last progress. Entries older than [`STUCK_TIME`] are removed eventually.
 pub(super) type ProgressTimes = Arc<Mutex<HashMap<GroupId, Instant>>>;
 
-/// The progress of one group's responses. A large response has it among its extensions.
+/// A handle that records the progress of one group's responses. A large response carries it in its extensions.
 #[derive(Debug, Clone)]
 pub(crate) struct Progress {
     pub(super) group: GroupId,
@@ -43,7 +44,7 @@ impl Progress {
     }
 }
 
-/// Records progress whenever HTTP takes a piece of a large response.
+/// Wraps a large response so that progress is recorded whenever the HTTP layer takes a piece of it.
 pub(crate) fn track(mut response: Response<Body>) -> Response<Body> {
     let Some(progress) = response.extensions_mut().remove::<Progress>() else {
         return response;

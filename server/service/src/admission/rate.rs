@@ -1,4 +1,7 @@
-//! The rate of a group or of a client's address: a token bucket for each lane, and the recent load.
+//! The rate limit of a group or of a client address: a token bucket for each lane (class of work), and the recent load.
+//!
+//! Work is charged in full, even beyond the bucket's burst. The lane is then in debt, and further requests wait until the rate
+//! has covered that debt.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -11,53 +14,57 @@ use tokio::sync::OwnedMutexGuard;
 use super::cost::Cost;
 use super::fairness::Fairness;
 
-/// Seconds after which a waiting request looks whether its rate has risen.
+/// Interval at which a waiting request checks whether its rate has risen.
 const RECHECK_SECONDS: f64 = 0.1;
-/// Throttled requests leave together after so many seconds. One by one each would cost a round of Raft, ten times as much.
+/// Throttled requests are released together at this interval. One by one, each would need its own Raft round, at
+/// ten times the cost.
 const BATCH_SECONDS: f64 = 0.01;
-/// One request, however large, stops its group for at most so many seconds.
+/// One request, however large, blocks its group for at most this many seconds.
 const MAX_DEBT_SECONDS: f64 = 5.0;
-/// A group counts as throttled for so long after a request has waited, and is forgotten after ten times as long.
+/// A group counts as throttled for this long after a request has waited. Its state is dropped after ten times as
+/// long without work.
 const RECENT: Duration = Duration::from_secs(2);
 
-/// Each lane has the group's whole rate, so that a flood of writes ends no leases and stops no watches.
+/// A class of work with its own token bucket.
+///
+/// Each lane gets the group's whole rate, so that a flood of writes neither expires leases nor stalls watches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// Writes, and reads of one key.
     Calls,
     /// Reads of many keys.
     Scans,
-    /// Events.
+    /// Watch events.
     Watches,
-    /// Requests without a user, in a group that has users.
+    /// Anonymous requests to a group that has authentication enabled.
     Strangers,
-    /// Renewals of leases.
+    /// Lease renewals.
     Renewals,
-    /// Requests for renewals, which a client repeats while it waits.
+    /// Keep-alive requests, which a client repeats while it waits for a renewal.
     KeepAlives,
-    /// Hashes of passwords, which any client can ask for.
+    /// Password hashing, which any client can cause.
     Passwords,
-    /// Exports, and all that needs a thread of its own.
+    /// Exports, and all other work that needs a thread of its own.
     Background,
 }
 
 /// The lanes of a client's address.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum AddressLane {
-    /// Frames, and calls for which no group pays.
+    /// Frames, and calls that are not charged to a group.
     Traffic,
     ApiConnections,
-    /// A health probe must not wait behind a flood of the API port.
+    /// Separate from the API's connections, so that a health probe does not wait behind a flood of the API port.
     MetricsConnections,
 }
 
 const LANES: usize = Lane::Background as usize + 1;
 
-/// See the module's documentation.
+/// The rate limit of one group or client address, with a token bucket for each [`Lane`].
 #[derive(Debug)]
 pub struct RateLimit {
     fairness: Arc<Fairness>,
-    /// The own rate; 0: it has none.
+    /// The configured rate in units per second, or zero if there is none.
     quota: AtomicU32,
     /// The requests of a lane wait in the order of their arrival.
     queues: [Arc<tokio::sync::Mutex<()>>; LANES],
@@ -67,9 +74,9 @@ pub struct RateLimit {
 #[derive(Debug)]
 struct Usage {
     at: Instant,
-    /// Units that each lane has used and its rate has not made up for.
+    /// Units that each lane has used and that the rate has not refilled yet.
     used: [f64; LANES],
-    /// Units a second, of about the last second.
+    /// Units per second, averaged over about the last second.
     load: f64,
     throttled: [Option<Instant>; LANES],
 }
@@ -113,12 +120,12 @@ impl RateLimit {
         }
     }
 
-    /// The own rate; 0: it has none.
+    /// Sets the configured rate, in units per second. Zero removes it.
     pub fn set_quota(&self, units: u32) {
         self.quota.store(units, Relaxed);
     }
 
-    /// Makes up for the time that has passed, and gives the rate.
+    /// Refills the buckets for the elapsed time, and returns the effective rate.
     fn advance(&self, usage: &mut Usage) -> Option<f64> {
         let quota = Some(self.quota.load(Relaxed)).filter(|quota| *quota > 0);
         let rate = quota
@@ -130,16 +137,17 @@ impl RateLimit {
         rate
     }
 
-    /// Whether there is a rate now.
+    /// Returns whether a configured rate or the fairness ceiling currently applies.
     pub fn is_limited(&self) -> bool {
         self.quota.load(Relaxed) > 0 || self.fairness.ceiling().is_some()
     }
 
-    /// Seconds until a lane is out of debt.
+    /// Returns the seconds until a lane is out of debt, or `None` if it has no debt.
     fn debt(&self, lane: usize) -> Option<f64> {
         let mut usage = self.usage.lock();
         let rate = self.advance(&mut usage)?;
-        // A burst is one second of the group's own rate, or of the guaranteed one: a rising ceiling must release no flood.
+        // The burst is one second of the configured rate. Under a ceiling the guaranteed rate caps it, so that a rising ceiling
+        // does not release a flood.
         let burst = if self.fairness.ceiling().is_some() {
             // The burst must last from one batch to the next, or it would bound the rate.
             rate.min(self.fairness.guaranteed().into())
@@ -153,7 +161,8 @@ impl RateLimit {
         Some(seconds)
     }
 
-    /// Waits until a lane is out of debt. The next request of a throttled lane waits for what is returned.
+    /// Waits until a lane is out of debt. If the lane is throttled, returns a guard that blocks the next request
+    /// until it is dropped.
     pub async fn wait(&self, lane: Lane) -> Option<OwnedMutexGuard<()>> {
         self.wait_in(lane as usize).await
     }
@@ -174,25 +183,25 @@ impl RateLimit {
         })
     }
 
-    /// Waits until a lane is out of debt, however long that takes, and counts more work.
+    /// Waits without a timeout until a lane is out of debt, and then charges `cost`.
     pub async fn pay(&self, lane: Lane, cost: Cost) {
         let _queue_guard = self.wait(lane).await;
         self.charge(lane, cost);
     }
 
-    /// Counts work.
+    /// Charges `cost` to a lane without waiting.
     pub fn charge(&self, lane: Lane, cost: Cost) {
         self.charge_in(lane as usize, cost);
     }
 
-    /// As [`Self::pay`], for an address. Returns whether the lane is throttled.
+    /// Like [`Self::pay`], for an address. Returns whether the lane is throttled.
     pub(super) async fn pay_for_address(&self, lane: AddressLane, cost: Cost) -> bool {
         let queue_guard = self.wait_in(lane as usize).await;
         self.charge_address(lane, cost);
         queue_guard.is_some()
     }
 
-    /// As [`Self::charge`], for an address.
+    /// Like [`Self::charge`], for an address.
     pub(super) fn charge_address(&self, lane: AddressLane, cost: Cost) {
         self.charge_in(lane as usize, cost);
     }
@@ -205,7 +214,7 @@ impl RateLimit {
         self.fairness.on_load(usage.load);
     }
 
-    /// Units a second, and whether requests wait.
+    /// Returns the load in units per second, and whether requests were throttled recently.
     pub(super) fn load(&self, now: Instant) -> (f64, bool) {
         let usage = self.usage.lock();
         (usage.load(now), usage.is_throttled(now))

@@ -1,10 +1,10 @@
-//! What requests take of the node's memory before they are whole.
+//! Bounds the memory and the time that requests use while they are being received.
 //!
-//! A message is gathered before any service sees it. Else unbounded: 1. a client opens thousands of calls; 2. it sends
-//! 4 MiB less one byte on each; 3. the node runs out of memory, with all its groups.
+//! A message is buffered completely before a service sees it. Without a bound: 1. a client opens thousands of calls; 2. it sends
+//! all but one byte of a 4 MiB message on each; 3. the node runs out of memory, with all its groups.
 //!
-//! A call of one message is whole only with its end. A decoded message can be fifty times as large as its bytes, and
-//! must not wait for a client.
+//! A call with a single request is passed on only when the client has ended its stream. A decoded message can be fifty times as
+//! large as its encoding, so it must not stay in memory while the node waits for the client.
 
 mod gzip;
 mod read_ahead;
@@ -31,10 +31,10 @@ use crate::methods::{Kind, Method, PREFIX_BYTES, Shape};
 
 /// How long one message may take from its first byte to its last.
 pub(crate) const MESSAGE_TIME: Duration = Duration::from_secs(60);
-/// What a header takes in memory beside its bytes.
+/// The memory overhead of a header, in addition to its name and value.
 const HEADER_BYTES: usize = 128;
 
-/// The error for a message beyond its call's limit, with the code that etcd returns.
+/// Returns the error for a message that exceeds its call's size limit, with the code that etcd uses.
 fn too_large(call: &OpenCall) -> Status {
     Status::resource_exhausted(format!(
         "multiraft: the request has more than {} bytes without compression",
@@ -42,12 +42,12 @@ fn too_large(call: &OpenCall) -> Status {
     ))
 }
 
-/// The error for a message that takes longer than [`MESSAGE_TIME`].
+/// Returns the error for a message that takes longer than [`MESSAGE_TIME`].
 pub(crate) fn message_timeout() -> Status {
     Status::deadline_exceeded("multiraft: the request did not arrive within a minute")
 }
 
-/// Reads the one message of a call, with its prefix.
+/// Reads the single message of a call, including its gRPC prefix.
 pub(crate) async fn read_message(body: axum::body::Body, call: &OpenCall) -> Result<Bytes, Status> {
     let read = axum::body::to_bytes(body, PREFIX_BYTES + call.message_bytes()).await;
     read.map_err(|error| match error.into_inner() {
@@ -61,28 +61,30 @@ pub(crate) fn is_compressed<B>(request: &Request<B>) -> bool {
     gzip::is_used(request.headers())
 }
 
-/// The body of a request. Its largest message, its headers and what was read ahead count against its connection and its client's address.
+/// A request body whose memory is charged to its connection and its client's address.
+///
+/// The charge covers the largest message, the headers, and the bytes that were read ahead.
 pub(crate) struct RequestBody {
     body: Either<Incoming, tonic::body::Body>,
     method: Method,
-    /// The last bytes of a call's one message, until the client ends the call.
+    /// The last frame of a call's single message, held back until the client ends its stream.
     held: Option<Frame<Bytes>>,
     framing: Framing,
     head_bytes: usize,
     /// Bytes that were read ahead, and that the service has not taken.
     unread_bytes: usize,
     call: Arc<OpenCall>,
-    /// When the unfinished message has to be whole.
+    /// The time by which the unfinished message must be complete.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-/// Where the messages of a call begin and end.
+/// Tracks the boundaries of the gRPC messages in a request body.
 #[derive(Debug, Default)]
 struct Framing {
     prefix: [u8; PREFIX_BYTES],
     /// Bytes of the unfinished message, its prefix included.
     received: usize,
-    /// The most that was received of one message. The decoder keeps room for it as long as the call lives.
+    /// The largest number of bytes received for one message. The decoder keeps a buffer of that size until the call ends.
     largest: usize,
 }
 
@@ -105,7 +107,7 @@ impl Framing {
         ended
     }
 
-    /// Bytes up to the end of the prefix, or behind it up to the end of the message.
+    /// Returns the bytes missing from the prefix or, once the prefix is complete, from the message.
     fn missing(&self) -> usize {
         let [_, length @ ..] = self.prefix;
         match self.received.checked_sub(PREFIX_BYTES) {
@@ -116,7 +118,7 @@ impl Framing {
 }
 
 impl RequestBody {
-    /// The request with a body that is counted, if there is room for the call.
+    /// Wraps a request's body for accounting. Fails if the call has no slot, or if its headers exceed the memory budget.
     pub fn of(
         request: Request<Either<Incoming, tonic::body::Body>>,
         method: Method,
@@ -145,7 +147,7 @@ impl RequestBody {
         }))
     }
 
-    /// The request for any service.
+    /// Converts a request for the router, and adds read-ahead and decompression where they are needed.
     pub fn for_router(request: Request<Self>, batches: &Batches) -> Request<axum::body::Body> {
         let (mut head, upload) = request.into_parts();
         let call = Arc::clone(&upload.call);
@@ -161,7 +163,7 @@ impl RequestBody {
         Request::from_parts(head, body)
     }
 
-    /// A frame of a stream has so many bytes, and the ends of so many messages.
+    /// Updates the connection's balance for a stream frame of `bytes` bytes that completes `ended` messages.
     fn record_messages(&self, bytes: usize, ended: usize) {
         if self.method.kind == Kind::Reflection {
             let bytes = self.framing.largest;
@@ -171,7 +173,7 @@ impl RequestBody {
         }
     }
 
-    /// Ready when the call may wait no longer for its client.
+    /// Ready with an error when the client has taken too long to send a message.
     fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         if self.method.has_request_stream() && self.framing.received == 0 {
             return Poll::Pending;
@@ -210,7 +212,7 @@ impl Body for RequestBody {
             let ended = self.framing.feed(data);
             let announced = self.framing.received + self.framing.missing() - PREFIX_BYTES;
             if self.method.is_etcd_api() && announced > self.call.message_bytes() {
-                // The decoder's code for this is etcd's for a compacted revision.
+                // Tonic's decoder would return `OUT_OF_RANGE`, which etcd uses for a compacted revision.
                 return Poll::Ready(Some(Err(too_large(&self.call))));
             }
             if self.method.has_request_stream() {

@@ -1,12 +1,12 @@
-//! What answers on their way to clients take of the node's memory.
+//! Bounds the memory of responses that clients have not read yet.
 //!
-//! A client that asks for all it has and reads nothing holds each answer here, as a whole. In an etcd that hurts its tenant
-//! alone, here everybody. So all answers together have a bound, and beyond it a read waits in a queue in which groups take turns.
-//! No single group gets all of it.
+//! A client that requests all its data and reads nothing keeps each whole response in the node's memory. In etcd that harms one
+//! tenant, but here it would harm all groups. All responses therefore share one budget, which no single group can exhaust. When
+//! the budget is used up, a read waits in a queue that serves the groups in turn.
 //!
 //! A read that exceeds its group's whole share moves to a second budget, which grows with the node's memory. Smaller responses
-//! never use that one, so unread ones keep a node small on any machine. A node without memory for both budgets takes a deposit
-//! from the first for such a read.
+//! never use the second budget, so their memory stays small on any machine. If the node lacks the memory for both budgets, such a
+//! read also reserves a deposit in the first one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,32 +24,33 @@ use super::concurrency::ConcurrencyLimit;
 use super::progress::{ProgressTimes, PIECE_BYTES, Progress, STUCK_TIME};
 use crate::error::BackendError;
 
-/// Answers are counted in whole units of this size. An open call takes as much in any case.
+/// Responses are counted in whole units of this size. Any open call uses about as much.
 const UNIT_BYTES: usize = 4 << 10;
-/// What a group may have, whatever the others hold.
+/// The amount that a group may always reserve, whatever other groups hold.
 const FLOOR_BYTES: usize = 64 << 10;
-/// A write whose answer may have values begins only with so much room: more than any one value.
+/// A write whose response may contain values starts only if this much is available. The amount exceeds any single value.
 const WRITE_BYTES: usize = 2 << 20;
-/// How long the first of the queue holds up the others before it goes to the back.
+/// How long the read at the head of the queue may block the others before it moves to the back.
 const QUEUE_TIME_SLICE: Duration = Duration::from_millis(100);
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 
-/// See the module's documentation.
+/// The node's memory budget for unread responses, divided among groups.
 #[derive(Debug, Clone)]
 pub struct ResponseBudget {
     all: Arc<Budget<GroupId>>,
-    /// For answers to writes, which cannot be asked for again.
+    /// The fallback for responses to writes, which a client cannot request again.
     reserve: Arc<Budget<GroupId>>,
-    /// For reads that exceed a group's share of `all`.
+    /// The budget for reads that exceed a group's share of `all`.
     large: Arc<Budget<GroupId>>,
-    /// The bytes of `all` that such a read holds too.
+    /// The bytes of `all` that a read in `large` reserves in addition.
     deposit_bytes: Arc<AtomicUsize>,
-    /// One read of each group is in the node's queue, `None`. The others wait in that of their group.
+    /// The wait queues. One read of each group is in the node's queue, whose key is `None`. The others wait in
+    /// their group's queue.
     queues: Arc<ConcurrencyLimit<Option<GroupId>>>,
     times: ProgressTimes,
 }
 
-/// Goes with an answer as long as it is here: in its extensions, then with its bytes.
+/// The memory reservation of a response. It travels in the response's extensions, and then with its bytes until they are sent.
 #[derive(Debug, Clone)]
 pub struct ResponseReservation(Arc<Held>);
 
@@ -61,7 +62,7 @@ struct Held {
 }
 
 impl ResponseReservation {
-    /// The extension for [`super::progress::track`], if the response is large.
+    /// Returns the extension for [`super::progress::track`], if the response is large.
     pub(super) fn progress(&self) -> Option<Progress> {
         let Held {
             share, progress, ..
@@ -70,27 +71,27 @@ impl ResponseReservation {
     }
 }
 
-/// An answer that is counted while it is read.
+/// The growing memory reservation of a response that is still being read from the store.
 pub struct PartialResponse {
     share: Reservation<GroupId>,
     progress: Progress,
     bytes: usize,
     /// The limit of `share`.
     max_bytes: usize,
-    /// The room beyond that limit.
+    /// The reservation in the budget for large reads, if the response may exceed `max_bytes`.
     large: Option<LargeShare>,
     deposit: Option<Reservation<GroupId>>,
 }
 
 struct LargeShare {
-    /// It is empty until it replaces the response's share.
+    /// Empty until it replaces the response's ordinary reservation.
     share: Reservation<GroupId>,
     max_bytes: usize,
     deposit_bytes: usize,
 }
 
 impl ResponseBudget {
-    /// With so many bytes for all.
+    /// Creates a budget of `bytes` for all groups together.
     pub fn new(bytes: usize) -> Self {
         Self {
             large: Budget::new(0),
@@ -107,7 +108,7 @@ impl ResponseBudget {
         self.reserve.resize(bytes / 4);
     }
 
-    /// Sets the further room for one read of `bytes`.
+    /// Sizes the budget for large reads so that one read of `bytes` fits.
     pub(super) fn resize_large(&self, bytes: usize, deposit_bytes: usize) {
         self.deposit_bytes.store(deposit_bytes, Ordering::Relaxed);
         self.large.resize(bytes + bytes / 3);
@@ -118,7 +119,7 @@ impl ResponseBudget {
         Progress { group, times }
     }
 
-    /// An answer without bytes so far.
+    /// Starts an empty reservation for a response.
     pub fn begin(&self, group: GroupId) -> PartialResponse {
         PartialResponse {
             share: self.all.empty_reservation(group),
@@ -130,7 +131,7 @@ impl ResponseBudget {
         }
     }
 
-    /// The same for a read, which may exceed [`Self::most`].
+    /// Like [`Self::begin`], for a read. Its response may exceed [`Self::most`].
     pub(crate) fn begin_read(&self, group: GroupId) -> PartialResponse {
         let max_bytes = self.large.max_per_holder();
         PartialResponse {
@@ -143,25 +144,26 @@ impl ResponseBudget {
         }
     }
 
-    /// Waits for room for an answer of this size.
+    /// Waits until the budget can hold a response of `bytes`, and reserves it.
     pub(crate) async fn wait_for(
         &self,
         group: GroupId,
         bytes: usize,
     ) -> Result<PartialResponse, Status> {
         let (mut held, mut changed) = (self.all.held(group), Instant::now());
-        // The answer to a get waits behind no list.
+        // A small response skips the queues, so that a single-key read never waits behind a large range.
         let queue =
             |group| OptionFuture::from((bytes > WRITE_BYTES).then(|| self.queues.take(group)));
         let _first_of_group = queue(Some(group)).await;
         loop {
             let _first = queue(None).await;
-            let mut partial = self.begin_read(group); // the budget may have shrunk since the last turn
+            let mut partial = self.begin_read(group); // the budget may have shrunk since the last attempt
             let began = Instant::now();
             while began.elapsed() < QUEUE_TIME_SLICE {
                 if partial.reserve(bytes.min(partial.limit())) {
                     if bytes > WRITE_BYTES {
-                        // Responses of one size replace each other without a change of the amount held.
+                        // Responses of equal size replace each other without changing the reserved amount, so
+                        // record the progress here.
                         partial.progress.record();
                     }
                     return Ok(partial);
@@ -177,7 +179,7 @@ impl ResponseBudget {
         }
     }
 
-    /// Counts an answer of this size.
+    /// Reserves memory for a response of `bytes`. Returns `Ok(None)` for a response that is too small to be counted.
     pub fn hold(
         &self,
         group: GroupId,
@@ -191,18 +193,18 @@ impl ResponseBudget {
         }
     }
 
-    /// A reply that counts against its group until the client has it.
+    /// Wraps `response` in a reply that counts against its group until the client has read it.
     pub fn reply<T: Message>(&self, group: GroupId, response: T) -> Result<Reply<T>, Status> {
         let held = self.hold(group, response.encoded_len())?;
         Ok(counted(response, held))
     }
 
-    /// The most that one group can have.
+    /// Returns the maximum number of bytes that one group can reserve.
     pub fn most(&self) -> usize {
         self.all.max_per_holder()
     }
 
-    /// Whether a write may begin whose answer may have values.
+    /// Checks that there is enough memory to start a write whose response may contain values.
     pub fn check_reserve(&self, group: GroupId) -> Result<(), BackendError> {
         self.reserve
             .can_take(group, WRITE_BYTES)
@@ -210,7 +212,8 @@ impl ResponseBudget {
             .ok_or(BackendError::Busy)
     }
 
-    /// As [`Self::reply`], for a write that has taken effect.
+    /// Like [`Self::reply`], for a write that has taken effect. Falls back on the reserve for writes, and returns
+    /// `None` if that fails.
     pub fn reply_to_write<T: Message>(&self, group: GroupId, response: T) -> Option<Reply<T>> {
         let bytes = response.encoded_len();
         let held = match self.hold(group, bytes) {
@@ -224,8 +227,10 @@ impl ResponseBudget {
         Some(counted(response, held))
     }
 
-    /// Room for events, which cannot be asked for in parts: a quarter of a group's room does for any size. Large events leave a
-    /// little for small ones, so that stuck watchers do not silence the others.
+    /// Reserves memory for watch events, or returns `None` if the budget lacks the capacity ("room").
+    ///
+    /// A client cannot request events in pages, so a quarter of a group's share is accepted for any size. Large events leave a
+    /// little for small ones, so that stuck watchers do not starve the others.
     pub fn room_for(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         let bytes = bytes.min(self.most() / 4);
         if bytes >= FLOOR_BYTES / 2 && !self.all.can_take(group, bytes + self.most() / 64) {
@@ -234,7 +239,7 @@ impl ResponseBudget {
         self.all.take(group, bytes)
     }
 
-    /// The same bytes, counted as long as they live.
+    /// Returns `bytes` with a reservation attached, which lasts until they are dropped. The reservation may exceed the budget.
     pub fn count(&self, group: GroupId, bytes: Bytes) -> Bytes {
         let share = self.all.force_take(group, bytes.len());
         attach_guard(bytes, share)
@@ -242,7 +247,7 @@ impl ResponseBudget {
 }
 
 impl PartialResponse {
-    /// Whether there is room for so many more bytes.
+    /// Adds `bytes` to the response's size. Returns false if the budget cannot hold the new size.
     pub fn add(&mut self, bytes: usize) -> bool {
         self.bytes += bytes;
         self.bytes <= self.limit() && self.reserve(self.bytes / UNIT_BYTES * UNIT_BYTES)
@@ -252,7 +257,7 @@ impl PartialResponse {
         self.large.as_ref().map_or(self.max_bytes, |large| large.max_bytes)
     }
 
-    /// Large answers leave room for their group's gets.
+    /// Grows the reservation to `bytes`. A large response leaves some of its group's share for single-key reads.
     fn reserve(&mut self, bytes: usize) -> bool {
         if bytes > self.max_bytes && !self.move_to_large(bytes) {
             return false;
@@ -265,7 +270,7 @@ impl PartialResponse {
         self.share.grow_leaving(bytes, headroom)
     }
 
-    /// Takes both the large room and the deposit, or neither.
+    /// Moves the response to the budget for large reads. Reserves both its size there and the deposit, or neither.
     fn move_to_large(&mut self, bytes: usize) -> bool {
         let fits = |large: &mut LargeShare| {
             let has_both = large.share.grow_to(bytes) && self.share.grow_to(large.deposit_bytes);
@@ -283,9 +288,9 @@ impl PartialResponse {
         true
     }
 
-    /// The size to wait for after [`Self::add`] has failed. `None`: no room is large enough.
+    /// Returns the size to wait for after [`Self::add`] has failed, or `None` if the response exceeds every budget.
     pub(crate) fn wanted(&self) -> Option<usize> {
-        // An answer that grew step by step may grow further.
+        // A response that grew step by step may grow further.
         let wanted = self.bytes + self.bytes / 8 + self.share.amount();
         let max_bytes = [self.max_bytes, self.limit()]
             .into_iter()
@@ -293,7 +298,7 @@ impl PartialResponse {
         Some(wanted.min(max_bytes))
     }
 
-    /// Why there was none.
+    /// Returns the error that explains why [`Self::add`] has failed.
     pub fn refusal(&self) -> Status {
         if self.bytes <= self.limit() {
             return BackendError::Busy.into();
@@ -305,7 +310,7 @@ impl PartialResponse {
         ))
     }
 
-    /// The answer is whole.
+    /// Finishes the response, and returns its reservation. A small response needs none.
     pub fn end(mut self) -> Option<ResponseReservation> {
         self.share.shrink_to(self.bytes);
         (self.bytes >= UNIT_BYTES).then(|| {
@@ -318,7 +323,7 @@ impl PartialResponse {
     }
 }
 
-/// A reply with its count.
+/// Wraps `response` in a reply that carries its memory reservation.
 pub fn counted<T>(response: T, held: Option<ResponseReservation>) -> Reply<T> {
     let mut reply = Reply::new(response);
     if let Some(held) = held {

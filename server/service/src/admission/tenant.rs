@@ -1,4 +1,4 @@
-//! One group's use of this node: its rate, and its watches.
+//! The admission state of one group (a tenant) on this node: its rate limit, and the statistics of its watches.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,26 +13,26 @@ use super::cost::Cost;
 use super::fairness::Fairness;
 use super::rate::{Lane, RateLimit};
 
-/// Bytes of a watched key that are shown.
+/// The number of bytes of a watched key that the statistics show.
 const SHOWN_KEY_BYTES: usize = 80;
 
-/// See the module's documentation.
+/// The admission state of one group on this node.
 #[derive(Debug)]
 pub struct Tenant {
     pub(super) group: GroupId,
-    /// The group's rate.
+    /// The group's rate limit.
     pub bucket: RateLimit,
     watches: Mutex<Vec<Weak<WatchCount>>>,
-    /// The replica here has applied all that was committed before this moment.
+    /// The local replica has applied every entry that was committed before this time.
     pub confirmed: Mutex<Option<Instant>>,
 }
 
-/// The small costs of one watching task. They are paid a unit at a time, so that the tasks of a group seldom meet at its lock.
+/// The accumulated small costs of one watch task. Charging them a unit at a time reduces contention on the group's lock.
 #[derive(Debug, Default)]
 pub struct PendingCost(f64);
 
 impl PendingCost {
-    /// Adds a cost, and waits for the group's rate if it is time to pay.
+    /// Adds a cost. Once the sum reaches one unit, waits for the group's rate limit and charges the sum.
     pub async fn add(&mut self, tenant: &Tenant, Cost(units): Cost) {
         self.0 += units;
         if self.0 >= 1.0 {
@@ -42,12 +42,12 @@ impl PendingCost {
     }
 }
 
-/// The events of one watch.
+/// The event counter of one watch.
 #[derive(Debug)]
 pub struct WatchCount {
     key: Vec<u8>,
     is_range: bool,
-    /// How many it was told.
+    /// The number of events sent to the watch.
     pub events: AtomicU64,
 }
 
@@ -61,7 +61,7 @@ impl Tenant {
         }
     }
 
-    /// The counter of a new watch.
+    /// Registers a new watch, and returns its event counter.
     pub fn count_watch(&self, key: &[u8], range_end: &[u8]) -> Arc<WatchCount> {
         let count = Arc::new(WatchCount {
             key: key[..key.len().min(SHOWN_KEY_BYTES)].to_vec(),
@@ -86,7 +86,7 @@ impl Tenant {
             .count()
     }
 
-    /// So many of the watches, the busiest first.
+    /// Returns up to `limit` watches, the busiest first.
     pub fn busiest_watches(&self, limit: usize) -> Vec<WatchLoad> {
         let mut all: Vec<_> = self
             .watches

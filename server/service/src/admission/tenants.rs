@@ -1,10 +1,10 @@
-//! What each group's clients may ask of this node, and what they have asked.
+//! Admits the requests of each group (a tenant) under its rate limit and memory budget, and records their timing.
 //!
 //! ```text
-//! request ─▶ its group's lane ─▶ ticket ─▶ the log, or a read ─▶ the ticket ends ─▶ traces: rates, slow requests
-//!            waits while the group is in debt
+//! request ─▶ its group's lane ─▶ permit ─▶ the log, or a read ─▶ the permit is dropped ─▶ traces: rates, slow requests
+//!            waits while the group exceeds its rate
 //! ```
-//! Work is counted in request units ([`Cost`]). A group's rate is the lower of its quota and of what [`fairness`] allows.
+//! Work is counted in request units ([`Cost`]). A group's rate is the lower of its configured rate and the [`fairness`] ceiling.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -26,41 +26,41 @@ use crate::config::ClientLimits;
 use crate::error::BackendError;
 use crate::telemetry::traces::{Kind, Traces};
 
-/// How long a request waits for its group's rate before it is refused.
+/// How long a request waits for its group's rate limit before it is refused.
 const MAX_WAIT: Duration = Duration::from_secs(30);
 const CLEANUP_PERIOD: Duration = Duration::from_secs(2);
 const DECISION_PERIOD: Duration = Duration::from_millis(100);
-/// Smaller users without which nobody is slowed: a group that has the node to itself may saturate it.
+/// Fairness throttling needs at least this many smaller active groups. A group that has the node to itself may saturate it.
 const PROTECTED_GROUPS: usize = 3;
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 /// Smaller requests are not counted against their group's memory.
 const SMALL_BYTES: usize = 4 << 10;
-/// What a watch or a renewal takes at least.
+/// The minimum memory that is charged for a watch or a lease renewal.
 const ITEM_BYTES: usize = 512;
-/// So many addresses have a rate of their own. All further ones share the rate of [`OTHER_ADDRESSES`].
+/// The number of addresses that get a rate limit of their own. All further ones share that of [`OTHER_ADDRESSES`].
 const MAX_ADDRESSES: usize = 16 << 10;
 const OTHER_ADDRESSES: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
-/// All groups with recent requests.
+/// The admission state of all groups and client addresses with recent requests.
 #[derive(Debug)]
 pub struct Tenants {
     groups: RwLock<HashMap<GroupId, Arc<Tenant>>>,
-    /// Each address has a rate like a group, for the work that no group pays for.
+    /// The rate limit of each address, for the work that is not charged to a group.
     addresses: Mutex<HashMap<IpAddr, Arc<RateLimit>>>,
     fairness: Arc<Fairness>,
-    /// Requests under way, and watches.
+    /// The memory budget for requests in flight and for watches.
     memory: Arc<Budget<GroupId>>,
-    /// What was served, and what was slow.
+    /// Statistics of served requests, and traces of slow ones.
     pub traces: Traces,
 }
 
-/// A request that was let in. Its end is recorded when this is dropped, also where its client has gone.
+/// An admitted request. Dropping the permit records the request's end, also if its client has disconnected.
 pub struct Permit<'a> {
     tenants: &'a Tenants,
     tenant: Arc<Tenant>,
     pub(crate) lane: Lane,
     kind: Kind,
-    /// Where its time goes.
+    /// The times at which the request finished each stage.
     pub timeline: Arc<Timeline>,
     has_failed: bool,
     _memory: Reservation<GroupId>,
@@ -74,7 +74,7 @@ impl Default for Tenants {
 }
 
 impl Tenants {
-    /// With so many bytes for the requests of all groups.
+    /// Creates the state, with a memory budget of `bytes` for the requests of all groups.
     pub fn new(bytes: usize) -> Self {
         Self {
             groups: RwLock::default(),
@@ -85,12 +85,12 @@ impl Tenants {
         }
     }
 
-    /// No group is slowed below so many units a second for the sake of the others; 0: none is slowed at all.
+    /// Sets the rate, in units per second, below which fairness never throttles a group. Zero disables fairness throttling.
     pub fn guarantee(&self, units: u32) {
         self.fairness.guarantee(units);
     }
 
-    /// Names the figures in a registry.
+    /// Registers the metrics of throttled and slow requests.
     pub fn register(&self, registry: &mut Registry) {
         registry.register(
             "throttled_requests",
@@ -104,7 +104,7 @@ impl Tenants {
         );
     }
 
-    /// The tenant of a group. Nothing is kept of a group that does not exist.
+    /// Returns the admission state of a group. The state is not stored for a group that does not exist.
     pub fn of(&self, group: GroupId, exists: impl FnOnce() -> bool) -> Arc<Tenant> {
         if let Some(tenant) = self.groups.read().get(&group) {
             return Arc::clone(tenant);
@@ -116,7 +116,7 @@ impl Tenants {
         Arc::clone(self.groups.write().entry(group).or_insert(new))
     }
 
-    /// The rate of a client's address.
+    /// Returns the rate limit of a client's address.
     pub fn of_address(&self, from: IpAddr) -> Arc<RateLimit> {
         let mut addresses = self.addresses.lock();
         let has_own = addresses.len() < MAX_ADDRESSES || addresses.contains_key(&from);
@@ -124,7 +124,7 @@ impl Tenants {
         Arc::clone(bucket.or_insert_with(|| Arc::new(RateLimit::new(Arc::clone(&self.fairness)))))
     }
 
-    /// Waits until a request of so many bytes may begin.
+    /// Reserves memory for a request of `bytes` bytes, waits for the group's rate limit, and charges the request.
     pub async fn admit(
         &self,
         tenant: Arc<Tenant>,
@@ -155,18 +155,20 @@ impl Tenants {
         Ok(permit)
     }
 
-    /// Room for something that a stream keeps, a watch or a renewal, with so many bytes of its own.
+    /// Reserves memory ("room") for an item that a stream keeps, such as a watch or a lease renewal, with `bytes`
+    /// of its own data.
     pub fn room_in_stream(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         self.memory.take(group, ITEM_BYTES + bytes)
     }
 
-    /// The same for a watch. Watches stay, so they leave room for writes and renewals.
+    /// Like [`Self::room_in_stream`], for a watch. Watches are long-lived, so they must leave some memory for
+    /// writes and renewals.
     pub fn room_for_watch(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         self.room_in_stream(group, bytes)
             .filter(|_| self.memory.can_take(group, self.memory.max_per_holder() / 64))
     }
 
-    /// So many of the groups, the busiest first: their units a second, and whether they are throttled.
+    /// Returns up to `limit` groups, the busiest first, each with its load in units per second and whether it is throttled.
     pub fn busiest(&self, limit: usize) -> Vec<(GroupId, f64, bool)> {
         let now = Instant::now();
         let load = |tenant: &Arc<Tenant>| {
@@ -179,7 +181,7 @@ impl Tenants {
         all
     }
 
-    /// Slows the largest users while `is_saturated` says so and smaller groups share the node. Never ends.
+    /// Throttles the heaviest users while `is_saturated` returns true and smaller groups share the node. Never returns.
     pub(crate) async fn share_fairly(&self, mut is_saturated: impl FnMut() -> bool) {
         loop {
             tokio::time::sleep(DECISION_PERIOD).await;
@@ -198,7 +200,7 @@ impl Tenants {
         self.memory.resize(request_bytes);
     }
 
-    /// Forgets the groups and addresses that have become quiet, and names a throttled address, until it is dropped.
+    /// Periodically removes the state of idle groups and addresses, and logs a throttled address. Never returns.
     pub async fn tend(&self) {
         let mut warned = None::<Instant>;
         loop {
@@ -233,20 +235,22 @@ impl Permit<'_> {
         waited.await.map_err(|_| BackendError::Busy)
     }
 
-    /// Waits until the group is out of debt, and counts more work. The next request sees that debt.
+    /// Waits for the group's rate limit, and charges `cost`. The next waiting request proceeds only after the charge.
     pub async fn pay(&self, cost: Cost) -> Result<(), BackendError> {
         let _queue_guard = self.wait().await?;
         self.charge(cost);
         Ok(())
     }
 
-    /// Counts more work.
+    /// Charges `cost` to the group without waiting.
     pub fn charge(&self, cost: Cost) {
         self.tenant.bucket.charge(self.lane, cost);
     }
 
-    /// A scan looks at its group's debt again before it reads: many may have been let in before the first one's cost was known.
-    /// The next scan of a throttled group waits for this one's end.
+    /// Makes a scan wait for the rate limit again, because many scans may have been admitted before the first one's
+    /// cost was known.
+    ///
+    /// In a throttled group, the next scan waits until this one has ended.
     pub async fn before_reading(&mut self) -> Result<(), BackendError> {
         if self.kind == Kind::Scan {
             self.queue_guard = self.wait().await?;
@@ -254,7 +258,7 @@ impl Permit<'_> {
         Ok(())
     }
 
-    /// These stages have ended now.
+    /// Records the current time as the end of these stages.
     pub fn stamp(&self, stages: &[Stage]) {
         let now = Instant::now();
         for &stage in stages {
@@ -262,7 +266,7 @@ impl Permit<'_> {
         }
     }
 
-    /// The request is answered with so many bytes.
+    /// Marks the request as successful, and charges for a response of `bytes` bytes.
     pub fn succeed(mut self, bytes: usize) {
         self.has_failed = false;
         if bytes >= SMALL_BYTES {

@@ -1,4 +1,4 @@
-//! `multiraft.admin.v1.Admin`: what operators ask a node.
+//! `multiraft.admin.v1.Admin`: the operator's calls to a node.
 
 use std::sync::Arc;
 
@@ -26,14 +26,14 @@ use crate::groups::{NodeParts, convert};
 use crate::operations::lifecycle::{BootstrapMode, Refusals};
 use crate::operations::{OnRefusal, Operations};
 
-/// In the metadata of an export: the replica has the alarm CORRUPT. An operator may need its data all the same.
+/// The metadata key that marks an export from a replica with the CORRUPT alarm. An operator may still need its data.
 pub const CORRUPT_EXPORT: &str = multiraft_server_client::export::CORRUPT;
 
-/// The service on a running node.
+/// The `Admin` service of a running node.
 pub struct AdminService(pub(crate) Arc<Operations>);
 
 impl AdminService {
-    /// Serves this node.
+    /// Creates the service for a node.
     pub fn new(node: NodeParts) -> Self {
         Self(Operations::new(node, None))
     }
@@ -171,7 +171,7 @@ impl Admin for AdminService {
     }
 }
 
-/// One malformed group fails the whole batch, before anything is done.
+/// Converts all group configurations. One malformed group fails the whole batch before any group is started.
 fn memberships(
     groups: Vec<GroupConfig>,
     convert: impl Fn(Option<GroupConfig>) -> Result<(GroupId, Membership), Status>,

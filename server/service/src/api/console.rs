@@ -1,4 +1,4 @@
-//! `multiraft.console.v1.Console`, and the console's page.
+//! `multiraft.console.v1.Console`: the service behind the web console.
 
 mod http;
 
@@ -15,7 +15,7 @@ use super::Reply;
 use crate::config::Role;
 use crate::console::Console;
 
-/// Helpers for the readers of an overview.
+/// Helpers for reading an `OverviewResponse`.
 pub mod merge {
     #[doc(hidden)]
     pub use crate::console::merge::durable_entries;

@@ -1,4 +1,6 @@
-//! `multiraft.cluster.v1.Directory`: any node takes these calls, and passes them to the directory's leader.
+//! `multiraft.cluster.v1.Directory`: the calls to the directory, the Raft group that holds the cluster's metadata.
+//!
+//! Any node accepts these calls, and passes them to the directory's leader.
 
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ use tonic::{Request, Response};
 use super::Reply;
 use crate::operations::Operations;
 
-/// The service on a running node.
+/// The `Directory` service of a running node.
 pub(crate) struct DirectoryService(pub Arc<Operations>);
 
 impl DirectoryService {

@@ -1,4 +1,5 @@
-//! Refuses the calls for which a client lacks the role, and audits those that change something or copy a group.
+//! Middleware that refuses calls whose client lacks the required role, and audits the calls that change something
+//! or copy a group.
 
 use std::time::Duration;
 
@@ -21,14 +22,14 @@ use crate::groups::{Backend, Gate};
 use crate::methods::{self, Kind, Method, PREFIX_BYTES};
 use crate::telemetry::calls::on_end;
 
-/// The largest request that a service takes.
+/// The size of the largest request that a service accepts.
 const REQUEST_BYTES: usize = (4 << 20) + PREFIX_BYTES;
-/// The same of calls that are not for operators. Unknown fields take a hundred times their bytes here.
+/// The size limit for audited calls that need no operator role. Decoding unknown fields for the audit takes 100 times their size.
 const SMALL_REQUEST_BYTES: usize = 1 << 10;
 /// How long an audited call of a group's own client keeps its permit.
 const AUDITED_PERIOD: Duration = Duration::from_secs(30);
 
-/// Refuses a call for the node that has come to a group's own port.
+/// Refuses a call to the node's own services that arrived on a group's port.
 pub(super) fn check_node_port(extensions: &Extensions) -> Result<(), Status> {
     match extensions.get() {
         Some(PortGroup(group)) => Err(Status::permission_denied(format!(
@@ -38,7 +39,7 @@ pub(super) fn check_node_port(extensions: &Extensions) -> Result<(), Status> {
     }
 }
 
-/// A call without a role is for the root of its group. A refused call takes no turn.
+/// Authorizes a call. A method without a node role needs the group's root user, and a permit, which a refused call does not take.
 async fn admit(
     gate: &Gate<HostBackend>,
     head: &tonic::Request<()>,
@@ -51,7 +52,7 @@ async fn admit(
         check_node_port(head.extensions())?;
     }
     if let Some(role) = method.role() {
-        // A member without a quorum can still be looked at, recovered, and exported by root.
+        // An etcd member without a quorum can still be inspected, recovered, and exported by root.
         let is_exempt = |group| {
             role == Role::Read
                 || (method.is_export() && gate.is_certified_root(head))
@@ -81,7 +82,7 @@ async fn admit(
     Ok(())
 }
 
-/// Stands before all services.
+/// Authorizes and audits a request before it reaches any service.
 pub(crate) async fn guard(
     State(gate): State<Gate<HostBackend>>,
     request: Request,
@@ -124,12 +125,12 @@ pub(crate) async fn guard(
     } else {
         SMALL_REQUEST_BYTES
     };
-    // A stream of requests carries data.
+    // A request stream carries bulk data, which is not logged.
     let known = methods::descriptor(uri.path()).filter(|_| !method.has_request_stream());
     let input = known.map(|known| known.input());
     let response = match audit.read(request, max_bytes, input).await {
         Ok(request) => {
-            audit.write("begun"); // also for a call whose end this process does not see
+            audit.write("begun"); // in case the process dies before the call ends
             next.run(request).await
         }
         Err(status) => status.into_http(),
@@ -146,19 +147,19 @@ pub(crate) async fn guard(
     response
 }
 
-/// A call in the audit. Its end is written when this is dropped, also where its client has gone.
+/// The audit record of a call. Dropping it logs the call's end, also if the client has disconnected.
 struct Audit {
     call: String,
     client: Option<String>,
     from: Option<String>,
-    /// The group of a call of etcd's, which names it outside of the request.
+    /// The group of a call to etcd's API, whose request message does not name the group.
     group: Option<u32>,
     request: String,
     code: Code,
 }
 
 impl Audit {
-    /// Notes what a request says, and gives it back.
+    /// Records the request's message as JSON, and returns the request.
     async fn read(
         &mut self,
         request: Request,
@@ -171,7 +172,7 @@ impl Audit {
         let (head, body) = request.into_parts();
         let body = to_bytes(body, max_bytes).await;
         let body = body.map_err(|error| Status::from_error(error.into_inner()))?;
-        // Bytes behind the message would hide it from the audit, and not from the service.
+        // Refuse trailing bytes. They could hide a message from the audit that the service would still decode.
         let message = DynamicMessage::decode(input, body.get(PREFIX_BYTES..).unwrap_or_default());
         let length = body
             .first_chunk()

@@ -1,4 +1,7 @@
-//! The gRPC services and HTTP pages. A handler decodes a request, calls the gate or one operation, and encodes the result.
+//! The gRPC services and HTTP pages.
+//!
+//! A handler decodes a request, calls one operation or the `Gate`, and encodes the result. The gate is the path to a group's log
+//! and state, and applies the access and admission checks.
 
 pub mod admin;
 pub mod console;
@@ -15,7 +18,7 @@ mod tests;
 
 type Reply<T> = Result<tonic::Response<T>, tonic::Status>;
 
-/// How long a call may wait for other nodes.
+/// Returns how long a call may wait for other nodes.
 fn call_timeout<T>(request: &tonic::Request<T>) -> std::time::Duration {
     crate::groups::convert::patience(request.metadata()).unwrap_or(crate::operations::PATIENCE)
 }

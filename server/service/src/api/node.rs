@@ -1,4 +1,4 @@
-//! `atomix.multiraft.v1.Node`: groups are bootstrapped, joined, left and watched.
+//! `atomix.multiraft.v1.Node`: bootstraps, joins and leaves groups, and streams their events.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use crate::groups::events::EventHub;
 use crate::groups::events::feed::Lost;
 use crate::operations::lifecycle::{BootstrapMode, Lifecycle};
 
-/// The service on a running host.
+/// The `Node` service of a running host.
 pub struct NodeService(pub(crate) Lifecycle);
 
 impl NodeService {
-    /// Serves `host`; watchers see `events`.
+    /// Creates the service for `host`. Its `Watch` streams deliver `events`.
     pub fn new(host: Arc<Host<KvMachine>>, events: Arc<EventHub>) -> Self {
         Self(Lifecycle {
             host,

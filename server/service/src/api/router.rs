@@ -1,4 +1,4 @@
-//! All that a node serves on its API port: gRPC services, and the pages that etcd's tools look for.
+//! Assembles everything that a node serves on its API port: the gRPC services, the web console, and etcd's HTTP pages.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ use crate::net::forward::Forwarder;
 use crate::net::listener::Listener;
 use crate::operations::Operations;
 
-/// Serves until `stopped`.
+/// Spawns the task that serves `port` until `stopped` completes.
 pub(crate) fn serve(
     operations: &Arc<Operations>,
     health_service: HealthServer<impl Health>,
@@ -85,7 +85,7 @@ pub(crate) fn serve(
         failed,
     };
     let until = async {
-        drop(stopped.await); // told, or the node was dropped
+        drop(stopped.await); // a stop was requested, or the node was dropped
     };
     Ok(tokio::spawn(dispatch::serve(port, dispatcher, until)))
 }
@@ -124,11 +124,12 @@ fn services(
         .add_service(ClusterServer::new(cluster)))
 }
 
-/// Refuses what no client of gRPC sends.
+/// Refuses requests that are not gRPC, to prevent cross-site request forgery.
 ///
-/// Tonic takes any request, and the port speaks HTTP/1.1 for the pages. So 1. an operator has a node on his machine; 2. he
-/// opens a web page of somebody else; 3. its script posts to the node, which asks nobody on this machine who he is. But a
-/// browser speaks HTTP/2 with certificates alone, and asks the node first before it sends this type of content.
+/// Tonic accepts any request, and the port supports HTTP/1.1 for the pages. Without this check: 1. an operator runs
+/// a node on their own machine; 2. they open a foreign web page; 3. its script posts to the node, which does not
+/// authenticate local clients. A browser cannot pass the check: it uses HTTP/2 only with TLS, and sends a preflight
+/// request before it uses this content type.
 async fn grpc_only(request: axum::extract::Request, next: Next) -> Response {
     if is_grpc(&request) {
         next.run(request).await

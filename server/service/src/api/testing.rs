@@ -21,7 +21,7 @@ use crate::groups::testing::GroupOfOne;
 use crate::net::dispatch::{self, Dispatcher};
 use crate::net::listener::Listener;
 
-/// Serves services as a node does; gives the address.
+/// Serves `services` on a loopback port as a node does, and returns the address.
 pub async fn serve(services: tonic::service::Routes) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -39,7 +39,7 @@ pub async fn serve(services: tonic::service::Routes) -> String {
     address
 }
 
-/// Serves what comes to this port.
+/// Spawns a task that serves `listener` with `dispatcher`.
 pub(crate) fn serve_dispatcher(
     listener: TcpListener,
     dispatcher: Dispatcher<KvServer<KvService<GroupOfOne>>>,
@@ -56,7 +56,7 @@ pub(crate) fn serve_dispatcher(
     ));
 }
 
-/// Serves a service, and connects: as `host`, or by address.
+/// Serves a service, and connects to it. The client uses `host` as its authority, if one is given.
 pub async fn connect<S>(service: S, host: Option<&str>) -> Channel
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>

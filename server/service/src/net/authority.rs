@@ -1,4 +1,4 @@
-//! The `:authority` values that are no URI authorities.
+//! Accepts the `:authority` values of legacy clients, which are not valid URI authorities.
 //!
 //! ```text
 //! etcd 3.4       http://orders.localhost:2379
@@ -20,7 +20,7 @@ use tonic::Status;
 use crate::admission::frames::{HEAD_BYTES, HEADERS, Head};
 use crate::groups::route::{Authority, Routes};
 
-/// Characters that an authority may not have, or not repeatedly, and their substitutes. No host name has a substitute.
+/// Characters that an authority may not contain, or not repeatedly, each with its substitute. No host name contains a substitute.
 const ESCAPES: [(u8, u8); 6] = [
     (b'%', b'&'),
     (b'#', b'$'),
@@ -29,7 +29,7 @@ const ESCAPES: [(u8, u8); 6] = [
     (b'[', b'('),
     (b']', b')'),
 ];
-/// The substitute of any other character that no list of endpoints has.
+/// The substitute for any other character, which cannot occur in a list of endpoints.
 const UNKNOWN: u8 = b'~';
 const LIST_PREFIX: &str = "#initially=[";
 /// The largest frame that the node accepts.
@@ -59,12 +59,12 @@ impl Escaper {
         }
     }
 
-    /// Whether all further bytes pass unchanged. None are held then.
+    /// Returns whether all further bytes pass unchanged. In that state the escaper holds no bytes.
     pub fn is_done(&self) -> bool {
         self.is_done
     }
 
-    /// Returns the frames that are complete with these bytes.
+    /// Takes the next bytes of the connection, and returns the frames that they complete.
     pub fn feed(&mut self, bytes: &[u8]) -> Bytes {
         let (preface, frames) = bytes.split_at(bytes.len().min(self.preface_bytes));
         self.preface_bytes -= preface.len();
@@ -113,7 +113,7 @@ fn escape_frame(frame: &[u8], head: Head) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// The test that `h2` applies.
+/// Applies the same validity test as `h2`.
 fn is_uri_authority(value: &[u8]) -> bool {
     uri::Authority::try_from(value).is_ok()
 }
@@ -126,7 +126,7 @@ fn escape(byte: u8) -> u8 {
     }
 }
 
-/// The character that a substitute stands for.
+/// Returns the character that a substitute stands for.
 fn original(byte: u8) -> Option<u8> {
     let escape = ESCAPES.iter().find(|(_, escaped)| *escaped == byte);
     escape.map(|(plain, _)| *plain)
@@ -167,7 +167,7 @@ fn skip_to_authority(block: &mut &[u8]) -> Option<()> {
     }
 }
 
-/// RFC 7541 §5.1, for integers of up to three more bytes.
+/// Reads an HPACK integer with up to three continuation bytes (RFC 7541 §5.1).
 fn take_integer(block: &mut &[u8], prefix_bits: u32) -> Option<usize> {
     let mask = (1 << prefix_bits) - 1;
     let mut value = usize::from(*block.split_off_first()?) & mask;
@@ -221,7 +221,7 @@ fn take_string<'a>(block: &mut &'a [u8]) -> Option<Literal<'a>> {
     Some(Literal { bytes, is_huffman })
 }
 
-/// The `host:port` of each endpoint in an authority.
+/// Returns the `host:port` of each endpoint in an authority.
 fn endpoints(authority: &str) -> impl Iterator<Item = &str> {
     let list = authority
         .strip_prefix(LIST_PREFIX)

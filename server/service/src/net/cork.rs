@@ -1,8 +1,8 @@
-//! One write for all responses of a connection that are ready.
+//! Combines all ready responses of a connection into one socket write, like `TCP_CORK`.
 //!
 //! The `h2` library flushes after each DATA frame of a KiB or more, so a response of 2 KiB would take three system calls.
-//! Each response also wakes the connection's task, which runs next, so a hundred responses would take a hundred. A write
-//! therefore waits until the tasks that are ready have run.
+//! Each response also wakes the connection's task, which runs next, so a hundred responses would take a hundred system calls.
+//! A write is therefore delayed until all runnable tasks have run.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
@@ -26,11 +26,11 @@ pub(super) struct Corked<S>(Arc<Mutex<Shared<S>>>);
 
 struct Shared<S> {
     stream: S,
-    /// An idle connection keeps no buffer.
+    /// The unwritten bytes. An idle connection keeps no allocation.
     buffer: BytesMut,
 }
 
-/// The time until the tasks that are ready have run. It has its own waker, because responses wake the writer earlier.
+/// Signals that all runnable tasks have run. It has its own waker, because responses wake the writer earlier.
 #[derive(Default)]
 struct Round {
     is_over: AtomicBool,
@@ -58,14 +58,15 @@ impl<S: AsyncWrite + Unpin> Shared<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Corked<S> {
-    /// The stream, and a handle for [`Self::drive`].
+    /// Wraps `stream`, and returns it with a second handle for [`Self::drive`].
     pub fn pair(stream: S) -> (Self, Self) {
         let buffer = BytesMut::new();
         let shared = Arc::new(Mutex::new(Shared { stream, buffer }));
         (Self(Arc::clone(&shared)), Self(shared))
     }
 
-    /// Polls the stream's user until it ends or a write fails. A user that needs its last bytes delivered shuts the stream down.
+    /// Polls `user`, the future that uses the stream, until it ends or a write fails. To have its last bytes delivered, `user`
+    /// must shut the stream down.
     pub fn drive(self, mut user: impl Future<Output = ()> + Unpin) -> impl Future<Output = ()> {
         let (round, mut has_begun) = (Arc::<Round>::default(), false);
         poll_fn(move |cx| {

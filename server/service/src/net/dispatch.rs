@@ -1,19 +1,20 @@
-//! The API's port: connections of clients, and who answers a request.
+//! Serves the client connections of the API port, and dispatches each request to its handler.
 //!
 //! ```text
-//! connection ─ hyper ─▶ Dispatcher ─┬─ /etcdserverpb.KV/… ─▶ its service, at once
-//!                                   ├─ /v3/… ─────────────▶ the gateway: the same ways, as gRPC
-//!                                   └─ all else ──────────▶ the router: services by their names, and pages
+//! connection ─ hyper ─▶ Dispatcher ─┬─ /etcdserverpb.KV/… ─▶ the KV service, directly
+//!                                   ├─ /v3/… ─────────────▶ the JSON gateway, then dispatched as gRPC
+//!                                   └─ all else ──────────▶ the router: other services, and HTTP pages
 //! ```
-//! Keys are read and written so often that the layers of a router and of tonic's own server took a quarter of the
-//! processor time of a read.
+//! KV calls are the most frequent. They bypass the router and tonic's own server, whose layers would take a quarter of a read's
+//! processor time.
 //!
-//! A node whose log or store has failed keeps its connections, so that its operator can ask what is wrong. Calls are
-//! [forwarded](crate::net::forward) then, and so are those for any group that the node cannot serve. Calls of gRPC's own libraries
-//! that are not forwarded, or that no member takes, end with `REFUSED_STREAM`: those libraries then repeat a call once, on another connection.
+//! A node whose log or store has failed keeps its connections, so that an operator can query its status. It
+//! [forwards](crate::net::forward) calls, as it does for any group that it cannot serve. If a call from an official
+//! gRPC library is not forwarded, or no member accepts it, the call ends with `REFUSED_STREAM`. Those libraries
+//! then retry once on another connection.
 //!
-//! The dispatcher resolves a call's group, name and credentials once, and the counters, the route and the handler share the result
-//! (`groups/gate/call.rs`). They are resolved again if the call has waited since, or comes from a peer.
+//! The dispatcher resolves a call's group, name and credentials once, and the counters, the route and the handler share the
+//! result (`groups/gate/call.rs`). They are resolved again if the call has waited since, or comes from a peer.
 
 mod responses;
 
@@ -65,11 +66,11 @@ use crate::groups::route::{PortGroup, Routes, keep_authority};
 use crate::methods::{self, Kind, Method, Shape, is_grpc};
 use crate::telemetry::calls::{Call, CallMetrics, code_in};
 
-/// After so much silence a client is asked whether it is still there.
+/// The idle time after which a client is sent an HTTP/2 ping.
 const KEEPALIVE: Duration = Duration::from_secs(60);
-/// Bytes of a stream that HTTP/2 takes while its client does not read.
+/// The bytes that HTTP/2 buffers for a stream whose client does not read.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
-/// The longest head of a request in HTTP/1.1, as in HTTP/2.
+/// The maximum size of an HTTP/1.1 request head. It equals the limit in HTTP/2.
 const HEAD_BYTES: usize = 16 << 10;
 
 type Reply = BoxFuture<Response<Body>, Infallible>;
@@ -86,26 +87,26 @@ impl<K> KeysService for K where
 {
 }
 
-/// Whoever answers requests.
+/// Passes each request to a local service, or forwards it to another node.
 pub(crate) struct Dispatcher<K> {
-    /// The service of keys; without it they are the router's as well.
+    /// The KV service. If it is `None`, KV calls go through the router too.
     pub keys: Option<K>,
     pub others: Router,
-    /// Told of each call.
+    /// The metrics that count each call.
     pub requests: Arc<CallMetrics>,
     pub admission: Arc<Admission>,
-    /// Not zero: log or store have failed.
+    /// Nonzero if the log or the store has failed.
     pub failed: Gauge,
-    /// `None`: no client is asked who it is.
+    /// The access rules, or `None` if clients are not authenticated.
     pub access: Option<SharedAccess>,
-    /// Chooses among the endpoints in a legacy authority.
+    /// The host name routes, used to choose among the endpoints in a legacy authority.
     pub routes: Option<Routes>,
-    /// `None`: no call is forwarded, and no tunnel accepted.
+    /// If this is `None`, no call is forwarded, and no tunnel (a peer's connection for forwarded calls) is accepted.
     pub forwarder: Option<Arc<Forwarder>>,
 }
 
 impl<K: KeysService> Dispatcher<K> {
-    /// `json` is the gateway's endpoint and the client's version of HTTP, if the request has come there.
+    /// Admits and starts a request. `json` is the gateway endpoint and the client's HTTP version, if the request came as JSON.
     fn dispatch(
         &self,
         mut request: Request<Incoming>,
@@ -126,7 +127,7 @@ impl<K: KeysService> Dispatcher<K> {
             false => Outcome::Failed,
         };
         let client_retries = method.is_data() && json.is_none() && retries_refused_streams(request.headers());
-        let may_retry = client_retries && method.kind != Kind::Recipe; // a place in line may have been taken
+        let may_retry = client_retries && method.kind != Kind::Recipe; // a lock or an election may have entered its queue
         let is_keys = is_call && method.kind == Kind::Keys && method.shape == Shape::Unary;
         let keys = self.keys.as_ref();
         let keys = keys.filter(|_| is_keys && !request_body::is_compressed(&request));
@@ -187,7 +188,7 @@ impl<K: KeysService> Dispatcher<K> {
                 Box::pin(async { Ok(refusal) })
             }
         };
-        // A peer must hear at once that its call is declined.
+        // A forwarded call skips the wait for this node's startup, because the peer must learn at once that it is declined.
         let reply = if client.is_tunnel {
             reply
         } else {
@@ -218,7 +219,7 @@ impl<K: KeysService> Dispatcher<K> {
         }
     }
 
-    /// Resolves a call. Counts it for the node, and for its group if it has one here.
+    /// Resolves a call's group and credentials. Counts the call for the node, and for its group if the group is on this node.
     fn begin(
         &self,
         request: &mut Request<Incoming>,
@@ -234,7 +235,7 @@ impl<K: KeysService> Dispatcher<K> {
         (self.requests.begin_for(path, group), resolved)
     }
 
-    /// Gives a request its client's name and address, its port's group, and its authority.
+    /// Attaches to a request its client's identity and address, the group of its port, and its authority.
     fn identify(
         &self,
         request: &mut Request<Incoming>,
@@ -292,13 +293,14 @@ impl<K: KeysService> Dispatcher<K> {
 /// Where a request is served.
 enum Target {
     Local,
-    /// Here, for a peer that has other members to ask.
+    /// On this node, for a peer that forwarded the call and can try other members.
     Hosted(Arc<Forwarder>, GroupId),
     Forward(Arc<Forwarder>, (ForwardTarget, Protocol)),
     Refuse(Status),
 }
 
-/// Whether a client's library sends a refused call again by itself, as gRPC's own ones do. A program may prefix its own name.
+/// Returns whether the client's library retries a refused stream by itself, as the official gRPC libraries do. A program may put
+/// its own name before the library's in the user agent.
 fn retries_refused_streams(headers: &HeaderMap) -> bool {
     let agent = headers.get(header::USER_AGENT);
     let agent = agent.map_or(&[][..], HeaderValue::as_bytes);
@@ -306,22 +308,22 @@ fn retries_refused_streams(headers: &HeaderMap) -> bool {
     products.any(|product| product.starts_with(b"grpc-"))
 }
 
-/// A request on its way.
+/// A request in progress, which resolves to its response.
 struct ResponseFuture {
     reply: Reply,
     call: Option<Call>,
-    /// Valid until the call first waits.
+    /// The call's resolved group and credentials. They are valid until the call first waits.
     resolved: Option<Arc<ResolvedCall>>,
     open: Option<Arc<OpenCall>>,
-    /// Its caller waits no longer. A connection that is lost may not tell that.
+    /// The client's deadline. The node enforces it too, because a lost connection may never deliver the cancellation.
     deadline: Option<Pin<Box<Sleep>>>,
-    /// The call belongs to the node's own services, and not to etcd's.
+    /// Whether the call belongs to the Node API, which reports timeouts differently from etcd's API.
     is_node_api: bool,
-    /// The outcome that the call is settled with, unless its response has an error code.
+    /// The outcome for the connection's balance, unless the response has an error code.
     outcome: Outcome,
-    /// The node has failed, and refuses the call without running it.
+    /// Whether the node has failed, and refuses the call without running it.
     is_refused: bool,
-    /// The client repeats a refused call on another connection by itself.
+    /// Whether the client retries a refused call on another connection by itself.
     may_retry: bool,
 }
 
@@ -348,7 +350,8 @@ impl Future for ResponseFuture {
             }
             (Poll::Pending, None) => return Poll::Pending,
         };
-        // As the answer of a group that was moved to other nodes: else each third write of a cluster would fail.
+        // The group has moved to other nodes, so make the client retry. Otherwise every third write to three
+        // endpoints would fail.
         if self.may_retry && response.headers().contains_key(ELSEWHERE) {
             return Poll::Ready(Err(Reason::REFUSED_STREAM.into()));
         }
@@ -369,18 +372,19 @@ struct Client<K> {
     dispatcher: Arc<Dispatcher<K>>,
     principal: Arc<Principal>,
     from: SocketAddr,
-    /// The group whose own port it has connected to.
+    /// The group to whose own port the client has connected.
     group: Option<GroupId>,
     protocols: Protocols,
     usage: Arc<ConnectionUsage>,
     batches: Arc<Batches>,
     chain: Arc<[CertificateDer<'static>]>,
-    /// Each request has a client of its own, whom the forwarder identifies.
+    /// Whether a peer forwards calls on this connection. Each request then has its own client, which the forwarder identifies.
     is_tunnel: bool,
 }
 
 impl<K> Client<K> {
-    /// Opens a call, and returns its client's address. A forwarded call counts for that address, and not for the peer's.
+    /// Opens a call, and returns it with its client's address. A forwarded call is charged to that address, and not
+    /// to the peer's.
     fn open(&self, method: Method, headers: &HeaderMap) -> (Arc<OpenCall>, SocketAddr) {
         let origin = self.is_tunnel.then(|| forward::client_address(headers));
         let Some(from) = origin.flatten() else {
@@ -440,7 +444,7 @@ impl<K: KeysService> Client<K> {
     }
 }
 
-/// The settings of HTTP for clients, and for tunnels.
+/// Returns the HTTP settings for client connections, and those for tunnels.
 pub(super) fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
@@ -468,7 +472,7 @@ pub(super) fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
     [builder, for_tunnels]
 }
 
-/// Serves the connections that come `until` then, and returns when they have ended.
+/// Accepts connections until `until` completes, and returns when all of them have ended.
 pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
     mut port: Listener,
     dispatcher: Dispatcher<K>,
@@ -480,7 +484,7 @@ pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
     let dispatcher = Arc::new(dispatcher);
     let (stop, stopping) = watch::channel(());
     let mut until = pin!(until);
-    let mut clients = JoinSet::new(); // whoever ends this task ends them
+    let mut clients = JoinSet::new(); // aborting this task aborts all connections
     loop {
         let (mut connection, slot) = tokio::select! {
             () = &mut until => break,
@@ -524,11 +528,11 @@ pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
         let builder = if is_tunnel { &for_tunnels } else { &builder };
         let mut stopping = stopping.clone();
         let (connection, cork) = Corked::pair(connection);
-        // An async block would hold each of these twice for the life of the connection: as captured, and as pinned.
+        // Box these futures. An async block would store each of them twice for the whole connection: as captured, and as pinned.
         let served = builder.serve_connection(TokioIo::new(connection), client);
         let mut served = Box::pin(served.into_owned());
         let (certificate_invalid, access_lost, monitored) = (Box::pin(certificate_invalid), Box::pin(access_lost), Box::pin(monitored));
-        // `Ok(None)`: the node stops.
+        // `Ok(None)` means that the node is stopping.
         let ending = when_woken(async move {
             tokio::select! {
                 () = certificate_invalid => Err("its certificate has expired, or is revoked"),
@@ -620,7 +624,7 @@ mod tests {
             is_refused: false,
             may_retry: false,
         };
-        // A client of etcd's repeats a write after any other answer than the second one.
+        // etcd's clients repeat a write after any response other than the second one.
         for (is_node_api, code) in [(true, Code::DeadlineExceeded), (false, Code::Unavailable)] {
             let never = Box::pin(std::future::pending());
             let ended = responding(never, 1, is_node_api).await.unwrap();

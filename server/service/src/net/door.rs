@@ -1,4 +1,4 @@
-//! The addresses of the API, and what each of them serves.
+//! Accepts TCP connections on the API's listen addresses, and holds the options of each address.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -16,21 +16,21 @@ use super::gateway;
 use crate::admission::budget::Budget;
 use crate::methods::is_grpc;
 
-/// After so much silence the kernel asks whether a client is still there.
+/// The idle time after which the kernel sends TCP keep-alive probes.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
-/// The pause after a failed accept: there may be no file left, which does not change at once.
+/// The delay after a failed accept. The process may be out of file descriptors, which does not change at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// The first byte of a connection with TLS.
+/// The first byte of a TLS connection.
 const TLS_HANDSHAKE: u8 = 0x16;
 
 /// A new connection, and its client's address.
 pub(super) type Accepted = (TcpStream, SocketAddr);
 
-/// The kinds of request that an address serves. The default has all.
+/// The kinds of request that an address serves. The default serves all kinds.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Protocols {
     pub lacks_gateway: bool,
-    /// It serves neither gRPC nor the console's calls.
+    /// Whether the address serves neither gRPC nor the console's calls.
     pub is_http_only: bool,
 }
 
@@ -42,17 +42,17 @@ impl Protocols {
     }
 }
 
-/// What is special about the address to which a client has connected.
+/// The options of the listen address to which a client has connected.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Door {
-    /// It serves this group alone.
+    /// The only group that the address serves, if it is a group's own port.
     pub group: Option<GroupId>,
-    /// It has no TLS, whatever the port's own address has.
+    /// Whether the address has no TLS, even if the main API address has.
     pub is_plain: bool,
-    /// It has both schemes. A connection's first byte decides `is_plain`.
+    /// Whether the address accepts both TLS and plaintext. A connection's first byte then decides `is_plain`.
     pub detects_tls: bool,
     pub protocols: Protocols,
-    /// Its sender is dropped when the address is no longer served.
+    /// A channel whose sender is dropped when the address stops being served.
     open: Option<watch::Receiver<()>>,
 }
 
@@ -64,7 +64,7 @@ impl Door {
         }
     }
 
-    /// Sets the scheme of one connection.
+    /// Sets `is_plain` from a connection's first byte, if the address accepts both TLS and plaintext.
     pub async fn detect_scheme(&mut self, stream: &TcpStream) -> std::io::Result<()> {
         if self.detects_tls {
             let mut first = [0];
@@ -74,7 +74,8 @@ impl Door {
         Ok(())
     }
 
-    /// Returns when the address no longer serves its group. It may be another group's then, so its connections must end.
+    /// Completes when the address stops serving its group. Its connections must then end, because another group may
+    /// take the port.
     pub fn closed(&self) -> impl Future<Output = ()> + use<> {
         let open = self.open.clone().filter(|_| self.group.is_some());
         async {
@@ -86,7 +87,7 @@ impl Door {
     }
 }
 
-/// Brings the connections of further addresses to a [`Listener`](super::listener::Listener).
+/// A handle that feeds the connections of additional listen addresses into a [`Listener`](super::listener::Listener).
 #[derive(Clone)]
 pub(crate) struct ExtraListeners(
     pub(super) mpsc::Sender<(Accepted, Door)>,
@@ -94,7 +95,7 @@ pub(crate) struct ExtraListeners(
 );
 
 impl ExtraListeners {
-    /// Until it is dropped, or the listener is.
+    /// Accepts connections on `listener` until this future or the main listener is dropped.
     pub async fn accept(self, listener: impl Into<Bound>, mut door: Door) {
         let _slot = self.1.force_take(Ipv4Addr::UNSPECIFIED.into(), 1);
         let serving = watch::Sender::new(());
@@ -109,7 +110,9 @@ impl ExtraListeners {
     }
 }
 
-/// Without `TCP_NODELAY`, an answer's second segment waits for the client's delayed acknowledgement, 40 ms.
+/// Accepts the next connection, and sets its socket options.
+///
+/// Without `TCP_NODELAY`, a response's second segment would wait 40 ms for the client's delayed acknowledgement.
 pub(super) async fn accept(incoming: &Bound) -> Accepted {
     loop {
         match incoming.accept().await {

@@ -1,21 +1,22 @@
-//! A node that cannot serve a call forwards it to one that can.
+//! Forwards a call that this node cannot serve to a node that can, through a tunnel: an HTTP/2 connection over the Raft port.
 //!
 //! ```text
 //! client ─▶ this node: its own access rules ─▶ tunnel on the Raft port ─▶ member: its own access rules ─▶ the service
 //! ```
-//! An enrolled node forwards every call for any group of the cluster ([`route`]). Any other node takes its routes from the
-//! memberships that it knows. etcd's clients send each call to the next of their endpoints, and do not repeat a write: without that,
-//! one endpoint in three that has failed, is a witness, or has lost the group would fail a third of the writes.
+//! A node that is enrolled in the directory forwards every call for any group of the cluster ([`route`]). Any other node takes
+//! its routes from the memberships that it knows. Forwarding matters because etcd's clients rotate through their endpoints, and
+//! do not retry a write. Without it, one endpoint in three that has failed, is a witness, or has lost the group would fail a
+//! third of the writes.
 //!
 //! Invariants:
 //! - A call gains no rights. It carries the client's certificate chain and tokens, and never an identity of the node.
-//!   The member verifies them against its own authorities, revocation lists and names. The forwarding node vouches only that
+//!   The member verifies them against its own CAs, revocation lists and names. The forwarding node vouches only that
 //!   the client has the certificate's key; a node of the cluster could join the group in any case.
-//! - A token or password that arrived within TLS leaves within TLS, or not at all.
+//! - A token or password that arrived over TLS is forwarded over TLS, or not at all.
 //! - A call is forwarded once, so there are no loops.
 //! - A call goes to a second member only if the first has done nothing for it, or if it changes nothing.
 //! - A slow client cannot stall a shared tunnel ([`relay`]).
-//! - The size of a head cannot end a shared tunnel ([`offer`]).
+//! - Oversized request headers cannot end a shared tunnel ([`offer`]).
 
 mod envelope;
 mod hosting;
@@ -55,55 +56,56 @@ use crate::groups::gate::call::ResolvedCall;
 use crate::groups::{Backend, NodeParts};
 use crate::methods::Method;
 
-/// In the response of a member that has done nothing for a forwarded call.
+/// The response header of a member that has declined a forwarded call without any effect.
 const DECLINED: &str = "multiraft-declined";
-/// In the response of a member that would take the call as a last resort. In a request: no member is fit.
+/// In a response, this header means that the member would accept the call as a last resort. In a request, it means that no member
+/// is [`Fitness::Fit`].
 const LAST_RESORT: &str = "multiraft-leaderless";
-/// Beside that mark: the member is [`Fitness::Sick`], and does not just wait.
+/// Sent with [`LAST_RESORT`] by a member that is [`Fitness::Sick`], as opposed to [`Fitness::Waiting`].
 const SICK: &str = "multiraft-sick";
-/// Beside both marks: the member is a [`Fitness::FullLeader`]. An earlier release takes it for sick.
+/// Sent with [`LAST_RESORT`] and [`SICK`] by a [`Fitness::FullLeader`]. Earlier releases treat that member as sick.
 const LEADS: &str = "multiraft-leads";
-/// How long a call waits for the end of a replay here before it is forwarded. Most replays take one round trip.
+/// How long a call waits for the local replica to finish its log replay before it is forwarded. Most replays take one round trip.
 const REPLAY_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long a routed call waits for a member that takes it. The copy of the records may be behind a move.
+/// How long a call waits for a member that accepts it. The local copy of the directory's records may lag behind a replica move.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUTE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Members that store a group's data, with their Raft addresses.
 type Members = Vec<(NodeId, PeerAddress)>;
 
-/// Both ends of forwarding.
+/// Forwards calls to peers, and receives the calls that peers forward.
 pub(crate) struct Forwarder {
     node: NodeParts,
     agent: Arc<Agent>,
-    /// What other nodes ask this one for themselves.
+    /// The service for the calls that other nodes make on their own behalf.
     pub peer_service: Router,
     has_peer_tls: bool,
-    /// The members of all groups whose data is elsewhere. Listing them looks at every group.
+    /// The cached members of all groups whose data is on other nodes, and the time of the listing. A listing visits every group.
     members_of_all_groups: Mutex<Option<(Instant, Members)>>,
     verified: Mutex<hosting::VerifiedChains>,
 }
 
-/// Where a call is to go.
+/// The destination of a call that is not served locally.
 pub(crate) enum ForwardTarget {
-    /// To the first of these nodes that takes it.
+    /// The first of these nodes that accepts the call.
     Nodes(Route),
-    /// The copy of the records has no such group. Only the directory can say that there is none.
+    /// The local copy of the directory's records has no such group. Only the directory can confirm that the group does not exist.
     Unknown,
 }
 
 /// The nodes that may serve a call.
 pub(crate) struct Route {
-    /// The group as the client has named it. A name may belong to another id by now. `None`: the call is for a node.
+    /// The group as the client named it. A name may have moved to another id meanwhile. `None` if the call addresses a node.
     group: Option<GroupRef>,
     /// The id of the group, if it is known here.
     id: Option<GroupId>,
-    /// The group's record has named the nodes, and not a membership.
+    /// Whether the nodes come from the group's record in the directory, instead of a local membership.
     is_recorded: bool,
     members: Members,
 }
 
-/// Calls `look` with a request's headers as metadata, without a copy.
+/// Calls `inspect` with a request's headers as metadata, without copying them.
 fn with_metadata<B, T>(
     request: &mut Request<B>,
     inspect: impl FnOnce(&MetadataMap, &Extensions) -> T,
@@ -126,12 +128,13 @@ impl Forwarder {
         })
     }
 
-    /// The tunnels that peers open from now on.
+    /// Returns the tunnels that peers open from now on.
     pub fn tunnels(&self) -> mpsc::Receiver<Tunnel> {
         self.node.transport.tunnels()
     }
 
-    /// Resolves a call of an identified client, and gives it its group's counters. A refusal is left to the handler.
+    /// Resolves the group and credentials of an identified client's call, and attaches the group's counters. Returns `None` on an
+    /// error, which the handler reports.
     pub fn resolve<B>(
         &self,
         request: &mut Request<B>,
@@ -146,7 +149,7 @@ impl Forwarder {
         Some(call)
     }
 
-    /// What a call of etcd's waits for first, if the node is an etcd member that has just started.
+    /// Returns the future that calls to etcd's API must await first, if the node is an etcd member that has just started.
     pub fn opening(&self) -> Option<impl Future<Output = ()> + use<>> {
         let gate = self
             .node
@@ -156,7 +159,8 @@ impl Forwarder {
         Some(async move { gate.opened().await })
     }
 
-    /// What returns when a connection with a tenant's certificate is to end. A stream is admitted only once.
+    /// Returns a future that completes when the tenant credentials in `certificate` are revoked. The connection must then be
+    /// closed, because a stream is authorized only when it opens.
     pub fn revocation(
         &self,
         certificate: &ClientCertificate,
@@ -170,7 +174,7 @@ impl Forwarder {
         self.node.gate.backend().fitness(group)
     }
 
-    /// Returns the response of the first node that takes the call, or else that of `local`.
+    /// Returns the response of the first node that accepts the call, or else that of `local`.
     pub async fn forward(
         self: Arc<Self>,
         (request, call): (Request<Body>, Arc<OpenCall>),
@@ -222,7 +226,7 @@ impl Forwarder {
         Ok(response)
     }
 
-    /// Whether the replica here was replaying, and has caught up after a short wait.
+    /// Waits briefly if the local replica is replaying its log. Returns whether it was replaying and has caught up.
     async fn wait_for_replay(&self, route: &Route) -> bool {
         let backend = self.node.gate.backend();
         let is_near_end = |group: &GroupId| {

@@ -1,7 +1,7 @@
 //! etcd's JSON gateway: `POST /v3/…`.
 //!
-//! A request becomes its gRPC form before the dispatcher looks at it, and the response becomes JSON after all else. A call thus
-//! passes the same routing, authorization, limits, audit and metrics in both forms.
+//! A request is converted to gRPC before the dispatcher sees it, and the response is converted to JSON as the last step. A call
+//! thus passes the same routing, authorization, limits, audit and metrics in both forms.
 //!
 //! The gateway follows etcd's in the details. An empty body means `{}`, the content type is ignored, and a watch continues after
 //! its request body has ended. An error before the first response message sets the HTTP status that corresponds to its gRPC code.
@@ -33,7 +33,7 @@ use crate::error::BackendError;
 use crate::methods::{self, PREFIX_BYTES};
 use crate::transcode::{Requests, ResponseWriter};
 
-/// Before the name of a header that is meant as gRPC metadata.
+/// The prefix of the HTTP headers that are passed on as gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 /// A longer unary response is sent in pieces of this size.
 const PIECE_BYTES: usize = 64 << 10;
@@ -52,14 +52,14 @@ static ENDPOINTS: LazyLock<FxHashMap<&str, Endpoint>> = LazyLock::new(|| {
     methods::gateway_paths().map(endpoint).collect()
 });
 
-/// Gives a request for the gateway the head of its gRPC form. `None`: the request is for something else.
+/// Rewrites the head of a gateway request into its gRPC form. Returns `None` if the request is not for the gateway.
 pub(super) fn translate<B>(request: &mut Request<B>) -> Option<Result<&'static Endpoint, Status>> {
     let endpoint = ENDPOINTS.get(endpoint_path(request)?);
     let endpoint = endpoint.ok_or_else(|| Status::not_found("Not Found"));
     Some(endpoint.and_then(|endpoint| endpoint.rewrite(request).map(|()| endpoint)))
 }
 
-/// The path of a request below the gateway's prefix. `None`: the request is not for the gateway.
+/// Returns a request's path below the gateway's prefix, or `None` if the request is not for the gateway.
 pub(super) fn endpoint_path<B>(request: &Request<B>) -> Option<&str> {
     let path = request.uri().path();
     path.strip_prefix("/v3/")
@@ -71,8 +71,8 @@ impl Endpoint {
         if request.method() != Method::POST {
             return Err(Status::unimplemented("Method Not Allowed"));
         }
-        // A browser names the page with each POST, also where a foreign name has been made to lead here. The browser would
-        // add its user's certificate, or reach a port that only this machine can.
+        // Refuse browsers, which send `Origin` with each POST, even after DNS rebinding. A foreign page could otherwise use the
+        // user's certificate, or reach a port that is open only to this machine.
         let headers = request.headers_mut();
         if headers.contains_key(header::ORIGIN) || headers.contains_key("sec-fetch-site") {
             return Err(Status::permission_denied(
@@ -96,7 +96,7 @@ impl Endpoint {
         Ok(())
     }
 
-    /// The gRPC messages of a body. An empty body of a call with one message stands for `{}`.
+    /// Converts a JSON request body into gRPC messages. For a call with a single request, an empty body means `{}`.
     pub fn requests(&self, body: Incoming, version: Version, call: Arc<OpenCall>) -> Body {
         let upload = Upload {
             body: Some(body),
@@ -111,7 +111,7 @@ impl Endpoint {
         })))
     }
 
-    /// The JSON form of a gRPC response. Its head waits for the first message, so that an error has its HTTP status.
+    /// Converts a gRPC response into JSON. The head waits for the first message, so that an error gets the right HTTP status.
     pub async fn respond(&self, response: Response<Body>) -> Response<Body> {
         let is_stream = self.method.is_server_streaming();
         let refusal = Status::from_header_map(response.headers());
@@ -166,7 +166,7 @@ impl Endpoint {
         Ok(Body::new(StreamBody::new(first.chain(rest))))
     }
 
-    /// Each message is one line and one chunk: some clients parse a chunk at a time.
+    /// Converts a response stream. Each message is one line and one chunk, because some clients parse a chunk at a time.
     fn stream(&self, first: Received, messages: Messages) -> Body {
         let output = self.method.output();
         let line = move |Received { message, frames }| {
@@ -191,13 +191,13 @@ impl Endpoint {
     }
 }
 
-/// The body of a request.
+/// Reads gRPC messages from a JSON request body.
 struct Upload {
-    /// `None`: it has ended.
+    /// The body, or `None` once it has ended.
     body: Option<Incoming>,
     requests: Requests,
     needs_message: bool,
-    /// The bytes so far, if the body comes in HTTP/1.
+    /// The number of bytes received so far, if the body arrives over HTTP/1.
     http1_bytes: Option<usize>,
     call: Arc<OpenCall>,
 }
@@ -245,16 +245,17 @@ impl Upload {
     }
 }
 
-/// The body of a gRPC response.
+/// Reads messages from the body of a gRPC response.
 struct Messages {
     body: Body,
-    /// What is left of the last frame.
+    /// The unread part of the last frame.
     rest: Bytes,
 }
 
 struct Received {
     message: Bytes,
-    /// These count against the budgets of the group and the connection, so they live as long as the JSON.
+    /// The original frames. They carry the reservations in the group's and the connection's budgets, so they live
+    /// as long as the JSON.
     frames: Vec<Bytes>,
 }
 
@@ -271,7 +272,7 @@ impl Messages {
         Ok(Some(message))
     }
 
-    /// `None`: the call has ended well.
+    /// Reads the next `bytes` bytes. Returns `None` if the call has ended without an error.
     async fn take(&mut self, mut bytes: usize) -> Result<Option<Received>, Status> {
         let mut frames = Vec::new();
         while bytes > 0 {
@@ -309,7 +310,7 @@ fn reply(status: StatusCode, body: Body) -> Response<Body> {
     response
 }
 
-/// The response to a call that has failed before its first message.
+/// Returns the response to a call that has failed before its first message.
 pub(super) fn failure(status: &Status, is_stream: bool) -> Response<Body> {
     let code = match status.code() {
         Code::Ok => 200,

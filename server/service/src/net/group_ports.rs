@@ -1,5 +1,7 @@
-//! The ports that groups have for themselves: a node listens on that of each group whose state it has, and an
-//! enrolled node on those of all groups.
+//! Listens on the ports that are dedicated to single groups.
+//!
+//! A node listens on the port of each group whose state it has. A node that is enrolled in the directory listens on the ports of
+//! all groups.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -13,10 +15,10 @@ use super::door::{Door, ExtraListeners};
 use crate::groups::route::host_of;
 use crate::groups::{Backend, NodeParts};
 
-/// The pause before a port that could not be opened is tried again.
+/// The delay before a port that could not be opened is tried again.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
-/// Opens and closes the ports as the groups' options say, until it is dropped.
+/// Opens and closes ports to match the groups' options, until the future is dropped.
 pub(crate) async fn keep(node: NodeParts, doors: ExtraListeners) {
     let backend = node.gate.backend();
     let (mut port_changes, mut records) = (node.host.machine().ports(), backend.records().changes());
@@ -30,7 +32,7 @@ pub(crate) async fn keep(node: NodeParts, doors: ExtraListeners) {
         for port in wanted.values() {
             *groups.entry(*port).or_default() += 1;
         }
-        // Clients of a port that two groups claim could reach the wrong one.
+        // A port that two groups claim stays closed, because its clients could reach the wrong group.
         let should_listen = |&(group, port): &(GroupId, u16)| {
             wanted.get(&group) == Some(&port) && groups[&port] == 1
         };

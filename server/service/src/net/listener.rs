@@ -1,12 +1,13 @@
-//! Which connections a port lets in.
+//! Admits the connections of a port, and runs their TLS and HTTP handshakes.
 //!
 //! ```text
-//! accepted ─▶ its address pays ─▶ greeting: TLS, the first bytes of HTTP ─▶ a place, as long as the connection lives
-//!             ten seconds each; the address with most of these                shared by address; without one it is closed
-//!             connections loses its oldest to a new one
+//! accepted ─▶ the address's rate limit ─▶ handshake: TLS, first bytes of HTTP ─▶ a slot, held until the connection ends
 //! ```
-//! Each connection takes one of the files that the process may open, and log and store must always find one: 1. a client
-//! opens connections without end; 2. the log cannot begin its next segment; 3. no group can write any more.
+//! Each step before the slot may take ten seconds. If too many handshakes are pending, the address with the most of them loses
+//! its oldest one. The slots are a budget that is shared by address, and a connection that gets no slot is closed.
+//!
+//! Each connection uses a file descriptor, and the log and the store must always be able to open files. Otherwise: 1. a client
+//! opens connections without end; 2. the log cannot create its next segment; 3. no group can write any more.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -37,17 +38,17 @@ use crate::admission::address::{ConnectionRate, FrameCredit, FrameLimiter};
 use crate::admission::pacing::{Batches, Pacer};
 use crate::admission::{ConnectionSlot, ConnectionSlots, Tenants};
 
-/// How long a client may take to show who it is, and which HTTP it speaks.
+/// The timeout for each step of a handshake, in which a client presents its certificate and its HTTP version.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How HTTP/2 begins. Behind it, and from the first byte that differs, hyper has timers of its own.
+/// The HTTP/2 connection preface. After it, or after the first byte that differs, hyper's own timers apply.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// See the module's documentation.
+/// A port that yields the connections that have passed admission and their handshake.
 pub(crate) struct Listener {
     incoming: Bound,
-    /// The door of `incoming`.
+    /// The options of the address of `incoming`.
     pub door: Door,
-    /// The connections of further addresses. They share all limits.
+    /// The connections of additional listen addresses. They share all limits.
     others: (ExtraListeners, mpsc::Receiver<(Accepted, Door)>),
     certificates: Option<Certificates>,
     connection_rate: ConnectionRate,
@@ -57,15 +58,15 @@ pub(crate) struct Listener {
     warnings: Throttle,
 }
 
-/// A connection behind its greeting.
+/// A connection that has finished its handshake.
 pub(crate) struct Connection {
     pub from: SocketAddr,
     pub door: Door,
     pub certificate: Option<ClientCertificate>,
-    /// Bytes that were sent since this was last reset.
+    /// The bytes sent since the counter was last reset.
     pub written: Arc<AtomicU64>,
     pub chain: Arc<[CertificateDer<'static>]>,
-    /// A peer forwards the calls of its clients on it.
+    /// Whether this is a peer's connection for forwarded calls.
     pub is_tunnel: bool,
     is_http2: bool,
     /// Bytes that were read from the stream and not passed on yet.
@@ -74,7 +75,7 @@ pub(crate) struct Connection {
     meter: Option<FrameLimiter>,
     pace: Option<Pacer>,
     escaper: Option<Escaper>,
-    /// Its address opens connections faster than its rate allows.
+    /// Whether the client's address opens connections faster than its rate limit allows.
     is_throttled: bool,
 }
 
@@ -88,7 +89,7 @@ impl From<Tunnel> for Connection {
 }
 
 impl Connection {
-    /// A connection of HTTP/2 without a certificate, of which nothing was read.
+    /// Creates an HTTP/2 connection without a certificate, from a stream that has not been read yet.
     fn new(from: SocketAddr, stream: Box<dyn Io>) -> Self {
         Self {
             from,
@@ -107,7 +108,7 @@ impl Connection {
         }
     }
 
-    /// Makes the reads wait while the connection's address owes for them. Nothing may have been read yet.
+    /// Charges the received frames to `balance`, and delays reads while it is negative. Call this before the first read.
     pub fn meter(&mut self, balance: Arc<FrameCredit>, tenants: Arc<Tenants>) {
         if self.is_throttled {
             balance.on_throttled();
@@ -121,7 +122,7 @@ impl Connection {
         ));
     }
 
-    /// Passes frames of HTTP/2 on in batches, and escapes legacy authorities. Nothing may have been read yet.
+    /// Passes HTTP/2 frames on in batches, and escapes legacy authorities. Call this before the first read.
     pub fn pace(&mut self, batches: Arc<Batches>) {
         if self.is_http2 {
             self.pace = Some(Pacer::new(batches, PREFACE.len(), self.is_tunnel));
@@ -131,7 +132,7 @@ impl Connection {
         }
     }
 
-    /// Moves these bytes through the escaper into `head`, which is empty.
+    /// Passes `bytes` through the escaper into `head`, which must be empty.
     fn escape(&mut self, bytes: &[u8]) {
         if let Some(escaper) = &mut self.escaper {
             self.head = escaper.feed(bytes);
@@ -157,7 +158,7 @@ impl Connection {
 }
 
 impl Listener {
-    /// A port whose connections take so many files at most.
+    /// Creates a listener whose connections use at most `files` file descriptors.
     pub fn new(
         listener: impl Into<Bound>,
         certificates: Option<Certificates>,
@@ -183,7 +184,7 @@ impl Listener {
         self.others.0.clone()
     }
 
-    /// The next connection that is let in, and its place. Dropping the future loses none.
+    /// Returns the next admitted connection, with its slot. This method is cancel safe.
     pub async fn next(&mut self) -> (Connection, ConnectionSlot) {
         loop {
             let finished = tokio::select! {
@@ -209,7 +210,7 @@ impl Listener {
         }
     }
 
-    /// Returns when a connection's certificate expires or is revoked.
+    /// Returns a future that completes when a connection's certificate expires or is revoked.
     pub fn certificate_invalid(&self, connection: &Connection) -> impl Future<Output = ()> + use<> {
         let valid_for = connection
             .certificate

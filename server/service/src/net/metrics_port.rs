@@ -1,4 +1,4 @@
-//! The metrics port: one request on each connection, or one at a time with HTTP/2.
+//! The HTTP server of the metrics port. A connection serves one request, or one request at a time with HTTP/2.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::access::tls::Certificates;
 use crate::admission::Tenants;
 use crate::admission::address::ConnectionRate;
 
-/// Files that the port for metrics may take, and how long one of its connections may live.
+/// The file descriptors that the metrics port may use, and the maximum lifetime of one of its connections.
 const PORT_FILES: usize = 32;
 const CONNECTION_TIME: Duration = Duration::from_secs(10);
 
@@ -44,7 +44,7 @@ pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
         let service = service_fn(move |request: hyper::Request<_>| {
             handler(request.uri().clone()).map(Ok::<_, Infallible>)
         });
-        // Within TLS a client may have chosen HTTP/2.
+        // A TLS client may have negotiated HTTP/2.
         let mut builder = Builder::new(TokioExecutor::new());
         builder.http1().keep_alive(false);
         builder.http2().max_concurrent_streams(1);

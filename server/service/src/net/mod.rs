@@ -1,4 +1,4 @@
-//! The ports of the API and of the metrics: connections, and the way from a request to its handler.
+//! The API and metrics ports: accepts connections, and dispatches or forwards their requests.
 
 mod authority;
 mod cork;

@@ -1,6 +1,6 @@
-//! What clients ask and how it ends: the counters that dashboards for etcd look for.
+//! Counts gRPC calls and their status codes, in the series that etcd's dashboards expect.
 //!
-//! A series begins with the first call of its method.
+//! A method's series appear with its first call.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use tonic::{Code, Status};
 
 use super::counts::{CallCounts, GroupCounts, MethodLabels};
 
-/// See the module's documentation.
+/// The node's metrics of gRPC calls.
 #[derive(Debug)]
 pub struct CallMetrics {
-    /// By path, with whether the method has a stream.
+    /// The labels of each method, by path, with whether the method has a stream.
     methods: HashMap<String, (Arc<MethodLabels>, bool)>,
     counts: Arc<CallCounts>,
 }
@@ -51,17 +51,17 @@ impl Default for CallMetrics {
 }
 
 impl CallMetrics {
-    /// Names the counters in a registry, as they are named elsewhere.
+    /// Registers the counters under the standard `grpc_server_*` names.
     pub fn register(&self, registry: &mut Registry) {
         registry.register_collector(Box::new(Arc::clone(&self.counts)));
     }
 
-    /// Somebody calls; `None`: there is no such method.
+    /// Counts the start of a call. Returns `None` if `path` is not a known method.
     pub fn begin(&self, path: &str) -> Option<Call> {
         self.begin_for(path, None)
     }
 
-    /// The same for a call that also counts for a group.
+    /// Like [`Self::begin`], and also counts the call for `group`.
     pub(crate) fn begin_for(&self, path: &str, group: Option<&GroupCounts>) -> Option<Call> {
         let (method, is_stream) = self.methods.get(path)?.clone();
         let counts =
@@ -79,11 +79,11 @@ impl CallMetrics {
     }
 }
 
-/// A call under way. One that is dropped was given up by the client.
+/// A call in progress. If it is dropped before its response ends, it counts as cancelled by the client.
 pub struct Call {
     method: Arc<MethodLabels>,
     is_stream: bool,
-    /// The node's, and its group's.
+    /// The counters of the node, and those of the call's group.
     counts: [Option<Arc<CallCounts>>; 2],
     begun: Instant,
     code: Code,
@@ -94,7 +94,7 @@ impl Call {
         self.code = code;
     }
 
-    /// Tells how the call ends whose answer this is.
+    /// Wraps the call's response, so that its final status is counted.
     pub fn follow(mut self, response: Response<Body>) -> Response<Body> {
         if let Some(code) = code_in(response.headers()) {
             self.code = code;
@@ -117,13 +117,13 @@ impl Drop for Call {
     }
 }
 
-/// The status of gRPC in headers or trailers.
+/// Returns the gRPC status code in headers or trailers.
 pub(crate) fn code_in(headers: &HeaderMap) -> Option<Code> {
     let code = headers.get(Status::GRPC_STATUS)?;
     Some(Code::from_bytes(code.as_bytes()))
 }
 
-/// The same answers. `end` is told their status, or dropped if the client goes before.
+/// Wraps a response body so that `end` is called with its final status. If the client disconnects first, `end` is only dropped.
 pub(crate) fn on_end(body: Body, end: impl FnOnce(Code) + Send + 'static) -> Body {
     let mut end = Some(end);
     Body::new(body.inspect_frame(move |frame| {

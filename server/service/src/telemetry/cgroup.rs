@@ -1,6 +1,6 @@
-//! The limits that the kernel enforces on this process, in cgroups of version 1 or 2.
+//! Reads the memory and CPU limits that cgroups of version 1 or 2 impose on this process.
 //!
-//! Each visible ancestor of the process's cgroup counts, together with the use of its other members.
+//! The limit of each visible ancestor cgroup applies too, and the usage of that ancestor's other members counts against it.
 
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
@@ -18,14 +18,14 @@ const UNRECLAIMABLE_V2: &[&str] = &[
     "slab_unreclaimable",
 ];
 
-/// The folder of one cgroup.
+/// The directory of one cgroup in the file system.
 #[derive(Debug)]
 enum Cgroup {
     V1(PathBuf),
     V2(PathBuf),
 }
 
-/// The process's cgroups for one controller, with their ancestors. A container sees only the last of these folders.
+/// Returns the process's cgroups for one controller, with their ancestors. In a container, only the last of these paths exists.
 fn cgroups(root: &Path, controller: &str) -> Vec<Cgroup> {
     let mount = root.join("sys/fs/cgroup");
     let memberships = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
@@ -96,10 +96,10 @@ impl Cgroup {
     }
 }
 
-/// The limits of memory, as they were at the start.
+/// The memory limits, as read at startup.
 #[derive(Debug)]
 pub(crate) struct MemoryLimit {
-    /// The lowest limit, or the machine's memory. `None`: the system tells neither.
+    /// The lowest limit, or else the machine's memory. `None` if the system reports neither.
     pub bytes: Option<u64>,
     /// The cgroups with a limit below the machine's memory.
     limited: Vec<(Cgroup, u64)>,
@@ -125,9 +125,10 @@ impl MemoryLimit {
         }
     }
 
-    /// The bytes that the process can still take before it meets a limit. A file that cannot be read counts as no use.
+    /// Returns the bytes that the process can still allocate before it reaches a limit. An unreadable file counts as zero usage.
     ///
-    /// Programs outside the limited cgroups do not count. Some caches, such as that of ZFS, look used and give way.
+    /// Programs outside the limited cgroups are ignored, because some caches, such as that of ZFS, appear as used
+    /// but shrink on demand.
     pub fn available_bytes(&self) -> u64 {
         let own = kibibytes_in(&self.process_status, "RssAnon:").unwrap_or(0);
         self.limited
@@ -137,10 +138,10 @@ impl MemoryLimit {
     }
 }
 
-/// The quotas of processor time, as they were at the start.
+/// The CPU quotas, as read at startup.
 #[derive(Debug)]
 pub(crate) struct CpuLimit {
-    /// The lowest quota. It is infinite if there is none.
+    /// The lowest quota, in cores. It is infinite if there is none.
     pub cores: f64,
     limited: Vec<Cgroup>,
 }
@@ -160,7 +161,7 @@ impl CpuLimit {
         }
     }
 
-    /// For each quota, the periods that have used it up, and all periods.
+    /// Returns for each quota the number of throttled periods, and the total number of periods.
     pub fn throttled_periods(&self) -> impl Iterator<Item = (u64, u64)> {
         self.limited.iter().map(|cgroup| {
             let stat = cgroup.read("cpu.stat").unwrap_or_default();

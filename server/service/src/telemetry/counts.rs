@@ -12,7 +12,7 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use tonic::Code;
 
-/// Upper ends of the times that are told apart, seconds.
+/// The upper bounds of the latency histogram's buckets, in seconds.
 const BUCKET_SECONDS: [f64; 14] = [
     0.0005,
     0.001,
@@ -32,7 +32,7 @@ const BUCKET_SECONDS: [f64; 14] = [
 /// The number of gRPC's status codes.
 const CODES: usize = 17;
 
-/// A method, as its series are labelled.
+/// The labels of a method's series.
 #[derive(Debug)]
 pub(super) struct MethodLabels {
     pub service: String,
@@ -52,7 +52,7 @@ struct MethodCounts {
 #[derive(Debug, Default)]
 pub(crate) struct CallCounts(Mutex<Vec<(Arc<MethodLabels>, MethodCounts)>>);
 
-/// What the clients of one group have asked of this node since its start.
+/// The counters of one group's client traffic at this node, since the node's start.
 #[derive(Debug, Default)]
 pub(crate) struct GroupCounts {
     pub calls: Arc<CallCounts>,
@@ -70,7 +70,8 @@ pub(crate) struct GroupCounts {
 pub(crate) struct CountsByGroup(RwLock<HashMap<GroupId, Arc<GroupCounts>>>);
 
 impl CountsByGroup {
-    /// `None`: the group does not exist. Those of deleted groups are dropped as new ones come.
+    /// Returns a group's counters, or `None` if the group does not exist. The counters of deleted groups are
+    /// dropped as new ones are added.
     pub fn of(&self, group: GroupId, exists: impl Fn(GroupId) -> bool) -> Option<Arc<GroupCounts>> {
         if let Some(counts) = self.0.read().get(&group) {
             return Some(Arc::clone(counts));
@@ -111,7 +112,7 @@ impl CallCounts {
         self.update(method, |counts| counts.started += 1);
     }
 
-    /// `time` is that of a call with one response.
+    /// Counts a finished call. `time` is the latency of a unary call, and `None` for a stream.
     pub(super) fn on_end(&self, method: &Arc<MethodLabels>, code: Code, time: Option<Duration>) {
         self.update(method, |counts| {
             counts.handled[code as usize] += 1;
@@ -173,7 +174,7 @@ impl Collector for CallCounts {
     }
 }
 
-/// As Go spells it.
+/// Returns the name of a status code as gRPC for Go spells it.
 fn code_name(code: Code) -> String {
     match code {
         Code::Ok => "OK".to_owned(),

@@ -3,8 +3,8 @@
 //! Without it: 1. a pipe is full, or the disk of a log file hangs; 2. each thread that logs waits; 3. no tenant is served.
 //!
 //! - Lines keep their order.
-//! - A line that finds no room is dropped and counted. A warning gives the count when the output works again.
-//! - Audit lines have room of their own, so other lines never displace them.
+//! - A line is dropped and counted if the queue is full. A warning gives the count when the output works again.
+//! - Audit lines have a separate capacity, so other lines never displace them.
 
 use std::io::{self, Write};
 use std::sync::atomic::Ordering::Relaxed;
@@ -18,7 +18,7 @@ use prometheus_client::registry::Registry;
 use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
 
-/// The bytes of waiting lines from which further lines of their kind are dropped.
+/// The queue's capacity for each kind of line, ordinary or audit. Further lines of that kind are dropped.
 const QUEUE_BYTES: usize = 1 << 20;
 /// The longest wait for a blocked output before an exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,7 +33,7 @@ pub struct LogQueue {
     audit: Arc<LineCounters>,
 }
 
-/// The counters of one kind of lines.
+/// The counters for one kind of line.
 #[derive(Default)]
 struct LineCounters {
     waiting_bytes: AtomicUsize,
@@ -57,7 +57,7 @@ impl LogQueue {
         }
     }
 
-    /// The queue of this process, if it was started.
+    /// Returns the queue of this process, if it was started.
     pub fn of_process() -> Option<&'static Self> {
         OF_PROCESS.get()
     }
@@ -77,7 +77,7 @@ impl LogQueue {
         Ok(queue)
     }
 
-    /// Runs `print` on the writing thread, behind the waiting lines. It is never dropped, so it must be rare.
+    /// Runs `print` on the writing thread, after the queued lines. Such a job bypasses the capacity limit, so it must be rare.
     pub fn defer(&self, print: impl FnOnce() + Send + 'static) {
         self.send(Job::Call(Box::new(print)));
     }
@@ -139,7 +139,8 @@ fn write_lines(
     }
 }
 
-/// The warning passes the queue too, so it waits until that has room.
+/// Logs a warning about dropped lines. The warning goes through the queue too, so it is postponed while the queue
+/// is over half full.
 fn report_drops(ordinary: &LineCounters, audit: &LineCounters) {
     if ordinary.waiting_bytes.load(Relaxed) > QUEUE_BYTES / 2 {
         return;

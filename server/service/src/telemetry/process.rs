@@ -1,4 +1,4 @@
-//! What this process takes of its machine.
+//! Reads this process's resource usage and limits: memory, processor time and file descriptors.
 
 use std::fs::read_to_string;
 use std::path::Path;
@@ -9,10 +9,11 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::cgroup::MemoryLimit;
 
-/// What a process may open where the system does not say.
+/// The assumed limit for open files, if the system reports none.
 const DEFAULT_FILE_LIMIT: u64 = 1024;
 
-/// The files that clients of the API may take. A quarter is left to log, store and peers.
+/// Returns the number of file descriptors that API clients may use. A quarter of the limit is left for the log, the
+/// store and peers.
 pub(crate) fn files_for_clients() -> usize {
     let files = raise_open_files().unwrap_or(DEFAULT_FILE_LIMIT);
     usize::try_from(files - files / 4).unwrap_or(usize::MAX)
@@ -26,7 +27,7 @@ pub(crate) fn virtual_bytes() -> Option<u64> {
     kibibytes_in(Path::new("/proc/self/status"), "VmSize:")
 }
 
-/// The start of this process, in seconds since 1970.
+/// Returns the start time of this process, in seconds since 1970.
 pub(crate) fn start_seconds() -> Option<u64> {
     const TICKS_PER_SECOND: u64 = 100; // USER_HZ
     let (machine, own) = (
@@ -36,21 +37,21 @@ pub(crate) fn start_seconds() -> Option<u64> {
     let boot = machine
         .lines()
         .find_map(|line| line.strip_prefix("btime "))?;
-    let ticks = own.rsplit_once(')')?.1.split_whitespace().nth(19)?; // field 22, behind the program's name
+    let ticks = own.rsplit_once(')')?.1.split_whitespace().nth(19)?; // field 22; the program's name is field 2
     Some(boot.parse::<u64>().ok()? + ticks.parse::<u64>().ok()? / TICKS_PER_SECOND)
 }
 
-/// The machine's memory, or the lowest limit of this process's cgroup and its parents.
+/// Returns the machine's memory, or the lowest limit of this process's cgroup and its parents.
 pub fn memory_limit() -> Option<u64> {
     MemoryLimit::read().bytes
 }
 
-/// The bytes in a line such as `VmRSS: 1024 kB`.
+/// Returns the value of a line such as `VmRSS: 1024 kB`, in bytes.
 pub(super) fn kibibytes_in(file: &Path, field: &str) -> Option<u64> {
     Some(number_in(&read_to_string(file).ok()?, field)? << 10)
 }
 
-/// The number behind the word `field` at the start of a line.
+/// Returns the number that follows the word `field` at the start of a line.
 pub(super) fn number_in(text: &str, field: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let mut words = line.split_whitespace();
@@ -59,7 +60,7 @@ pub(super) fn number_in(text: &str, field: &str) -> Option<u64> {
     })
 }
 
-/// The busy and the total time of the machine's processors, in ticks.
+/// Returns the busy time and the total time of the machine's processors, in ticks.
 pub(crate) fn machine_ticks() -> Option<(u64, u64)> {
     let stat = read_to_string("/proc/stat").ok()?;
     // user, nice, system, idle, iowait, irq, softirq, steal

@@ -1,4 +1,4 @@
-//! What was served lately, and where the time of slow requests went. No key or value is kept.
+//! Statistics of recent requests, and traces with the time that slow requests spent in each stage. No key or value is recorded.
 
 pub(crate) mod otlp;
 
@@ -12,25 +12,25 @@ use multiraft_proto::console::{SlowRequest, Stage};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
-/// Slow requests that are kept.
+/// The number of slow requests whose traces are kept.
 const MAX_SLOW_REQUESTS: usize = 256;
-/// One group has one trace in this time at most: an overloaded group must not push the others out.
+/// The minimum interval between two traces of one group, so that an overloaded group does not displace the others' traces.
 const GROUP_PERIOD: Duration = Duration::from_millis(250);
 
-/// What a request asks for.
+/// The kind of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// An entry in the log, by this call.
+    /// A write through the log. Holds the name of the call.
     Write(&'static str),
-    /// A lease's renewal.
+    /// A lease renewal.
     Renewal,
-    /// One key.
+    /// A read of one key.
     Get,
-    /// Any number of keys.
+    /// A read of any number of keys.
     Scan,
 }
 
-/// See the module's documentation.
+/// The statistics of recent requests, and the traces of the slow ones.
 #[derive(Debug, Default)]
 pub struct Traces {
     recent: Mutex<Recent>,
@@ -41,13 +41,13 @@ pub struct Traces {
 struct Recent {
     threshold: Option<Duration>,
     served: Served,
-    /// With their ends, the newest first.
+    /// The slow requests with their end times, the newest first.
     slow: VecDeque<(Instant, SlowRequest)>,
-    /// So many of them were not exported.
+    /// The number of entries at the front of `slow` that have not been exported yet.
     new: usize,
 }
 
-/// The requests that were answered in some time.
+/// The counts and latencies of the requests that succeeded during an interval.
 #[derive(Debug)]
 pub(crate) struct Served {
     pub writes: u64,
@@ -71,7 +71,7 @@ fn micros(time: Duration) -> u64 {
 }
 
 impl Traces {
-    /// A request is slow from this time on; zero: none is.
+    /// Sets the duration from which a request counts as slow. Zero disables the tracing of slow requests.
     pub fn set_threshold(&self, threshold: Duration) {
         self.recent.lock().threshold = Some(threshold).filter(|time| !time.is_zero());
     }
@@ -126,17 +126,17 @@ impl Traces {
         recent.new = MAX_SLOW_REQUESTS.min(recent.new + 1);
     }
 
-    /// The requests since the last call.
+    /// Returns the statistics since the previous call, and resets them.
     pub(crate) fn take_served(&self) -> Served {
         std::mem::take(&mut self.recent.lock().served)
     }
 
-    /// So many slow requests, the newest first.
+    /// Returns up to `limit` slow requests, the newest first.
     pub(crate) fn newest(&self, limit: usize) -> Vec<SlowRequest> {
         self.recent.lock().newest(limit)
     }
 
-    /// The slow requests since the last call.
+    /// Returns the slow requests that were recorded since the previous call.
     fn take_new(&self) -> Vec<SlowRequest> {
         let mut recent = self.recent.lock();
         let count = std::mem::take(&mut recent.new);

@@ -1,4 +1,4 @@
-//! The JSON of etcd's gateway, translated to and from protobuf by the messages' descriptors.
+//! Translates between the JSON of etcd's gateway and protobuf, using the messages' descriptors.
 //!
 //! | Direction | Form |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! A sequence of JSON objects becomes gRPC messages.
+//! Converts a sequence of JSON objects into gRPC messages.
 //!
 //! The end of each object is found by a scan, which also refuses an object that would be expensive to parse.
 
@@ -9,12 +9,12 @@ use tonic::Status;
 
 use crate::methods::PREFIX_BYTES;
 
-/// The deepest nesting of objects and lists. A nested transaction takes three levels.
+/// The maximum nesting depth of objects and lists. A nested transaction takes three levels.
 const MAX_DEPTH: usize = 100;
-/// The most objects, lists and commas. Each may take a hundred bytes while it is parsed.
+/// The maximum number of objects, lists and commas in one request. Each may take a hundred bytes while it is parsed.
 const MAX_PARTS: usize = 64 << 10;
 
-/// The requests of one call.
+/// An incremental decoder for the JSON requests of one call.
 #[derive(Debug)]
 pub struct Requests {
     input: MessageDescriptor,
@@ -34,7 +34,7 @@ struct Scan {
 }
 
 impl Requests {
-    /// For messages of this type that may have so many bytes as protobuf.
+    /// Creates a decoder for messages of type `input`, whose protobuf encoding may have up to `message_bytes` bytes.
     pub fn new(input: MessageDescriptor, message_bytes: usize) -> Self {
         Self {
             input,
@@ -44,13 +44,13 @@ impl Requests {
         }
     }
 
-    /// Takes the next bytes of the body, and returns how many are held now.
+    /// Appends the next bytes of the body, and returns the number of buffered bytes.
     pub fn feed(&mut self, bytes: &[u8]) -> usize {
         self.buffer.extend_from_slice(bytes);
         self.buffer.len()
     }
 
-    /// The next message with its gRPC prefix. `None`: its end has not arrived.
+    /// Returns the next message with its gRPC prefix, or `None` if it is not complete yet.
     pub fn next_message(&mut self) -> Result<Option<Bytes>, Status> {
         if self.scan.bytes == 0 {
             let blank = self.buffer.len() - self.buffer.trim_ascii_start().len();
@@ -71,12 +71,12 @@ impl Requests {
         }
         let json = self.buffer.split_to(std::mem::take(&mut self.scan).bytes);
         if self.buffer.is_empty() {
-            self.buffer = BytesMut::new(); // an idle stream keeps no room
+            self.buffer = BytesMut::new(); // an idle stream keeps no allocation
         }
         self.encode(&json).map(Some)
     }
 
-    /// The body has ended.
+    /// Checks that the body may end here. Fails if an incomplete object is buffered.
     pub fn end(&self) -> Result<(), Status> {
         if self.buffer.trim_ascii().is_empty() {
             Ok(())
@@ -90,7 +90,7 @@ impl Requests {
         let mut parser = serde_json::Deserializer::from_slice(json);
         let message =
             DynamicMessage::deserialize_with_options(self.input.clone(), &mut parser, &options);
-        // The parser's error may quote a whole value.
+        // Truncate the parser's error, which may quote a whole value.
         let message = message.map_err(|error| invalid(&format!("{:.200}", error.to_string())))?;
         let length = message.encoded_len();
         let mut out = BytesMut::with_capacity(PREFIX_BYTES + length);

@@ -1,7 +1,8 @@
-//! An encoded message becomes JSON, piece by piece.
+//! Converts an encoded protobuf message into JSON, piece by piece.
 //!
-//! A decoded message would take many times its bytes, and a list may have a hundred MiB. So the fields are written in the order
-//! of their bytes. That needs the items of a repeated field to be adjacent, as prost writes them.
+//! A decoded message would take many times its encoded size, and a range response may have a hundred MiB. The
+//! fields are therefore written in wire order, without decoding the message. This requires the items of a repeated
+//! field to be adjacent, as prost writes them.
 
 use std::fmt::Write;
 
@@ -12,10 +13,10 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use prost_reflect::{Kind, MessageDescriptor};
 use tonic::Status;
 
-/// Writes one message.
+/// Writes one message as JSON.
 #[derive(Debug)]
 pub struct ResponseWriter {
-    /// The messages that are begun, the innermost last.
+    /// The stack of unfinished messages, with the innermost last.
     open: Vec<Object>,
 }
 
@@ -28,7 +29,7 @@ struct Object {
 }
 
 impl ResponseWriter {
-    /// For a message without its gRPC prefix.
+    /// Creates a writer for an encoded message without its gRPC prefix.
     pub fn new(descriptor: MessageDescriptor, message: Bytes) -> Self {
         Self {
             open: vec![Object::new(descriptor, message)],
@@ -40,7 +41,7 @@ impl ResponseWriter {
         self.open.is_empty()
     }
 
-    /// Appends fields until `out` has so many bytes, or the message ends.
+    /// Appends fields until `out` has at least `bytes` bytes, or the message ends.
     pub fn write(&mut self, out: &mut String, bytes: usize) -> Result<(), Status> {
         while out.len() < bytes
             && let Some(object) = self.open.last_mut()
@@ -63,7 +64,7 @@ impl ResponseWriter {
     }
 }
 
-/// A field was written. If its value is a message, that follows.
+/// The result of writing a field. If the field's value is a message, this holds that message, which must be written next.
 struct Written(Option<Object>);
 
 impl Object {
@@ -75,11 +76,11 @@ impl Object {
         }
     }
 
-    /// `None`: the bytes are malformed.
+    /// Writes the next field. Returns `None` if the bytes are malformed.
     fn write_field(&mut self, out: &mut String) -> Option<Written> {
         let (number, wire) = decode_key(&mut self.rest).ok()?;
         let Some(field) = self.descriptor.get_field(number) else {
-            // A newer node has answered a forwarded call.
+            // Skip an unknown field. It comes from a newer node that has served a forwarded call.
             skip_field(wire, number, &mut self.rest, DecodeContext::default()).ok()?;
             return Some(Written(None));
         };
@@ -121,7 +122,7 @@ impl Object {
     }
 }
 
-/// `None`: etcd's API has no field of this kind.
+/// Writes a varint value as JSON. Returns `None` for a kind of field that etcd's API does not have.
 fn write_number(out: &mut String, kind: &Kind, number: u64) -> Option<()> {
     let small = || i32::try_from(number.cast_signed()).ok();
     match kind {

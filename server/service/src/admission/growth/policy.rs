@@ -1,10 +1,12 @@
-//! Decides which groups stop growing. The functions here read no clock and do no I/O.
+//! Decides which groups must stop growing, because their in-memory key indexes would exhaust the node's memory.
 //!
-//! A group stops when its index exceeds a multiple of the room that is left for all indexes. The largest group therefore stops
-//! first and leaves room for the others, and equal groups stop together.
+//! A group stops when its index exceeds a multiple of the memory that is still free for all indexes. The largest group therefore
+//! stops first and leaves memory for the others, and groups of equal size stop together.
 //!
-//! The room follows the estimated sizes of the indexes, which fall with a compaction even if the allocator keeps the pages.
-//! The kernel's figure only lowers the room, for memory that no estimate covers.
+//! The free memory is computed from the estimated index sizes, which fall after a compaction even if the allocator keeps the
+//! pages. The kernel's figure can only lower the result. It accounts for memory that no estimate covers.
+//!
+//! The functions here read no clock and do no I/O.
 
 use std::collections::BTreeMap;
 
@@ -17,16 +19,17 @@ use crate::config::memory::BASE_BYTES;
 /// Less free memory than this is a shortage on a machine of any size.
 const CRITICAL_BYTES: u64 = 64 << 20;
 
-/// The requests with new data that a group refuses.
+/// Which requests that add data a group refuses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stop {
-    /// Small requests pass, as just beyond a quota: a client may have to record its compaction first.
+    /// Only large requests. Small ones pass, as they do just beyond a quota, because a client may need a write to
+    /// record its compaction.
     Large,
     All,
 }
 
 impl Stop {
-    /// The multiple of the room from which an index gets this stop.
+    /// Returns the multiple of the free memory above which an index gets this stop.
     fn factor(self) -> u64 {
         match self {
             Self::Large => 6,
@@ -40,8 +43,8 @@ pub(crate) type Stops = BTreeMap<GroupId, Stop>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Verdict {
     pub stops: Stops,
-    /// The group with the largest index, while less than a third of the capacity is left, or while the indexes would not
-    /// fit together. This precedes each stop.
+    /// The group with the largest index, if less than a third of the capacity is free, or if the indexes would not all fit at
+    /// once. The warning always comes before a stop.
     pub warning: Option<GroupId>,
 }
 
@@ -50,19 +53,20 @@ pub(crate) struct Verdict {
 #[expect(clippy::struct_field_names, reason = "names end with their unit")]
 pub(crate) struct Memory {
     pub limit_bytes: u64,
-    /// The bytes that the kernel would still give.
+    /// The bytes that the kernel can still allocate to the process.
     pub available_bytes: u64,
-    /// The estimate for all indexes in memory.
+    /// The estimated size of all loaded indexes.
     pub index_bytes: u64,
 }
 
 impl Memory {
-    /// Indexes up to this sum are never the cause of a shortage. It is their share of the default `--memory`.
+    /// Returns the total index size that is never treated as the cause of a shortage: the indexes' share of the
+    /// default `--memory`.
     fn guaranteed_bytes(self) -> u64 {
         self.limit_bytes / 8
     }
 
-    /// The most that indexes may take. The rest is for caches, buffers and one large deletion.
+    /// Returns the memory that all indexes may use. The remainder is for caches, buffers and one large deletion.
     pub fn capacity_bytes(self) -> u64 {
         (self.limit_bytes / 4 * 3)
             .saturating_sub(BASE_BYTES)
@@ -77,15 +81,16 @@ impl Memory {
         self.available_bytes.saturating_sub(self.limit_bytes / 8)
     }
 
-    /// The bytes by which the indexes may still grow.
+    /// Returns the bytes by which the indexes may still grow.
     pub fn room_bytes(self) -> u64 {
         self.estimated_free_bytes().min(self.measured_free_bytes())
     }
 
-    /// Whether no further index may be built. That stops reads too, so the estimate and the kernel must agree.
+    /// Returns whether no further index may be loaded. That blocks reads too, so both the estimate and the kernel
+    /// must show a shortage.
     ///
-    /// The kernel decides alone just before it would kill the node. Otherwise: 1. the allocator keeps the pages of unloaded
-    /// indexes; 2. other threads build them again, within the estimate; 3. the node needs that memory twice.
+    /// The kernel's figure suffices just before the kernel would kill the node. Otherwise: 1. the allocator keeps the pages of
+    /// unloaded indexes; 2. other threads load the indexes again, within the estimate; 3. the node needs that memory twice.
     pub fn is_exhausted(self) -> bool {
         let is_critical = self.available_bytes < CRITICAL_BYTES.min(self.limit_bytes / 12);
         (self.estimated_free_bytes() == 0 && self.measured_free_bytes() == 0)
@@ -93,10 +98,11 @@ impl Memory {
     }
 }
 
-/// The size up to which a group goes on even without room. Such groups share an eighth of the capacity.
+/// Returns the index size up to which a group may grow even without free memory. Such groups share an eighth of the capacity.
 ///
-/// Each has its equal part of that. Large indexes need no part, so the groups that they dwarf may use all of it while the kernel
-/// has memory. Otherwise: 1. large groups grow in turns; 2. they return together, and take all room; 3. a bystander stops.
+/// Each loaded group gets an equal part of that eighth. Large groups need no part, so much smaller groups may use all of it while
+/// the kernel has memory. Otherwise: 1. large groups grow one after another; 2. they are all loaded again at once, and take all
+/// free memory; 3. an unrelated small group is stopped.
 fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
     let shared = memory.capacity_bytes() / 8;
     let resident = groups.iter().filter(|it| it.resident_bytes > 0);
@@ -113,18 +119,19 @@ fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
     }
 }
 
-/// The next verdict. An unloaded index is judged as if it were loaded, and does not count against other groups.
+/// Computes the stops and the warning. An unloaded index is evaluated as if it were loaded, but does not count
+/// against other groups.
 ///
-/// Otherwise: 1. a stopped group becomes idle, and is unloaded; 2. its stop ends; 3. it grows a little with each load.
+/// Otherwise: 1. a stopped group becomes idle, and is unloaded; 2. its stop ends; 3. it grows a little each time it is loaded.
 pub(crate) fn decide(memory: Memory, groups: &[Footprint], before: &Verdict) -> Verdict {
     let capacity = memory.capacity_bytes();
-    // A state ends only with this much further room, so that it does not flap.
+    // A stop or a warning ends only with this much additional free memory, so that it does not flap.
     let hysteresis = |holds: bool| if holds { capacity / 32 } else { 0 };
     let exempt_limit = exempt_bytes(memory, groups);
 
     let tenants = groups.iter().filter(|it| !is_directory(it.group.0));
     let mut stops = Stops::new();
-    // Groups that have grown in turns may each fit, and fail only when their clients return together.
+    // Groups that grew one after another may each fit alone, and fail only when their clients all return at once.
     let all_bytes: u64 = groups.iter().map(|it| it.loaded_bytes).sum();
     let mut is_low = all_bytes + hysteresis(before.warning.is_some()) > capacity;
     for tenant in tenants.clone() {

@@ -21,9 +21,9 @@ use crate::error::BackendError;
 use crate::methods::PREFIX_BYTES;
 
 pub(super) const ENCODING: &str = "grpc-encoding";
-/// The input of one step. A step's output is at most 32 KiB.
+/// The input size of one decompression step. A step's output is at most 32 KiB.
 const STEP_BYTES: usize = 2 << 10;
-/// The task yields after so many steps.
+/// The task yields after this many steps.
 const STEPS_PER_POLL: usize = 8;
 /// The memory of a decoder.
 const DECODER_BYTES: usize = 80 << 10;
@@ -33,7 +33,7 @@ pub(super) fn is_used(headers: &HeaderMap) -> bool {
     headers.get(ENCODING).is_some_and(|name| name == "gzip")
 }
 
-/// The same messages, none of them compressed.
+/// Returns a body with the messages of `body` decompressed.
 pub(super) fn decompressed(body: Body, call: Arc<OpenCall>) -> Body {
     let messages = Messages {
         body: body.into_data_stream(),
@@ -55,7 +55,8 @@ struct Messages {
 }
 
 impl Messages {
-    /// The next message with its prefix. The service reports an incomplete last message, and an invalid flag.
+    /// Returns the next message with its prefix. An incomplete last message or an invalid flag is passed on for the
+    /// service to report.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some(&[flag, length @ ..]) = self.buffer.first_chunk::<PREFIX_BYTES>() {
@@ -103,7 +104,8 @@ impl Messages {
         Ok(plain.into())
     }
 
-    /// Returns the length of the message in `plain`, if it is within the limit and has room beside `other_bytes`.
+    /// Returns the length of the message in `plain`. Fails if it exceeds the size limit or, together with
+    /// `other_bytes`, the budget.
     fn check_size(&self, plain: &[u8], other_bytes: usize) -> Result<u32, Status> {
         let length = u32::try_from(plain.len() - PREFIX_BYTES).ok();
         let length = length.filter(|length| *length as usize <= self.call.message_bytes());

@@ -1,9 +1,9 @@
-//! A stream of requests is read ahead of its service, so that all its bytes are counted.
+//! Reads a request stream ahead of its service, so that all its bytes count against the memory budget.
 //!
-//! Else: 1. a client reads no answers, so that its watch takes no more requests; 2. it sends a MiB more, which HTTP/2 keeps and
-//! nobody counts; 3. it does so on thousands of connections.
+//! Otherwise: 1. a client reads no responses, so its watch stream stops taking requests; 2. it sends another MiB, which HTTP/2
+//! buffers outside of any budget; 3. it does the same on thousands of connections.
 //!
-//! A channel would do as the buffer, but takes a kilobyte more for each of tens of thousands of streams.
+//! A channel could serve as the buffer, but would use a kilobyte more for each of tens of thousands of streams.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -22,27 +22,27 @@ use super::RequestBody;
 use crate::admission::connection::OpenCall;
 use crate::admission::pacing::Batches;
 
-/// What the service gets at a time.
+/// The largest piece that the service receives at a time.
 const PIECE_BYTES: usize = 16 << 10;
 
 /// The body that the service reads.
 pub(super) struct ReadAhead {
     buffer: Arc<Mutex<Buffer>>,
     reading: AbortHandle,
-    /// The buffer can outlive a call that is reset, and stays counted.
+    /// Keeps the buffer's memory reserved. The buffer can outlive a call that the client resets.
     _call: Arc<OpenCall>,
 }
 
 #[derive(Default)]
 struct Buffer {
-    /// A copy: one byte of a frame would keep the connection's whole buffer.
+    /// A copy of the received bytes. A slice of a frame would keep the connection's whole receive buffer alive.
     bytes: VecDeque<u8>,
-    /// How the stream has ended, behind those bytes.
+    /// How the stream ended. The service sees this after the buffered bytes.
     end: Option<Result<(), Status>>,
     service: Option<Waker>,
 }
 
-/// The reader's side of a buffer. The reader is dropped with its connection, which ends the stream.
+/// The side that fills a buffer. It is dropped with its connection, which ends the stream with an error.
 struct BufferWriter(Arc<Mutex<Buffer>>);
 
 impl Drop for BufferWriter {
@@ -55,7 +55,7 @@ impl Drop for BufferWriter {
 }
 
 impl ReadAhead {
-    /// The connection's task reads `upload` after each batch of frames.
+    /// Makes the connection's task read `upload` into a buffer after each batch of frames.
     pub fn new(mut upload: RequestBody, batches: &Batches) -> Self {
         let (buffer, call) = (Arc::<Mutex<Buffer>>::default(), Arc::clone(&upload.call));
         let filled = BufferWriter(Arc::clone(&buffer));
@@ -79,7 +79,7 @@ impl ReadAhead {
 }
 
 impl Buffer {
-    /// Returns whether the stream has ended.
+    /// Appends the next frame, or records the end of the stream. Returns whether the stream has ended.
     fn push(&mut self, frame: Option<Result<Frame<Bytes>, Status>>) -> bool {
         match frame {
             Some(Ok(frame)) => self.bytes.extend(&*frame.into_data().unwrap_or_default()),

@@ -1,6 +1,6 @@
-//! The page's files, and its way to the node's services: `POST /console/SERVICE/METHOD` with proto3 JSON.
+//! Serves the web console's files, and its calls to the node's services: `POST /console/SERVICE/METHOD` with proto3 JSON.
 //!
-//! The files say nothing of the cluster. Each call passes the same roles and audit as one by gRPC.
+//! The files contain no cluster data. Each call passes the same role checks and audit as a gRPC call.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,9 +23,9 @@ use crate::groups::route::{Authority, host_of};
 use crate::groups::{Backend, NodeParts};
 use crate::methods::console_paths;
 
-/// The rows of the table of tenants. No gRPC method has them.
+/// The path that returns the rows of the tenant table. No gRPC method provides them.
 const TENANTS: &str = "/console/tenants";
-/// The restore points of a tenant, by the id of one of its groups.
+/// The path that returns the restore points of a tenant, given the id of one of its groups.
 const RESTORE_POINTS: &str = "/console/restore-points/{group}";
 const FILES: [(&str, &str); 15] = [
     ("index.html", include_str!("page/index.html")),
@@ -44,10 +44,10 @@ const FILES: [(&str, &str); 15] = [
     ("slow.js", include_str!("page/slow.js")),
     ("tenants.js", include_str!("page/tenants.js")),
 ];
-/// The page asks no other address, runs no script but its own, and stands in no other page.
+/// The content security policy: the page contacts no other origin, runs only its own scripts, and cannot be embedded in a frame.
 const SECURITY_POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
-/// The page, in front of these services.
+/// Returns the console's routes, whose calls go to `services`.
 pub fn router(services: Router, console: Arc<Console>) -> Router {
     let node = console.node().clone();
     let mut router = Router::new()
@@ -92,8 +92,10 @@ fn error_response(status: &Status) -> Response {
     (code, status.message().to_owned()).into_response()
 }
 
-/// Refuses what a foreign page has an operator's browser send. A browser sends JSON to another origin only if that origin
-/// agrees. But a foreign name can be made to lead here, and only TLS or a token would stop that.
+/// Refuses cross-site requests from an operator's browser.
+///
+/// A browser sends JSON to another origin only if that origin agrees, so JSON is required. DNS rebinding can still point a
+/// foreign host name at this node, so the host name is checked too, unless TLS or a token protects the node.
 fn check_origin(node: &NodeParts, head: &Parts) -> Result<(), Status> {
     if head
         .headers
@@ -138,7 +140,7 @@ async fn restore_points(
     serve_json(console.node(), &head, console.restore_points(group)).await
 }
 
-/// Serves JSON that only the page reads.
+/// Serves JSON that only the console reads.
 async fn serve_json(
     node: &NodeParts,
     head: &Parts,

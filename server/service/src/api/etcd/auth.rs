@@ -1,6 +1,6 @@
-//! `etcdserverpb.Auth`: users, their roles, and what those may do.
+//! `etcdserverpb.Auth`: users, roles and permissions.
 //!
-//! The rules are the machine's ([`multiraft_kv::auth`]). Here passwords become hashes before they go anywhere.
+//! The state machine holds the rules ([`multiraft_kv::auth`]). This service hashes each password before it is proposed.
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::auth::{Auth as Rules, AuthRefusal, Caller, Need, TOKEN_LIFE, password};
@@ -29,19 +29,19 @@ use crate::groups::gate::Gate;
 use crate::groups::outcome::Answer;
 use crate::groups::status::refused;
 
-/// The service.
+/// etcd's `Auth` service.
 #[derive(Debug)]
 pub struct AuthService<B> {
     gate: Gate<B>,
 }
 
 impl<B: Backend> AuthService<B> {
-    /// Behind this gate.
+    /// Creates the service, which reaches groups through `gate`.
     pub fn new(gate: Gate<B>) -> Self {
         Self { gate }
     }
 
-    /// Does work that hashes one password. It has its leave until the end, also if the client has gone.
+    /// Runs `work`, which hashes one password. The work keeps its permits until it ends, even if the client disconnects.
     async fn run_hashing<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -49,7 +49,7 @@ impl<B: Backend> AuthService<B> {
     ) -> Result<T, Status> {
         let limit = &self.gate.admission.password_hashes;
         let group_permit = limit.group.take(group).await;
-        self.gate.tenant(group).bucket.wait(Lane::Passwords).await; // before what all groups share
+        self.gate.tenant(group).bucket.wait(Lane::Passwords).await; // before the node's shared permit
         let node_permit = limit.node.take(()).await;
         let done = self
             .gate
@@ -60,7 +60,7 @@ impl<B: Backend> AuthService<B> {
         done.await
     }
 
-    /// The hash of a new password. Only root of a group that is here gets in line for one.
+    /// Hashes a new password. Only the root user of a group on this node may enter the queue for hashing.
     async fn hash<T: Sync>(
         &self,
         request: &Request<T>,
@@ -80,7 +80,7 @@ impl<B: Backend> AuthService<B> {
         self.run_hashing(group, hash).await
     }
 
-    /// Puts a change of the rules into the group's log.
+    /// Proposes a change of the access rules to the group.
     async fn change<T, A: Answer>(
         &self,
         request: Request<T>,
@@ -92,7 +92,7 @@ impl<B: Backend> AuthService<B> {
         Ok(Response::new(gate.propose(group, &from, request).await?))
     }
 
-    /// Asks the rules something, once all that was committed before is applied here.
+    /// Runs a linearizable query on the access rules.
     async fn query<T: Send + 'static, A: Send + 'static>(
         &self,
         request: Request<T>,
@@ -149,7 +149,7 @@ impl<B: Backend> Auth for AuthService<B> {
         let needed = self.gate.for_call(&request)?.barrier(group, false).await?;
         let AuthenticateRequest { name, password } = request.into_inner();
         if !self.gate.mode().takes_passwords() {
-            // A client goes on without a token after `NotEnabled`.
+            // After `NotEnabled`, a client continues without a token.
             let rules = self.gate.ask(group, move |machine| {
                 machine.ask_auth(group, needed, &Credentials::None, |rules, _| {
                     Ok(rules.is_enabled())
@@ -228,7 +228,7 @@ impl<B: Backend> Auth for AuthService<B> {
         let user = request.get_mut();
         let password = std::mem::take(&mut user.password);
         if password.is_empty() {
-            let checked = password::check(&user.hashed_password); // the client's own, as in etcd
+            let checked = password::check(&user.hashed_password); // a hash supplied by the client, as in etcd
             checked.map_err(|refusal| refused(Refusal::Auth(refusal)))?;
         } else {
             request.get_mut().hashed_password = self.hash(&request, password).await?;

@@ -1,4 +1,4 @@
-//! `etcdserverpb.Cluster`: the members of a group.
+//! `etcdserverpb.Cluster`: lists and changes the members of a group.
 
 mod reach;
 
@@ -37,20 +37,20 @@ use crate::operations::{OnRefusal, Operations, is_unstarted, url_exists};
 const NOT_IN_SYNC: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
 
-/// The service.
+/// etcd's `Cluster` service.
 pub struct ClusterService<B> {
     pub(crate) gate: Gate<B>,
     pub(crate) operations: Arc<Operations>,
 }
 
-/// How the client that asks for members has reached this node.
+/// How a client reached this node and selected its group. The client URLs in the response depend on it.
 struct RequestOrigin {
     authority: Option<String>,
     selection: GroupSelection,
 }
 
 impl<B: Backend> ClusterService<B> {
-    /// Behind this gate, on the node of that service.
+    /// Creates the service, which reaches groups through `gate` and changes their members on the node of `admin`.
     #[expect(clippy::needless_pass_by_value, reason = "a released signature")]
     pub fn new(gate: Gate<B>, admin: Arc<AdminService>) -> Self {
         let operations = Arc::clone(&admin.0);
@@ -92,7 +92,7 @@ impl<B: Backend> ClusterService<B> {
         Ok(GroupSelection::Default(self.gate.configured_default()?))
     }
 
-    /// The members as etcd shows them. A witness serves no client, so it has no client URL.
+    /// Returns the members in etcd's form. A witness serves no client, so it has no client URL.
     fn members(&self, membership: &Membership, origin: &RequestOrigin) -> Vec<Member> {
         let own = self.operations.node.about.node;
         let peers = self.operations.node.gate.backend().peer_entries();
@@ -136,7 +136,8 @@ impl<B: Backend> ClusterService<B> {
         members.map(member).collect()
     }
 
-    /// The URLs that an etcd member advertises, if its stored address is among them. Otherwise that address, with this node's scheme.
+    /// Returns the peer URLs that an etcd member advertises, if they include its stored address. Otherwise returns the stored
+    /// address with this node's scheme.
     fn peer_urls(&self, node: NodeId, stored: &PeerAddress, peer: Option<&Entry>) -> Vec<String> {
         let own = self.gate.mode().member();
         let advertised = match own {
@@ -157,7 +158,9 @@ impl<B: Backend> ClusterService<B> {
         vec![socket::url(stored, has_tls)]
     }
 
-    /// The address that is stored for these URLs. An etcd member may have several, of which the first one counts.
+    /// Parses peer URLs, checks that no other member uses them, and returns the address to store.
+    ///
+    /// Only a node that runs as an etcd member accepts several URLs. It stores the first.
     fn unused_address(
         &self,
         group: GroupId,
@@ -178,8 +181,11 @@ impl<B: Backend> ClusterService<B> {
         Ok(all.swap_remove(0))
     }
 
-    /// The address that the client has used, which may lead through a proxy. But etcd's 3.5 clients send their first endpoint
-    /// to every node: if it is a peer's, this node gives the address that it advertises.
+    /// Returns this node's client address for a member list.
+    ///
+    /// This is normally the address that the client used, which may lead through a proxy. However, etcd 3.5 clients
+    /// send their first endpoint as the authority to every node. If the authority is a peer's address, this node's
+    /// advertised address is returned.
     fn own_address(&self, origin: &RequestOrigin, peers: &BTreeMap<u32, Entry>) -> String {
         let Some(authority) = &origin.authority else {
             return self.operations.node.about.api_address.clone();
@@ -200,7 +206,7 @@ impl<B: Backend> ClusterService<B> {
         Ok(membership.ok_or(BackendError::UnknownGroup(group))?)
     }
 
-    /// Refuses an address that another member than this one has.
+    /// Refuses an address that belongs to a member other than `own`.
     fn check_unused(
         &self,
         group: GroupId,
@@ -215,7 +221,7 @@ impl<B: Backend> ClusterService<B> {
         Ok(())
     }
 
-    /// Refuses at once what etcd refuses: its clients ask again until a learner has caught up.
+    /// Refuses at once the promotions that etcd refuses. etcd's clients retry until a learner has caught up.
     fn check_promotable(&self, group: GroupId, node: NodeId) -> Result<(), Status> {
         let membership = self.membership(group)?;
         let is_voter = role_of(&membership, node) == Some(MemberRole::Voter);
@@ -245,7 +251,7 @@ fn peer_address(url: &str) -> Option<PeerAddress> {
     let is_plain = matches!(url.scheme_str(), Some("http" | "https")) && url.path() == "/";
     let port = url.port_u16().filter(|port| *port > 0 && is_plain)?;
     let host = url.host().unwrap_or_default();
-    let host = host.trim_start_matches('[').trim_end_matches(']'); // of IPv6
+    let host = host.trim_start_matches('[').trim_end_matches(']'); // IPv6 brackets
     let host = host.to_owned();
     (!host.is_empty() && host.len() <= MAX_HOST_BYTES).then_some(PeerAddress { host, port })
 }

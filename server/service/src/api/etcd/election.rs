@@ -1,4 +1,4 @@
-//! `v3electionpb.Election`: one of many candidates leads, until it resigns or its lease ends.
+//! `v3electionpb.Election`: leader election among clients. A candidate leads until it resigns or its lease expires.
 
 use multiraft_proto::v3electionpb::election_server::Election;
 use multiraft_proto::v3electionpb::{
@@ -17,19 +17,19 @@ use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
 use crate::groups::gate::Gate;
 
-/// The service.
+/// etcd's `Election` service.
 #[derive(Debug, Clone)]
 pub struct ElectionService<B> {
     gate: Gate<B>,
 }
 
 impl<B: Backend> ElectionService<B> {
-    /// Behind this gate.
+    /// Creates the service, which reaches groups through `gate`.
     pub fn new(gate: Gate<B>) -> Self {
         Self { gate }
     }
 
-    /// The answers of `Observe`.
+    /// Returns the response stream of `Observe`.
     pub(super) async fn stream_leaders(
         &self,
         request: Request<LeaderRequest>,
@@ -40,7 +40,7 @@ impl<B: Backend> ElectionService<B> {
         let name = request.into_inner().name;
         let queue = WaitQueue::new(binding.gate.clone(), group, from, &name);
         let gate = self.gate.clone();
-        // The line keeps the name, and so do both ends of its range.
+        // The name is stored three times: in the queue, and in both ends of its key range.
         let reservation = gate.tenants().room_for_watch(group, 3 * name.len());
         let reservation = reservation.ok_or(BackendError::Busy)?;
         Ok(produce(move |sink| async move {
@@ -79,7 +79,7 @@ impl<B: Backend> Election for ElectionService<B> {
         let (name, entry) = entry_of(leader)?;
         let queue = WaitQueue::new(gate, group, from, &name);
         let header = queue.change(&entry, value).await?;
-        // As etcd says it: somebody else leads, or nobody.
+        // etcd returns this error both if another candidate leads and if there is no leader.
         let header = Some(header.ok_or_else(|| Status::unknown("election: not leader"))?);
         Ok(Response::new(ProclaimResponse { header }))
     }
@@ -110,7 +110,7 @@ impl<B: Backend> Election for ElectionService<B> {
     }
 }
 
-/// Tells each leader, and each value that it proclaims, until the client goes.
+/// Sends each new leader, and each value that it proclaims, until the client disconnects.
 async fn observe<B: Backend>(
     gate: Gate<B>,
     binding: &Binding<B>,
@@ -124,7 +124,7 @@ async fn observe<B: Backend>(
         changes.mark_unchanged();
         let (header, first) = queue.first().await?;
         binding.check()?;
-        // The key shares its memory with the value.
+        // Copy the key, because the original shares its buffer with the value.
         let holder = first
             .as_ref()
             .map(|kv| queue.copy_key(&kv.key).map(|key| (key, kv.mod_revision)))

@@ -1,4 +1,4 @@
-//! `etcdserverpb.KV`: keys are read and changed.
+//! `etcdserverpb.KV`: reads and writes of keys.
 
 use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
@@ -24,28 +24,28 @@ use crate::groups::outcome::Answer;
 use crate::groups::status::refused;
 use crate::telemetry::traces::Kind;
 
-/// Bytes of keys and values in one part of a streamed range, about.
+/// The approximate size of the keys and values in one part of a streamed range.
 const PART_BYTES: usize = 1 << 20;
 
-/// The service; give it to `KvServer::new`.
+/// etcd's `KV` service. Pass it to `KvServer::new`.
 #[derive(Debug, Clone)]
 pub struct KvService<B> {
     gate: Gate<B>,
 }
 
 impl<B: Backend> KvService<B> {
-    /// Behind this gate.
+    /// Creates the service, which reaches groups through `gate`.
     pub fn new(gate: Gate<B>) -> Self {
         Self { gate }
     }
 
-    /// The service behind the gate of one call.
+    /// Resolves a call's group and credentials, and returns them with a service that is bound to this call.
     fn enter<T>(&self, request: &Request<T>) -> Result<(Self, GroupId, Credentials), Status> {
         let (gate, group, from) = self.gate.enter(request)?;
         Ok((Self { gate }, group, from))
     }
 
-    /// The answers of `RangeStream`.
+    /// Returns the response stream of `RangeStream`.
     pub(super) async fn stream_range(
         &self,
         request: Request<RangeRequest>,
@@ -82,7 +82,9 @@ impl<B: Backend> KvService<B> {
         local_or_linearizable(request.serializable, read).await
     }
 
-    /// Reads a range part by part, as fast as its client takes them. `last` has its revision and its count.
+    /// Reads a range part by part, as fast as the client takes the parts.
+    ///
+    /// `last` is the template for the final part, with the range's revision and count.
     async fn read_parts(
         self,
         group: GroupId,
@@ -170,7 +172,9 @@ impl<B: Backend> KvService<B> {
         Ok((response, held))
     }
 
-    /// A read waits for its peers, and then for the store: the stages before each take no time.
+    /// Waits for the read barrier and the rate limit, and returns the log index that the read needs.
+    ///
+    /// A read waits only for its peers and for the store, so the other stages are recorded with zero duration.
     async fn barrier(
         &self,
         permit: &mut Permit<'_>,
@@ -200,8 +204,9 @@ impl<B: Backend> KvService<B> {
             .ok_or_else(unanswered)
     }
 
-    /// Answers a transaction that only reads, as a range is answered: also where the disk is full, and, if it wants no more,
-    /// without a quorum. `None`: the group has forgotten meanwhile what was being read.
+    /// Serves a read-only transaction like a range: even on a full disk and, if it is serializable, without a quorum.
+    ///
+    /// Returns `None` if the revision was compacted during the read. The transaction must then go through the log.
     async fn read_only_txn(
         &self,
         group: GroupId,
@@ -237,18 +242,18 @@ impl<B: Backend> KvService<B> {
     }
 }
 
-/// Asks what is here, if the client is content with that, else what is newest.
+/// Runs a read as the client requested it. A serializable read of a future revision is repeated as a linearizable read.
 ///
-/// A client that is content may name a revision that is not here yet: another node has told it of that one. So it is answered
-/// when this node has it. Else: 1. a transaction of etcd's client library reads its first key at one node, and all others at that
-/// revision, wherever its client's turn leads; 2. that node is a moment behind, and the transaction fails for good.
+/// The client may have learnt that revision from another node, so this node must catch up first. Otherwise: 1. a transaction of
+/// etcd's client library reads its first key at one node; 2. it reads the other keys at that revision, from whichever node its
+/// load balancer picks; 3. that node is slightly behind, and the transaction fails permanently.
 async fn local_or_linearizable<T, F: Future<Output = Result<T, Status>>>(
     is_serializable: bool,
     read: impl Fn(bool) -> F,
 ) -> Result<T, Status> {
     match read(is_serializable).await {
         Err(ahead) if is_serializable && has_cause(&ahead, &Refusal::FutureRevision) => {
-            read(false).await.map_err(|_| ahead) // as without a quorum
+            read(false).await.map_err(|_| ahead) // for example, without a quorum
         }
         result => result,
     }
@@ -301,8 +306,7 @@ impl<B: Backend> Kv for KvService<B> {
             .await
     }
 
-    /// Readers below the revision are refused when this returns; the space comes back a little later, also for
-    /// `physical`.
+    /// Reads below the revision are refused once this returns. The space is freed a little later, even with `physical`.
     async fn compact(&self, request: Request<CompactionRequest>) -> Reply<CompactionResponse> {
         let (call, group, from) = self.enter(&request)?;
         let request = command::Request::Compact(request.into_inner());
@@ -316,7 +320,7 @@ fn streamed(part: RangeResponse) -> RangeStreamResponse {
     }
 }
 
-/// A range in parts; only the last one has more than keys.
+/// Splits a range response into parts. Only the last part has the header, the count and `more`.
 fn parts(mut whole: RangeResponse) -> impl Iterator<Item = RangeResponse> {
     let mut kvs = std::mem::take(&mut whole.kvs).into_iter().peekable();
     let mut last = Some(whole);

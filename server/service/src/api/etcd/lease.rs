@@ -1,4 +1,4 @@
-//! `etcdserverpb.Lease`: keys that go when their owner is silent.
+//! `etcdserverpb.Lease`: leases, whose keys are deleted when the owner stops renewing them.
 //!
 //! Only the leader measures a lease's age, so the TTL in a response must not promise more than the leader will grant:
 //! - `TimeToLive` returns the leader's figure, rounded down. A follower asks the leader, which adds about 5 ms for a
@@ -35,21 +35,21 @@ use crate::groups::status::refused;
 
 mod keep_alive;
 
-/// The shortest time that a lease is granted for, seconds: an election may take as long.
+/// The minimum TTL of a lease, in seconds. An election may take this long.
 const MIN_SECONDS: i64 = 2;
-/// How long a lease lives that no client has asked for, as in etcd.
+/// The TTL of the implicit lease for a lock or an election whose client names none, as in etcd.
 const SESSION_SECONDS: i64 = 60;
-/// Answers to renewals that wait for a client to read them.
+/// Upper bound for the keep-alive responses that one client has not read yet.
 const MAX_QUEUED_RESPONSES: usize = 64;
 
-/// The service.
+/// etcd's `Lease` service.
 #[derive(Debug, Clone)]
 pub struct LeaseService<B> {
     gate: Gate<B>,
 }
 
 impl<B: Backend> LeaseService<B> {
-    /// Behind this gate.
+    /// Creates the service, which reaches groups through `gate`.
     pub fn new(gate: Gate<B>) -> Self {
         Self { gate }
     }
@@ -173,7 +173,8 @@ impl<B: Backend> Lease for LeaseService<B> {
     }
 }
 
-/// The lease that a client names, or a new one that nobody renews: for clients that ask for a lock without one.
+/// Returns `id`, or grants a new lease if `id` is zero. This serves clients that request a lock without a lease. The new lease is
+/// never renewed.
 pub(super) async fn grant_if_none<B: Backend>(
     gate: &Gate<B>,
     group: GroupId,

@@ -1,4 +1,4 @@
-//! `v3lockpb.Lock`: a lock that its holder keeps as long as its lease lives.
+//! `v3lockpb.Lock`: distributed locks. A client holds a lock until it unlocks it or its lease expires.
 
 use multiraft_kv::command;
 use multiraft_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};
@@ -13,14 +13,14 @@ use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
 use crate::groups::gate::Gate;
 
-/// The service.
+/// etcd's `Lock` service.
 #[derive(Debug, Clone)]
 pub struct LockService<B> {
     gate: Gate<B>,
 }
 
 impl<B: Backend> LockService<B> {
-    /// Behind this gate.
+    /// Creates the service, which reaches groups through `gate`.
     pub fn new(gate: Gate<B>) -> Self {
         Self { gate }
     }

@@ -1,4 +1,4 @@
-//! `etcdserverpb.Maintenance`: the state of one replica, and what an operator does to it.
+//! `etcdserverpb.Maintenance`: a replica's status, alarms, hashes and snapshots, and leadership transfer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,12 +36,12 @@ use crate::groups::status::refused;
 use crate::methods::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::operations::Operations;
 
-/// How long handing over may take.
+/// How long a leadership transfer may take.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often it is asked for, and looked at.
+/// Interval at which a leadership transfer is requested again and its result is checked.
 const TRANSFER_POLL_PERIOD: Duration = Duration::from_millis(20);
 
-/// The service.
+/// etcd's `Maintenance` service.
 pub struct MaintenanceService<B> {
     pub(crate) gate: Gate<B>,
     pub(crate) host: Arc<Host<KvMachine>>,
@@ -49,7 +49,7 @@ pub struct MaintenanceService<B> {
 }
 
 impl<B: Backend> MaintenanceService<B> {
-    /// Behind this gate, on the host that it leads to.
+    /// Creates the service. `host` must be the engine host that `gate` leads to.
     #[expect(clippy::needless_pass_by_value, reason = "a released signature")]
     pub fn new(gate: Gate<B>, host: Arc<Host<KvMachine>>, admin: Arc<AdminService>) -> Self {
         Self {
@@ -64,7 +64,7 @@ impl<B: Backend> MaintenanceService<B> {
         Ok(found.ok_or(BackendError::UnknownGroup(group))?)
     }
 
-    /// All that a group has now.
+    /// Returns all active alarms of a group.
     async fn alarms(&self, group: GroupId) -> Result<Vec<AlarmMember>, Status> {
         let corrupt = self.gate.ask(group, move |m| m.corrupt_members(group));
         let corrupt = corrupt.await?.into_iter();
@@ -97,7 +97,7 @@ impl<B: Backend> MaintenanceService<B> {
             .await
     }
 
-    /// Waits for what other nodes have acknowledged. Without a quorum, what is here counts.
+    /// Waits until this replica has applied all acknowledged writes. Without a quorum, the local state is used.
     async fn catch_up(&self, group: GroupId) -> Result<(), Status> {
         if !self.gate.backend().has_leader(group) || self.gate.barrier(group, false).await.is_err()
         {
@@ -123,8 +123,8 @@ impl<B: Backend> MaintenanceService<B> {
 impl<B: Backend> Maintenance for MaintenanceService<B> {
     type SnapshotStream = BoxStream<SnapshotResponse>;
 
-    /// A full disk, or a group at its quota, is told as etcd's alarm of that kind. It ends by itself when there is room
-    /// again, so that nothing is to be disarmed. CORRUPT is kept in the group's state, and so are the alarms of clients.
+    /// A full disk or an exhausted quota is reported as etcd's NOSPACE alarm. That alarm ends by itself when space is free again,
+    /// and needs no disarming. CORRUPT and the alarms that clients raise are stored in the group's state.
     async fn alarm(&self, request: Request<AlarmRequest>) -> Reply<AlarmResponse> {
         let is_get = request.get_ref().action == AlarmAction::Get as i32;
         let need = if is_get { Need::Known } else { Need::Root };
@@ -177,7 +177,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let alarms = alarms.into_iter().map(alarm_text);
         let size = self.gate.ask(group, move |machine| machine.size(group));
         let (revision, bytes) = size.await?;
-        // Never 0, as of an etcd: `etcdctl endpoint status` divides by it.
+        // The size is never zero, as in etcd, because `etcdctl endpoint status` divides by it.
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX).max(1);
         let failure = replica.failure.map(|failure| failure.to_string());
         let no_leader = "etcdserver: no leader".to_owned();
@@ -238,7 +238,8 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
         let gate = self.gate.for_call(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
-        // A replica without a quorum may have missed a change of the access rules. An etcd member has no other operator than root.
+        // Only an operator may export without a quorum, because such a replica may have missed a change of the access rules.
+        // On a node that runs as an etcd member, root is the only operator.
         let is_operator = self.gate.mode().is_root_operator()
             || (request.extensions().get::<PortGroup>().is_none()
                 && self
@@ -250,7 +251,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         } else {
             gate.barrier(group, false).await?
         };
-        self.gate.admit(&request, Need::Root).await?; // a replica that was behind may have learnt of users now
+        self.gate.admit(&request, Need::Root).await?; // check again: a lagging replica may have applied new rules
         if self.gate.is_corrupt(group).await {
             return Err(refused(Refusal::Corrupt));
         }
@@ -292,7 +293,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         Ok(Response::new(MoveLeaderResponse { header }))
     }
 
-    /// No downgrade is ever under way, and an etcd 3.7 refuses any version but the one before.
+    /// Downgrades are not supported, so cancelling one always succeeds. As in etcd 3.7, any target version but 3.6 is invalid.
     async fn downgrade(&self, request: Request<DowngradeRequest>) -> Reply<DowngradeResponse> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
@@ -316,7 +317,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     }
 }
 
-/// An alarm as Go prints the message.
+/// Formats an alarm as Go's protobuf library prints the message.
 fn alarm_text(AlarmMember { member_id, alarm }: AlarmMember) -> String {
     let kind =
         AlarmType::try_from(alarm).map_or(alarm.to_string(), |kind| kind.as_str_name().to_owned());
@@ -326,7 +327,7 @@ fn alarm_text(AlarmMember { member_id, alarm }: AlarmMember) -> String {
     }
 }
 
-/// Major and minor number of a version such as `3.5`, `3.5.1` or `3.5.0-rc.1`.
+/// Returns the major and minor number of a version such as `3.5`, `3.5.1` or `3.5.0-rc.1`.
 fn minor(version: &str) -> Option<(u64, u64)> {
     let release = version.split(['-', '+']).next()?;
     let numbers = release.split('.').map(|number| number.parse().ok());

@@ -1,4 +1,4 @@
-//! The etcd v3 API, with one file for each service. Every group is an etcd of its own.
+//! The etcd v3 API, with one file for each service. Each group behaves like a separate etcd cluster.
 
 pub mod auth;
 pub mod cluster;

@@ -1,7 +1,7 @@
-//! Streams of large answers, each of which is counted until its client has it, and no longer.
+//! Streams of large responses, in which each message counts against the memory budget exactly until it is sent.
 //!
-//! An encoder of tonic keeps room for its largest message as long as its stream lives. So the router gives these calls to the
-//! services' methods past the generated servers.
+//! Tonic's encoder keeps a buffer for its largest message until the stream ends. The router therefore bypasses the generated
+//! servers for these calls, and passes them directly to the services' methods.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -33,14 +33,14 @@ const OBSERVE: &str = "/v3electionpb.Election/Observe";
 
 pub(super) type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The messages of a stream, each with its count.
+/// The messages of a response stream, each with its memory reservation.
 pub(super) struct MessageStream<T> {
     messages: mpsc::Receiver<Result<(T, Option<ResponseReservation>), Status>>,
     has_ended: bool,
 }
 
 impl<T: Send + 'static> MessageStream<T> {
-    /// For a generated server.
+    /// Converts the stream for a generated tonic server.
     pub fn into_reply(self) -> Reply<Messages<T>> {
         Reply::new(Box::pin(
             ReceiverStream::new(self.messages).map(|next| next.map(|(message, _)| message)),
@@ -48,18 +48,18 @@ impl<T: Send + 'static> MessageStream<T> {
     }
 }
 
-/// Takes the messages of a stream.
+/// The sending side of a [`MessageStream`].
 pub(super) struct Sink<T>(mpsc::Sender<Result<(T, Option<ResponseReservation>), Status>>);
 
 impl<T> Sink<T> {
-    /// Returns when the next message is wanted.
+    /// Sends a message, and waits until the stream can take the next one.
     pub async fn send(&self, message: T, held: Option<ResponseReservation>) {
-        drop(self.0.send(Ok((message, held))).await); // without a client the producer is dropped
+        drop(self.0.send(Ok((message, held))).await); // if the client is gone, the producer is dropped
         drop(self.0.reserve().await);
     }
 }
 
-/// The messages of a producer, which runs until it returns or the client has gone.
+/// Spawns `producer`, and returns the stream of its messages. It runs until it returns or the client disconnects.
 pub(super) fn produce<T, F>(producer: impl FnOnce(Sink<T>) -> F) -> MessageStream<T>
 where
     T: Send + 'static,
@@ -82,7 +82,7 @@ where
     }
 }
 
-/// See the module's documentation.
+/// Returns the routes for `RangeStream` and `Observe`, which bypass the generated servers.
 pub(crate) fn router<B: Backend>(gate: &Gate<B>) -> Router {
     let (ranges, elections) = (gate.clone(), gate.clone());
     let range = move |request| async move {

@@ -1,8 +1,8 @@
-//! Clients who wait in line for a name: what etcd's locks and elections are made of.
+//! The queue of clients that wait for a name, on which etcd's locks and elections are built.
 //!
-//! Each has a key below the name, which lives as long as its lease. Who came first has the name; the others wait until
-//! the one before them is gone. These are ordinary keys: clients that build their locks themselves stand in the same
-//! line.
+//! Each client has a key below the name, attached to its lease. The client whose key was created first holds the name. Each other
+//! client waits until its predecessor's key is deleted. The keys are ordinary keys, so clients that implement the lock recipe
+//! themselves join the same queue.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -30,25 +30,25 @@ use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 use crate::groups::outage::LOOK_PERIOD;
 
-/// The pause before a group is looked at again that was being changed.
+/// The delay before a read is retried that found the group's state being modified.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
 
-/// A group may be throttled, or without a leader.
+/// The number of attempts to leave a queue. An attempt fails while the group is throttled or has no leader.
 const LEAVE_ATTEMPTS: usize = 10;
-/// About what the task takes that joins or leaves for a client that has gone.
+/// The approximate memory of the task that joins or leaves a queue, which can outlive its client.
 const TASK_BYTES: usize = 4 << 10;
-/// Such a key is small beside the call that keeps it.
+/// Keys up to this size are not counted against the memory budget. They are small compared with the call that keeps them.
 const SHORT_KEY_BYTES: usize = 1 << 10;
 
-/// A place in the line.
+/// A client's entry in the queue.
 #[derive(Debug, Clone)]
 pub(crate) struct QueueEntry {
     pub key: Bytes,
-    /// When it was taken.
+    /// The revision at which the key was created.
     pub revision: i64,
 }
 
-/// The line for one name of a group.
+/// The queue for one name in a group.
 pub(crate) struct WaitQueue<B: Backend> {
     gate: Gate<B>,
     group: GroupId,
@@ -67,10 +67,11 @@ impl<B: Backend> WaitQueue<B> {
         }
     }
 
-    /// Takes a place, or finds the one that this lease has. Without a value, a found key keeps its own.
+    /// Creates an entry for `lease`, or finds the lease's existing entry. If `value` is `None`, an existing entry
+    /// keeps its value.
     pub async fn join(self, lease: i64, value: Option<Bytes>) -> Result<Waiter<B>, Status> {
         self.check_reader().await?;
-        let sign = if lease < 0 { "-" } else { "" }; // etcd's clients spell their keys so too
+        let sign = if lease < 0 { "-" } else { "" }; // the same key format as etcd's clients
         let name = format!("{sign}{:x}", lease.unsigned_abs());
         let key = Bytes::from([&self.prefix, name.as_bytes()].concat());
         let reservation = self
@@ -78,7 +79,7 @@ impl<B: Backend> WaitQueue<B> {
             .tenants()
             .room_in_stream(self.group, TASK_BYTES + 2 * key.len());
         let reservation = Arc::new(reservation.ok_or(BackendError::Busy)?);
-        let value = value.as_deref().map(Bytes::copy_from_slice); // a slice would keep the whole request
+        let value = value.as_deref().map(Bytes::copy_from_slice); // a slice would keep the whole request alive
         let put = PutRequest {
             key: key.clone(),
             value: value.clone().unwrap_or_default(),
@@ -90,9 +91,9 @@ impl<B: Backend> WaitQueue<B> {
             failure: only(Request::RequestRange(get(&entry.key))),
             ..when(created(&entry), Request::RequestPut(put))
         });
-        // A cancelled call leaves first. Else it would delete the key that its repetition has found.
+        // Wait until a cancelled call for the same key has left. Otherwise it would delete the key that its retry has found.
         let permit = self.gate.lock_queues.take(self.permit_key(&entry)).await;
-        // A proposal cannot be taken back. So a task waits for it, and drops the waiter if the client has gone meanwhile.
+        // A proposal cannot be withdrawn. A separate task therefore waits for it, and drops the waiter if the client has gone.
         let (mut call, _is_open) = oneshot::channel::<()>();
         let joining = tokio::spawn(async move {
             let mut done: TxnResponse = self
@@ -126,12 +127,12 @@ impl<B: Backend> WaitQueue<B> {
 
     fn permit_key(&self, entry: &QueueEntry) -> (GroupId, u64) {
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
-        // A stranger is refused only in its turn, so it takes no user's.
+        // An anonymous call is refused only after it has its permit, so it gets a separate key and cannot block a user's call.
         let is_anonymous = matches!(self.from, Credentials::None);
         (self.group, hasher.hash_one((&entry.key, is_anonymous)))
     }
 
-    /// A copy of a key that a call keeps while it waits. A long one counts against the group's memory.
+    /// Copies a key that a call keeps while it waits. A long key counts against the group's memory budget.
     pub fn copy_key(&self, key: &[u8]) -> Result<Bytes, BackendError> {
         let copy = || Bytes::copy_from_slice(key);
         if key.len() <= SHORT_KEY_BYTES {
@@ -142,8 +143,10 @@ impl<B: Backend> WaitQueue<B> {
             .ok_or(BackendError::Busy)
     }
 
-    /// Who may not see the others takes no place: the transaction is refused to who may not write. Without credentials it
-    /// is refused as well, where users are asked for.
+    /// Refuses a client that may not read the queue's keys, before it creates an entry.
+    ///
+    /// The joining transaction itself refuses a client without write permission, and an anonymous client if
+    /// authentication is enabled.
     async fn check_reader(&self) -> Result<(), Status> {
         if matches!(self.from, Credentials::None) {
             return Ok(());
@@ -153,7 +156,9 @@ impl<B: Backend> WaitQueue<B> {
         self.gate.check(self.group, &self.from, need).await
     }
 
-    /// Waits until somebody else has the name than `holder`, or that one says something else.
+    /// Waits until the name has a holder other than `holder`, or until that holder changes its value.
+    ///
+    /// `holder` is the current holder's key and modification revision, or `None` if the queue is empty.
     pub async fn wait_for_change(
         &self,
         changes: &mut watch::Receiver<i64>,
@@ -164,7 +169,7 @@ impl<B: Backend> WaitQueue<B> {
                 count_only: true,
                 ..self.all(SortOrder::None)
             };
-            // Many deleted keys are too much for a quick look. Then any news of the group ends the wait.
+            // `range_now` gives up on a range with many deleted keys. In that case any change in the group ends the wait.
             let since = changes.clone();
             let is_free = |machine: &KvMachine| {
                 let now = machine.range_now(self.group, Index::ZERO, &self.from, &any_entry);
@@ -182,7 +187,8 @@ impl<B: Backend> WaitQueue<B> {
         self.wait_while(changes, is_held).await
     }
 
-    /// Waits while something is so in the group's memory here; `None`: that cannot be said now.
+    /// Waits while `condition` holds for the group's local in-memory state. The condition returns `None` if it must
+    /// be retried later.
     async fn wait_while(
         &self,
         changes: &mut watch::Receiver<i64>,
@@ -204,7 +210,7 @@ impl<B: Backend> WaitQueue<B> {
         }
     }
 
-    /// Who has the name.
+    /// Returns the first entry's key and value, which belong to the holder of the name.
     pub async fn first(&self) -> Result<(ResponseHeader, Option<KeyValue>), Status> {
         let found = self.read(self.all(SortOrder::Ascend)).await?;
         Ok((
@@ -213,7 +219,7 @@ impl<B: Backend> WaitQueue<B> {
         ))
     }
 
-    /// Changes the value of a place. `None`: it is not there any more.
+    /// Changes the value of an entry. Returns `None` if the entry does not exist any more.
     pub async fn change(
         &self,
         entry: &QueueEntry,
@@ -229,13 +235,13 @@ impl<B: Backend> WaitQueue<B> {
         Ok(done.header.filter(|_| done.succeeded))
     }
 
-    /// Gives a place up.
+    /// Deletes an entry.
     pub async fn resign(&self, entry: &QueueEntry) -> Result<Option<ResponseHeader>, Status> {
         Ok(self.txn(created(entry), delete(entry)).await?.header)
     }
 
-    /// Gives a place up, but only while another is before it. Else: 1. a client gives up; 2. it asks again with the same lease,
-    /// and gets the lock; 3. the first call leaves, and another client gets the lock too.
+    /// Deletes an entry, but only while it has a predecessor. Otherwise: 1. a client cancels its call; 2. it retries with the
+    /// same lease, and gets the lock; 3. the first call deletes the entry, and another client gets the lock too.
     async fn leave(&self, entry: &QueueEntry) -> Result<(), Status> {
         while let Some(before) = self.predecessor(entry).await? {
             let own = Request::RequestTxn(when(created(entry), delete(entry)));
@@ -246,7 +252,7 @@ impl<B: Backend> WaitQueue<B> {
         Ok(())
     }
 
-    /// The place right before this one.
+    /// Returns the entry directly ahead of `entry`.
     async fn predecessor(&self, entry: &QueueEntry) -> Result<Option<QueueEntry>, Status> {
         let before = RangeRequest {
             max_create_revision: entry.revision - 1,
@@ -265,7 +271,7 @@ impl<B: Backend> WaitQueue<B> {
     fn all(&self, order: SortOrder) -> RangeRequest {
         let mut end = self.prefix.clone();
         if let Some(last) = end.last_mut() {
-            *last += 1; // the slash
+            *last += 1; // the byte after the final slash
         }
         RangeRequest {
             key: Bytes::from(self.prefix.clone()),
@@ -324,7 +330,7 @@ fn delete(entry: &QueueEntry) -> Request {
     })
 }
 
-/// Whether the place is still there; with revision 0, whether its key is absent.
+/// Returns a comparison that holds if the entry still exists. With revision 0, it holds if the key is absent.
 fn created(entry: &QueueEntry) -> Compare {
     Compare {
         result: CompareResult::Equal as i32,
@@ -335,21 +341,21 @@ fn created(entry: &QueueEntry) -> Compare {
     }
 }
 
-/// One call in the line. A call that is dropped gives its place up: the others would wait until its lease ends.
+/// A call that waits in the queue. Dropping it deletes its entry, which would otherwise block the others until the lease expires.
 pub(crate) struct Waiter<B: Backend> {
     queue: Arc<WaitQueue<B>>,
     entry: QueueEntry,
     is_granted: bool,
     reservation: Arc<Reservation<GroupId>>,
-    /// A call that is cancelled while it joins leaves in the same turn.
+    /// The key's permit, held while the call joins. A call that is cancelled at that point leaves under the same permit.
     permit: Option<OwnedSemaphorePermit>,
 }
 
 impl<B: Backend> Waiter<B> {
-    /// Waits until nobody is before this place.
+    /// Waits until this entry is the first in the queue.
     ///
-    /// A waiter looks only at the place right before, and only in the index, as long as that is taken: others may
-    /// change the group all the time, and hundreds may wait.
+    /// While its predecessor exists, a waiter checks only that key, and only in the in-memory index. The check must be cheap,
+    /// because the group may change constantly, and hundreds of clients may wait.
     pub async fn wait(mut self) -> Result<(QueueEntry, Option<ResponseHeader>), Status> {
         let (queue, entry) = (&self.queue, &self.entry);
         let mut changes = queue.gate.backend().machine().news(queue.group);
@@ -370,7 +376,7 @@ impl<B: Backend> Waiter<B> {
             .iter()
             .any(|kv| kv.create_revision == entry.revision);
         if !exists {
-            return Err(Status::unknown("mutex: session is expired")); // as etcd says that the lease has ended
+            return Err(Status::unknown("mutex: session is expired")); // etcd's error for an expired lease
         }
         self.is_granted = true;
         Ok((entry.clone(), own.header))

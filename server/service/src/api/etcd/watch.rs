@@ -1,4 +1,4 @@
-//! `etcdserverpb.Watch`: clients are told of each change once, in order, from any revision on.
+//! `etcdserverpb.Watch`: sends each change to clients once and in order, starting from any revision.
 //!
 //! ```text
 //! client ── create, cancel, progress ─▶ session ── waits for a key range ─▶ dispatcher ◀── changed keys ── state machine
@@ -6,14 +6,14 @@
 //! ```
 //! A stream is a session with any number of watchers, and each watcher is a position in the group's history. The group's
 //! [`dispatcher`] wakes a session when one of its watchers has a match. The session then reads the history from there, from
-//! memory or from the store. A client that does not read holds up its own session only ([`backlog`]). It loses
-//! nothing: what it missed is in the history, unless that is compacted.
+//! memory or from the store. A client that does not read blocks only its own session ([`backlog`]). It loses no events,
+//! because they stay in the history until they are compacted.
 //!
 //! Two further rules apply to the reading of the history:
 //! - A group's watchers that start in the past share one scan of the store. The scan alternates between the watcher that is
 //!   least behind and the one that is most behind, so a long scan delays no client that only resumes.
-//! - A stream sends no event beyond the dispatcher's position. All its watchers thus meet at one revision, which a progress
-//!   notification can name.
+//! - A stream sends no event beyond the dispatcher's position, the last revision that it has matched. All watchers of a stream
+//!   thus reach one common revision, which a progress notification can report.
 
 mod backlog;
 mod dispatcher;
@@ -50,10 +50,11 @@ use crate::groups::gate::{Gate, needs_leader};
 
 /// Bytes of changes that are read from the store at a time.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Answers that wait for a client to read them.
+/// Upper bound for the responses that one client has not read yet.
 const MAX_QUEUED_RESPONSES: usize = 4;
 
-/// The service, for a router. The generated one would encode what it tells for each watcher anew.
+/// etcd's `Watch` service, to be added to a router. It replaces the generated server, which would encode each event
+/// once per watcher.
 #[derive(Debug)]
 pub struct WatchService<B> {
     gate: Gate<B>,
@@ -70,7 +71,7 @@ impl<B> Clone for WatchService<B> {
 }
 
 impl<B: Backend> WatchService<B> {
-    /// Behind this gate.
+    /// Creates the service, which reaches groups through `gate`.
     pub fn new(gate: Gate<B>) -> Self {
         Self {
             gate,
@@ -92,7 +93,7 @@ impl<B: Backend> WatchService<B> {
         };
         let opened = opened.and_then(|index| Ok(index.ok_or(BackendError::NoLeader)?));
         opened.map_err(|status| {
-            // etcd's client takes that text for final, also without having asked for a leader.
+            // etcd's client treats the text "no leader" as final, even if it did not require a leader.
             if !needs_leader && has_cause(&status, &BackendError::NoLeader) {
                 return Status::unavailable("multiraft: this node knows no leader of the group");
             }

@@ -1,5 +1,5 @@
-//! The pages that etcd's tools look for beside its gRPC services: `/version`, `/health`, `/livez` (also as `/healthz`),
-//! `/readyz`, `/metrics`.
+//! The HTTP pages that etcd's tools expect beside the gRPC services: `/version`, `/health`, `/livez` (also as `/healthz`),
+//! `/readyz` and `/metrics`.
 
 pub(super) mod checks;
 
@@ -28,7 +28,7 @@ use crate::groups::route::{PortGroup, metadata_of};
 /// A load balancer may check with `OPTIONS`. `GET` includes `HEAD`.
 const METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
 
-/// The pages, for a node behind this gate.
+/// Returns the routes of the pages, which reach groups through `gate`.
 pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
     let page =
         async move |State(gate): State<Gate<B>>, request: Request| match metrics_scope(&gate, &request) {
@@ -66,7 +66,7 @@ async fn version() -> Response {
     json(StatusCode::OK, versions)
 }
 
-/// The query of a page.
+/// The query string of a request.
 #[derive(Clone, Copy)]
 pub(super) struct Query<'a>(&'a str);
 
@@ -86,9 +86,9 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Whose metrics a request gets: a group's, or with `None` the node's. And whether it may see the node's series.
+/// Returns the group whose metrics a request gets, or `None` for the node's page, and whether it may see the node's series.
 ///
-/// A client without a role gets the page of a group whose keys it may reach. It must have a name, or select the group.
+/// A client without a role gets the page of a group whose keys it may access. It must be identified, or select the group.
 fn metrics_scope<B: Backend>(
     gate: &Gate<B>,
     request: &Request,
@@ -118,8 +118,8 @@ async fn health<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Re
     group_health(&gate, group, Query::of(&uri)).await
 }
 
-/// Whether a group answers, and has no alarm: with `?serializable=true` here, else with its quorum. An alarm that is named by
-/// `exclude` does not count.
+/// Reports whether a group responds and has no alarm. The check needs a quorum, unless the query has `serializable=true`. An
+/// alarm that is named by `exclude` is ignored.
 pub(super) async fn group_health<B: Backend>(
     gate: &Gate<B>,
     group: Result<GroupId, Status>,
@@ -129,7 +129,8 @@ pub(super) async fn group_health<B: Backend>(
     let check = async {
         let group = group?;
         let is_serializable = query.has("serializable=true");
-        // Liveness probes ask so, and a restart helps neither a slow disk nor a replica that waits for its quorum.
+        // Liveness probes use the local check, because a restart helps neither a slow disk nor a replica that waits
+        // for its quorum.
         if is_serializable {
             gate.backend().check_local(group)?;
         } else {
@@ -155,7 +156,8 @@ pub(super) async fn group_health<B: Backend>(
     as_json(health)
 }
 
-/// A probe of an etcd member fails at once without a leader. Another group may be quiesced, and the read wakes it.
+/// Checks the quorum with a linearizable read. An etcd member fails at once without a leader. Any other group may just be
+/// quiesced, and the read wakes it.
 async fn check_quorum<B: Backend>(gate: &Gate<B>, group: GroupId) -> Result<(), Status> {
     check_not_stuck(gate)?;
     if gate.mode().member().is_some() && !gate.backend().has_leader(group) {
@@ -167,7 +169,7 @@ async fn check_quorum<B: Backend>(gate: &Gate<B>, group: GroupId) -> Result<(), 
     gate.barrier(group, false).await.map(drop)
 }
 
-/// Whether this replica has found the alarm's cause, or a client has raised it.
+/// Returns whether this replica has detected the alarm's cause, or a client has raised the alarm.
 async fn has_alarm<B: Backend>(
     gate: &Gate<B>,
     group: GroupId,
@@ -185,7 +187,7 @@ async fn has_alarm<B: Backend>(
     Ok(is_found || raised.iter().any(|alarm| alarm.alarm == kind as i32))
 }
 
-/// The body of etcd's `/health`.
+/// Returns a response in the format of etcd's `/health`.
 pub(super) fn as_json(health: Result<(), Status>) -> Response {
     match health {
         Ok(()) => json(
@@ -200,8 +202,7 @@ pub(super) fn as_json(health: Result<(), Status>) -> Response {
     }
 }
 
-/// Whether the node can go on; if not, it is to be started anew. Without a group, or while the state of one is on its way, it
-/// is well.
+/// Serves `/livez`, which fails only if the node needs a restart. It passes without a group, and while a group awaits its state.
 async fn livez<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Response {
     let group = group_of(&gate, &request);
     let group = group.unwrap_or(gate.backend().routes().default);
@@ -220,7 +221,9 @@ async fn readyz<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Re
     }
 }
 
-/// The health of an enrolled node, if a request selects no group and the cluster has no default one. A load balancer asks so.
+/// Returns the health of the node itself, which is what a load balancer asks for.
+///
+/// Returns `None` if the request selects a group, if a default group exists, or if the node is not enrolled in a directory.
 fn node_health<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(), Status>> {
     let catalog = gate.backend().records().read();
     let is_selected = gate.selects_group(&metadata_of(request).ok()?, request.extensions());
@@ -237,12 +240,13 @@ fn node_health<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(
     catalog.cluster().map(|_| check_node(gate))
 }
 
-/// Fails if the node's clients are better off at other nodes.
+/// Fails if clients should prefer other nodes.
 pub(super) fn check_node<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
     gate.backend().check_useful().map_err(Status::unavailable)
 }
 
-/// A read of an idle group succeeds on a disk that hangs. A full disk is an alarm, as in etcd.
+/// Fails if the disk hangs, which a read of an idle group would not detect. A full disk is reported as an alarm
+/// instead, as in etcd.
 fn check_not_stuck<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
     let stuck = NodeCondition::Stuck;
     if gate.backend().condition() != stuck {
@@ -254,7 +258,7 @@ fn check_not_stuck<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
     }
 }
 
-/// The group that the query, the port or the host name selects.
+/// Returns the group that the query, the port or the host name selects.
 fn group_of<B: Backend>(gate: &Gate<B>, request: &Request) -> Result<GroupId, Status> {
     gate.meant_by(&metadata_of(request)?, request.extensions())
 }

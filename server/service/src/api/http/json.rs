@@ -1,4 +1,4 @@
-//! gRPC calls with proto3 JSON in place of protobuf.
+//! Calls a gRPC method with proto3 JSON in place of protobuf, for the web console.
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -20,7 +20,8 @@ use crate::methods::{self, PREFIX_BYTES};
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
-/// Calls the method at `path` with the JSON in `body`. The only response stream that it supports is a snapshot, which becomes a file.
+/// Calls the method at `path` with the JSON in `body`. The only response stream that it supports is a snapshot,
+/// which becomes a file.
 pub(crate) async fn call(
     mut services: Router,
     path: &'static str,

@@ -1,6 +1,6 @@
 //! The pages that Prometheus scrapes: the node's, and one for each group.
 //!
-//! The node's page has etcd's series of the default group and of no other, so ten thousand groups make as few as one.
+//! The node's page includes etcd's series only for the default group, so the number of series does not grow with the groups.
 
 pub(crate) mod cluster;
 pub(crate) mod group;
@@ -36,26 +36,26 @@ use crate::telemetry::calls::CallMetrics;
 use crate::telemetry::counts::GroupCounts;
 use crate::telemetry::process;
 
-/// The format's media type.
+/// The media type of the OpenMetrics text format.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The groups are counted at most once in this time, and the page waits no longer for a shard that hangs.
+/// The minimum interval between two counts of the groups. It is also the timeout for a shard that hangs.
 const COUNT_PERIOD: Duration = Duration::from_secs(2);
 
-/// All that the page shows.
+/// The sources of all series on the metrics pages.
 pub struct Metrics {
-    /// What is counted as it happens.
+    /// The metrics that are updated as events happen, instead of at each scrape.
     pub(crate) registry: Registry,
     pub(crate) node: NodeParts,
     pub(crate) calls: Arc<CallMetrics>,
     pub(crate) cluster: cluster::ClusterMetrics,
     pub(crate) probes: group::Probes,
-    /// The figures of the groups and of the cluster, and when they were counted.
+    /// The cached series of the groups and of the cluster, with the time at which they were computed.
     pub(crate) counted: Mutex<Option<(Instant, [Registry; 2])>>,
 }
 
 impl Metrics {
-    /// The figures as they are now.
+    /// Returns the node's metrics page with the current values.
     pub async fn page(&self) -> Response {
         let default = OptionFuture::from(self.default_group().map(|group| self.of_group(group)));
         let etcd = default.await.flatten().map(|(etcd, _)| etcd);
@@ -64,14 +64,14 @@ impl Metrics {
         self.with_node(vec![etcd.unwrap_or_default(), calls]).await
     }
 
-    /// The default group, if it is here.
+    /// Returns the default group, if this node has a replica of it.
     fn default_group(&self) -> Option<GroupId> {
         let gate = &self.node.gate;
         let group = gate.find(gate.default_group().ok()?).ok()?;
         self.node.events.term(group).map(|_| group)
     }
 
-    /// The page of one group. The node's own series tell of all groups.
+    /// Returns the page of one group. The node's own series describe all groups, so they are included only if `shows_node`.
     pub(crate) async fn group_page(&self, group: GroupId, shows_node: bool) -> Response {
         let Some((etcd, counts)) = self.of_group(group).await else {
             return (
@@ -121,9 +121,11 @@ impl Metrics {
         )
     }
 
-    /// A node is alive unless it needs a restart, and ready while it serves or forwards, once it has caught up after its start.
+    /// Serves a request on the metrics port.
     ///
-    /// `?group=` selects a group's page or health. `/health` is that of the default group if that is here, else the node's.
+    /// A node is alive unless it needs a restart. It is ready while it serves or forwards calls, once it has caught up after its
+    /// start. `?group=` selects a group's metrics or health. Without it, `/health` reports on the default group if this node has
+    /// a replica of it, and otherwise on the node.
     async fn respond(&self, uri: &Uri) -> Response {
         let (gate, query) = (&self.node.gate, health::Query::of(uri));
         let named = crate::groups::route::group_in_query(uri);
@@ -349,7 +351,7 @@ fn gauge(value: u64) -> ConstGauge {
     ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
-/// What Prometheus knows of each process, by the names that it has everywhere; `etcdctl check datascale` reads them.
+/// Returns Prometheus's standard process metrics. `etcdctl check datascale` reads them.
 fn process() -> Registry {
     let mut registry = Registry::with_prefix("process");
     if let Some(bytes) = process::resident_bytes() {
@@ -377,12 +379,12 @@ fn process() -> Registry {
     registry
 }
 
-/// Serves `/metrics` and the health checks until the task is dropped: one request on each connection.
+/// Serves `/metrics` and the health checks until the future is dropped. Each connection serves one request.
 pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
     serve_with(listener.into(), None, metrics).await;
 }
 
-/// The same, perhaps with TLS.
+/// Like [`serve`], with optional TLS.
 pub(crate) async fn serve_with(
     listener: Bound,
     certificates: Option<Certificates>,

@@ -12,7 +12,7 @@ use crate::admission::request_body::{RequestBody, read_message};
 use crate::methods::Method;
 use crate::net::forward::Forwarder;
 
-/// The response to a peer's call, unless this node gives the call up.
+/// Returns the local response to a forwarded call, or an error if this node abandons the call first.
 pub(super) fn hosted(
     reply: Reply,
     forwarder: Arc<Forwarder>,
@@ -28,7 +28,7 @@ pub(super) fn hosted(
     })
 }
 
-/// Frames for a stream that has ended count as errors of its connection, so the request is read first.
+/// Refuses a call with `status`. The request is read first, because frames for an ended stream count as errors of the connection.
 pub(super) fn refused(
     request: Request<RequestBody>,
     method: Method,

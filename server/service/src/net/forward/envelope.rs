@@ -1,4 +1,6 @@
-//! What a forwarded call says of its client. These headers are read only from a tunnel, and a client's own are not passed on.
+//! The headers that describe the client of a forwarded call.
+//!
+//! These headers are trusted only on a tunnel from a peer. If a client sets them itself, they are not passed on.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,26 +24,26 @@ pub(super) const CERTIFICATE: &str = "multiraft-certificate-bin";
 const CLIENT: &str = "multiraft-client";
 /// The host name that the client has used.
 pub(super) const AUTHORITY: &str = "multiraft-authority";
-/// The id of the directory whose records have chosen the receiver.
+/// The id of the directory whose records selected the receiving node.
 pub(super) const DIRECTORY: &str = "multiraft-directory";
-/// The client has connected to the group's own port.
+/// Present if the client has connected to the group's own port.
 pub(super) const OWN_PORT: &str = "multiraft-own-port";
 
-/// The size of a header beside its name and value (RFC 9113 §6.5.2).
+/// The overhead of a header, in addition to its name and value (RFC 9113 §6.5.2).
 const FIELD_BYTES: usize = 32;
-/// Room for the pseudo-headers, and for the headers that are added as a call is sent.
+/// An allowance for the pseudo-headers, and for the headers that are added as a call is sent.
 const ADDED_BYTES: usize = 512;
 
-/// What identifies a client beside the headers of its request.
+/// The parts of a client's identity that are not in its request's headers.
 pub(crate) struct Credentials {
     pub chain: Arc<[CertificateDer<'static>]>,
-    /// The `authorization` header as it was sent. A request loses it if it has a token of this node.
+    /// The original `authorization` header. It is removed from the request if it contains one of this node's tokens.
     pub bearer: Option<HeaderValue>,
     pub from: SocketAddr,
 }
 
 impl Credentials {
-    /// The headers of a forwarded call. All others of the client are dropped.
+    /// Builds the headers of a forwarded call. The client's other headers are dropped.
     pub(super) fn headers(
         &self,
         head: &Parts,
@@ -91,7 +93,7 @@ impl Credentials {
     }
 }
 
-/// An upper bound for the size of a head, as its receiver counts it.
+/// Returns an upper bound for the size of a request head, as its receiver counts it.
 pub(super) fn head_bytes(head: &Parts) -> usize {
     let fields = head
         .headers
@@ -108,12 +110,12 @@ pub(super) fn has_token(headers: &HeaderMap) -> bool {
     TOKENS.iter().any(|name| headers.contains_key(*name))
 }
 
-/// The address of a forwarded call's client.
+/// Returns the address of a forwarded call's client.
 pub(crate) fn client_address(headers: &HeaderMap) -> Option<SocketAddr> {
     headers.get(CLIENT)?.to_str().ok()?.parse().ok()
 }
 
-/// The head of a forwarded call. A page reads its group from the query.
+/// Builds the request head of a forwarded call. For an HTTP page, the group goes into the query string.
 pub(super) fn outgoing(
     head: &Parts,
     mut headers: HeaderMap,

@@ -1,4 +1,4 @@
-//! The receiving end of a forwarded call.
+//! The receiving end of a forwarded call: verifies the client's identity, and declines calls that the local replica cannot serve.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,18 +23,18 @@ use crate::groups::gate::call::ResolvedCall;
 use crate::groups::route::{Authority, PortGroup};
 use crate::methods::{Kind, Method, is_group_page};
 
-/// How long a verified chain is not verified again, unless the node's authorities or revocation lists change.
+/// How long a verified certificate chain stays cached, unless the node's CAs or revocation lists change.
 const VERIFIED_TTL: Duration = Duration::from_secs(60);
-/// The most bytes of chains that are remembered.
+/// Upper bound for the total size of the cached chains.
 const MAX_VERIFIED_BYTES: usize = 32 << 20;
 
-/// How often a forwarded call that takes long checks its replica.
+/// Interval at which a slow forwarded call checks the state of the local replica.
 const CHECK_PERIOD: Duration = Duration::from_millis(200);
 
-/// The chains of recent forwarded calls. A verification takes several times as long as a call.
+/// A cache of the certificate chains of recent forwarded calls. A verification takes several times as long as a call.
 #[derive(Default)]
 pub(super) struct VerifiedChains {
-    /// What they were verified with, and since when.
+    /// The verifier that accepted the chains, and the time at which the cache was started.
     by: Option<(Arc<dyn ClientCertVerifier>, Instant)>,
     chains: HashMap<Vec<HeaderValue>, ClientCertificate>,
     bytes: usize,
@@ -61,13 +61,13 @@ impl VerifiedChains {
 impl Forwarder {
     /// Identifies the client of a call from a tunnel. Declines a call that this node cannot serve, or would refuse.
     ///
-    /// Returns the call's group if the call is to end with [`Self::abandoned`].
+    /// Returns the call's group if the call must be watched with [`Self::abandoned`].
     pub fn admit<B>(
         &self,
         request: &mut Request<B>,
         method: Method,
     ) -> Result<Option<GroupId>, Status> {
-        request.extensions_mut().remove::<Arc<ResolvedCall>>(); // it was made without the client's identity
+        request.extensions_mut().remove::<Arc<ResolvedCall>>(); // it was resolved without the client's identity
         self.check_forwarded(request, method)
             .map_err(|status| marked(status, DECLINED))
     }
@@ -77,7 +77,7 @@ impl Forwarder {
         request: &mut Request<B>,
         method: Method,
     ) -> Result<Option<GroupId>, Status> {
-        // A tunnel opens to any node with the expected id, also to one that was wiped and has groups of its own now.
+        // A tunnel connects to any node with the expected id, even to one that was wiped and has unrelated groups.
         let own = || Some(HeaderValue::from(self.agent.cluster().ok()?.directory_id));
         if request
             .headers()
@@ -130,19 +130,20 @@ impl Forwarder {
         if !takes(fitness, round) {
             return Err(refusal(group, fitness));
         }
-        // A lock or an election waits for long, and ends as a stream does.
+        // A lock or an election may wait for a long time, so it is ended like a stream, and not by `abandoned`.
         Ok(
             (round == Round::First && method.is_forwardable() && method.kind != Kind::Recipe)
                 .then_some(group),
         )
     }
 
-    /// Whether the operator has drained this node, and another one leads the group.
+    /// Returns whether the operator has drained this node, and this node does not lead the group.
     fn has_drained(&self, group: GroupId) -> bool {
         self.node.host.is_drained() && self.node.events.leader(group) != Some(self.node.about.node)
     }
 
-    /// A peer has other members to ask, so it does not wait for an election here.
+    /// Returns the replica's fitness for a forwarded call. The peer can try other members, so it need not wait for
+    /// an election here.
     fn fitness_for_peers(&self, group: GroupId) -> Fitness {
         match self.fitness(group) {
             Fitness::Fit if !self.reaches_leader(group) => Fitness::Waiting,
@@ -150,9 +151,10 @@ impl Forwarder {
         }
     }
 
-    /// Returns when an open forwarded call is better off at another member.
+    /// Completes with an error when an open forwarded call should go to another member.
     ///
-    /// A read is declined after all. A write loses its outcome, so it ends only when its group goes on without this replica.
+    /// A read is declined, so that the peer retries it. An abandoned write has an unknown outcome, so a write ends only when the
+    /// group continues without this replica.
     pub async fn abandoned(&self, group: GroupId, method: Method) -> Status {
         let election_time = self.node.gate.backend().election_time();
         tokio::time::sleep(election_time * if method.is_repeatable() { 1 } else { 2 }).await;
@@ -182,7 +184,7 @@ impl Forwarder {
         !self.reaches_leader(group) && !members.iter().any(|(node, _)| connected.contains(node))
     }
 
-    /// The client's certificate, verified as a handshake with this node would.
+    /// Returns the client's certificate, after verifying it as a TLS handshake with this node would.
     fn certificate<B>(
         &self,
         request: &mut Request<B>,
@@ -219,7 +221,7 @@ impl Forwarder {
         if let Some(certificate) = certificate.clone() {
             let mut cache = self.verified.lock();
             cache.bytes += sent.iter().map(HeaderValue::len).sum::<usize>();
-            // Copies: a header would keep the tunnel's whole receive buffer.
+            // Copy the values, because a header would keep the tunnel's whole receive buffer alive.
             let sent = sent
                 .iter()
                 .flat_map(|value| HeaderValue::from_bytes(value.as_bytes()));
@@ -228,7 +230,8 @@ impl Forwarder {
         Ok(certificate)
     }
 
-    /// A quiesced replica may still name a leader from which it is cut off.
+    /// Returns whether this node is the leader, or is connected to it. A quiesced replica may still name a leader
+    /// that it cannot reach.
     fn reaches_leader(&self, group: GroupId) -> bool {
         let events = &self.node.events;
         let is_near =
@@ -237,7 +240,7 @@ impl Forwarder {
     }
 }
 
-/// Tells a peer how fit the replica is that declines its call.
+/// Returns the status that declines a forwarded call, with headers that give the peer the replica's fitness.
 pub(super) fn refusal(group: GroupId, fitness: Fitness) -> Status {
     let for_now = || marked(BackendError::NoLeader.into(), LAST_RESORT);
     match fitness {

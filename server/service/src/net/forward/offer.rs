@@ -1,4 +1,7 @@
-//! The search for a member that takes a call.
+//! Offers a forwarded call to one member after another, until one accepts it.
+//!
+//! A member that declines reports its [`Fitness`], which says how well its replica can serve. If all members decline, the call is
+//! offered again to the best of them, as a last resort.
 
 use std::time::Instant;
 
@@ -23,7 +26,7 @@ use crate::groups::local::health::attempts::Attempt;
 use crate::methods::{Kind, Method, is_group_page};
 use crate::telemetry::calls::code_in;
 
-/// A call that no node has taken yet.
+/// A call that no node has accepted yet.
 pub(super) struct Offer<'a> {
     forwarder: &'a Forwarder,
     pub head: Parts,
@@ -38,13 +41,13 @@ pub(super) struct Offer<'a> {
 /// The outcome of one pass over a route.
 pub(super) enum Offered {
     Taken(Response<Body>),
-    /// A member may take it soon.
+    /// A member may accept the call soon.
     Retry,
     /// No member is better than this node.
     Local,
 }
 
-/// What one member says.
+/// The result of offering a call to one member.
 enum Reply {
     Taken(Response<Body>),
     Declined(Fitness),
@@ -75,12 +78,12 @@ impl<'a> Offer<'a> {
         Request::from_parts(self.head, self.upload.into_body())
     }
 
-    /// Offers the call to each member, and then to the last resorts.
+    /// Offers the call to each member, and then again to those that would accept it as a last resort.
     ///
     /// A member without a leader would refuse a stream that needs one, so such a stream waits. Otherwise:
     /// 1. the leader dies, and its forwarded watches end;
     /// 2. the client resumes them at once, during the election;
-    /// 3. etcd's client takes "no leader" for final, and an API server lists all its objects again.
+    /// 3. etcd's client treats "no leader" as final, and a Kubernetes API server lists all its objects again.
     pub async fn make(&mut self, route: &Route) -> Result<Offered, Status> {
         let Some(mut head) = self.outgoing(route)? else {
             return self
@@ -129,12 +132,13 @@ impl<'a> Offer<'a> {
             .map_or(Fitness::Unable, |group| self.forwarder.fitness(group))
     }
 
-    /// Whether this node answers a call that no member takes. Without a record, its own refusal says the most.
+    /// Returns whether this node handles a call that no member accepts. If the directory has no record of the group, the local
+    /// error is the most informative.
     fn falls_back(&self, route: &Route) -> bool {
         self.own_fitness(route) != Fitness::Unable || (route.group.is_some() && !route.is_recorded)
     }
 
-    /// The head of the forwarded call. `None`: it has a secret that must not leave without TLS.
+    /// Builds the request head of the forwarded call. Returns `None` if the call has a secret that must not be sent without TLS.
     fn outgoing(&self, route: &Route) -> Result<Option<Parts>, Status> {
         let (forwarder, group) = (self.forwarder, route.group.as_ref());
         let mut headers = self.client.headers(&self.head, group)?;
@@ -152,7 +156,7 @@ impl<'a> Offer<'a> {
         self.method.has_request_stream() || self.method.has_response_stream()
     }
 
-    /// The lane for a head, which counts against its client's memory budget.
+    /// Charges a request head to its client's memory budget, and returns the kind of tunnel (lane) to send it on.
     fn lane(&self, head: &Parts) -> Result<Lane, Status> {
         let bytes = envelope::head_bytes(head);
         if bytes > LARGE_HEAD_BYTES as usize {
@@ -222,10 +226,10 @@ impl<'a> Offer<'a> {
     }
 }
 
-/// The fitness of a member that has done nothing for a call.
+/// Returns the fitness of a member that has declined a call without any effect, or `None` if the member accepted the call.
 fn declined_as(headers: &HeaderMap, method: Method) -> Option<Fitness> {
     if !headers.contains_key(DECLINED) {
-        // A lock or an election may have taken a place in line before its replica left.
+        // A lock or an election may have entered its wait queue before the replica left, so it must not be repeated.
         (headers.contains_key(ELSEWHERE) && method.kind != Kind::Recipe).then_some(Fitness::Unable)
     } else if headers.contains_key(LEADS) {
         Some(Fitness::FullLeader)

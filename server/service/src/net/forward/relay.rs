@@ -1,7 +1,7 @@
-//! The bodies of a forwarded call.
+//! Relays the request and response bodies of a forwarded call.
 //!
-//! A unary request is buffered within the client's memory budget. Every response passes frame by frame, as fast as its client
-//! reads, on a tunnel whose window cannot be exhausted. The response's own window is charged to its group.
+//! A unary request is buffered within the client's memory budget. A response passes frame by frame, as fast as its client reads.
+//! The tunnel's connection-level flow-control window cannot be exhausted. The window of each response is charged to its group.
 
 use std::future::ready;
 use std::sync::{Arc, OnceLock};
@@ -27,15 +27,16 @@ use crate::error::BackendError;
 use crate::groups::gate::unanswered;
 use crate::methods::{Method, PREFIX_BYTES, Shape};
 
-/// A client that takes no frame for so long counts as not reading.
+/// A client that takes no frame for this long counts as not reading.
 const STALL_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Why this node has broken off a client's request stream. The member sees only a reset, which looks like a lost tunnel.
+/// The error with which this node aborted a client's request stream. The member sees only a reset, which looks like
+/// a lost tunnel.
 #[derive(Clone, Default)]
 pub(super) struct Refusal(Arc<OnceLock<Status>>);
 
 impl Refusal {
-    /// The same requests, with their error noted. As in tonic, a cancellation is their regular end.
+    /// Wraps a request body so that its error is recorded. As in tonic, a cancellation counts as a normal end.
     fn watch(&self, body: Body) -> Body {
         let refusal = self.clone();
         let frames = BodyStream::new(body).scan((), move |(), frame| {
@@ -50,7 +51,7 @@ impl Refusal {
         Body::new(StreamBody::new(frames))
     }
 
-    /// The cause of a broken call: the refusal, if there is one.
+    /// Returns the recorded error if there is one, and otherwise `other`.
     pub fn or(&self, other: impl Into<Status>) -> Status {
         self.0.get().cloned().unwrap_or_else(|| other.into())
     }
@@ -59,9 +60,9 @@ impl Refusal {
 /// The body of a request, in a form that can be offered to one member after another.
 pub(super) enum Upload {
     Message(Bytes),
-    /// It is held back until a member has taken the call.
+    /// A bidirectional stream, which is held back until a member has accepted the call.
     Duplex(Body),
-    /// Its receiver responds only at its end, so it goes to the first member.
+    /// A client stream. Its receiver responds only at the end, so it can be offered only to the first member.
     Once(Body),
 }
 
@@ -81,7 +82,7 @@ impl Upload {
         })
     }
 
-    /// A body for one member, and what [`Self::start`] needs if the member takes the call.
+    /// Returns a body for one member, and the argument for [`Self::start`] in case that member accepts the call.
     pub fn offer(&mut self) -> (Body, Option<oneshot::Sender<Body>>) {
         match self {
             Self::Message(message) => (message.clone().into(), None),
@@ -111,12 +112,12 @@ impl Upload {
     }
 }
 
-/// A frame of its own: the original would keep the tunnel's whole receive buffer.
+/// Copies a frame, because the original would keep the tunnel's whole receive buffer alive.
 fn copied(frame: Frame<Bytes>) -> Frame<Bytes> {
     frame.map_data(|data| Bytes::copy_from_slice(&data))
 }
 
-/// A member's response, for the client.
+/// Relays a member's response to the client.
 ///
 /// A stream that breaks ends with UNAVAILABLE, so that etcd's clients resume it. Any other call may have taken effect, so its
 /// error does not invite the client to repeat it.
@@ -183,7 +184,7 @@ pub(super) async fn relay(
     ))
 }
 
-/// The most that this node holds at a time of a unary response that begins with these bytes.
+/// Returns the maximum number of bytes that this node buffers of a unary response that begins with `first`.
 fn held_bytes(first: &[u8], protocol: Protocol) -> usize {
     let window = 2 * CALL_WINDOW_BYTES as usize;
     let length = |&[_, length @ ..]: &[u8; PREFIX_BYTES]| u32::from_be_bytes(length) as usize;
@@ -195,7 +196,7 @@ fn held_bytes(first: &[u8], protocol: Protocol) -> usize {
     }
 }
 
-/// Waits for room in the group's budget, as a read at a member does.
+/// Reserves `bytes` in the group's response budget, and waits for capacity as a local read would.
 async fn charge(
     admission: &Admission,
     group: GroupId,
@@ -214,7 +215,7 @@ async fn charge(
     }
 }
 
-/// Most streams are idle, so a stream is charged only while its client does not read.
+/// Relays a response stream. Most streams are idle, so a stream is charged to the budget only while its client does not read.
 async fn charge_while_unread(
     mut frames: impl Stream<Item = Result<Frame<Bytes>, Status>> + Unpin,
     client: mpsc::Sender<Result<Frame<Bytes>, Status>>,

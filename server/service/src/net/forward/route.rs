@@ -1,4 +1,6 @@
-//! Where a call goes. Each function returns `None` for this node, and an error is this node's refusal of the call.
+//! Decides whether a call is served on this node, or to which nodes it is forwarded.
+//!
+//! The routing functions return `None` for a call that stays on this node, and an error for a call that this node refuses.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +23,7 @@ use crate::error::BackendError;
 use crate::groups::route::{PortGroup, metadata_of};
 use crate::methods::{Method, is_group_page};
 
-/// How long the list of members for unknown names is used.
+/// How long the list of members for calls with an unknown group name stays cached.
 const MEMBER_CACHE_TTL: Duration = Duration::from_secs(1);
 
 type RouteResult = Result<Option<ForwardTarget>, Status>;
@@ -29,7 +31,7 @@ type RouteResult = Result<Option<ForwardTarget>, Status>;
 /// How a client has sent a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
-    /// With one of gRPC's own libraries, which spread calls over their endpoints.
+    /// With one of the official gRPC libraries, which spread calls over their endpoints.
     BalancedGrpc,
     Grpc,
     Json,
@@ -37,12 +39,12 @@ pub(crate) enum Protocol {
 }
 
 impl Forwarder {
-    /// The way of an identified client's request. A request that this node's rules refuse stays here, where its service refuses
-    /// and audits it.
+    /// Routes an identified client's request. A request that this node's access rules refuse stays here, so that its service
+    /// refuses and audits it.
     pub fn route<B>(&self, request: &mut Request<B>, method: Method, protocol: Protocol) -> RouteResult {
         let is_enrolled = self.agent.is_enrolled();
         let is_joining = !is_enrolled && self.agent.is_joining() && self.node.events.is_empty();
-        // Without a directory, the command line relies on each node's own response.
+        // Without a directory, the `multiraft` command line expects each node to respond itself, so its calls are not forwarded.
         let is_for_any_member =
             method.is_forwardable() && matches!(protocol, Protocol::BalancedGrpc | Protocol::Json);
         if !(is_enrolled || is_joining || is_for_any_member) {
@@ -67,7 +69,8 @@ impl Forwarder {
         })
     }
 
-    /// A page about a group. One that selects none is about this node, unless the cluster has the default group.
+    /// Routes a request for an HTTP page. A request that selects no group is about this node, unless the cluster
+    /// has the default group.
     fn route_page<B>(&self, request: &mut Request<B>) -> Option<ForwardTarget> {
         let gate = &self.node.gate;
         let metadata = metadata_of(request).ok()?;
@@ -148,7 +151,7 @@ impl Forwarder {
             return None;
         }
         if id.is_some_and(|id| events.is_in_conflict(id)) {
-            return None; // the other members would respond from another history
+            return None; // the other members' history conflicts with this replica's
         }
         if catalog.cluster().is_some()
             && record.is_none()
@@ -156,7 +159,7 @@ impl Forwarder {
         {
             return Some(ForwardTarget::Unknown);
         }
-        // Without an id, nothing has checked that a request is for the group in its client's certificate.
+        // If the id is unknown, no check has compared the requested group with the one in the client's certificate yet.
         let group = self
             .sole_name(metadata, extensions)
             .ok()?
@@ -169,7 +172,8 @@ impl Forwarder {
         }))
     }
 
-    /// A question about one member, such as its status, is also for a member that serves no data.
+    /// Returns the local replica's fitness for `method`. A request about one member, such as its status, is also served by a
+    /// member that serves no data.
     fn fitness_for(&self, method: Method, group: GroupId, record: Option<&GroupRecord>) -> Fitness {
         if method.is_forwardable() {
             return self.fitness(group);
@@ -186,7 +190,8 @@ impl Forwarder {
         }
     }
 
-    /// The other members in the order of their rank: from the group's record, or else from the memberships here.
+    /// Returns the other members, the preferred one first. They come from the directory's record, or else from the
+    /// local memberships.
     fn members(
         &self,
         id: Option<GroupId>,
@@ -217,7 +222,7 @@ impl Forwarder {
         members
     }
 
-    /// Refuses a stream with UNAVAILABLE if its unknown name may be that of a replica without state.
+    /// Refuses a stream with UNAVAILABLE if its unknown group name may belong to a local replica that has no state yet.
     ///
     /// etcd's clients then reopen the stream at another endpoint. `NOT_FOUND` would end it for good.
     pub(super) fn check_stream(&self, route: &Route, method: Method) -> Result<(), Status> {
@@ -229,7 +234,8 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Refuses to rule a name out while a replica here lacks both its state and its record, as a witness does during an adoption.
+    /// Fails with UNAVAILABLE while a local replica has neither state nor a record in the directory, because an unknown name
+    /// could be that replica's. A witness is in this condition while the directory adopts its group.
     pub(super) fn check_all_recorded(&self) -> Result<(), Status> {
         let (events, catalog) = (&self.node.events, self.node.gate.backend().catalog());
         let is_unknown = |group: &GroupId| {
@@ -249,7 +255,7 @@ impl Forwarder {
         list.get_or_insert_with(make).1.clone()
     }
 
-    /// The id or name that a request and its client's certificate agree on. `None`: they give different ones.
+    /// Returns the group id or name on which a request and its client's certificate agree, or `None` if they differ.
     ///
     /// This node's routes apply. The member may have another default group, and other domains.
     fn sole_name(

@@ -1,7 +1,8 @@
-//! The tunnels of a node that does not serve yet.
+//! Declines forwarded calls while the node is starting.
 //!
-//! The Raft port opens before the groups have applied their logs. Each call is declined meanwhile, so that its sender asks the
-//! next member at once. A tunnel that waited in a queue would hold a write until its outcome is unknown.
+//! The Raft port, which carries the tunnels for forwarded calls, opens before the groups have applied their logs. Each call is
+//! declined meanwhile, so that its sender tries the next member at once. If the tunnel were queued instead, a write would wait
+//! until it times out with an unknown outcome.
 
 use std::convert::Infallible;
 

@@ -1,6 +1,6 @@
-//! Slow requests go to a collector of OpenTelemetry: one span for the request, and one in it for each stage.
+//! Exports slow requests to an OpenTelemetry collector, as one span per request with a child span for each stage.
 //!
-//! A collector that is down loses traces, and delays no request.
+//! If the collector is down, traces are lost, but no request is delayed.
 
 use std::time::Duration;
 
@@ -21,7 +21,8 @@ use super::Traces;
 const PERIOD: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The way to a collector. With https its certificate must be of an authority that the system trusts.
+/// Returns a lazily connected channel to a collector. With https, the collector's certificate must be from a CA
+/// that the system trusts.
 pub fn connect(url: &str) -> Result<Channel, tonic::transport::Error> {
     Ok(Endpoint::new(url.to_owned())?
         .connect_timeout(TIMEOUT)
@@ -29,7 +30,7 @@ pub fn connect(url: &str) -> Result<Channel, tonic::transport::Error> {
         .connect_lazy())
 }
 
-/// As [`connect`]. A node serves without its traces if that fails, as on a machine without certificate authorities.
+/// Like [`connect`], but only logs a failure, such as on a machine without CA certificates. The node then runs without exporting.
 pub(crate) fn connect_or_warn(url: &str) -> Option<Channel> {
     let warn = |error: &tonic::transport::Error| {
         let cause = std::error::Error::source(error).map_or(error.to_string(), ToString::to_string);
@@ -41,7 +42,7 @@ pub(crate) fn connect_or_warn(url: &str) -> Option<Channel> {
     connect(url).inspect_err(warn).ok()
 }
 
-/// Sends until it is dropped.
+/// Exports new traces periodically, until the future is dropped.
 pub async fn export(traces: &Traces, node: NodeId, collector: Channel) {
     let mut client = TraceServiceClient::new(collector);
     let attributes = vec![

@@ -1,7 +1,7 @@
-//! The address under which a client reaches its group on another node.
+//! Builds the address at which a client reaches its group on another node.
 //!
-//! A client may replace its endpoints with those of `MemberList` (`Sync` of etcd's Go client). So each address must choose the
-//! client's group on the node that it leads to. Otherwise: 1. a client asks `g7.localhost`; 2. it is given an IP address;
+//! A client may replace its endpoints with those of `MemberList` (`Sync` of etcd's Go client), so each address must select the
+//! client's group on the node that it leads to. Otherwise: 1. a client connects to `g7.localhost`; 2. it is given an IP address;
 //! 3. its next write goes into the default group.
 //!
 //! `MemberList` therefore builds each URL from the way in which the client selected its group:
@@ -24,14 +24,14 @@ use multiraft_server_client::GroupRef;
 
 use crate::groups::local::addresses::client_address;
 
-/// The group domain of every node.
+/// The group domain that every node has. A group domain is a DNS suffix below which a host name selects a group.
 const LOCALHOST: &str = "localhost";
 
-/// How a client has chosen its group.
+/// How a client has selected its group.
 pub(super) enum GroupSelection {
     /// By metadata or by its certificate, which it also sends to other nodes.
     Explicit,
-    /// Not at all: it uses this default group.
+    /// By default: the client selected nothing, and uses this default group.
     Default(GroupRef),
     /// By the group's own port. `None`: the group has lost that port since the client connected.
     Port(Option<u16>),
@@ -39,13 +39,14 @@ pub(super) enum GroupSelection {
     Host {
         /// `orders` of `orders.example.com`.
         label: String,
-        /// `example.com`, unless that is the name of the asked node alone.
+        /// `example.com`, or `None` if the domain is the queried node's own host name.
         shared_domain: Option<String>,
     },
 }
 
 impl GroupSelection {
-    /// Host and port for the client. `None`: no host name chooses its group on that node.
+    /// Returns the host and port at which the client reaches its group on `peer`, or `None` if no address selects
+    /// the group there.
     pub fn address_at(&self, peer: &Entry) -> Option<String> {
         let mut address = client_address(peer)?;
         let (label, shared_domain) = match self {
@@ -70,7 +71,7 @@ impl GroupSelection {
     }
 }
 
-/// The best of a peer's group domains: its own name, the client's domain, `localhost` if it is local, or any other.
+/// Returns the best of a peer's group domains: its own name, the client's domain, `localhost` if it is local, or any other.
 fn domain_at<'a>(peer: &'a Entry, shared_domain: Option<&str>) -> Option<&'a str> {
     let domains = peer.domains.iter().map(String::as_str);
     let mut domains = domains.filter(|domain| *domain != LOCALHOST);

@@ -1,8 +1,8 @@
-//! The renewals that one client asks for: many are under way at a time, and answered in their order.
+//! Serves one client's keep-alive stream. Many lease renewals run concurrently, and their responses are sent in order.
 //!
-//! etcd's client asks again each half second until it is answered, for each of its leases. So requests are read as they
-//! come, and those for a lease whose renewal has not ended share it; each of them is answered. Else each repeat would be
-//! a renewal, and a group that has stalled would never catch up.
+//! etcd's client repeats the request for each lease every half second until it gets a response. Requests are therefore read as
+//! they arrive, and those for the same lease share one unfinished renewal. Each request still gets its own response. Otherwise
+//! each repetition would be proposed, and a group that has stalled would never catch up.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -15,20 +15,22 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio_stream::{Stream, StreamExt};
 use tonic::Status;
 
-/// Renewals of one client that are proposed at a time.
+/// Upper bound for the concurrent renewal proposals of one client.
 pub(super) const MAX_PROPOSALS: usize = 64;
-/// Leases of one client that wait to be proposed. It may ask for more when some were answered.
+/// Upper bound for the leases of one client that wait to be proposed. The stream is not read while the bound is reached.
 const MAX_LEASES: usize = 16 << 10;
-/// What a renewal takes while it is proposed.
+/// The memory that a renewal uses while it is proposed.
 const PROPOSAL_BYTES: usize = 4 << 10;
-/// So many requests are paid for at a time.
+/// Requests are charged to the rate limit in batches of this size.
 pub(super) const REQUESTS_PER_CHARGE: usize = 128;
 
 pub(super) type RenewalResult = Result<LeaseKeepAliveResponse, Status>;
 
-/// `R` is the room that each takes. A stream without room goes on with one lease at a time.
+/// The pending renewals of one stream. `R` is the memory reservation of a renewal.
+///
+/// A stream that gets no reservation continues with one lease at a time.
 struct Renewals<R> {
-    /// How often each waiting lease was asked for.
+    /// The number of requests for each waiting lease.
     request_counts: BTreeMap<i64, usize>,
     waiting: VecDeque<(i64, Option<R>)>,
     proposed: VecDeque<Proposed<R>>,
@@ -37,7 +39,7 @@ struct Renewals<R> {
 struct Proposed<R> {
     id: i64,
     task: JoinHandle<RenewalResult>,
-    /// The leader has applied the renewal after this moment.
+    /// A lower bound for the time at which the leader applies the renewal.
     began: Instant,
     requests: usize,
     reservation: Option<R>,
@@ -68,8 +70,9 @@ impl<R> Renewals<R> {
         *times += requests;
     }
 
-    /// The answer that comes next, and how often it is to be given. A renewal whose time has run out is not answered: its
-    /// requests wait for another one.
+    /// Waits for the oldest proposal, and returns its result with the number of responses to send.
+    ///
+    /// If the renewed TTL has already run out, the number is zero, and the requests wait for another renewal.
     async fn next(&mut self) -> Option<(RenewalResult, usize)> {
         let result = (&mut self.proposed.front_mut()?.task).await;
         let mut result = result.unwrap_or_else(|error| {
@@ -90,14 +93,14 @@ impl<R> Renewals<R> {
     }
 }
 
-/// The whole seconds that a lease has for certain. A client counts them from the response, which may have waited for a
-/// leader or behind a slower one.
+/// Returns the whole seconds that a lease is guaranteed to have left. The client counts them from the response, which may have
+/// waited for a leader or behind a slower renewal.
 pub(super) fn seconds_left(ttl: i64, since_renewal: Duration) -> i64 {
     let lost = since_renewal.saturating_sub(KvMachine::LEASE_MARGIN);
     ttl.saturating_sub_unsigned(lost.as_secs() + u64::from(lost.subsec_nanos() > 0))
 }
 
-/// The same requests, as fast as `pay` allows.
+/// Returns `requests`, delayed by awaiting `charge` once for each batch of [`REQUESTS_PER_CHARGE`].
 pub(super) fn rate_limited<T, F>(
     requests: impl Stream<Item = T>,
     charge: impl Fn() -> F,
@@ -108,7 +111,8 @@ where
     let mut read = 0_usize;
     requests.then(move |request| {
         read += 1;
-        // A task of its own: the stream of a client that reads no answers is not polled, and would keep its group's turn.
+        // Wait in a separate task. The stream of a client that reads no responses is not polled, and would block its group's
+        // wait queue.
         let charging = read
             .is_multiple_of(REQUESTS_PER_CHARGE)
             .then(|| JoinSet::from_iter([charge()]));
@@ -121,7 +125,7 @@ where
     })
 }
 
-/// Renews what is asked for, until that ends and all is answered, or the client is gone.
+/// Renews the requested leases until the request stream has ended and all responses are sent, or until the client disconnects.
 pub(super) async fn keep_alive<F, R>(
     requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>>,
     responses: mpsc::Sender<RenewalResult>,

@@ -1,8 +1,8 @@
-//! The responses that wait for the client of a stream, as the body of its call.
+//! The response body of a watch stream, which holds the responses that the client has not read yet (its backlog).
 //!
-//! HTTP/2 keeps what it was given until the client reads it, so it is given small pieces. The rest stays here. When a stream
-//! finds no memory for its events, the streams that are not read lose their backlog and end. Their clients resume from their
-//! last event.
+//! HTTP/2 keeps the bytes that it was given until the client reads them, so it gets only small pieces, and the remainder stays
+//! here. When any stream lacks memory for its events, the streams that are not being read lose their backlogs and end. Their
+//! clients resume from their last event.
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -21,9 +21,9 @@ use super::encoding::EncodedResponse;
 use crate::admission::progress::STUCK_TIME;
 use crate::admission::responses::ResponseBudget;
 
-/// The most bytes of events that HTTP/2 is given at once.
+/// The maximum size of the events that are passed to HTTP/2 at once.
 const PIECE_BYTES: usize = 32 << 10;
-/// The shortest time between two looks at all streams.
+/// The minimum interval between two scans for unread streams.
 const EVICTION_PERIOD: Duration = Duration::from_millis(250);
 
 type Responses = mpsc::Receiver<Result<EncodedResponse, Status>>;
@@ -40,9 +40,9 @@ struct Registry {
 
 #[derive(Debug)]
 struct Backlog {
-    /// `None`: no further response follows.
+    /// The session's responses, or `None` once the stream has ended.
     responses: Option<Responses>,
-    /// The rest of the response that was begun.
+    /// The unsent events of the current response.
     events: Bytes,
     /// The status for the trailers, until they are sent.
     end: Option<Status>,
@@ -50,7 +50,7 @@ struct Backlog {
     blocked_since: Option<Instant>,
 }
 
-/// The body of a stream. An encoder of tonic would copy large events for each stream, and keep that room for good.
+/// The body of a watch stream. Tonic's encoder would copy large events for each stream, and never free that buffer.
 pub(super) struct BacklogBody {
     backlog: Arc<Mutex<Backlog>>,
     budget: ResponseBudget,
@@ -114,7 +114,7 @@ impl Backlog {
         (self.responses, self.end) = (None, Some(status));
     }
 
-    /// Small responses share a piece, and a large one takes several.
+    /// Returns the next piece for HTTP/2. Small responses share a piece, and a large one takes several.
     fn next_piece(&mut self, cx: &mut Context<'_>) -> BytesMut {
         let mut piece = BytesMut::new();
         while piece.len() < PIECE_BYTES {
@@ -134,7 +134,7 @@ impl Backlog {
             }
         }
         if self.events.is_empty() {
-            self.events = Bytes::new(); // an empty rest would keep the whole counted
+            self.events = Bytes::new(); // an empty slice would keep the whole buffer reserved
         }
         piece
     }

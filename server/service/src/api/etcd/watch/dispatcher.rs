@@ -3,7 +3,9 @@
 //! The dispatcher holds no events. It reports the revision of a watcher's first match, and the session reads on from there. A
 //! client that does not read thus costs the dispatcher nothing.
 //!
-//! Invariant: a watcher in [`State::current`] has no change from its own revision up to the position.
+//! The dispatcher's position is the last revision that it has matched.
+//!
+//! Invariant: a watcher in [`State::current`] has no matching change from its own revision up to the position.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -22,7 +24,7 @@ use super::ranges::KeyRange;
 use crate::admission::{Cost, Lane, PendingCost};
 use crate::groups::{Backend, Gate};
 
-/// The dispatchers of a node. Each lives as long as a session of its group.
+/// The dispatchers of a node. Each lives as long as its group has a session.
 #[derive(Debug, Default)]
 pub(super) struct Dispatchers {
     by_group: Mutex<HashMap<GroupId, Weak<Dispatcher>>>,
@@ -31,7 +33,7 @@ pub(super) struct Dispatchers {
 
 #[derive(Debug)]
 pub(super) struct Dispatcher {
-    /// Those of all groups, which share the memory for responses.
+    /// The backlogs of all groups, which share the memory for responses.
     pub backlogs: Arc<Backlogs>,
     shared: Arc<Shared>,
     task: AbortHandle,
@@ -43,7 +45,7 @@ struct Shared {
     /// The last revision that was matched. It changes under the lock of `state`, and is sent again for each change of the group.
     position: watch::Sender<i64>,
     has_unsynced: Notify,
-    /// The group has left this node.
+    /// Set when the group has left this node.
     closed: SetOnce<()>,
 }
 
@@ -54,7 +56,7 @@ struct State {
     serial: u64,
 }
 
-/// The keys of some whole revisions, in the order of their changes.
+/// The keys changed by a run of whole revisions, in the order of their changes. `next` is the revision after the run.
 struct Keys {
     changed: Vec<(i64, Bytes)>,
     next: i64,
@@ -90,19 +92,20 @@ impl Drop for Dispatcher {
 }
 
 impl Dispatcher {
-    /// The last revision that was matched. The waits that it has ended are in their inboxes by then.
+    /// Subscribes to the last matched revision. The waits that end at a revision are in their inboxes before it is published.
     pub fn position(&self) -> watch::Receiver<i64> {
         self.shared.position.subscribe()
     }
 
-    /// The group has this revision.
+    /// Reports that the group has reached `revision`. The position skips to it if no watcher is waiting.
     pub fn observe(&self, revision: i64) {
         if revision > *self.shared.position.borrow() {
             self.shared.skip_to(revision);
         }
     }
 
-    /// Starts a wait for the first change from revision `next` on. `None`: the dispatcher has passed that revision.
+    /// Starts a wait for the first change from revision `next` on, and returns its serial number. Returns `None` if the
+    /// dispatcher has passed that revision.
     pub fn wait(
         &self,
         range: KeyRange,
@@ -118,7 +121,7 @@ impl Dispatcher {
         })
     }
 
-    /// The same for a revision in the past. This wait also ends when the scan has reached the present.
+    /// Like [`Self::wait`], for a revision in the past. The wait also ends when the scan of the history reaches the present.
     pub fn search(&self, range: KeyRange, watch_id: i64, next: i64, inbox: &Arc<Inbox>) -> u64 {
         let mut state = self.shared.state.lock();
         let wait = state.new_wait(watch_id, next, true);
@@ -127,14 +130,14 @@ impl Dispatcher {
         wait.serial
     }
 
-    /// Gives up a wait.
+    /// Cancels a wait.
     pub fn cancel_wait(&self, range: &KeyRange, serial: u64) {
         let mut state = self.shared.state.lock();
         state.current.remove(range, serial);
         state.unsynced.remove(serial);
     }
 
-    /// Returns when the group has left this node.
+    /// Completes when the group has left this node.
     pub async fn closed(&self) {
         self.shared.closed.wait().await;
     }
@@ -169,10 +172,10 @@ impl Shared {
             () = self.follow(live, revisions) => {}
             () = self.scan_for_unsynced(past) => {}
         }
-        self.closed.set(()).ok(); // nobody else sets it
+        self.closed.set(()).ok(); // only this task sets it
     }
 
-    /// Moves the position without a look at the changes, if no watcher waits for them.
+    /// Advances the position without reading the changes, if no watcher waits for them. Returns whether it did.
     fn skip_to(&self, revision: i64) -> bool {
         let state = self.state.lock();
         let is_unwatched = state.current.is_empty();
@@ -204,12 +207,12 @@ impl Shared {
         }
     }
 
-    /// Returns whether changes up to `newest` remain.
+    /// Wakes the watchers that match `keys`, and advances the position. Returns whether changes up to `newest` remain.
     fn dispatch(&self, keys: Option<Keys>, from: i64, newest: i64) -> bool {
         let mut state = self.state.lock();
         let position = *self.position.borrow();
         let Some(Keys { changed, next }) = keys else {
-            // Each session meets the compaction or the error itself, and reports it.
+            // The read failed. Each session runs into the compaction or the error itself, and reports it.
             state.current.wake_all(position + 1);
             self.advance(newest);
             return false;
@@ -221,7 +224,8 @@ impl Shared {
         from < next && next <= newest
     }
 
-    /// Serves the least and the most behind in turn, one chunk each. A resuming client thus never waits for a long scan.
+    /// Scans the history for the unsynced watchers, one chunk at a time. The scan alternates between the watcher that is least
+    /// behind and the one that is most behind, so a resuming client never waits for a long scan.
     async fn scan_for_unsynced<B: Backend>(&self, reader: &mut Reader<'_, B>) {
         for is_newest in [true, false].into_iter().cycle() {
             let from = self.state.lock().unsynced.next_scan(is_newest);
@@ -249,7 +253,7 @@ impl Shared {
     }
 }
 
-/// Reads changed keys at the cost of their group.
+/// Reads changed keys, and charges the work to their group.
 struct Reader<'a, B> {
     gate: &'a Gate<B>,
     group: GroupId,
@@ -257,7 +261,7 @@ struct Reader<'a, B> {
 }
 
 impl<B: Backend> Reader<'_, B> {
-    /// `None`: the revision is compacted, or the read has failed.
+    /// Reads the keys changed from revision `from` on. Returns `None` if that revision is compacted, or if the read fails.
     async fn read(&mut self, from: i64, is_new: bool) -> Option<Keys> {
         let (gate, group) = (self.gate, self.group);
         let machine = gate.backend().machine();

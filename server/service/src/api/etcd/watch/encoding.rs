@@ -1,7 +1,7 @@
-//! What a watcher is told, as bytes.
+//! Encodes watch responses, so that many watchers share the same bytes.
 //!
-//! A thousand watchers are told the same. So key and value are encoded once, when the change is applied: they are a part
-//! of its row. And the events of one answer are put together once for all watchers of a stream who want the same.
+//! A thousand watchers may receive the same event. Its key and value are therefore encoded once, as part of the stored row, when
+//! the change is applied. The events of one response are assembled once for all watchers of a stream that have the same filter.
 
 use std::sync::Arc;
 
@@ -13,31 +13,31 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use tonic::Status;
 
-/// Bytes of events in one answer, about.
+/// The approximate size of the events in one response.
 const PART_BYTES: usize = 1 << 20;
-/// The most room that is made for events ahead of their copy.
+/// Upper bound for the buffer capacity that is reserved for events before they are copied.
 const RESERVED_BYTES: usize = 32 << 10;
-/// The numbers of `WatchResponse.events` and of an event's fields.
+/// The protobuf field numbers of `WatchResponse.events`, and of an event's fields.
 const EVENTS: u32 = 11;
 const TYPE: u32 = 1;
 const KV: u32 = 2;
 const PREV_KV: u32 = 3;
 
-/// A change, and the key before it if the watcher wants that.
+/// A change, and the key's previous version if the watcher has requested it.
 pub type Event = (Arc<Change>, Option<Arc<Change>>);
 
-/// Events that go into one answer.
+/// The encoded events of one response.
 #[derive(Debug, Clone)]
 pub struct Part {
     events: Bytes,
-    /// More of the same follow.
+    /// Whether further fragments follow.
     is_fragment: bool,
 }
 
-/// An answer to a client: one of the messages of the API, whose events may be bytes already.
+/// A `WatchResponse` whose events, if it has any, are already encoded.
 #[derive(Debug)]
 pub struct EncodedResponse {
-    /// A channel keeps room for dozens.
+    /// The response without its events. It is boxed because a channel allocates slots for dozens of responses.
     message: Box<WatchResponse>,
     events: Bytes,
 }
@@ -53,7 +53,7 @@ impl From<WatchResponse> for EncodedResponse {
 }
 
 impl EncodedResponse {
-    /// Writes the message up to its events, and returns those. A message's fields may come in any order.
+    /// Writes the gRPC prefix and all fields except the events, and returns the events. Protobuf allows fields in any order.
     pub fn begin(self, out: &mut BytesMut) -> Result<Bytes, Status> {
         let length = u32::try_from(self.message.encoded_len() + self.events.len());
         let length = length.map_err(|_| {
@@ -68,8 +68,8 @@ impl EncodedResponse {
 }
 
 impl Part {
-    /// All events, in parts. Who takes no fragments is told each revision whole, and many clients take only 4 MiB at
-    /// once.
+    /// Encodes `events` in parts, because many clients accept only 4 MiB per message. A revision is split between parts only if
+    /// the watcher accepts fragments.
     pub fn all(
         events: &[Event],
         takes_fragments: bool,
@@ -103,12 +103,12 @@ impl Part {
         parts
     }
 
-    /// Bytes of its events.
+    /// Returns the size of the encoded events.
     pub fn bytes(&self) -> usize {
         self.events.len()
     }
 
-    /// What one watcher is told of it.
+    /// Combines these events with the other fields of one watcher's response.
     pub fn response(&self, message: WatchResponse) -> EncodedResponse {
         EncodedResponse {
             message: Box::new(WatchResponse {
@@ -120,7 +120,7 @@ impl Part {
     }
 }
 
-/// The bytes of a field whose value has so many.
+/// Returns the encoded size of a length-delimited field whose value has `value_len` bytes.
 fn field_len(value_len: usize) -> usize {
     1 + encoded_len_varint(value_len as u64) + value_len
 }

@@ -1,4 +1,4 @@
-//! Which changes a watcher wants.
+//! The filter that selects a watcher's events.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use multiraft_proto::etcdserverpb::watch_create_request::FilterType;
 
 use super::ranges::{self, Edge, KeyRange};
 
-/// Which changes a watcher wants, and how. Watchers with equal filters get the same events.
+/// A watcher's key range and options. Watchers with equal filters get the same events.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(
     clippy::struct_excessive_bools,
@@ -17,7 +17,7 @@ use super::ranges::{self, Edge, KeyRange};
 )]
 pub(super) struct WatchFilter {
     pub key: Bytes,
-    /// As in a range; empty: one key.
+    /// The exclusive end of the range, as in a `RangeRequest`. It is empty for a single key.
     pub range_end: Bytes,
     without_puts: bool,
     without_deletions: bool,
@@ -33,7 +33,7 @@ impl WatchFilter {
             without_deletions: has(FilterType::Nodelete),
             prev_kv: request.prev_kv,
             fragments: request.fragment,
-            // The smallest key stands for none. The copies let go of the request's buffer.
+            // An empty key means the smallest key. Copy both keys, so that they do not keep the request's buffer alive.
             key: Bytes::copy_from_slice(if request.key.is_empty() {
                 &[0]
             } else {
@@ -43,7 +43,7 @@ impl WatchFilter {
         }
     }
 
-    /// Whether there is no key that it could be about.
+    /// Returns whether the range contains no key.
     pub fn is_empty(&self) -> bool {
         self.range().is_empty()
     }
@@ -52,7 +52,7 @@ impl WatchFilter {
         ranges::of_request(&self.key, &self.range_end)
     }
 
-    /// The part of these changes, which are sorted by key, that is in its range.
+    /// Returns the changes that are in the filter's range. `by_key` must be sorted by key.
     pub fn within<'a>(&self, by_key: &'a [Arc<Change>]) -> &'a [Arc<Change>] {
         let range = self.range();
         let before = |edge: &Edge| {
@@ -61,7 +61,7 @@ impl WatchFilter {
         &by_key[before(&range.start)..before(&range.end)]
     }
 
-    /// Whether it wants this kind of change.
+    /// Returns whether the filter accepts this kind of change, a put or a deletion.
     pub fn accepts(&self, change: &Change) -> bool {
         if change.is_deletion() {
             !self.without_deletions

@@ -1,4 +1,4 @@
-//! Watchers that wait for a change of their keys, by key range.
+//! An index, by key range, of the watchers that wait for a change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,19 +10,19 @@ use tokio::sync::Notify;
 
 use super::ranges::{Edge, KeyRange, single};
 
-/// One wait of one watcher.
+/// A watcher's registration for its next matching change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Wait {
-    /// Unique in its group. A session ignores the end of a wait that it has given up.
+    /// An id that is unique in the group. It lets a session ignore the end of a wait that it has cancelled.
     pub serial: u64,
     pub watch_id: i64,
-    /// The watcher has had all its events before this revision.
+    /// The watcher has received all its events before this revision.
     pub next: i64,
-    /// Nobody has found that revision in the history yet, so it may be compacted.
+    /// Whether no read has found revision `next` in the history yet, so that it may be compacted.
     pub is_new: bool,
 }
 
-/// The waits of one session that have ended.
+/// The ended waits that one session has not collected yet.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     pub ended: Mutex<Vec<Wait>>,
@@ -31,7 +31,7 @@ pub(super) struct Inbox {
 
 type Waits = BTreeMap<u64, (Wait, Arc<Inbox>)>;
 
-/// A wait leaves the index when it ends, so a batch of changes visits each watcher at most once.
+/// The waits by key range. A wait leaves the index when it ends, so a batch of changes visits each watcher at most once.
 #[derive(Debug, Default)]
 pub(super) struct Index(IntervalTree<Edge, Waits>);
 
@@ -61,7 +61,7 @@ impl Index {
         }
     }
 
-    /// The waits that have not ended.
+    /// Returns the waits that have not ended.
     pub fn into_waits(self) -> impl Iterator<Item = (KeyRange, Wait, Arc<Inbox>)> {
         self.0.into_iter().flat_map(|(range, waits)| {
             waits
@@ -70,7 +70,7 @@ impl Index {
         })
     }
 
-    /// Ends the waits for a key, which has changed at this revision. Keys come in the order of their changes.
+    /// Ends the waits for a key that changed at `revision`. The caller must pass keys in the order of their changes.
     pub fn wake(&mut self, revision: i64, key: &Bytes) {
         let key = single(key);
         let matching = self.0.iter_overlaps(&key).map(|(range, _)| range.clone());
@@ -79,7 +79,7 @@ impl Index {
         }
     }
 
-    /// Ends all waits. None of them has a change before this revision.
+    /// Ends all waits. The caller guarantees that none of them has a matching change before `revision`.
     pub fn wake_all(&mut self, revision: i64) {
         for (_, waits) in std::mem::take(&mut self.0) {
             end(waits, revision);

@@ -12,7 +12,7 @@ pub(super) struct Edge {
     is_after: bool,
 }
 
-/// A set of keys. A key is in it if the two overlap.
+/// A range of keys. It contains a key if it overlaps that key's own interval.
 pub(super) type KeyRange = Range<Edge>;
 
 fn edge(key: &Bytes, is_after: bool) -> Edge {
@@ -23,12 +23,12 @@ fn edge(key: &Bytes, is_after: bool) -> Edge {
     }
 }
 
-/// One key.
+/// Returns the interval of one key.
 pub(super) fn single(key: &Bytes) -> KeyRange {
     edge(key, false)..edge(key, true)
 }
 
-/// The keys of a request: no `range_end` is one key, and a single zero byte is no end.
+/// Returns the range of an etcd request. An empty `range_end` selects one key, and a single zero byte means no upper bound.
 pub(super) fn of_request(key: &Bytes, range_end: &Bytes) -> KeyRange {
     match &range_end[..] {
         [] => single(key),

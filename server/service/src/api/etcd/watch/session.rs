@@ -1,4 +1,4 @@
-//! One stream of watchers.
+//! A session serves one watch stream: it handles the client's requests, and sends the events of all its watchers.
 
 mod access;
 mod delivery;
@@ -32,17 +32,18 @@ use crate::groups::binding::Binding;
 use crate::groups::gate::Gate;
 use crate::groups::outage::Outage;
 
-/// A change takes room twice while it is encoded. With room for less, a session would read it again and again in vain.
+/// The number of copies of a change that exist while it is encoded. A session that checked the budget for fewer would read the
+/// change repeatedly without being able to send it.
 const COPIES: usize = 2;
-/// The longest pause of a session whose group has no room for answers.
+/// Upper bound for the random delay of a session whose group has exhausted its response budget.
 const MAX_BUDGET_BACKOFF: Duration = Duration::from_secs(1);
-/// The id of answers that concern no watcher, or all.
+/// The watch id of responses that concern no watcher, or all watchers.
 const NO_WATCHER: i64 = -1;
 
-/// The client is gone, or has been told why it goes.
+/// The stream has ended: the client has disconnected, or was sent the final status.
 struct Ended;
 
-/// See the module's documentation.
+/// The state of one watch stream.
 pub(super) struct Session<B> {
     gate: Gate<B>,
     group: GroupId,
@@ -55,16 +56,16 @@ pub(super) struct Session<B> {
     dispatcher: Arc<Dispatcher>,
     watchers: Watchers,
     next_id: i64,
-    /// The newest revision known.
+    /// The group's newest revision, as far as the session knows.
     newest: i64,
-    /// The dispatcher's position when the session last looked. No event beyond it is sent, so that all watchers meet there.
+    /// The dispatcher's position at the last refresh. No later event is sent, so that all watchers reach this common revision.
     position: i64,
     positions: watch::Receiver<i64>,
-    /// The client has asked for a progress notification, which must not be below this revision.
+    /// The minimum revision for the progress notification that the client has requested, if one is pending.
     progress_request: Option<i64>,
-    /// A watcher has asked for periodic progress notifications.
+    /// Whether any watcher has requested periodic progress notifications.
     wants_progress: bool,
-    /// The last events have found no room.
+    /// Whether the response budget refused the last events.
     is_starved: bool,
     outage: Outage,
     tenant: Arc<Tenant>,
@@ -105,7 +106,8 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Until the client goes, or is to resume at another member. A read that hangs does not delay that.
+    /// Serves the stream until the client disconnects, or must resume at another member. A hanging read does not
+    /// delay the latter.
     pub async fn run(mut self, requests: Streaming<WatchRequest>) {
         let (binding, group) = (Arc::clone(&self.binding), self.group);
         tokio::select! {
@@ -133,11 +135,11 @@ impl<B: Backend> Session<B> {
                 request = requests.next(), if has_more_requests => match request {
                     Some(Ok(request)) => self.on_request(request).await,
                     Some(Err(status)) => {
-                        self.responses.try_send(Err(status)).ok(); // its client may have gone
+                        self.responses.try_send(Err(status)).ok(); // the client may have disconnected
                         Err(Ended)
                     }
                     None => {
-                        has_more_requests = false; // it has said all, and still listens
+                        has_more_requests = false; // the client has half-closed the stream, and still reads
                         Ok(())
                     }
                 },
@@ -212,7 +214,7 @@ impl<B: Backend> Session<B> {
         self.send(response).await
     }
 
-    /// Whether there can be such a watcher; if not, why, in etcd's words.
+    /// Validates a new watcher. The error is the cancel reason, with etcd's text where etcd has one.
     fn check_watcher(&self, id: i64, watcher: &Watcher) -> Result<(), String> {
         let refusal = if watcher.next < 0 {
             "etcdserver: mvcc: required revision has been compacted"
@@ -228,7 +230,7 @@ impl<B: Backend> Session<B> {
         Err(refusal.to_owned())
     }
 
-    /// An id for a client that wants none in particular.
+    /// Returns an unused watch id, for a client that has not chosen one.
     fn take_id(&mut self) -> i64 {
         while self.watchers.contains(self.next_id) {
             self.next_id += 1;
@@ -237,7 +239,7 @@ impl<B: Backend> Session<B> {
         self.next_id - 1
     }
 
-    /// The group's newest revision here.
+    /// Updates `newest` with the local replica's current revision.
     async fn find_newest(&mut self) -> Result<(), Ended> {
         let group = self.group;
         let newest = match self.gate.backend().machine().revision_now(group) {
@@ -258,7 +260,7 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Takes the dispatcher's position, and the watchers that have a match up to it.
+    /// Updates `position` from the dispatcher, and collects the watchers that have a match up to it.
     async fn refresh(&mut self) -> Result<(), Ended> {
         self.position = *self.positions.borrow_and_update();
         self.newest = self.newest.max(self.position);
@@ -272,9 +274,11 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Sends a part of their events to the watchers that are most behind, and then to those that are least behind. True: there is
-    /// more to send now. A watcher can also be behind what is not here, where the group's state was replaced by an older one: that
-    /// comes with the log.
+    /// Sends some events to the watchers that are most behind, and then to those that are least behind. Returns whether more
+    /// events can be sent at once.
+    ///
+    /// If the group's state was replaced by an older one, a watcher can need revisions that this replica does not have yet. They
+    /// arrive through the log.
     async fn serve(&mut self) -> Result<bool, Ended> {
         self.refresh().await?;
         let (position, mut has_advanced) = (self.position, false);
@@ -302,7 +306,7 @@ impl<B: Backend> Session<B> {
         Ok(is_behind && has_advanced)
     }
 
-    /// Responds if all watchers are at the position.
+    /// Sends the requested progress notification, if all watchers have reached the position.
     async fn respond_to_progress_request(&mut self) -> Result<(), Ended> {
         let is_synced = |watcher: &Watcher| watcher.is_at(self.position) || watcher.has_ended();
         let synced = self
@@ -318,7 +322,7 @@ impl<B: Backend> Session<B> {
         self.send(self.response(NO_WATCHER, self.position)).await
     }
 
-    /// Sends the changes from a revision on to the due watchers at their revisions. Returns whether those come further.
+    /// Sends the changes from revision `from` on to the due watchers. Returns whether the session should continue at once.
     async fn send_from(&mut self, from: i64) -> Result<bool, Ended> {
         let group = self.group;
         let is_new = self
@@ -368,7 +372,7 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Reads the changes in the ranges of the due watchers. `None`: the response budget has no room for them.
+    /// Reads the changes in the ranges of the due watchers. Returns `None` if the response budget cannot hold them.
     async fn read_store(
         &mut self,
         from: i64,
@@ -397,7 +401,7 @@ impl<B: Backend> Session<B> {
         self.gate.ask_on(Lane::Watches, group, read).await
     }
 
-    /// Other clients have to read their responses first, or lose them.
+    /// Evicts the unread streams, and sleeps while other clients read their responses and so free the budget.
     async fn wait_for_budget(&self) -> Result<bool, Ended> {
         self.dispatcher.backlogs.evict_unread();
         tokio::time::sleep(MAX_BUDGET_BACKOFF.mul_f64(rand::random())).await;
@@ -408,8 +412,8 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Watchers whose history is gone end, and are told where it begins. Their ids are taken until the client cancels
-    /// them, as in etcd.
+    /// Cancels the watchers whose revision is compacted, and sends them the compaction revision. Their ids stay in use until the
+    /// client cancels them, as in etcd.
     async fn cancel_compacted(
         &mut self,
         from: i64,
@@ -444,7 +448,7 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Tells quiet watchers how far they are.
+    /// Sends a progress notification to each idle watcher that has requested periodic ones.
     async fn send_progress(&mut self) -> Result<(), Ended> {
         self.pay(Cost::of_looking(self.watchers.len())).await;
         self.refresh().await?;
@@ -476,17 +480,18 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Waits until the client has read enough of what came before.
+    /// Queues a response. Waits while the client has too many unread ones.
     async fn send(&self, response: impl Into<EncodedResponse>) -> Result<(), Ended> {
         self.responses.send(Ok(response.into())).await.map_err(|_| Ended)
     }
 
-    /// etcd's clients go on with another node that has the group.
+    /// Ends the stream with the error after which etcd's clients resume at another node that has the group.
     async fn end_elsewhere(&self) -> Result<(), Ended> {
         self.end(BackendError::Elsewhere(self.group).into()).await
     }
 
-    /// Ends the stream. A broken binding takes precedence over `status`, of which it may be the cause.
+    /// Ends the stream with `status`. If the group was renamed or deleted, which breaks the binding, that error is sent instead,
+    /// because it may be the cause of `status`.
     async fn end(&self, mut status: Status) -> Result<(), Ended> {
         if let Err(broken) = self.binding.check() {
             self.cancel_all(broken.message()).await?;
@@ -505,7 +510,7 @@ impl<B: Backend> Session<B> {
         for (id, _) in self.watchers.iter().filter(|(_, w)| !w.has_ended()) {
             let mut response = self.response(id, self.newest);
             (response.canceled, response.cancel_reason) = (true, reason.to_owned());
-            // Some clients watch again from this revision. It is not in the future of any group.
+            // Some clients watch again from this revision. Revision 1 is not in the future of any group.
             response.compact_revision = 1;
             self.send(response).await?;
         }

@@ -1,4 +1,6 @@
-//! Watchers that start in the past. One scan finds the first matches of all that it passes.
+//! Unsynced watchers: those that start at a past revision.
+//!
+//! They share one scan of the history, which finds the first match of each watcher whose start revision it passes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -8,10 +10,10 @@ use bytes::Bytes;
 use super::index::{Inbox, Index, Wait};
 use super::ranges::KeyRange;
 
-/// See the module's documentation.
+/// The waits of a group's unsynced watchers.
 #[derive(Debug, Default)]
 pub(super) struct Unsynced {
-    /// By the revision that each has reached, and its serial number.
+    /// The waits, keyed by the revision that each has reached and by its serial number.
     waits: BTreeMap<(i64, u64), (KeyRange, Wait, Arc<Inbox>)>,
     revisions: HashMap<u64, i64>,
 }
@@ -29,7 +31,7 @@ impl Unsynced {
         }
     }
 
-    /// The revision of the watcher that is least behind, or of the one that is most behind.
+    /// Returns the revision of the watcher that is least behind if `is_newest`, and otherwise of the one that is most behind.
     pub fn next_scan(&self, is_newest: bool) -> Option<i64> {
         let mut revisions = self.waits.keys().map(|(next, _)| *next);
         if is_newest {
@@ -39,7 +41,7 @@ impl Unsynced {
         }
     }
 
-    /// Removes the first wait at one of these revisions.
+    /// Removes and returns the first wait whose revision is in `first..=last`.
     fn pop(&mut self, first: i64, last: i64) -> Option<(KeyRange, Wait, Arc<Inbox>)> {
         let (&key, _) = self
             .waits
@@ -50,7 +52,7 @@ impl Unsynced {
         self.waits.remove(&key)
     }
 
-    /// The history cannot be read from this revision. Each session that waits there meets the cause itself.
+    /// Ends the waits at revision `from`, from which the history cannot be read. Each session then runs into the cause itself.
     pub fn wake_at(&mut self, from: i64) {
         while let Some((_, wait, inbox)) = self.pop(from, from) {
             inbox.end(wait);

@@ -1,7 +1,7 @@
 //! The watchers of one stream, and their positions in the history.
 //!
-//! A watcher is either due, and its session reads the history for it, or it waits at the group's dispatcher. No operation for one
-//! watcher looks at the others.
+//! A watcher is either due, which means that its session reads the history for it, or it waits at the group's dispatcher. An
+//! operation on one watcher never visits the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,29 +19,30 @@ use crate::admission::budget::Reservation;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Due,
-    /// It has had all events up to the dispatcher's position. The number is that of its wait.
+    /// The watcher has received all events up to the dispatcher's position. Holds the serial number of its wait.
     Waiting(u64),
-    /// The dispatcher scans the past for its first event.
+    /// The dispatcher scans the history for the watcher's first event. Holds the serial number of its wait.
     Searching(u64),
-    /// It was cancelled by the node. Its id is taken until the client cancels it too, as in etcd.
+    /// The node has cancelled the watcher. Its id stays in use until the client cancels it too, as in etcd.
     Ended,
 }
 
 pub(super) struct Watcher {
     pub filter: Arc<WatchFilter>,
-    /// It has had all events before this revision.
+    /// The watcher has received all events before this revision.
     pub next: i64,
     state: State,
     pub wants_progress: bool,
     pub last_response: Instant,
-    /// It is still at the past revision that its client named, which is refused if it is compacted.
+    /// Whether the watcher is still at the past revision that its client requested. It is cancelled if that
+    /// revision is compacted.
     pub is_new: bool,
-    /// Its events and its memory, once it is created.
+    /// The watcher's event counter and memory reservation, once it is created.
     pub counted: Option<(Arc<WatchCount>, Reservation<GroupId>)>,
 }
 
 impl Watcher {
-    /// From the revision that a client wants, or from what comes after `newest`.
+    /// Creates a watcher that starts at the requested revision, or after `newest` if the request names none.
     pub fn new(request: &WatchCreateRequest, newest: i64) -> Self {
         Self {
             filter: Arc::new(WatchFilter::of(request)),
@@ -57,8 +58,9 @@ impl Watcher {
         }
     }
 
-    /// Whether it has had all events up to the position, and waits for the next revision. Only then may it get a progress
-    /// notification: a client that watches from a later revision would resume before that one.
+    /// Returns whether the watcher has received all events up to `position`, and waits for the next revision.
+    ///
+    /// Only such a watcher may get a progress notification. A client that watches from a later revision would resume too early.
     pub fn is_at(&self, position: i64) -> bool {
         match self.state {
             State::Due => self.next - 1 == position,
@@ -72,7 +74,7 @@ impl Watcher {
     }
 }
 
-/// See the module's documentation.
+/// The watchers of one stream, by watch id.
 pub(super) struct Watchers {
     dispatcher: Arc<Dispatcher>,
     inbox: Arc<Inbox>,
@@ -107,7 +109,7 @@ impl Watchers {
         self.all.iter().map(|(id, watcher)| (*id, watcher))
     }
 
-    /// The due watchers at these revisions, by revision.
+    /// Returns the due watchers whose revision is in `first..=last`, ordered by revision.
     pub fn due(&self, first: i64, last: i64) -> impl DoubleEndedIterator<Item = (i64, &Watcher)> {
         let range = (first <= last).then(|| self.due.range((first, i64::MIN)..=(last, i64::MAX)));
         range
@@ -132,13 +134,13 @@ impl Watchers {
         self.all.insert(id, watcher);
     }
 
-    /// Returns whether there was such a watcher.
+    /// Removes a watcher, and returns whether it existed.
     pub fn remove(&mut self, id: i64) -> bool {
         self.end(id);
         self.all.remove(&id).is_some()
     }
 
-    /// The watcher gets no more events.
+    /// Stops a watcher's events, but keeps its id in use.
     pub fn end(&mut self, id: i64) {
         let Some(watcher) = self.all.get_mut(&id) else {
             return;
@@ -152,7 +154,7 @@ impl Watchers {
         }
     }
 
-    /// A due watcher has had all events before this revision.
+    /// Records that a due watcher has received all events before revision `next`.
     pub fn advance(&mut self, id: i64, next: i64) {
         if let Some(watcher) = self.all.get_mut(&id)
             && self.due.remove(&(watcher.next, id))
@@ -162,12 +164,14 @@ impl Watchers {
         }
     }
 
-    /// Returns when a wait may have ended.
+    /// Completes when a wait may have ended.
     pub async fn woken(&self) {
         self.inbox.notify.notified().await;
     }
 
-    /// Makes the watchers due whose waits have ended, and returns how many. The caller has read the dispatcher's position before.
+    /// Marks the watchers whose waits have ended as due, and returns the number of those waits.
+    ///
+    /// The caller must read the dispatcher's position first.
     pub fn collect_woken(&mut self) -> usize {
         let ended = std::mem::take(&mut *self.inbox.ended.lock());
         for wait in &ended {
@@ -182,7 +186,7 @@ impl Watchers {
         ended.len()
     }
 
-    /// Lets the due watchers wait that the dispatcher has not passed.
+    /// Starts a wait at the dispatcher for each due watcher whose revision the dispatcher has not passed.
     pub fn park(&mut self) {
         while let Some(&(next, id)) = self.due.last()
             && let Some(watcher) = self.all.get_mut(&id)

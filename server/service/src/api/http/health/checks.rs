@@ -13,7 +13,7 @@ use crate::groups::gate::Gate;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
-    /// The node needs no restart. It passes without a group, and while the group's state is on its way.
+    /// The node needs no restart. The check passes without a group, and while the group awaits its state.
     Alive,
     Intact,
     Local,
@@ -60,7 +60,7 @@ impl Check {
     }
 }
 
-/// Runs the checks that a page selects. Any other page is not found.
+/// Runs the checks that the path selects. Responds with 404 if it selects none.
 pub(in crate::api::http) async fn page<B: Backend>(
     gate: &Gate<B>,
     group: GroupId,
@@ -72,7 +72,7 @@ pub(in crate::api::http) async fn page<B: Backend>(
     for (root, name, check) in CHECKS {
         let is_named = path.split_once('/') == Some((root, name));
         is_found |= is_named || path == root;
-        // The learners of `serve` are lasting members that take clients.
+        // Under `multiraft serve`, learners are permanent members that serve clients, so they count as ready.
         let is_excluded = query.has(&format!("exclude={name}"))
             || (check == Check::Voter && gate.mode().member().is_none());
         if is_named || (path == root && !is_excluded) {

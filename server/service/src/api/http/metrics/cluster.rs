@@ -1,4 +1,6 @@
-//! The series of an enrolled node, and those of the directory's leader. Their number does not depend on the cluster's size.
+//! The metrics of a node that is enrolled in the cluster's directory, and those of the directory's leader.
+//!
+//! The number of series does not depend on the cluster's size.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use super::gauge;
 use crate::backup;
 use crate::operations::Operations;
 
-/// The source of these series.
+/// The source of the cluster's metrics.
 pub(crate) struct ClusterMetrics {
     operations: Arc<Operations>,
     progress: Mutex<Progress>,
@@ -31,7 +33,7 @@ impl ClusterMetrics {
         }
     }
 
-    /// A node that is not enrolled has only the series of the backup.
+    /// Returns the current series. A node that is not enrolled has only those of the backup.
     pub(super) fn registry(&self) -> Registry {
         let node = &self.operations.node;
         let mut registry = Registry::with_prefix("multiraft");
@@ -101,7 +103,7 @@ fn of_leader(registry: &mut Registry, survey: &SurveyResponse, stall: Duration) 
 
 type Counts<const LABELS: usize> = Family<[(&'static str, String); LABELS], Gauge>;
 
-/// The values of a protobuf enum that counts from 0.
+/// Returns all values of a protobuf enum whose numbers are consecutive from 0.
 fn variants<E: TryFrom<i32>>() -> impl Iterator<Item = E> {
     (0..).map_while(|number| E::try_from(number).ok())
 }
@@ -133,7 +135,7 @@ fn nodes(survey: &SurveyResponse) -> Counts<2> {
     counts
 }
 
-/// A survey lists a thousand blocked groups at most. The others count as `unlisted`.
+/// Counts the blocked groups by reason. A survey lists at most a thousand of them, and the others count as `unlisted`.
 fn blocked(survey: &SurveyResponse) -> Counts<1> {
     let counts = Counts::default();
     let add = |reason: &str, count| {
@@ -150,7 +152,7 @@ fn blocked(survey: &SurveyResponse) -> Counts<1> {
     counts
 }
 
-/// Each group's move and percentage, with the time at which they were first seen.
+/// The current replica move of each group and its percentage, with the time at which that pair was first seen.
 #[derive(Default)]
 struct Progress(BTreeMap<u32, ((Option<Move>, u32), Instant)>);
 

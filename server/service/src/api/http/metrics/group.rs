@@ -1,6 +1,7 @@
-//! One group's series, under the names that etcd's alerts and dashboard read.
+//! The metrics of one group, under the names that etcd's alerts and dashboard use.
 //!
-//! The disk's and the round trips' histograms are the node's: all groups share the log, the store and the connections.
+//! The histograms of disk and round-trip times cover the whole node, because all groups share the log, the store
+//! and the connections.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,13 +28,13 @@ use crate::groups::{Backend, NodeParts};
 use crate::methods::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::telemetry::counts::GroupCounts;
 
-/// The shortest time between two probes of one peer, and between two looks for deleted groups.
+/// The minimum interval between two probes of one peer, and between two cleanups of deleted groups.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// A peer's id in hexadecimal, under the label `To` or `From`.
 type PeerLabel = [(&'static str, String); 1];
 
-/// The round trips to peers. They are probed only while somebody reads the pages.
+/// The round-trip times to peers. Peers are probed only while the metrics are being scraped.
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
     peers: Mutex<BTreeMap<NodeId, (Instant, Histogram)>>,
@@ -41,7 +42,7 @@ pub(crate) struct Probes {
 }
 
 impl Probes {
-    /// The round trips so far. A probe that is due begins now.
+    /// Returns the histogram of a peer's round-trip times, and starts a probe if one is due.
     fn of(&self, node: &NodeParts, peer: NodeId, address: &PeerAddress) -> Histogram {
         let mut peers = self.peers.lock();
         let known = peers.get(&peer).cloned();
@@ -78,7 +79,7 @@ impl Probes {
     }
 }
 
-/// The series `etcd_*` of a replica.
+/// Returns the `etcd_*` series of a replica.
 pub(super) fn registry(
     node: &NodeParts,
     probes: &Probes,

@@ -1,4 +1,4 @@
-//! One group's series of keys, watchers and requests, under etcd's names.
+//! The metrics of one group's keys, watchers and requests, under etcd's names.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -33,7 +33,7 @@ pub(super) async fn register(
         ),
     ];
     let (opened, closed) = counts.calls.started_and_ended("Watch");
-    // A counter's name would get `_total`, which these series of etcd lack.
+    // These are gauges, because the library appends `_total` to a counter's name, and etcd's names must stay as they are.
     let mut gauges = vec![
         (
             "server_learner_promote_successes",

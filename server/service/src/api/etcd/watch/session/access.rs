@@ -1,4 +1,4 @@
-//! The right of a stream's client to watch.
+//! Checks that the client of a watch stream may read the keys that it watches.
 
 use multiraft_engine::types::Index;
 use multiraft_kv::Credentials;
@@ -13,13 +13,15 @@ use crate::groups::backend::Backend;
 pub(super) enum Admitted {
     /// The group's users and roles allowed each of them.
     ByRules,
-    /// At least one came while this replica had no authentication.
+    /// At least one watcher was created while this replica had authentication disabled.
     WhileOpen,
 }
 
 impl<B: Backend> Session<B> {
-    /// Why the client may not read what it wants to watch. A stream cannot change its token, so that does not expire on it.
-    /// Looked at once: whoever watches goes on when a role is revoked, as in etcd.
+    /// Returns the reason why the client may not read the watcher's range, or `None` if it may.
+    ///
+    /// A stream cannot replace its token, so the token does not expire for this stream. The permission is checked only once: as
+    /// in etcd, a watcher continues after its role is revoked.
     pub(super) async fn check_reader(
         &mut self,
         watcher: &Watcher,
@@ -66,7 +68,8 @@ impl<B: Backend> Session<B> {
         if self.gate.backend().machine().is_open(group) {
             return Ok(true);
         }
-        // The quick answer is also false while entries wait for the group's index.
+        // `KvMachine::is_open` also returns false while entries wait for the group's key index to load, so ask the
+        // rules directly.
         let asking = self.gate.ask_on(Lane::Watches, group, move |machine| {
             machine.ask_auth(group, Index(0), &Credentials::None, |auth, _| {
                 Ok(!auth.is_enabled())

@@ -1,7 +1,7 @@
-//! Changes become events for the watchers of one stream, in bounded time and memory.
+//! Converts changes into events for the watchers of one stream, in bounded time and memory.
 //!
-//! Watchers with the same wish are told the same, a slice of whole revisions at a time. A session that finds no room
-//! drops all that it holds, and its watchers go on later from where they are.
+//! Watchers with the same filter get the same events, one slice of whole revisions at a time. If the response budget is
+//! exhausted, the session drops everything that it holds, and its watchers continue later from their current revisions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,20 +20,20 @@ use crate::api::etcd::watch::encoding::{Event, Part};
 use crate::api::etcd::watch::filter::WatchFilter;
 use crate::groups::backend::Backend;
 
-/// Comparisons of a change with a wish after which other tasks have their turn.
+/// The number of comparisons between changes and filters after which the session yields to other tasks.
 const COMPARISONS_PER_YIELD: usize = 16 << 10;
 
-/// The events that are told next, and the changes behind them.
+/// The events to send next, and the changes that follow them.
 struct Slice {
     events: Vec<Event>,
     bytes: usize,
-    /// For the previous values.
+    /// The memory reservation for the previous values.
     reservation: PartialResponse,
     rest: VecDeque<Arc<Change>>,
 }
 
 impl Slice {
-    /// Takes changes until the slice is large and a revision ends. False: there is no room.
+    /// Adds changes until the slice is large and a revision ends. Returns false if the response budget is exhausted.
     fn fill<E>(
         &mut self,
         before: impl Fn(&Change) -> Result<Option<Arc<Change>>, E>,
@@ -57,7 +57,8 @@ impl Slice {
 }
 
 impl<B: Backend> Session<B> {
-    /// Sends these changes to the watchers that are due at their revisions. False: some did not get all, for lack of room.
+    /// Sends changes to the watchers that are due at their revisions. Returns false if the response budget did not
+    /// suffice for all.
     pub(super) async fn send_changes(
         &mut self,
         from: i64,
@@ -75,7 +76,7 @@ impl<B: Backend> Session<B> {
         }
         changes.retain(|change| (from..next).contains(&change.revision.main));
         changes.sort_by(|one, other| one.kv.key.cmp(&other.kv.key));
-        // A small watch needs no room for the large values of others.
+        // Drop the unwatched changes, so that a small watch reserves no memory for the large values of other keys.
         if cohorts.len() == 1 || cohorts.len() * changes.len() <= COMPARISONS_PER_YIELD {
             changes.retain(|change| {
                 let alone = std::slice::from_ref(change);
@@ -134,12 +135,12 @@ impl<B: Backend> Session<B> {
         Ok(())
     }
 
-    /// Counts work, and waits for the group's rate.
+    /// Charges work to the group, and waits for its rate limit.
     pub(super) async fn pay(&mut self, cost: Cost) {
         self.pending_cost.add(&self.tenant, cost).await;
     }
 
-    /// Returns the changes that are left; `None`: there is no room.
+    /// Sends one slice to the watchers `ids`. Returns the remaining changes, or `None` if the response budget is exhausted.
     async fn send_slice(
         &mut self,
         filter: &WatchFilter,
@@ -161,7 +162,7 @@ impl<B: Backend> Session<B> {
             }
             Err(status) => return self.end(status).await.map(|()| None),
         };
-        drop(reservation); // the parts take its place
+        drop(reservation); // the encoded parts get their own reservation
         let (budget, count) = (self.gate.answers(), events.len() as u64);
         let encode = |_reservation| {
             Part::all(&events, filter.fragments, |bytes| {
@@ -175,7 +176,7 @@ impl<B: Backend> Session<B> {
         let mut bytes_since_wait = CHUNK_BYTES;
         for &id in ids {
             for part in &parts {
-                // A stream of many watchers must not stand in line again for each message.
+                // Wait for the rate limit once per chunk, so that a stream with many watchers does not queue for each message.
                 if bytes_since_wait >= CHUNK_BYTES {
                     self.tenant.bucket.wait(Lane::Watches).await;
                     bytes_since_wait = 0;
