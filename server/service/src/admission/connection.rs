@@ -166,10 +166,14 @@ impl ConnectionUsage {
                 .await
                 .is_err()
             {
-                while earlier.front().is_some_and(|period_token| period_token.strong_count() == 0) {
+                while earlier
+                    .front()
+                    .is_some_and(|period_token| period_token.strong_count() == 0)
+                {
                     earlier.pop_front();
                 }
-                let is_slow = written.swap(0, Relaxed) / MIN_READ_BYTES_PER_SECOND < period.as_secs().max(1);
+                let is_slow =
+                    written.swap(0, Relaxed) / MIN_READ_BYTES_PER_SECOND < period.as_secs().max(1);
                 if earlier.len() >= if is_slow { 1 } else { MAX_PERIODS } {
                     return CloseReason::Unread;
                 }
@@ -211,8 +215,12 @@ impl OpenCall {
         } = &*self.usage;
         self.bytes.fetch_max(bytes, Relaxed);
         let mut request = self.request.lock();
-        let (own, shared) =
-            request.get_or_insert_with(|| (uploads.empty_reservation(()), budgets.uploads.empty_reservation(*from)));
+        let (own, shared) = request.get_or_insert_with(|| {
+            (
+                uploads.empty_reservation(()),
+                budgets.uploads.empty_reservation(*from),
+            )
+        });
         own.grow_to(bytes) && shared.grow_to(bytes)
     }
 

@@ -21,7 +21,7 @@ use tonic::{Response as Reply, Status};
 
 use super::budget::{Budget, Reservation, keeping};
 use super::concurrency::ConcurrencyLimit;
-use super::progress::{ProgressTimes, PIECE_BYTES, Progress, STUCK_TIME};
+use super::progress::{PIECE_BYTES, Progress, ProgressTimes, STUCK_TIME};
 use crate::error::BackendError;
 
 /// Responses are counted in whole units of this size. Any open call uses about as much.
@@ -254,7 +254,9 @@ impl PartialResponse {
     }
 
     fn limit(&self) -> usize {
-        self.large.as_ref().map_or(self.max_bytes, |large| large.max_bytes)
+        self.large
+            .as_ref()
+            .map_or(self.max_bytes, |large| large.max_bytes)
     }
 
     /// Grows the reservation to `bytes`. A large response leaves some of its group's share for single-key reads.

@@ -164,8 +164,10 @@ impl Tenants {
     /// Like [`Self::room_in_stream`], for a watch. Watches are long-lived, so they must leave some memory for
     /// writes and renewals.
     pub fn room_for_watch(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
-        self.room_in_stream(group, bytes)
-            .filter(|_| self.memory.can_take(group, self.memory.max_per_holder() / 64))
+        self.room_in_stream(group, bytes).filter(|_| {
+            self.memory
+                .can_take(group, self.memory.max_per_holder() / 64)
+        })
     }
 
     /// Returns up to `limit` groups, the busiest first, each with its load in units per second and whether it is throttled.

@@ -126,7 +126,8 @@ impl<K: KeysService> Dispatcher<K> {
             true => Outcome::Served,
             false => Outcome::Failed,
         };
-        let client_retries = method.is_data() && json.is_none() && retries_refused_streams(request.headers());
+        let client_retries =
+            method.is_data() && json.is_none() && retries_refused_streams(request.headers());
         let may_retry = client_retries && method.kind != Kind::Recipe; // a lock or an election may have entered its queue
         let is_keys = is_call && method.kind == Kind::Keys && method.shape == Shape::Unary;
         let keys = self.keys.as_ref();
@@ -531,7 +532,11 @@ pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
         // Box these futures. An async block would store each of them twice for the whole connection: as captured, and as pinned.
         let served = builder.serve_connection(TokioIo::new(connection), client);
         let mut served = Box::pin(served.into_owned());
-        let (certificate_invalid, access_lost, monitored) = (Box::pin(certificate_invalid), Box::pin(access_lost), Box::pin(monitored));
+        let (certificate_invalid, access_lost, monitored) = (
+            Box::pin(certificate_invalid),
+            Box::pin(access_lost),
+            Box::pin(monitored),
+        );
         // `Ok(None)` means that the node is stopping.
         let ending = when_woken(async move {
             tokio::select! {
@@ -630,7 +635,10 @@ mod tests {
             let ended = responding(never, 1, is_node_api).await.unwrap();
             let status = Status::from_header_map(ended.headers()).unwrap();
             assert_eq!(status.code(), code);
-            assert_eq!(!is_node_api, status.message() == "etcdserver: request timed out");
+            assert_eq!(
+                !is_node_api,
+                status.message() == "etcdserver: request timed out"
+            );
         }
         let at_once = Box::pin(std::future::ready(Ok(Response::default())));
         let ended = responding(at_once, 0, false).await.unwrap();

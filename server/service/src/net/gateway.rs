@@ -148,7 +148,10 @@ impl Endpoint {
         let mut next = move || {
             let mut piece = String::new();
             writer.write(&mut piece, PIECE_BYTES)?;
-            Ok::<_, Status>((attach_guard(piece.into(), Arc::clone(&frames)), writer.is_done()))
+            Ok::<_, Status>((
+                attach_guard(piece.into(), Arc::clone(&frames)),
+                writer.is_done(),
+            ))
         };
         let (first, is_done) = next()?;
         if is_done {

@@ -21,7 +21,8 @@ const RETRY_PERIOD: Duration = Duration::from_secs(1);
 /// Opens and closes ports to match the groups' options, until the future is dropped.
 pub(crate) async fn keep(node: NodeParts, doors: ExtraListeners) {
     let backend = node.gate.backend();
-    let (mut port_changes, mut records) = (node.host.machine().ports(), backend.records().changes());
+    let (mut port_changes, mut records) =
+        (node.host.machine().ports(), backend.records().changes());
     let (mut open, mut tasks) = (
         HashMap::<(GroupId, u16), AbortHandle>::new(),
         JoinSet::new(),

@@ -233,12 +233,16 @@ impl Listener {
     fn begin_handshake(&mut self, (stream, from): Accepted, mut door: Door) {
         let mut slot = self.slots.handshakes.admit(from.ip());
         let tls = self.certificates.as_ref().map(Certificates::acceptor);
-        let (paid, time) = (self.connection_rate.pay(holder(from.ip())), self.handshake_timeout);
+        let (paid, time) = (
+            self.connection_rate.pay(holder(from.ip())),
+            self.handshake_timeout,
+        );
         let handshaking = async move {
             let is_throttled = timeout(time, paid).await?;
             timeout(time, door.detect_scheme(&stream)).await??;
             let (stream, tls) = (Box::new(stream), tls.filter(|_| !door.is_plain));
-            let mut connection = timeout(time, handshake(stream, from, tls, is_throttled)).await??;
+            let mut connection =
+                timeout(time, handshake(stream, from, tls, is_throttled)).await??;
             if door.is_plain {
                 connection.certificate = Some(ClientCertificate::nameless());
             }

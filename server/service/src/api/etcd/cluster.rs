@@ -61,10 +61,17 @@ impl<B: Backend> ClusterService<B> {
         let authority = request.extensions().get::<Authority>();
         let authority = authority.map(|Authority(name)| name.clone());
         let selection = self.selection(request, authority.as_deref())?;
-        Ok(RequestOrigin { authority, selection })
+        Ok(RequestOrigin {
+            authority,
+            selection,
+        })
     }
 
-    fn selection<T>(&self, request: &Request<T>, authority: Option<&str>) -> Result<GroupSelection, Status> {
+    fn selection<T>(
+        &self,
+        request: &Request<T>,
+        authority: Option<&str>,
+    ) -> Result<GroupSelection, Status> {
         if let Some(PortGroup(group)) = request.extensions().get() {
             let ports = self.operations.node.gate.backend().ports();
             return Ok(GroupSelection::Port(ports.get(group).copied()));

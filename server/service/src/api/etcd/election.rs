@@ -97,7 +97,9 @@ impl<B: Backend> Election for ElectionService<B> {
     }
 
     async fn observe(&self, request: Request<LeaderRequest>) -> Reply<Self::ObserveStream> {
-        self.stream_leaders(request).await.map(MessageStream::into_reply)
+        self.stream_leaders(request)
+            .await
+            .map(MessageStream::into_reply)
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Reply<ResignResponse> {

@@ -101,11 +101,14 @@ impl<B: Backend> KvService<B> {
             let bytes = request.encoded_len();
             let mut permit = self.gate.ticket(group, &from, Kind::Scan, bytes).await?;
             let needed = self.barrier(&mut permit, group, true).await?;
-            let read =
-                self.gate
-                    .read_on(permit.lane, group, &from, move |machine, from, should_continue| {
-                        machine.range_part(group, needed, from, &request, PART_BYTES, should_continue)
-                    });
+            let read = self.gate.read_on(
+                permit.lane,
+                group,
+                &from,
+                move |machine, from, should_continue| {
+                    machine.range_part(group, needed, from, &request, PART_BYTES, should_continue)
+                },
+            );
             let ((kvs, rest), held) = read.await?;
             permit.succeed(kvs.iter().map(Message::encoded_len).sum());
             let Some(rest) = rest else {
@@ -160,11 +163,14 @@ impl<B: Backend> KvService<B> {
             (response, held)
         } else {
             let request = request.clone();
-            let read =
-                self.gate
-                    .read_on(permit.lane, group, from, move |machine, from, should_continue| {
-                        machine.range_while(group, needed, from, &request, should_continue)
-                    });
+            let read = self.gate.read_on(
+                permit.lane,
+                group,
+                from,
+                move |machine, from, should_continue| {
+                    machine.range_while(group, needed, from, &request, should_continue)
+                },
+            );
             Box::pin(read).await?
         };
         self.gate.sign_for(group, &mut response.header);
@@ -228,11 +234,14 @@ impl<B: Backend> KvService<B> {
             self.gate.work(group, &reach).await?;
         }
         let request = request.clone();
-        let result = self
-            .gate
-            .read_on(permit.lane, group, from, move |machine, from, should_continue| {
+        let result = self.gate.read_on(
+            permit.lane,
+            group,
+            from,
+            move |machine, from, should_continue| {
                 machine.consult(group, needed, from, &request, should_continue)
-            });
+            },
+        );
         let (response, held) = result.await?;
         Ok(response.map(|mut response| {
             self.gate.sign_for(group, &mut response.header);
@@ -270,7 +279,9 @@ impl<B: Backend> Kv for KvService<B> {
     }
 
     async fn range_stream(&self, request: Request<RangeRequest>) -> Reply<Self::RangeStreamStream> {
-        self.stream_range(request).await.map(MessageStream::into_reply)
+        self.stream_range(request)
+            .await
+            .map(MessageStream::into_reply)
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Reply<PutResponse> {
@@ -298,7 +309,8 @@ impl<B: Backend> Kv for KvService<B> {
         check_txn_within(&request, call.gate.settings().max_txn_ops).map_err(refused)?;
         let read = |is_serializable| call.read_only_txn(group, &from, &request, is_serializable);
         if let Some(needs) = Consultation::of(&request)
-            && let Some(response) = local_or_linearizable(needs == Consultation::Serializable, read).await?
+            && let Some(response) =
+                local_or_linearizable(needs == Consultation::Serializable, read).await?
         {
             return Ok(response);
         }

@@ -276,8 +276,8 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let target = target.and_then(NodeId::new);
         let replica = self.replica(group).await?;
         let transferee = target.filter(|id| replica.membership.configuration().may_lead(*id));
-        let transferee =
-            transferee.ok_or_else(|| Status::failed_precondition("etcdserver: bad leader transferee"))?;
+        let transferee = transferee
+            .ok_or_else(|| Status::failed_precondition("etcdserver: bad leader transferee"))?;
         let moving = async {
             while self.replica(group).await?.leader != Some(transferee) {
                 self.host.transfer_leadership(group, transferee);

@@ -139,7 +139,8 @@ impl<B: Backend> WaitQueue<B> {
             return Ok(copy());
         }
         let reservation = self.gate.tenants().room_for_watch(self.group, key.len());
-        reservation.map(|reservation| attach_guard(copy(), reservation))
+        reservation
+            .map(|reservation| attach_guard(copy(), reservation))
             .ok_or(BackendError::Busy)
     }
 
@@ -286,11 +287,11 @@ impl<B: Backend> WaitQueue<B> {
     async fn read(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let group = self.group;
         let needed = self.gate.barrier(group, false).await?;
-        let read = self
-            .gate
-            .read_counted(group, &self.from, move |machine, from, should_continue| {
-                machine.range_while(group, needed, from, &request, should_continue)
-            });
+        let read =
+            self.gate
+                .read_counted(group, &self.from, move |machine, from, should_continue| {
+                    machine.range_while(group, needed, from, &request, should_continue)
+                });
         let (mut response, _) = read.await?;
         self.gate.sign_for(group, &mut response.header);
         Ok(response)

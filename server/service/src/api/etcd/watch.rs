@@ -20,11 +20,11 @@ mod dispatcher;
 mod encoding;
 mod filter;
 mod index;
-mod unsynced;
 mod ranges;
 mod session;
 #[cfg(test)]
 mod tests;
+mod unsynced;
 mod watchers;
 
 use std::convert::Infallible;
@@ -103,7 +103,14 @@ impl<B: Backend> WatchService<B> {
         let dispatcher = self.dispatchers.of(&self.gate, group);
         let budget = self.gate.answers().clone();
         let body = dispatcher.backlogs.body(stream, budget, group);
-        let session = Session::new(self.gate, dispatcher, binding, from, needs_leader, responses);
+        let session = Session::new(
+            self.gate,
+            dispatcher,
+            binding,
+            from,
+            needs_leader,
+            responses,
+        );
         tokio::spawn(session.run(request.into_inner()));
         let mut response = http::Response::new(Body::new(body));
         response

@@ -30,23 +30,22 @@ const METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
 
 /// Returns the routes of the pages, which reach groups through `gate`.
 pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
-    let page =
-        async move |State(gate): State<Gate<B>>, request: Request| match metrics_scope(&gate, &request) {
-            Ok((Some(group), shows_node)) => metrics.group_page(group, shows_node).await,
-            Ok((None, _)) => metrics.page().await,
-            Err(status)
-                if matches!(
-                    status.code(),
-                    Code::PermissionDenied | Code::Unauthenticated
-                ) =>
-            {
-                audit_refusal(request.uri().path(), request.extensions());
-                StatusCode::FORBIDDEN.into_response()
-            }
-            Err(status) => {
-                (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response()
-            }
-        };
+    let page = async move |State(gate): State<Gate<B>>, request: Request| match metrics_scope(
+        &gate, &request,
+    ) {
+        Ok((Some(group), shows_node)) => metrics.group_page(group, shows_node).await,
+        Ok((None, _)) => metrics.page().await,
+        Err(status)
+            if matches!(
+                status.code(),
+                Code::PermissionDenied | Code::Unauthenticated
+            ) =>
+        {
+            audit_refusal(request.uri().path(), request.extensions());
+            StatusCode::FORBIDDEN.into_response()
+        }
+        Err(status) => (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response(),
+    };
     Router::new()
         .route("/version", on(METHODS, version))
         .route("/health", on(METHODS, health::<B>))

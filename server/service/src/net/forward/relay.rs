@@ -207,7 +207,9 @@ async fn charge(
         return Ok(held);
     }
     let reservation = tokio::time::timeout(admission.limits.timeout, budget.wait_for(group, bytes));
-    let mut reservation = Box::pin(reservation).await.map_err(|_| BackendError::Busy)??;
+    let mut reservation = Box::pin(reservation)
+        .await
+        .map_err(|_| BackendError::Busy)??;
     if reservation.add(bytes) {
         Ok(reservation.end())
     } else {

@@ -41,7 +41,12 @@ pub(crate) enum Protocol {
 impl Forwarder {
     /// Routes an identified client's request. A request that this node's access rules refuse stays here, so that its service
     /// refuses and audits it.
-    pub fn route<B>(&self, request: &mut Request<B>, method: Method, protocol: Protocol) -> RouteResult {
+    pub fn route<B>(
+        &self,
+        request: &mut Request<B>,
+        method: Method,
+        protocol: Protocol,
+    ) -> RouteResult {
         let is_enrolled = self.agent.is_enrolled();
         let is_joining = !is_enrolled && self.agent.is_joining() && self.node.events.is_empty();
         // Without a directory, the `multiraft` command line expects each node to respond itself, so its calls are not forwarded.

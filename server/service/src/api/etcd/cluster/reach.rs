@@ -103,7 +103,12 @@ mod tests {
             (default(1), "two.test", "two.test", Some("two.test:7")),
             (default(5), "two.test", "two.test", Some("g5.two.test:7")),
             (default(5), "10.0.0.2", "", None),
-            (GroupSelection::Port(Some(90)), "10.0.0.2", "", Some("10.0.0.2:92")),
+            (
+                GroupSelection::Port(Some(90)),
+                "10.0.0.2",
+                "",
+                Some("10.0.0.2:92"),
+            ),
             (
                 host(None),
                 "two.test",

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::Code;
 
-use super::keep_alive::{RenewalResult, MAX_PROPOSALS, REQUESTS_PER_CHARGE, seconds_left};
+use super::keep_alive::{MAX_PROPOSALS, REQUESTS_PER_CHARGE, RenewalResult, seconds_left};
 use super::*;
 use crate::admission::Lane;
 use crate::api::testing::connect;

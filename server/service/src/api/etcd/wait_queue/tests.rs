@@ -154,7 +154,8 @@ async fn an_observer_waits_for_a_leader_also_after_many_have_resigned() {
     let gate = with_lease().await;
     let queue = queue(&gate);
     for number in 0..1100 {
-        queue.resign(&put(&gate, &number.to_string()).await)
+        queue
+            .resign(&put(&gate, &number.to_string()).await)
             .await
             .unwrap();
     }

@@ -86,7 +86,10 @@ impl Backlogs {
     /// Ends the streams that are not read. Their sessions then free what they hold.
     pub fn evict_unread(&self) {
         let mut registry = self.0.lock();
-        if registry.last_eviction.is_some_and(|at| at.elapsed() < EVICTION_PERIOD) {
+        if registry
+            .last_eviction
+            .is_some_and(|at| at.elapsed() < EVICTION_PERIOD)
+        {
             return;
         }
         registry.last_eviction = Some(Instant::now());
@@ -100,7 +103,9 @@ impl Backlogs {
 
 impl Backlog {
     fn evict_if_unread(&mut self) -> bool {
-        let is_unread = self.blocked_since.is_some_and(|at| at.elapsed() >= STUCK_TIME);
+        let is_unread = self
+            .blocked_since
+            .is_some_and(|at| at.elapsed() >= STUCK_TIME);
         if is_unread && (self.responses.is_some() || !self.events.is_empty()) {
             self.events = Bytes::new();
             self.finish(Status::unavailable(

@@ -19,8 +19,8 @@ use tokio::task::AbortHandle;
 use super::CHUNK_BYTES;
 use super::backlog::Backlogs;
 use super::index::{Inbox, Index, Wait};
-use super::unsynced::Unsynced;
 use super::ranges::KeyRange;
+use super::unsynced::Unsynced;
 use crate::admission::{Cost, Lane, PendingCost};
 use crate::groups::{Backend, Gate};
 
@@ -191,7 +191,11 @@ impl Shared {
     }
 
     /// Matches each new change, until the group leaves this node.
-    async fn follow<B: Backend>(&self, reader: &mut Reader<'_, B>, mut revisions: watch::Receiver<i64>) {
+    async fn follow<B: Backend>(
+        &self,
+        reader: &mut Reader<'_, B>,
+        mut revisions: watch::Receiver<i64>,
+    ) {
         loop {
             let newest = *revisions.borrow_and_update();
             while !self.skip_to(newest) {
@@ -299,6 +303,8 @@ impl<B: Backend> Reader<'_, B> {
     }
 
     async fn charge(&mut self, cost: Cost) {
-        self.pending_cost.add(&self.gate.tenant(self.group), cost).await;
+        self.pending_cost
+            .add(&self.gate.tenant(self.group), cost)
+            .await;
     }
 }

@@ -192,7 +192,8 @@ mod tests {
         let changes = changes.unwrap().unwrap().changes;
         let befores = std::iter::once(None).chain(changes.iter().cloned().map(Some));
         let events: Vec<Event> = changes.iter().cloned().zip(befores).collect();
-        let encoded = Part::all(&events, false, |bytes| bytes)[0].response(WatchResponse::default());
+        let encoded =
+            Part::all(&events, false, |bytes| bytes)[0].response(WatchResponse::default());
         let want = events.iter().map(|(change, before)| mvccpb::Event {
             r#type: i32::from(change.is_deletion()),
             kv: Some(change.kv.clone()),

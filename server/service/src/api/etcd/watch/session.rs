@@ -121,7 +121,8 @@ impl<B: Backend> Session<B> {
         let dispatcher = Arc::clone(&self.dispatcher);
         let mut closed = pin!(dispatcher.closed());
         let alarm = self.gate.alarm(self.group);
-        let mut progress_timer = tokio::time::interval(self.gate.settings().watch_progress_interval / 4);
+        let mut progress_timer =
+            tokio::time::interval(self.gate.settings().watch_progress_interval / 4);
         progress_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_more_requests = true;
         let binding = Arc::clone(&self.binding);
@@ -299,7 +300,11 @@ impl<B: Backend> Session<B> {
             }
         }
         let is_behind = self.watchers.due(i64::MIN, position).next().is_some();
-        if !is_behind && self.progress_request.is_some_and(|progress_request| progress_request <= position) {
+        if !is_behind
+            && self
+                .progress_request
+                .is_some_and(|progress_request| progress_request <= position)
+        {
             self.respond_to_progress_request().await?;
         }
         self.watchers.park();
@@ -458,10 +463,7 @@ impl<B: Backend> Session<B> {
                 && now - watcher.last_response >= interval
                 && watcher.is_at(self.position)
         };
-        let idle = self
-            .watchers
-            .iter()
-            .filter(|(_, watcher)| is_idle(watcher));
+        let idle = self.watchers.iter().filter(|(_, watcher)| is_idle(watcher));
         for id in idle.map(|(id, _)| id).collect::<Vec<_>>() {
             if let Some(watcher) = self.watchers.get_mut(id) {
                 watcher.last_response = now;
@@ -482,7 +484,10 @@ impl<B: Backend> Session<B> {
 
     /// Queues a response. Waits while the client has too many unread ones.
     async fn send(&self, response: impl Into<EncodedResponse>) -> Result<(), Ended> {
-        self.responses.send(Ok(response.into())).await.map_err(|_| Ended)
+        self.responses
+            .send(Ok(response.into()))
+            .await
+            .map_err(|_| Ended)
     }
 
     /// Ends the stream with the error after which etcd's clients resume at another node that has the group.
