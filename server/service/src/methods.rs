@@ -392,7 +392,7 @@ impl Method {
     }
 
     /// Returns whether the method belongs to etcd's API, and so addresses a group.
-    pub fn is_etcds(self) -> bool {
+    pub fn is_etcd_api(self) -> bool {
         !self.gateway.is_empty()
     }
 
@@ -433,7 +433,7 @@ pub(crate) fn gateway_paths() -> impl Iterator<Item = (&'static str, &'static st
 }
 
 /// Returns whether a path belongs to the service that nodes use among themselves.
-pub(crate) fn is_for_peers(path: &str) -> bool {
+pub(crate) fn is_peer_call(path: &str) -> bool {
     split(path).is_some_and(|(service, _)| service == PEER_SERVICE)
 }
 
@@ -490,10 +490,10 @@ mod tests {
                     (method.is_client_streaming(), method.is_server_streaming()),
                     "{path}"
                 );
-                let is_etcds = ["/etcdserverpb.", "/v3"]
+                let is_etcd_api = ["/etcdserverpb.", "/v3"]
                     .iter()
                     .any(|prefix| path.starts_with(prefix));
-                assert_eq!(row.is_etcds(), is_etcds, "{path}");
+                assert_eq!(row.is_etcd_api(), is_etcd_api, "{path}");
                 count += 1;
             }
         }

@@ -416,12 +416,12 @@ mod tests {
             (Outcome::Paid, 10, false), // the rest is padding
             (Outcome::Rejected, VALUE_BYTES, false),
         ] {
-            let account = ConnectionBudgets::new(8, 8, 8 << 20, 4 << 20).account(FROM);
+            let usage = ConnectionBudgets::new(8, 8, 8 << 20, 4 << 20).new_usage(FROM);
             let mut meter =
-                FrameLimiter::new(Arc::clone(&account.balance), None, FROM, Arc::default());
+                FrameLimiter::new(Arc::clone(&usage.balance), None, FROM, Arc::default());
             let (packet, mut lowest) = ([b'x'; 1300], 0);
             for _ in 0..10 {
-                let call = account.open(Method::of("/etcdserverpb.KV/Put"));
+                let call = usage.open(Method::of("/etcdserverpb.KV/Put"));
                 for at in (0..VALUE_BYTES * 4 / 3).step_by(packet.len()) {
                     meter.count(&packet);
                     call.balance().on_http1_body(at..at + packet.len());

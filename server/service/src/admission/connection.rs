@@ -20,7 +20,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::address::{FrameCredit, Outcome};
-use super::budget::{Budget, Reservation, keeping};
+use super::budget::{Budget, Reservation, attach_guard};
 use super::responses::ResponseReservation;
 use crate::methods::Method;
 use crate::telemetry::counts::GroupCounts;

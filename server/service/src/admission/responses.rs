@@ -19,7 +19,7 @@ use multiraft_engine::types::GroupId;
 use prost::Message;
 use tonic::{Response as Reply, Status};
 
-use super::budget::{Budget, Reservation, keeping};
+use super::budget::{Budget, Reservation, attach_guard};
 use super::concurrency::ConcurrencyLimit;
 use super::progress::{PIECE_BYTES, Progress, ProgressTimes, STUCK_TIME};
 use crate::error::BackendError;

@@ -26,7 +26,7 @@ use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Code, Status};
 
-use crate::admission::budget::keeping;
+use crate::admission::budget::attach_guard;
 use crate::admission::connection::OpenCall;
 use crate::admission::request_body::{MESSAGE_TIME, message_timeout};
 use crate::error::BackendError;

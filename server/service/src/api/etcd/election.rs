@@ -120,10 +120,10 @@ async fn observe<B: Backend>(
     sink: Sink<LeaderResponse>,
 ) -> Result<(), Status> {
     let group = binding.group;
-    let mut changes = gate.backend().machine().news(group);
+    let mut revisions = gate.backend().machine().news(group);
     let mut last = 0;
     loop {
-        changes.mark_unchanged();
+        revisions.mark_unchanged();
         let (header, first) = queue.first().await?;
         binding.check()?;
         // Copy the key, because the original shares its buffer with the value.
@@ -140,7 +140,7 @@ async fn observe<B: Backend>(
             };
             sink.send(response, held).await;
         }
-        queue.wait_for_change(&mut changes, holder).await?;
+        queue.wait_for_change(&mut revisions, holder).await?;
     }
 }
 

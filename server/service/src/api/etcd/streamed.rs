@@ -23,7 +23,7 @@ use tonic::{Request, Response as Reply, Status, Streaming};
 
 use super::election::ElectionService;
 use super::kv::KvService;
-use crate::admission::budget::keeping;
+use crate::admission::budget::attach_guard;
 use crate::admission::responses::ResponseReservation;
 use crate::groups::{Backend, Gate};
 use crate::methods::PREFIX_BYTES;

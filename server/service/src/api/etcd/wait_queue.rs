@@ -23,7 +23,7 @@ use multiraft_proto::mvccpb::KeyValue;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use tonic::Status;
 
-use crate::admission::budget::{Reservation, keeping};
+use crate::admission::budget::{Reservation, attach_guard};
 use crate::admission::{Cost, PendingCost};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
@@ -162,7 +162,7 @@ impl<B: Backend> WaitQueue<B> {
     /// `holder` is the current holder's key and modification revision, or `None` if the queue is empty.
     pub async fn wait_for_change(
         &self,
-        changes: &mut watch::Receiver<i64>,
+        revisions: &mut watch::Receiver<i64>,
         holder: Option<(Bytes, i64)>,
     ) -> Result<(), Status> {
         let Some((key, known)) = holder else {
@@ -171,7 +171,7 @@ impl<B: Backend> WaitQueue<B> {
                 ..self.all(SortOrder::None)
             };
             // `range_now` gives up on a range with many deleted keys. In that case any change in the group ends the wait.
-            let since = changes.clone();
+            let since = revisions.clone();
             let is_free = |machine: &KvMachine| {
                 let now = machine.range_now(self.group, Index::ZERO, &self.from, &any_entry);
                 Some(match now {
@@ -179,20 +179,20 @@ impl<B: Backend> WaitQueue<B> {
                     None => matches!(since.has_changed(), Ok(false)),
                 })
             };
-            return self.wait_while(changes, is_free).await;
+            return self.wait_while(revisions, is_free).await;
         };
         let is_held = |machine: &KvMachine| {
             let (_, modified) = machine.key_now(self.group, &key)?;
             Some(modified == known)
         };
-        self.wait_while(changes, is_held).await
+        self.wait_while(revisions, is_held).await
     }
 
     /// Waits while `condition` holds for the group's local in-memory state. The condition returns `None` if it must
     /// be retried later.
     async fn wait_while(
         &self,
-        changes: &mut watch::Receiver<i64>,
+        revisions: &mut watch::Receiver<i64>,
         condition: impl Fn(&KvMachine) -> Option<bool>,
     ) -> Result<(), Status> {
         let gone = |_| Status::from(BackendError::Elsewhere(self.group));
@@ -202,7 +202,7 @@ impl<B: Backend> WaitQueue<B> {
             pending_cost.add(&tenant, Cost::of_waking(1)).await;
             match condition(backend.machine()) {
                 Some(true) => {
-                    let changed = tokio::time::timeout(LOOK_PERIOD, changes.changed()).await;
+                    let changed = tokio::time::timeout(LOOK_PERIOD, revisions.changed()).await;
                     changed.unwrap_or(Ok(())).map_err(gone)?;
                 }
                 Some(false) => return Ok(()),
@@ -359,9 +359,9 @@ impl<B: Backend> Waiter<B> {
     /// because the group may change constantly, and hundreds of clients may wait.
     pub async fn wait(mut self) -> Result<(QueueEntry, Option<ResponseHeader>), Status> {
         let (queue, entry) = (&self.queue, &self.entry);
-        let mut changes = queue.gate.backend().machine().news(queue.group);
+        let mut revisions = queue.gate.backend().machine().news(queue.group);
         loop {
-            changes.mark_unchanged();
+            revisions.mark_unchanged();
             let Some(before) = queue.predecessor(entry).await? else {
                 break;
             };
@@ -369,7 +369,7 @@ impl<B: Backend> Waiter<B> {
                 let (created, _) = machine.key_now(queue.group, &before.key)?;
                 Some(created == before.revision)
             };
-            queue.wait_while(&mut changes, is_taken).await?;
+            queue.wait_while(&mut revisions, is_taken).await?;
         }
         let own = queue.read(get(&entry.key)).await?;
         let exists = own

@@ -259,7 +259,7 @@ async fn refusals_have_the_codes_and_texts_of_etcd() {
         lease: 1,
         ..put("k")
     };
-    let keeping = PutRequest {
+    let attach_guard = PutRequest {
         ignore_value: true,
         value: Bytes::new(),
         ..put("k")
@@ -285,7 +285,7 @@ async fn refusals_have_the_codes_and_texts_of_etcd() {
             "etcdserver: requested lease not found",
         ),
         (
-            client.put(keeping).await.unwrap_err(),
+            client.put(attach_guard).await.unwrap_err(),
             Code::InvalidArgument,
             "etcdserver: key not found",
         ),

@@ -143,7 +143,7 @@ async fn nobody_is_told_of_progress_below_the_revision_that_he_waits_for() {
     let interval = NodeSettings::default().watch_progress_interval;
     watcher.last_response = watcher.last_response.checked_sub(interval).unwrap();
     session.watchers.insert(1, watcher);
-    session.asked = Some(2);
+    session.progress_request = Some(2);
     for revision in 2..4 {
         settle(&mut session).await;
         assert!(session.serve().await.is_ok() && session.send_progress().await.is_ok());
