@@ -36,7 +36,7 @@ use crate::telemetry::calls::CallMetrics;
 use crate::telemetry::counts::GroupCounts;
 use crate::telemetry::process;
 
-/// The media type of the OpenMetrics text format.
+/// The media type of the metrics pages.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The minimum interval between two counts of the groups. It is also the timeout for a shard that hangs.
