@@ -1,4 +1,4 @@
-//! What stands in the way of enrolling running nodes together with their groups.
+//! Checks whether the directory can adopt running nodes, which means enrolling them together with their existing groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,9 @@ use crate::Catalog;
 use crate::catalog::shared;
 use crate::record::{FIRST_GROUP_ID, list, members};
 
-/// Checks the nodes against each other, and against a catalog. Nodes that its directory has enrolled are left out.
+/// Checks the nodes against each other and against the catalog, and returns the obstacles and conflicts.
+///
+/// The groups of nodes that this directory has already enrolled are skipped.
 pub fn examine(catalog: &Catalog, found: &[Description]) -> AdoptResponse {
     let directory = catalog.cluster().map_or(0, |cluster| cluster.directory_id);
     let mut report = AdoptResponse::default();
@@ -62,7 +64,8 @@ pub fn examine(catalog: &Catalog, found: &[Description]) -> AdoptResponse {
     report
 }
 
-/// A name or a port that the cluster routes already. A second group with it would take it from its tenant.
+/// Returns an obstacle if the cluster already routes the replica's name or port. A second group with the same name or port would
+/// take over another tenant's traffic.
 fn taken(catalog: &Catalog, replica: &Sighting) -> Option<String> {
     let (id, name, port) = (replica.group_id, &replica.name, replica.port);
     let named = catalog.named(name).first().copied();
@@ -77,7 +80,7 @@ fn taken(catalog: &Catalog, replica: &Sighting) -> Option<String> {
     ))
 }
 
-/// Why the replicas of one id, by node, cannot become one record.
+/// Returns the reason why the replicas of group `id` cannot share one record, if there is one. `replicas` is keyed by node.
 fn obstacle(
     catalog: &Catalog,
     id: u32,

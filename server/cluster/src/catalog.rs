@@ -1,4 +1,4 @@
-//! All records at one revision, with indexes.
+//! The catalog: an indexed, in-memory copy of all of the directory's records at one revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -16,24 +16,26 @@ use tonic::Status;
 use crate::internal::{RECORDS_VERSION, tenant_of};
 use crate::record::{directory_group, is_directory, is_live, list, members, port};
 
-/// The order of copies: generation, then revision.
+/// Returns the key that orders copies of the records from oldest to newest: the generation, then the revision.
+///
+/// The generation rises with each recovery of the directory, and the revision with each transaction.
 pub fn position(cluster: &ClusterRecord) -> (u32, u64) {
     (cluster.generation, cluster.revision)
 }
 
-/// See the module's documentation. An empty catalog is that of a node that is not enrolled.
+/// All of the directory's records at one revision. The catalog of a node that is not enrolled is empty.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Catalog {
     cluster: Option<ClusterRecord>,
     nodes: BTreeMap<u32, NodeRecord>,
     groups: BTreeMap<u32, GroupRecord>,
     by_revision: BTreeSet<(u64, u32)>,
-    /// The live groups. Only adopted groups can share a name or a port.
+    /// The live groups by name. Only adopted groups can share a name or a port.
     by_name: BTreeMap<String, Vec<u32>>,
     by_port: BTreeMap<u16, Vec<u32>>,
-    /// The live groups that have taken over the tenant of another. The directory 0 is this one.
+    /// The live groups that have taken over another group's tenant, by directory id and tenant id. Id 0 means this directory.
     by_tenant: BTreeMap<(u64, u32), Vec<u32>>,
-    /// The groups with a pending fence.
+    /// The groups with a pending fence: their logs do not have the latest rename or deletion yet.
     pending: BTreeSet<u32>,
     /// How many groups each node is a member of.
     replicas: BTreeMap<u32, u32>,
@@ -50,13 +52,14 @@ fn remove<K: Ord>(index: &mut BTreeMap<K, Vec<u32>>, key: &K, group: u32) {
 }
 
 impl Catalog {
-    /// The cluster's record. `None`: the catalog is empty.
+    /// Returns the cluster's record, or `None` if the catalog is empty.
     pub fn cluster(&self) -> Option<&ClusterRecord> {
         self.cluster.as_ref()
     }
 
-    /// Applies records that continue this catalog, or replace it. Returns whether it did: others are stale, leave a gap,
-    /// or belong to another directory or history.
+    /// Applies records that continue or replace this catalog.
+    ///
+    /// Returns `false` and changes nothing if the records are stale, leave a gap, or belong to another directory or history.
     pub fn apply(&mut self, records: Records) -> bool {
         let Some(new) = records.cluster else {
             return false;
@@ -120,7 +123,7 @@ impl Catalog {
         self.live_groups -= u32::from(is_live(&group) && !is_directory(id));
     }
 
-    /// Panics unless the indexes equal those that are built anew from the records.
+    /// Panics unless the indexes equal indexes that are rebuilt from the records.
     pub(crate) fn check_indexes(&self) {
         let (mut own, mut built) = (self.clone(), Self::default());
         built.apply(self.since(0));
@@ -130,7 +133,7 @@ impl Catalog {
         assert_eq!(own, built);
     }
 
-    /// What another copy lacks. `None`: nothing, or it belongs to another directory.
+    /// Returns the records that the copy `other` lacks, or `None` if that copy is up to date or belongs to another directory.
     pub fn news_for(&self, other: &ClusterRecord) -> Option<Records> {
         let own = self.cluster?;
         let is_behind = own.directory_id == other.directory_id && position(other) < position(&own);
@@ -138,7 +141,7 @@ impl Catalog {
         is_behind.then(|| self.since(if continues { other.revision } else { 0 }))
     }
 
-    /// The records that have changed after a revision.
+    /// Returns the records that have changed after `revision`.
     pub fn since(&self, revision: u64) -> Records {
         let nodes = self.nodes().filter(|node| node.revision > revision);
         Records {
@@ -149,13 +152,13 @@ impl Catalog {
         }
     }
 
-    /// The group records among them.
+    /// Returns the group records that have changed after `revision`.
     pub fn groups_since(&self, revision: u64) -> impl Iterator<Item = &GroupRecord> {
         let changed = self.by_revision.range((revision + 1, 0)..);
         changed.filter_map(|(_, id)| self.groups.get(id))
     }
 
-    /// What a node needs to find the others. It claims revision 0, so that all records replace it.
+    /// Returns the records that a new node needs to find the other nodes. They claim revision 0, so any full copy replaces them.
     pub fn introduction(&self) -> Records {
         Records {
             cluster: self.cluster.map(|cluster| ClusterRecord {
@@ -168,7 +171,7 @@ impl Catalog {
         }
     }
 
-    /// The enrolments.
+    /// Returns the incarnation (data directory id) of each enrolled node, for the peer handshake.
     pub fn roster(&self) -> Option<Roster> {
         let bound = |node: &NodeRecord| Some((NodeId::new(node.node_id)?, node.incarnation));
         let directory = NonZeroU64::new(self.cluster?.directory_id)?;
@@ -178,48 +181,48 @@ impl Catalog {
         ))
     }
 
-    /// One node.
+    /// Returns the record of a node.
     pub fn node(&self, id: u32) -> Option<&NodeRecord> {
         self.nodes.get(&id)
     }
 
-    /// Whether a node is enrolled, and retired.
+    /// Whether a node is enrolled and retired.
     #[doc(hidden)]
     pub fn is_retired(&self, node: u32) -> bool {
         self.node(node).map(NodeRecord::wish) == Some(Wish::Retired)
     }
 
-    /// All nodes, by id.
+    /// Returns all nodes, ordered by id.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeRecord> {
         self.nodes.values()
     }
 
-    /// The number of groups of which a node is a member.
+    /// Returns the number of groups of which a node is a member.
     pub fn replicas(&self, node: u32) -> u32 {
         self.replicas.get(&node).copied().unwrap_or(0)
     }
 
-    /// One group, in any state.
+    /// Returns the record of a group in any state.
     pub fn group(&self, id: u32) -> Option<&GroupRecord> {
         self.groups.get(&id)
     }
 
-    /// All groups in any state, by id.
+    /// Returns all groups in any state, ordered by id.
     pub fn groups(&self) -> impl Iterator<Item = &GroupRecord> {
         self.groups.values()
     }
 
-    /// The directory's own group.
+    /// Returns the record of the directory's own Raft group.
     pub fn directory(&self) -> Option<&GroupRecord> {
         self.group(directory_group(self.cluster?.generation))
     }
 
-    /// The live groups with this name.
+    /// Returns the ids of the live groups with this name.
     pub fn named(&self, name: &str) -> &[u32] {
         self.by_name.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// The live group of a tenant that this directory or another one has created.
+    /// Returns the live group of `tenant`, which was created by `directory`. That can be this directory or another one.
     #[doc(hidden)]
     pub fn of_tenant_from(&self, directory: u64, tenant: u32) -> Option<&GroupRecord> {
         let own = self.cluster?.directory_id;
@@ -229,12 +232,12 @@ impl Catalog {
         group.filter(|group| tenant_of(group, own) == (directory, tenant) && is_live(group))
     }
 
-    /// The groups whose logs lack a change of their records.
+    /// Returns the groups with a pending fence.
     pub(crate) fn pending(&self) -> impl Iterator<Item = &GroupRecord> {
         self.pending.iter().filter_map(|id| self.group(*id))
     }
 
-    /// The group that may still take calls under a name that it has given up.
+    /// Returns the group that had this name and may still serve calls under it, because its fence is pending.
     pub(crate) fn former_holder(&self, name: &str) -> Option<u32> {
         let holds = |group: &&GroupRecord| {
             group
@@ -246,7 +249,7 @@ impl Catalog {
         self.pending().find(holds).map(|group| group.group_id)
     }
 
-    /// The nodes whose programs know no fences. They would drop the newer fields of records, and stop at a fence.
+    /// Returns the nodes whose release does not support fences. They would drop newer record fields, and halt at a fence entry.
     pub(crate) fn older_nodes(&self) -> Vec<u32> {
         let older = self
             .nodes()
@@ -254,12 +257,12 @@ impl Catalog {
         older.map(|node| node.node_id).collect()
     }
 
-    /// The live groups of each port.
+    /// Returns the live groups by port.
     pub fn ports(&self) -> &BTreeMap<u16, Vec<u32>> {
         &self.by_port
     }
 
-    /// The group that an operator names: a live one by name, or one in any state by id.
+    /// Resolves an operator's reference to a group. A name finds a live group, and an id finds a group in any state.
     pub fn find(&self, group: &str) -> Result<&GroupRecord, Status> {
         let id = match group.parse()? {
             GroupRef::Id(id) => Some(id.0),
@@ -277,7 +280,7 @@ impl Catalog {
         })
     }
 
-    /// The names and ports that several groups have.
+    /// Returns a message for each name or port that several groups share.
     pub fn conflicts(&self) -> Vec<String> {
         let names = self.by_name.iter().filter(|(_, groups)| groups.len() > 1);
         let ports = self.by_port.iter().filter(|(_, groups)| groups.len() > 1);
@@ -286,7 +289,7 @@ impl Catalog {
         names.chain(ports).collect()
     }
 
-    /// What the records alone say of the cluster.
+    /// Returns the part of the cluster's status that follows from the records alone, without health or moves.
     pub fn survey(&self) -> SurveyResponse {
         let state = |node: &NodeRecord| NodeState {
             replicas: self.replicas(node.node_id),
@@ -304,7 +307,7 @@ impl Catalog {
     }
 }
 
-/// The description of a name or a port that several groups have.
+/// Returns the message for a name or port that several groups share.
 pub(crate) fn shared(what: &str, value: &dyn std::fmt::Display, groups: &[u32]) -> String {
     let command = if what == "name" { "rename" } else { "set" };
     format!(

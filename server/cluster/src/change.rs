@@ -1,28 +1,29 @@
-//! Records that are to be written.
+//! A change of the directory's records, and how it is split into transactions.
 
 use std::mem::take;
 
 use multiraft_proto::cluster::{Changed, ClusterRecord, GroupRecord, NodeRecord, Records};
 
-/// The most node and group records of one transaction. With the cluster's record they stay within etcd's default limit.
+/// The maximum number of node and group records in one transaction. Together with the cluster's record, they stay within etcd's
+/// default limit of operations.
 pub const BATCH_RECORDS: usize = 120;
 
 /// New versions of records, in the order in which they are written.
 #[derive(Debug, Default)]
 #[must_use]
 pub struct Change {
-    /// `None`: the cluster's settings stay.
+    /// The new cluster record, or `None` if the cluster's settings are unchanged.
     pub cluster: Option<ClusterRecord>,
-    /// Nodes.
+    /// The new node records.
     pub nodes: Vec<NodeRecord>,
-    /// Groups.
+    /// The new group records.
     pub groups: Vec<GroupRecord>,
-    /// The response, with the records as they will be.
+    /// The response to the client, with the records as they will be after the change.
     pub response: Changed,
 }
 
 impl Change {
-    /// A change of one group. A record that equals the `old` one is not written.
+    /// Returns a change of one group. The `new` record is not written if it equals the `old` one.
     pub(crate) fn of_group(old: &GroupRecord, new: GroupRecord) -> Self {
         let mut change = Self::default();
         change.groups.extend((new != *old).then(|| new.clone()));
@@ -30,7 +31,7 @@ impl Change {
         change
     }
 
-    /// Splits the records into transactions that follow the `present` one. Each has a revision of its own.
+    /// Splits the records into transactions, and gives them the consecutive revisions after that of `present`.
     pub fn batches(&mut self, present: &ClusterRecord) -> Vec<Records> {
         self.batches_of(present, BATCH_RECORDS)
     }
@@ -50,7 +51,7 @@ impl Change {
     }
 }
 
-/// Batches of at most `size` records, nodes first.
+/// Splits the records into batches of at most `size` records, nodes first.
 pub(crate) fn split(nodes: Vec<NodeRecord>, groups: Vec<GroupRecord>, size: usize) -> Vec<Records> {
     let count = (nodes.len() + groups.len()).div_ceil(size);
     let mut batches = vec![Records::default(); count];

@@ -1,7 +1,9 @@
-//! The state of the directory's leader: the records, what it observes, and the planner.
+//! The state of the directory's leader: the records, the nodes' reports, and the planner.
 //!
-//! A method that returns a [`Change`] has not made it. The caller writes its batches to the directory's log, and passes each to
-//! [`Directory::apply`]. After a failed write it builds a new `Directory`.
+//! The directory is the Raft group that stores a record for the cluster, for each node and for each group.
+//!
+//! A method that returns a [`Change`] does not apply it. The caller writes its batches to the directory's log, and passes each to
+//! [`Directory::apply`]. After a failed write, the caller must build a new `Directory`.
 
 mod authorities;
 mod countdowns;
@@ -35,54 +37,56 @@ pub(crate) use self::nodes::with_cell;
 use crate::record::KEPT_MILLIS;
 use crate::{Catalog, Change, is_directory, position};
 
-/// Nodes report each second, and a directory elects a leader in about two.
+/// The minimum of `--dead-after`. Nodes report once a second, and the directory needs about two seconds to elect a leader.
 const LEAST_DEAD_AFTER_MILLIS: u64 = 5000;
 
-/// The time, by two clocks.
+/// The current time, by the leader's monotonic clock and by the wall clock.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Now {
-    /// How long this leader has been able to take reports. All silences and countdowns are measured by it.
+    /// How long this leader has been able to receive reports. This clock measures all node silences and countdowns.
     pub led: Duration,
-    /// Milliseconds since 1970, for the estimated ends of maintenance and of a deleted group's data.
+    /// Milliseconds since 1970. They only serve to estimate when a maintenance ends and when a deleted group is purged.
     pub millis: u64,
 }
 
-/// See the module's documentation.
+/// The state of the directory's leader. It turns operators' requests and nodes' reports into changes of the records.
 #[derive(Debug)]
 pub struct Directory {
     catalog: Catalog,
     planner: Planner,
     now: Now,
+    /// The last report and its time, by node.
     observed: BTreeMap<u32, Observed>,
+    /// The reported size of each group.
     bytes: BTreeMap<u32, u64>,
-    /// The newest report of each group that the next tick looks at.
+    /// The newest report of each group, which the next tick processes.
     sightings: BTreeMap<u32, Sighting>,
-    /// The replicas that nodes lack, by group and node, with the revision of the record that lists them.
-    /// `None`: the absence is accepted, and waits for a move to be undone.
+    /// The replicas that nodes report as missing, by group and node, with the revision of the record that lists them. `None`
+    /// means that the report was accepted, and that the voter's removal waits for a move to be undone.
     absences: BTreeMap<(u32, u32), Option<u64>>,
     /// The voters that are reported as unfit, by group and node.
     unfit: BTreeMap<(u32, u32), unfit::Unfit>,
-    /// The groups that are reported from a second history.
+    /// The groups for which a second, divergent history has been reported.
     rivals: BTreeMap<u32, Rival>,
-    /// The groups that have a move.
+    /// The progress of each group's current move.
     moves: BTreeMap<u32, Progress>,
-    /// Groups whose move has stalled, with the time of the next try.
+    /// The groups whose move has stalled, with the time of the next attempt.
     stalled: BTreeMap<u32, Duration>,
     /// The groups whose voters the operator has chosen.
     requested: BTreeSet<u32>,
-    /// How long a deleted group is kept.
+    /// How long a deleted group is kept before it is purged.
     kept_millis: u64,
     purges: Countdowns,
     maintenances: Countdowns,
 }
 
 impl Directory {
-    /// A leader that has just read all records, and has observed nothing.
+    /// Returns the state of a new leader, which has read all records and has not received any report yet.
     pub fn new(records: Records, now: Now) -> Self {
         Self::keeping(KEPT_MILLIS, records, now)
     }
 
-    /// The same with another time for which deleted groups are kept.
+    /// Like [`Self::new`], but keeps deleted groups for `kept_millis`.
     pub(crate) fn keeping(kept_millis: u64, records: Records, now: Now) -> Self {
         let mut directory = Self {
             catalog: Catalog::default(),
@@ -105,17 +109,17 @@ impl Directory {
         directory
     }
 
-    /// The records that are written.
+    /// Returns the committed records.
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
     }
 
-    /// The cluster's record.
+    /// Returns the cluster's record.
     pub fn cluster(&self) -> ClusterRecord {
         self.catalog.cluster().copied().unwrap_or_default()
     }
 
-    /// Takes a batch that is written.
+    /// Applies a batch that the directory's log has committed.
     pub fn apply(&mut self, records: Records) {
         let has_nodes = !records.nodes.is_empty();
         let groups: Vec<u32> = records.groups.iter().map(|group| group.group_id).collect();
@@ -130,7 +134,7 @@ impl Directory {
         }
     }
 
-    /// Takes a node's report. Returns whether it has news for the next [`Self::tick`].
+    /// Records a node's report. Returns whether the report contains work for the next [`Self::tick`].
     pub fn observe(&mut self, mut report: ReportRequest) -> bool {
         let (groups, sizes) = (
             std::mem::take(&mut report.groups),
@@ -139,7 +143,7 @@ impl Directory {
         let absent = std::mem::take(&mut report.absent);
         let unfit = std::mem::take(&mut report.unfit);
         let node = report.node.as_ref().map_or(0, |node| node.node_id);
-        // The revisions of two generations say nothing about each other.
+        // Revisions of different generations are not comparable.
         let is_comparable = report
             .copy
             .is_some_and(|copy| copy.generation == self.cluster().generation);
@@ -160,7 +164,7 @@ impl Directory {
                 .map(|(group, revision)| ((group, node), Some(revision))),
         );
         for seen in groups {
-            // A rival's report must not hide that of the recorded leader.
+            // A report from a divergent history must not replace the report of the recorded group's leader.
             let record = self.catalog.group(seen.group_id);
             if !self.sightings.contains_key(&seen.group_id)
                 || record.is_none_or(|old| self.is_credible(old, &seen))
@@ -171,7 +175,7 @@ impl Directory {
         has_news
     }
 
-    /// What is due by reports, by time and by the planner.
+    /// Returns the changes that follow from new reports, from expired timers and from a round of the planner.
     pub fn tick(&mut self, now: Now) -> Change {
         self.now = now;
         self.describe_nodes();
@@ -190,7 +194,7 @@ impl Directory {
         self.count_down_purges(&mut groups);
         self.size_directory(&mut groups);
         self.end_requests(&mut groups);
-        // The planner must know what has ended before it starts anything.
+        // The planner must know which moves have ended before it starts new ones.
         for record in groups.values() {
             self.describe(record);
         }
@@ -202,7 +206,7 @@ impl Directory {
         }
     }
 
-    /// The nodes whose copy is older than this record: those that are up, and all that are not retired.
+    /// Finds the non-retired nodes whose copy is older than `cluster`. Returns how many of them are up, and the ids of all.
     pub fn behind(&self, cluster: &ClusterRecord) -> (usize, Vec<u32>) {
         let nodes = self.serving_nodes().map(|node| node.node_id);
         let lacks = |id: &u32| self.observed[id].copy < position(cluster);
@@ -239,7 +243,7 @@ impl Directory {
     }
 }
 
-/// A number of voters; 0 stands for the default.
+/// Validates a number of voters. Returns `default` for 0.
 pub(crate) fn check_voters(voters: u32, default: u32) -> Result<u32, Status> {
     match voters {
         0 => Ok(default),
@@ -250,7 +254,7 @@ pub(crate) fn check_voters(voters: u32, default: u32) -> Result<u32, Status> {
     }
 }
 
-/// A silence in milliseconds; 0 stands for the default.
+/// Validates a value of `--dead-after`, in milliseconds. Returns `default` for 0.
 pub(crate) fn check_dead_after(millis: u64, default: u64) -> Result<u64, Status> {
     match millis {
         0 => Ok(default),

@@ -1,7 +1,8 @@
-//! The first records of a directory, and those of a recovered one.
+//! Builds the initial records of a new directory, and of a directory that is recovered after it has lost its quorum.
 //!
-//! Both are written to the founder's own catalog. The founder then starts the directory's group like any other group that is
-//! being created, alone, and fills it from that catalog. A directory can therefore not be founded twice under one identity.
+//! The founder is the node that runs this step. It writes the records to its own catalog, starts the directory's Raft group as
+//! its only voter, and fills the log from that catalog. The group starts like any other new group, so a directory cannot be
+//! created twice under one identity.
 //!
 //! An operator may recover the directory in both halves of a partition. The new generation and the next group ids therefore depend
 //! on the founder's id. Each half has 100,000 group ids of its own, and the higher generation wins when the halves meet.
@@ -19,11 +20,13 @@ use crate::record::{FIRST_GROUP_ID, directory_group};
 
 const DEAD_AFTER_MILLIS: u64 = 600_000;
 const DEFAULT_VOTERS: u32 = 3;
-/// The group ids that a recovery skips. The lost directory may have given out some that no surviving copy has.
+/// The number of group ids that a recovery skips. The lost directory may have allocated ids that no surviving copy has.
 const SKIPPED_IDS: u32 = 10_000_000;
-/// Each founder takes its generations and group ids from its own lane, as a proposer does its ballots. Otherwise: 1. a network
-/// splits, and each half is recovered with the other as lost; 2. both give out the same ids and revisions; 3. the halves meet, and
-/// merge their records. The number is a prime, so the ids of one seat have different lanes.
+/// The number of disjoint sets ("lanes") of generations and group ids. Each founder uses the lane of its node id, as Paxos
+/// proposers use disjoint ballots. Otherwise: 1. a network splits, and each half is recovered without the other; 2. both allocate
+/// the same ids and revisions; 3. the halves meet, and merge their records.
+///
+/// The number is prime, so the successive node ids of one machine (a seat) fall into different lanes.
 const LANES: u32 = 97;
 
 fn directory(cluster: &ClusterRecord, founder: u32) -> GroupRecord {
@@ -38,7 +41,7 @@ fn directory(cluster: &ClusterRecord, founder: u32) -> GroupRecord {
     }
 }
 
-/// The records of a new directory with these nodes.
+/// Returns the initial records of a new directory with these nodes.
 pub fn found(
     directory_id: NonZeroU64,
     request: &InitRequest,
@@ -66,7 +69,7 @@ pub fn found(
     })
 }
 
-/// The records of the next generation, from the newest surviving copy. The `lost` nodes are retired.
+/// Returns the records of the directory's next generation, built from the newest surviving copy. The `lost` nodes are retired.
 pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
     let cluster = records.cluster.get_or_insert_default();
     let former = directory_group(cluster.generation);
@@ -80,12 +83,12 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
         .saturating_mul(SKIPPED_IDS)
         .saturating_add(lane * (SKIPPED_IDS / LANES));
     for node in &mut records.nodes {
-        // A retired node may be all that is left, and the planner would not grow a directory on it.
+        // A retired node may be the only survivor, and the planner would not grow a directory that runs on a retired node.
         if node.node_id == founder && node.wish() == Wish::Retired {
             node.set_wish(Wish::Active);
         }
         if lost.contains(&node.node_id) && node.wish() != Wish::Retired {
-            // It may have joined again in a change that no survivor has, and must not delete that replica.
+            // A lost outcast may have rejoined its group in a change that no survivor has. It must not delete that new replica.
             for group in &mut records.groups {
                 group.outcasts.retain(|outcast| *outcast != node.node_id);
             }
@@ -93,7 +96,7 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
         }
     }
     for group in &mut records.groups {
-        // The lost directory may have undeleted the group, so the operator gets a whole day again.
+        // The purge countdown restarts at a whole day, because the lost directory may have undeleted the group.
         group.purge_in_millis = 0;
         if group.group_id == former {
             group.set_state(State::Purged);

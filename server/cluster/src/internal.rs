@@ -1,4 +1,4 @@
-//! The decisions of a node, which the node and the simulator share. This module is no part of the public API.
+//! A node's cluster logic without I/O, which the server and the simulator share. This module is not part of the public API.
 
 pub mod follow;
 pub mod health;
@@ -24,7 +24,7 @@ pub const RECORDS_VERSION: u32 = 1;
 /// The lowest id that a directory can have.
 pub const FIRST_DIRECTORY: GroupId = GroupId(crate::record::FIRST_DIRECTORY_ID);
 
-/// The directory and the tenant that the certificates of a group name. `directory` is the one that has the record.
+/// Returns the directory id and tenant id in a group's certificates. `directory` is the id of the directory that has the record.
 pub fn tenant_of(group: &GroupRecord, directory: u64) -> (u64, u32) {
     match group.tenant_directory_id {
         0 => (directory, group.tenant_id),
@@ -32,7 +32,7 @@ pub fn tenant_of(group: &GroupRecord, directory: u64) -> (u64, u32) {
     }
 }
 
-/// Whether a group's writes go to the bucket. A deleted group still has its last ones to upload.
+/// Whether the continuous backup covers a group. It covers a deleted group too, whose last writes may not be uploaded yet.
 pub fn is_backed_up(group: &GroupRecord) -> bool {
     matches!(group.state(), State::Active | State::Deleted)
         && !is_directory(group.group_id)

@@ -1,5 +1,8 @@
 //! The records of a cluster's directory, and the rules by which they change. The crate has no clock and no I/O.
 //!
+//! The directory is the Raft group that stores a record for the cluster, for each node and for each group. Operators send it
+//! requests ("orders"), and nodes send it reports.
+//!
 //! This crate is internal to the `multiraft` program. Its released items keep working, and new ones are hidden.
 //!
 //! ```text

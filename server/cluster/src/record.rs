@@ -1,18 +1,19 @@
-//! Ids, and what follows from a single record.
+//! The ranges of group ids, and helpers that read a single record.
 
 use multiraft_engine::traits::PeerAddress;
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, Sighting};
 use multiraft_server_client::address::parse_host;
 
-/// The directory counts the ids of its groups from here. Lower ids are for groups that are bootstrapped by hand.
+/// The first group id that the directory allocates. Lower ids are for groups that are bootstrapped by hand.
 pub const FIRST_GROUP_ID: u32 = 1_000_000_000;
-/// The ids from here on are those of directories.
+/// Group ids from this one upwards are reserved for the directory's own group.
 pub(crate) const FIRST_DIRECTORY_ID: u32 = 4_294_900_000;
-/// How long the data of a deleted group, or of an outcast, is kept.
+/// How long the data of a deleted group is kept, and the export of a replica that a quorum recovery has left out.
 pub(crate) const KEPT_MILLIS: u64 = 24 * 3600 * 1000;
 
-/// The id of the directory's group. Each recovery takes a new one, because a node never bootstraps an id twice.
+/// Returns the id of the directory's group. Each recovery starts a new generation with a new id, because a node never bootstraps
+/// an id twice.
 ///
 /// The step of two avoids `u32::MAX - 1`, which stands for "no default group".
 pub fn directory_group(generation: u32) -> u32 {
@@ -29,12 +30,12 @@ pub fn is_live(group: &GroupRecord) -> bool {
     matches!(group.state(), State::Creating | State::Active)
 }
 
-/// Whether a group's log is to refuse clients.
+/// Whether a group is sealed, which means that it must refuse all clients.
 pub(crate) fn is_sealed(group: &GroupRecord) -> bool {
     !is_live(group) || group.successor != 0
 }
 
-/// The nodes that have a replica of a group, or are getting one.
+/// Returns the nodes that have a replica of a group, or are getting one.
 pub fn members(group: &GroupRecord) -> impl Iterator<Item = u32> {
     let present = group.nodes.iter().chain(&group.other_members).copied();
     let coming = group
@@ -51,25 +52,25 @@ pub fn same_group(record: &GroupRecord, replica: &Sighting) -> bool {
         || seen.any(|node| members(record).any(|member| member == *node))
 }
 
-/// The `HOST:PORT` of a record.
+/// Parses a `HOST:PORT` address from a record.
 pub fn address(text: &str) -> Option<PeerAddress> {
     let (host, port) = parse_host(text).ok()?;
     Some(PeerAddress { host, port: port? })
 }
 
-/// Ids, separated by commas.
+/// Formats ids as a comma-separated list.
 pub fn list<'a>(ids: impl IntoIterator<Item = &'a u32>) -> String {
     let ids: Vec<String> = ids.into_iter().map(u32::to_string).collect();
     ids.join(", ")
 }
 
-/// The port of a group that takes requests.
+/// Returns the port of a live group, if it has one.
 pub(crate) fn port(group: &GroupRecord) -> Option<u16> {
     let port = group.policy.filter(|_| is_live(group))?.port;
     u16::try_from(port).ok().filter(|port| *port != 0)
 }
 
-/// How a message names a group.
+/// Returns the name by which messages refer to a group.
 pub(crate) fn label(group: &GroupRecord) -> String {
     if is_directory(group.group_id) {
         "directory".to_owned()

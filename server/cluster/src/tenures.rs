@@ -1,12 +1,13 @@
-//! Tells two histories of one directory apart.
+//! Detects that two copies of the directory's records have divergent histories.
 //!
-//! Revisions alone cannot: 1. the disks of the directory's majority go back; 2. its leader gives out revisions and group ids a
-//! second time; 3. a node with the first history returns, and takes the records as news; 4. it serves one tenant's data to
-//! another, or deletes it with the other's purge.
+//! Revisions alone cannot show this: 1. the disks of the directory's majority are rolled back; 2. its leader allocates revisions
+//! and group ids a second time; 3. a node with the first history returns, and accepts the records as updates; 4. it serves one
+//! tenant's data to another, or deletes that data when the other tenant is purged.
 //!
-//! A leader therefore marks its revisions with a random number, its tenure. The record of the directory's group lists where each
-//! tenure began. Two copies have one history if they agree on the tenure of the last revision that both have, as two logs do on
-//! a term (Raft §5.3). A term would not do, because it repeats after a rollback too.
+//! Each leader therefore tags its revisions with a random number, its tenure. The record of the directory's group lists the
+//! revision at which each tenure began. Two copies have the same history if they agree on the tenure of the last revision that
+//! both have, as in Raft's log matching (Raft §5.3). The term cannot serve as the tag, because terms also repeat after a
+//! rollback.
 //!
 //! Earlier releases drop these fields. An unknown tenure is 0, and contradicts nothing.
 
@@ -14,7 +15,7 @@ use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Records, Tenure};
 
 use crate::{Catalog, directory_group};
 
-/// The most tenures in a record. A term without a change adds none.
+/// The maximum number of tenures in a record. A term without a change adds none.
 const MOST_TENURES: usize = 256;
 
 fn tenure_at(directory: Option<&GroupRecord>, revision: u64) -> u64 {
@@ -27,7 +28,8 @@ fn differ(one: u64, other: u64) -> bool {
     one != 0 && other != 0 && one != other
 }
 
-/// Marks the batches that follow a catalog. The first batch of a tenure gains the directory's record.
+/// Tags the batches that follow `catalog` with the tenure `id`. A tenure's first batch also gets the directory's own record, with
+/// the extended list of tenures.
 pub(crate) fn mark(batches: &mut [Records], catalog: &Catalog, id: u64) {
     let is_new = catalog.cluster().is_some_and(|it| it.tenure != id);
     let (true, Some(old), Some(first)) = (is_new, catalog.directory(), batches.first_mut()) else {
@@ -53,7 +55,7 @@ pub(crate) fn mark(batches: &mut [Records], catalog: &Catalog, id: u64) {
 }
 
 impl Catalog {
-    /// Whether a copy of this generation that is not ahead has another history.
+    /// Whether `copy` diverges from this catalog. Only a copy of the same generation that is not ahead can be checked.
     #[doc(hidden)]
     pub fn contradicts_copy(&self, copy: &ClusterRecord) -> bool {
         self.cluster().is_some_and(|own| {
@@ -63,7 +65,7 @@ impl Catalog {
         })
     }
 
-    /// Whether records of this directory have another history.
+    /// Whether the records belong to this directory, but to a divergent history.
     #[doc(hidden)]
     pub fn contradicts(&self, records: &Records) -> bool {
         let (Some(own), Some(other)) = (self.cluster(), &records.cluster) else {
@@ -91,7 +93,7 @@ impl Catalog {
     }
 }
 
-/// The last revision that a copy has of one generation. A recovery leaves it in the former directory's record.
+/// Returns the last revision that a copy has of one generation. A recovery stores it in the former directory's record.
 fn last_revision(copy: &ClusterRecord, directory: &GroupRecord) -> u64 {
     if directory.group_id == directory_group(copy.generation) {
         copy.revision

@@ -1,4 +1,4 @@
-//! The keys with which a tenant's own authorities sign its certificates.
+//! The public keys of a tenant's own certificate authorities (CAs), which are stored in its group's record.
 
 use multiraft_proto::cluster::{GroupRecord, TenantAuthority};
 use tonic::Status;
@@ -7,14 +7,14 @@ use super::Directory;
 use crate::list;
 use crate::record::label;
 
-/// Every node keeps the keys of all tenants in memory.
+/// The maximum number of CAs of one tenant. Every node keeps the keys of all tenants in memory.
 const MOST_AUTHORITIES: usize = 8;
 /// The length and the first byte of an uncompressed point of P-256.
 const KEY_BYTES: usize = 65;
 const UNCOMPRESSED: u8 = 4;
 
 impl Directory {
-    /// Drops the authorities that a group's policy revokes, and adds one for its next generation.
+    /// Removes the CAs that the group's policy has revoked, and adds `new` as the CA of the next credential generation.
     pub(super) fn update_authorities(
         &self,
         group: &mut GroupRecord,
@@ -40,7 +40,8 @@ impl Directory {
                 list(&older)
             ));
         }
-        // Else: 1. two commands make a key for one generation; 2. both deliver credentials; 3. those of the first open nothing.
+        // Each generation gets only one key. Otherwise: 1. two commands create a key for the same generation; 2. both deliver
+        // credentials; 3. the credentials of the first command are rejected.
         if policy.credential_generation.checked_add(1) != Some(new.generation) {
             return refuse(format!(
                 "generation {} is not the next one of group {name}, which has {}: repeat the command",

@@ -1,10 +1,10 @@
-//! The time until a deleted group is purged, and until a node's maintenance ends.
+//! Countdowns until a deleted group is purged, and until a node's maintenance ends.
 //!
-//! Only the time for which the directory has had a leader counts. With a wall clock: 1. a node starts with its clock a day
-//! ahead; 2. it leads the directory for a moment; 3. every deleted group is purged.
+//! A countdown runs only while the directory has a leader, and ignores the wall clock. Otherwise: 1. a node starts with its clock
+//! a day ahead; 2. it leads the directory for a moment; 3. every deleted group is purged.
 //!
-//! The leader saves the remaining times in the records, and its successor continues from there. An election therefore only
-//! delays an end. The dates in the records are for display, and for leaders of earlier releases.
+//! The leader saves the remaining times in the records, and its successor continues from there. An election can therefore only
+//! lengthen a countdown. The dates in the records are for display, and for leaders of earlier releases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,22 +16,23 @@ use multiraft_proto::cluster::{GroupRecord, NodeRecord};
 use super::Directory;
 use super::groups::purged;
 
-/// The interval between two saves begins here and doubles, so short terms count too.
+/// The time of a leader's first save. Later intervals double. The early save lets countdowns advance even in short terms.
 const FIRST_SAVE: Duration = Duration::from_secs(30);
-/// The longest intervals. Every node fetches each saved record.
+/// The maximum intervals between two saves. Saves are rare, because every node fetches each changed record.
 pub(super) const PURGE_SAVES: Duration = Duration::from_secs(3600);
 pub(super) const MAINTENANCE_SAVES: Duration = Duration::from_secs(60);
 
-/// The date and the remaining milliseconds in a record.
+/// A countdown as a record stores it: the end date and the remaining time, both in milliseconds.
 type Recorded = (u64, u64);
 
 /// The countdowns of one kind of record.
 #[derive(Debug)]
 pub(super) struct Countdowns {
-    /// By id, with the values that each end was calculated from.
+    /// The deadline on the leader's clock by group or node id, with the recorded values from which it was calculated.
     ends: BTreeMap<u32, (Recorded, Duration)>,
     longest_interval: Duration,
     next_save: Duration,
+    /// Whether the current round writes the remaining times to the records.
     is_saving: bool,
 }
 
@@ -45,7 +46,7 @@ impl Countdowns {
         }
     }
 
-    /// Begins a round of the leader.
+    /// Decides whether the leader's current round saves the countdowns.
     pub fn on_round(&mut self, led: Duration) {
         self.is_saving = self.next_save <= led;
         if self.is_saving {
@@ -53,7 +54,8 @@ impl Countdowns {
         }
     }
 
-    /// Starts a countdown unless it runs already. `default_millis` is for a record that an earlier release has written.
+    /// Starts a countdown unless it is already running. `default_millis` applies to records of earlier releases, which have no
+    /// remaining time.
     fn follow(&mut self, id: u32, recorded: Recorded, default_millis: u64, led: Duration) {
         if self.ends.get(&id).is_none_or(|known| known.0 != recorded) {
             let left = match recorded.1 {
@@ -65,7 +67,7 @@ impl Countdowns {
         }
     }
 
-    /// The remaining milliseconds, if they are 0 or this round saves them.
+    /// Returns the remaining milliseconds if the countdown has expired, or if this round saves the countdowns.
     fn due(&self, id: u32, led: Duration) -> Option<u64> {
         let left = self.ends.get(&id)?.1.saturating_sub(led).as_millis();
         (left == 0 || self.is_saving).then(|| u64::try_from(left).unwrap_or(u64::MAX))
@@ -73,10 +75,11 @@ impl Countdowns {
 }
 
 impl Directory {
-    /// The record of a live group after its deletion.
+    /// Returns the record that a live group has after its deletion.
     ///
-    /// The dates of one name rise, because commands find its last group by them. Otherwise: 1. a name is deleted twice, the
-    /// second time under a clock that is behind; 2. `group delete NAME --now` purges the first group.
+    /// The purge date is later than that of every earlier group with this name, because commands find the last deleted group by
+    /// that date. Otherwise: 1. a name is deleted twice, the second time under a clock that is behind;
+    /// 2. `group delete NAME --now` purges the first group.
     pub(super) fn deleted(&self, group: &GroupRecord) -> GroupRecord {
         let namesakes = self.catalog.groups().filter(|it| it.name == group.name);
         let dates = namesakes.map(|it| it.purge_at_millis.saturating_add(1));
@@ -112,7 +115,8 @@ impl Directory {
         }
     }
 
-    /// Adds the deleted groups whose time is over or is to be saved. A group that has not logged its seal waits.
+    /// Adds to `changed` the deleted groups whose countdown has expired or must be saved. A group whose fence is still pending is
+    /// skipped.
     pub(super) fn count_down_purges(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         for &id in self.purges.ends.keys() {
             let Some(left) = self.purges.due(id, self.now.led) else {

@@ -1,4 +1,7 @@
-//! A name goes to another group only after its former group has logged that it lost it.
+//! Fences keep two groups from serving under the same name.
+//!
+//! A fence is an entry in a group's own log. After it, the group refuses its former name, or all clients if the fence seals the
+//! group. The directory gives a name to another group only after the former owner has logged its fence.
 //!
 //! ```text
 //! delete, rename, replace ─▶ the record holds the name ─▶ the group's leader logs a fence, and reports ─▶ the name is free
@@ -13,7 +16,7 @@ use super::groups::purged;
 use crate::record::{is_sealed, label};
 use crate::{Change, is_live, list, members};
 
-/// Whether a change waits for the group's log.
+/// Whether a change waits until the group has logged its fence, or is forced through without that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fencing {
     Logged,
@@ -30,7 +33,7 @@ impl Fencing {
     }
 }
 
-/// A record whose fence is not pending any more.
+/// Clears the record's pending fence, and carries out a purge that was waiting for it.
 pub(super) fn settled(mut group: GroupRecord) -> GroupRecord {
     match group.pending.take() {
         Some(pending) if pending.purges => purged(group),
@@ -39,7 +42,7 @@ pub(super) fn settled(mut group: GroupRecord) -> GroupRecord {
 }
 
 impl Directory {
-    /// The change to a record that may have another name or seal.
+    /// Returns the change from `old` to `new`, with a pending fence if the group's name or seal changes.
     pub(super) fn fenced(
         &self,
         old: &GroupRecord,
@@ -72,7 +75,8 @@ impl Directory {
             .collect()
     }
 
-    /// Refuses a group that evidently cannot log a fence. A record does not say which of the other members are witnesses.
+    /// Fails if the group clearly has no quorum to log a fence. All other members count as votes, because a record does not say
+    /// which of them are witnesses.
     pub(super) fn check_quorum(&self, group: &GroupRecord) -> Result<(), Status> {
         let down = self.down(group.nodes.iter().copied());
         if 2 * down.len() < group.nodes.len() + group.other_members.len() {

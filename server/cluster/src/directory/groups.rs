@@ -1,4 +1,4 @@
-//! The creation, change and deletion of groups.
+//! Creates, updates and deletes the records of groups.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -16,10 +16,10 @@ use super::{Directory, check_voters};
 use crate::record::{FIRST_DIRECTORY_ID, label, port};
 use crate::{Change, address, is_directory, is_live, list};
 
-/// The keys and values of a group's labels together. Every node keeps them in memory.
+/// The maximum total size of the keys and values of a group's labels. Every node keeps them in memory.
 const LABEL_BYTES: usize = 4096;
 
-/// The record that remains of a group. It keeps the revocations, which a restore must not undo.
+/// Returns the tombstone of a purged group. It keeps the credential revocations, because a restore must not undo them.
 pub(super) fn purged(group: GroupRecord) -> GroupRecord {
     let generations = group.policy.map(|policy| Policy {
         credential_generation: policy.credential_generation,
@@ -38,7 +38,7 @@ pub(super) fn purged(group: GroupRecord) -> GroupRecord {
     }
 }
 
-/// The id of a new group.
+/// Allocates the id of a new group.
 pub(super) fn take_id(cluster: &mut ClusterRecord) -> Result<u32, Status> {
     if cluster.next_group_id >= FIRST_DIRECTORY_ID {
         return Err(Status::resource_exhausted(
@@ -53,7 +53,7 @@ fn checked_name(name: &str) -> Result<(), Status> {
     check_name(name).map_err(|refusal| Status::invalid_argument(format!("{name:?}: {refusal}")))
 }
 
-/// A policy with the settings of another one.
+/// Returns the `old` policy, overridden by the settings that `new` has.
 fn merged(old: Option<Policy>, new: Option<Policy>) -> Policy {
     let (old, new) = (old.unwrap_or_default(), new.unwrap_or_default());
     Policy {
@@ -68,7 +68,7 @@ fn merged(old: Option<Policy>, new: Option<Policy>) -> Policy {
 }
 
 impl Directory {
-    /// A group that an operator may change.
+    /// Finds a tenant's group. Fails for the directory's own group, which operators may not change.
     pub(super) fn tenant(&self, group: &str) -> Result<&GroupRecord, Status> {
         let record = self.catalog.find(group)?;
         if is_directory(record.group_id) {
@@ -79,7 +79,7 @@ impl Directory {
         Ok(record)
     }
 
-    /// Checks what a record has gained over its `old` version.
+    /// Validates a record. Its name and port must be free, unless the `old` version already had them.
     pub(super) fn check(&self, old: Option<&GroupRecord>, new: &GroupRecord) -> Result<(), Status> {
         let old = old.filter(|old| is_live(old));
         if !new.name.is_empty() && old.is_none_or(|old| old.name != new.name) {
@@ -149,14 +149,15 @@ impl Directory {
         })
     }
 
-    /// Another group may have taken the port of one that comes back, and only a live group's port can be changed.
+    /// Clears the port of an undeleted or restored group if that port is now in use, and returns the reason. A refusal would
+    /// leave the operator stuck, because only a live group's port can be changed.
     pub(super) fn drop_taken_port(&self, group: &mut GroupRecord) -> Option<Status> {
         let cause = self.check_port(port(group)?, group.group_id).err()?;
         group.policy.get_or_insert_default().port = 0;
         Some(cause)
     }
 
-    /// Places new groups, all or none.
+    /// Creates new groups and places their voters. Fails as a whole if any group cannot be created.
     pub fn create_groups(&mut self, request: &CreateGroupsRequest) -> Result<Change, Status> {
         let mut cluster = self.cluster();
         let voters = check_voters(request.voters, cluster.default_voters)?;
@@ -204,7 +205,7 @@ impl Directory {
         Ok(change)
     }
 
-    /// The id of the group with this name, if a creation that is repeated may count it as its own.
+    /// Returns the id of the existing group with this name if its settings match the request. This makes creation idempotent.
     fn existing(&self, name: &str, request: &CreateGroupsRequest) -> Result<u32, Status> {
         let group = self.catalog.find(name)?;
         let mut labels = request.labels.iter();
@@ -288,7 +289,8 @@ impl Directory {
         self.fenced(old, new, Fencing::of(request.is_forced))
     }
 
-    /// The voters that a group has under the planner. A pinned group on one node gets the cluster's default, if there are nodes for it.
+    /// Returns the number of voters that the group has when the planner manages it. A pinned (manually placed) group with one
+    /// voter gets the cluster's default, if there are enough nodes.
     pub(super) fn managed_voters(&self, group: &GroupRecord) -> u32 {
         let default = self.cluster().default_voters;
         match group.nodes.len() {
@@ -300,7 +302,8 @@ impl Directory {
         }
     }
 
-    /// Sets the number of voters, and remembers a fall below three or below the cluster's default.
+    /// Sets the number of voters. If that number falls below three or below the cluster's default, `former_voters` records the
+    /// previous one.
     pub(super) fn set_voters(&self, group: &mut GroupRecord, voters: u32) {
         let usual = self.cluster().default_voters.max(3);
         let former = group.former_voters.max(group.voters).min(usual);
@@ -314,7 +317,7 @@ impl Directory {
     ) -> Result<(), Status> {
         let name = label(group);
         let refuse = |why: String| Err(Status::failed_precondition(why));
-        // A request for the present state accepts it.
+        // An explicit request for the current state confirms that the reduced number of voters is intended.
         if request.voters == group.voters || (group.is_pinned && request.is_pinned == Some(true)) {
             group.former_voters = 0;
         }
@@ -378,13 +381,13 @@ impl Directory {
         Ok(())
     }
 
-    /// The group of this name that was deleted last, of those that pass a test.
+    /// Returns the most recently deleted group that has this name and passes `test`.
     fn last_deleted(&self, name: &str, test: fn(&GroupRecord) -> bool) -> Option<&GroupRecord> {
         let deleted = (self.catalog.groups()).filter(|group| group.name == name && test(group));
         deleted.max_by_key(|group| (group.purge_at_millis, group.group_id))
     }
 
-    /// Seals a group and frees its name. A group that is deleted already counts as done.
+    /// Deletes a group: seals it against clients and frees its name. Succeeds if the group is already deleted.
     pub fn delete_group(&self, request: &DeleteGroupRequest) -> Result<Change, Status> {
         let old = self.tenant(&request.group).or_else(|status| {
             let is_free = self.catalog.named(&request.group).is_empty();
@@ -401,12 +404,12 @@ impl Directory {
         if request.is_immediate || old.state() == State::Creating {
             new.pending.get_or_insert_default().purges = true;
         }
-        // An import that has not begun has no log, and no tenant.
+        // An import that has not started needs no fence, because it has neither a log nor a tenant.
         let is_unstarted = old.state() == State::Creating && old.predecessor != 0;
         self.fenced(old, new, Fencing::of(request.is_forced || is_unstarted))
     }
 
-    /// Brings back a deleted group.
+    /// Reactivates a deleted group that has not been purged yet.
     pub fn undelete_group(&self, request: &UndeleteGroupRequest) -> Result<Change, Status> {
         let deleted = self.last_deleted(&request.group, |group| {
             group.state() == State::Deleted && group.successor == 0

@@ -1,10 +1,14 @@
-//! A quorum recovery can leave a group with two histories. The record follows one, and casts out the members of the other.
+//! Decides which side a group's record follows when a quorum recovery has split the group into two divergent histories.
 //!
-//! A recovery by a recorded member wins, as the operator has asked. Any other history is a rival. The recorded voters are then
-//! challenged to log a fence, and the rival is cast out if they can. Otherwise: 1. a node is cut off, and recovered by mistake;
-//! 2. the group replaces it, and runs for months; 3. the node returns with a higher epoch, and the others delete their replicas.
+//! The members of the other side become outcasts, which export and delete their replicas. Each quorum recovery raises the group's
+//! epoch, which is derived from its term.
 //!
-//! A rival with a later history wins if the recorded voters do not log that fence within 30 s.
+//! A recovery on a recorded member wins, because the operator has asked for it. Any other history is a rival. The directory then
+//! challenges the recorded voters to commit a fence entry, which proves that they still have a quorum. If they succeed, the
+//! rival's members become outcasts. Without the challenge: 1. a node is cut off, and recovered by mistake; 2. the group replaces
+//! it, and runs for months; 3. the node returns with a higher epoch, and the others delete their replicas.
+//!
+//! A rival with a later history wins if the recorded voters do not commit that fence within 30 s.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,10 +20,10 @@ use super::Directory;
 use crate::internal::recovery::{has_member, is_unrecorded};
 use crate::{members, same_group};
 
-/// The time after which a later history wins against recorded voters that do not answer its challenge.
+/// The time that the recorded voters have to commit the challenge's fence. After it, a rival with a later history wins.
 const CHALLENGE_TIME: Duration = Duration::from_secs(30);
 
-/// The members of other histories that the record does not list.
+/// The members of a group's divergent histories that its record does not list, and the time of their first report.
 #[derive(Debug)]
 pub(super) struct Rival {
     nodes: BTreeSet<u32>,
@@ -30,12 +34,12 @@ fn is_listed(group: &GroupRecord, node: u32) -> bool {
     members(group).any(|member| member == node)
 }
 
-/// A report counts only for the version of the record that its sender has seen.
+/// Whether the report refers to this version of the record. A report counts only for the version that its sender has seen.
 fn is_about(old: &GroupRecord, seen: &Sighting) -> bool {
     seen.revision == old.revision && old.state() != State::Purged && same_group(old, seen)
 }
 
-/// Casts out what a credible report proves to be another history.
+/// Updates the record from a credible report: the nodes that the report proves to be in another history become outcasts.
 pub(super) fn note_recovery(group: &mut GroupRecord, seen: &Sighting, rival: Option<Rival>) {
     let rivals = rival.into_iter().flat_map(|rival| rival.nodes);
     let mut others: BTreeSet<u32> = rivals.filter(|node| !is_listed(group, *node)).collect();
@@ -49,9 +53,9 @@ pub(super) fn note_recovery(group: &mut GroupRecord, seen: &Sighting, rival: Opt
 }
 
 impl Directory {
-    /// Whether a report is from the history that the record is to follow.
+    /// Whether a report comes from the history that the record should follow.
     ///
-    /// Outcasts can have learnt the survivors' term while they were being removed, so the epoch alone does not decide.
+    /// The epoch alone does not decide, because outcasts may have learnt the survivors' term while they were being removed.
     pub(super) fn is_credible(&self, old: &GroupRecord, seen: &Sighting) -> bool {
         let known = seen
             .nodes
@@ -69,7 +73,7 @@ impl Directory {
                 || (is_later && (known > 0 || seen.epoch == 0 || has_won)))
     }
 
-    /// The record after a report that is not credible, if it changes.
+    /// Records the rival behind a report that is not credible. Returns the record with a new pending fence, if one is needed.
     pub(super) fn challenge(&mut self, old: &GroupRecord, seen: &Sighting) -> Option<GroupRecord> {
         let nodes = seen.nodes.iter().chain(&seen.other_members).copied();
         let nodes: BTreeSet<u32> = nodes

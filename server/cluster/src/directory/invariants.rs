@@ -1,4 +1,5 @@
-//! The rules that hold after every batch, also if the rest of its change is never written.
+//! Checks the invariants of the records. They hold after every batch, even if the remaining batches of a change are never
+//! written.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +42,7 @@ impl Directory {
         if is_live(group) {
             let holder = catalog.of_tenant_from(directory, tenant);
             rule(holder == Some(group), "a tenant with two groups");
-            // Only groups that were bootstrapped by hand can bring a name that is taken.
+            // Only a group that was bootstrapped by hand can have the same name as another group.
             let mut holders = catalog.named(&group.name).iter();
             let is_alone = holders.all(|other| *other == id || id.min(*other) < FIRST_GROUP_ID);
             rule(is_alone, "a name with two groups");

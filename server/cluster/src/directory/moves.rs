@@ -1,4 +1,4 @@
-//! Between the records and the planner: moves start, are followed, and end.
+//! Connects the records with the planner: starts replica moves, tracks their progress, and undoes the stalled ones.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use super::Directory;
 use super::replacement::is_import;
 use crate::is_directory;
 
-/// A move without progress for so long is undone, and tried again after as long.
+/// A move that makes no progress for this long is undone. It is retried after the same time.
 const STALL: Duration = Duration::from_secs(180);
-/// The directory has five voters from so many nodes on.
+/// The number of nodes from which the directory has five voters.
 const LARGE_CLUSTER: usize = 7;
 
 const REASONS: [(Reason, planner::Reason); 7] = [
@@ -28,10 +28,10 @@ const REASONS: [(Reason, planner::Reason); 7] = [
     (Reason::Balance, planner::Reason::Balance),
 ];
 
-/// What a group's leader has last said of its move.
+/// The progress of a move, as the group's leader has last reported it.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// The revision of the record that it is about.
+    /// The revision of the record that describes the move.
     revision: u64,
     pub percent: u32,
     pub waits_for: String,
@@ -39,6 +39,7 @@ pub(super) struct Progress {
     pub since: Duration,
 }
 
+/// Converts a planner's move to its form in a record.
 pub(super) fn recorded(step: planner::Move) -> Move {
     let reason = REASONS.iter().find(|(_, reason)| *reason == step.reason);
     Move {
@@ -49,6 +50,7 @@ pub(super) fn recorded(step: planner::Move) -> Move {
     }
 }
 
+/// Converts a recorded move to the planner's form.
 fn planned(step: Move) -> planner::Move {
     let reason = REASONS.iter().find(|(reason, _)| *reason == step.reason());
     planner::Move {
@@ -59,7 +61,8 @@ fn planned(step: Move) -> planner::Move {
 }
 
 impl Directory {
-    /// The directory grows with the cluster. It does not shrink below three voters, which would leave it on one disk.
+    /// Adapts the directory's number of voters to the cluster's size. The directory never shrinks below three voters, because
+    /// that would leave it on one disk.
     pub(super) fn size_directory(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         let Some(old) = self.catalog.directory() else {
             return;
@@ -78,10 +81,12 @@ impl Directory {
         }
     }
 
-    /// Hands a group back to the planner when a node that the operator has chosen for it is dead, unfit, leaving or retired.
+    /// Returns a group's placement to the planner when a node that the operator has chosen for it is dead, unfit, leaving or
+    /// retired.
     ///
-    /// A request also ends when its tenant has another number of voters. Otherwise: 1. a pinned import inherits three chosen nodes;
-    /// 2. its record follows its five voters; 3. the planner takes it over, and keeps it two voters short.
+    /// The operator's choice also ends when the group's number of voters differs from the number of chosen nodes. Otherwise: 1. a
+    /// pinned import inherits three chosen nodes; 2. its record is updated to its five actual voters; 3. the planner takes the
+    /// group over, and keeps it two voters short.
     pub(super) fn end_requests(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         let is_lost = |group: &GroupRecord, node| {
             let has_failed = self.planner.has_failed(group.group_id, node);
@@ -102,7 +107,7 @@ impl Directory {
         }
     }
 
-    /// Adds the moves that start or are undone now.
+    /// Adds to `changed` the records of the groups whose moves start or are undone in this round.
     pub(super) fn plan_moves(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
         let now = self.now.led;
         let rested = self.stalled.iter().filter(|(_, until)| **until <= now);
@@ -150,13 +155,14 @@ impl Directory {
         }
     }
 
-    /// Tells the planner of a group as it is written.
+    /// Passes a group's committed record to the planner.
     pub(super) fn describe_group(&mut self, id: u32) {
         if let Some(record) = self.catalog.group(id).cloned() {
             self.describe(&record);
         }
     }
 
+    /// Passes a record to the planner, and updates the tracking of its move and its deletion.
     pub(super) fn describe(&mut self, group: &GroupRecord) {
         let id = group.group_id;
         if group.r#move.is_none() || group.state() == State::Purged {

@@ -1,7 +1,7 @@
-//! Enrolment, the operator's wishes for nodes, and their health.
+//! The directory's view of nodes: their enrolment, their desired state (`Wish`), and their health.
 //!
-//! A node's health follows from the time since its last report, and from the state of its disk. A new leader counts every
-//! silence from zero. `docs/internals/cluster.md#the-planner` lists the effect of each length of silence.
+//! A node's health follows from the state of its disk and from its silence, which is the time since its last report. A new leader
+//! counts every silence from zero. `docs/internals/cluster.md#the-planner` lists the effect of each length of silence.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,26 +15,27 @@ use super::Directory;
 use crate::internal::seats::share_seat;
 use crate::{Change, address, position};
 
-/// The silences at which a node's health gets worse. The cluster's `dead_after_millis` overrides them all.
+/// The lengths of silence at which a node's health gets worse. The cluster's `dead_after_millis` takes precedence over them.
 const LATE: Duration = Duration::from_secs(3);
 const SILENT: Duration = Duration::from_secs(10);
 const ABSENT: Duration = Duration::from_secs(30);
 
-/// What the leader knows of a node beside its record.
+/// The leader's in-memory state for one node.
 #[derive(Debug, Default)]
 pub(super) struct Observed {
-    /// The time of its last report, or at which this leader first knew of it.
+    /// The time of the node's last report. Before the first report, the time at which this leader learnt of the node.
     pub since: Duration,
-    /// The last time at which a mass failure of its cell began to end.
+    /// The last time at which a node of the same cell returned during a mass failure. `--dead-after` restarts at this time.
     pub reprieve: Duration,
-    /// Its last report, without groups.
+    /// The node's last report, without its groups.
     pub report: Option<ReportRequest>,
+    /// The generation and revision of the node's copy of the records.
     pub copy: (u32, u64),
-    /// Its newest report says that its disk hangs or has failed.
+    /// Whether the node's newest report says that its disk hangs or has failed.
     has_failed: bool,
 }
 
-/// Why a node cannot have its id.
+/// Returns the error message for a node whose id is bound to another data directory.
 pub fn reused_id(node: u32) -> String {
     format!(
         "the node id {node} belongs to another data directory, and an id is never used again: start this node with a new --node \
@@ -42,7 +43,7 @@ pub fn reused_id(node: u32) -> String {
     )
 }
 
-/// A new node in its cell, which the planner then knows of.
+/// Assigns a new node to a cell (a set of nodes that share groups), and adds it to the planner.
 pub(crate) fn with_cell(
     planner: &mut Planner,
     node: NodeRecord,
@@ -66,7 +67,7 @@ fn described(node: &NodeRecord, health: Health, replicas: u32) -> planner::Node 
             Wish::Active => planner::Wish::Active,
             Wish::Maintenance => planner::Wish::Maintenance,
             Wish::Leaving => planner::Wish::Leaving,
-            // A retired node that answers still votes, and its groups may have no quorum without it.
+            // A retired node that still reports also still votes, and its groups may have no quorum without it.
             Wish::Retired if health == Health::Up && replicas > 0 => planner::Wish::Leaving,
             Wish::Retired => planner::Wish::Retired,
         },
@@ -77,7 +78,7 @@ fn described(node: &NodeRecord, health: Health, replicas: u32) -> planner::Node 
 }
 
 impl Directory {
-    /// The nodes that are not retired.
+    /// Returns the nodes that are not retired.
     pub(super) fn serving_nodes(&self) -> impl Iterator<Item = &NodeRecord> {
         (self.catalog.nodes()).filter(|node| node.wish() != Wish::Retired)
     }
@@ -122,18 +123,18 @@ impl Directory {
         }
     }
 
-    /// Whether a first report may still be on its way. A placement would then avoid a healthy node.
+    /// Whether the first report of some node may still arrive. A placement at this point would avoid a healthy node.
     pub fn awaits_reports(&self) -> bool {
         (self.unheard())
             .any(|node| self.silence(node.node_id) < LATE && !self.has_failed(node.node_id))
     }
 
-    /// The nodes that are not up. They may not know of their adoption, or of a recovery.
+    /// Returns the nodes that are not up. They may not know yet of their adoption, or of a recovery of the directory.
     pub fn unheard(&self) -> impl Iterator<Item = &NodeRecord> {
         (self.serving_nodes()).filter(|node| self.health(node.node_id) != Health::Up)
     }
 
-    /// Returns whether the report counts.
+    /// Records the node's part of a report. Returns whether the rest of the report should be used.
     pub(super) fn observe_node(&mut self, report: ReportRequest) -> bool {
         let (Some(node), Some(copy)) = (&report.node, &report.copy) else {
             return false;
@@ -143,7 +144,7 @@ impl Directory {
         if !is_enrolled || copy.directory_id != self.cluster().directory_id {
             return false;
         }
-        // The node's copy is from another history, and the leader is to fetch it.
+        // A copy that is ahead of the leader's is from another history. The leader fetches it when it compares copies.
         if position(copy) > position(&self.cluster()) {
             return false;
         }
@@ -152,7 +153,8 @@ impl Directory {
         }
         let was_up = self.health(node.node_id) == Health::Up;
         let cell = record.map_or(0, |record| record.cell);
-        // Else the first node of a zone that returns would get the replicas of those that start a little later.
+        // A return during a mass failure restarts `--dead-after` for the cell. Otherwise the first node that returns from a
+        // failed zone would get the replicas of the nodes that start a little later.
         if !was_up && !report.has_failed && self.planner.guarded_cells().contains(&cell) {
             for peer in self.catalog.nodes().filter(|peer| peer.cell == cell) {
                 self.observed.entry(peer.node_id).or_default().reprieve = self.now.led;
@@ -166,12 +168,13 @@ impl Directory {
             (observed.since, observed.report) = (self.now.led, Some(report));
         }
         if counts != was_up {
-            self.describe_nodes(); // an order that has waited for this report comes before the next tick
+            // A request that has waited for this report runs before the next tick.
+            self.describe_nodes();
         }
         counts
     }
 
-    /// For each address, the nodes that have replicas there and are not up.
+    /// Returns the nodes that have replicas and are not up, by Raft address.
     fn vacated_addresses(&self) -> BTreeMap<&str, u32> {
         let nodes = self.catalog.nodes().filter(|node| {
             self.catalog.replicas(node.node_id) > 0 && self.health(node.node_id) != Health::Up
@@ -179,7 +182,7 @@ impl Directory {
         (nodes.map(|node| (node.raft_address.as_str(), node.node_id))).collect()
     }
 
-    /// Tells the planner of all nodes.
+    /// Passes the current state of all nodes to the planner.
     pub(super) fn describe_nodes(&mut self) {
         for node in self.catalog.nodes() {
             self.observed.entry(node.node_id).or_insert(Observed {
@@ -188,7 +191,7 @@ impl Directory {
             });
         }
         let vacated = self.vacated_addresses();
-        // A node whose successor runs at its address has lost its disk, and is not behind a partition.
+        // If a newer node runs at a silent node's address, the silent node has lost its disk and is not merely partitioned.
         let succeeded: Vec<u32> = (self.serving_nodes())
             .filter(|node| self.health(node.node_id) == Health::Up)
             .filter_map(|node| {
@@ -216,7 +219,7 @@ impl Directory {
         }
     }
 
-    /// The records that reports or time have outdated.
+    /// Returns new versions of the node records that reports or expired timers have made outdated.
     pub(super) fn due_node_changes(&self) -> Vec<NodeRecord> {
         let current = |old: &NodeRecord| {
             let mut node = old.clone();
@@ -228,7 +231,7 @@ impl Directory {
                 (node.is_confirmed_down, node.is_failing) = (false, false);
                 node.records_version = told.records_version;
                 node.zone.clone_from(&told.zone);
-                // A node that listens on all addresses and advertises none tells none.
+                // A node reports no address if it listens on all interfaces and advertises none.
                 for (known, told) in [
                     (&mut node.raft_address, &told.raft_address),
                     (&mut node.api_address, &told.api_address),
@@ -263,7 +266,7 @@ impl Directory {
         silent.map(confirmed).collect()
     }
 
-    /// Binds the ids of nodes to their incarnations, all or none.
+    /// Enrols nodes, which binds each id to one incarnation (data directory) for ever. Fails as a whole if any node is refused.
     pub fn enrol(&mut self, nodes: Vec<NodeRecord>) -> Result<Change, Status> {
         for node in &nodes {
             let known = self.catalog.node(node.node_id);
@@ -292,7 +295,7 @@ impl Directory {
         Ok(change)
     }
 
-    /// Changes the operator's wish for a node.
+    /// Changes a node's desired state.
     pub fn update_node(&self, request: &UpdateNodeRequest) -> Result<Change, Status> {
         let id = request.node_id;
         let old = self.catalog.node(id).ok_or_else(|| {

@@ -1,4 +1,4 @@
-//! A tenant moves to a group that was imported for it.
+//! Replaces a tenant's group with a newly imported one. The old group is first sealed, so that it refuses clients.
 //!
 //! ```text
 //! `restoring-ID` is recorded ─▶ imported on one node ─▶ given a quorum ─▶ the old group is sealed ─▶ one transaction swaps both
@@ -21,12 +21,12 @@ fn import_name(id: u32) -> String {
     format!("restoring-{id}")
 }
 
-/// Whether a group waits to replace this one. An operator keeps such a group by renaming it.
+/// Whether `group` is an import that waits to replace `old`. An operator can keep an import by renaming it.
 fn is_import_for(group: &GroupRecord, old: &GroupRecord) -> bool {
     group.predecessor == old.group_id && is_import(group)
 }
 
-/// Whether a group was imported for a tenant, and does not serve it yet.
+/// Whether a group was imported for a tenant, and does not serve that tenant yet.
 pub fn is_import(group: &GroupRecord) -> bool {
     group.predecessor != 0 && !is_sealed(group) && group.name == import_name(group.group_id)
 }
@@ -35,7 +35,7 @@ pub(super) fn refuse<T>(why: String) -> Result<T, Status> {
     Err(Status::failed_precondition(why))
 }
 
-/// The record of an import with the name, credentials and settings of a tenant.
+/// Returns the record of `import` with the name, credentials and settings of `tenant`.
 pub(super) fn heir(tenant: &GroupRecord, import: &GroupRecord) -> GroupRecord {
     GroupRecord {
         name: tenant.name.clone(),
@@ -79,7 +79,7 @@ impl Directory {
         }
     }
 
-    /// The planner adds the other voters later.
+    /// Fails unless the import is active and has a quorum of its voters. The planner adds the other voters later.
     pub(super) fn check_filled(&self, import: &GroupRecord) -> Result<(), Status> {
         let needed = import_quorum(import.voters, self.active_nodes().count());
         if import.state() != State::Active || import.nodes.len() < needed {
@@ -120,7 +120,7 @@ impl Directory {
         self.record_import(import, importer, |group| is_import_for(group, old))
     }
 
-    /// Gives an import its id, its name and its first node. Purges what earlier attempts have left.
+    /// Creates the record of an import with its id, temporary name and first node. Purges the imports of earlier attempts.
     pub(super) fn record_import(
         &self,
         import: GroupRecord,
@@ -186,7 +186,8 @@ impl Directory {
         Ok(change)
     }
 
-    /// The end of one replacement whose old group has logged its seal. A change of its own is one transaction.
+    /// Completes one replacement whose old group has logged its seal. The swap is a separate change, so that it is written in one
+    /// transaction.
     pub(super) fn due_replacement(&mut self) -> Option<Change> {
         let is_due = |seen: &Sighting| {
             let old = self.catalog.group(seen.group_id)?;
@@ -214,7 +215,8 @@ impl Directory {
         )
     }
 
-    /// The settings are those of this moment, so credentials that were revoked during the import stay revoked.
+    /// Deletes `old` and gives its tenant to `new`. The tenant's settings are copied only now, so credentials that were revoked
+    /// during the import stay revoked.
     fn swap(&self, old: &GroupRecord, new: &GroupRecord) -> Change {
         assert!(
             is_live(old) && new.tenant_id == new.group_id,

@@ -1,6 +1,6 @@
-//! An imported group becomes that of a tenant without a live group: a clone, a deleted tenant, or one of another directory.
+//! Gives an imported group to a tenant that has no live group: a clone, a deleted tenant, or a tenant of another directory.
 //!
-//! The steps are those of a replacement, without a group to seal.
+//! The steps are the same as in `replacement.rs`, except that there is no old group to seal.
 
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, RestoreGroupRequest};
@@ -14,7 +14,7 @@ use crate::{Change, is_live};
 
 /// The predecessor of an import that replaces no group.
 const NO_GROUP: u32 = u32::MAX;
-/// The label by which a repeated command finds its leftover.
+/// The label by which a repeated command finds the import of its earlier attempt.
 const PURPOSE: &str = "restoring";
 
 fn purpose(wanted: &GroupRecord) -> String {
@@ -97,7 +97,7 @@ impl Directory {
         }
     }
 
-    /// The last group that the tenant had in this directory. It must take no more writes.
+    /// Returns the last group that the tenant had in this directory. Fails if that group may still accept writes.
     fn former_group(&self, wanted: &GroupRecord) -> Result<Option<&GroupRecord>, Status> {
         if wanted.tenant_id == 0 {
             return Ok(None);
@@ -116,7 +116,7 @@ impl Directory {
                 "group {} has not logged its deletion: start its nodes, or repeat the deletion with --force",
                 group.group_id
             ))),
-            // A later group would get the same id, and with it the tenant's certificates.
+            // A group that is created later would get this id, and would then accept the tenant's certificates.
             None if wanted.tenant_directory_id == 0 => Err(Status::not_found(format!(
                 "this directory never had tenant {}",
                 wanted.tenant_id

@@ -1,4 +1,4 @@
-//! The records follow what the leaders of groups report, and what nodes lack.
+//! Updates group records from the nodes' reports: the state that a group's leader sees (a `Sighting`), and missing replicas.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,14 @@ use super::fences::settled;
 use super::histories::note_recovery;
 use crate::{Change, FIRST_GROUP_ID, is_live, same_group};
 
-/// Whether these members are the end of a move. One that was undone too late has ended like any other.
+/// Whether the reported membership shows that a move has ended. A move that was undone too late counts as completed.
 fn has_ended(step: Move, group: &Sighting) -> bool {
     let has_come = step.to == 0 || group.nodes.contains(&step.to);
     let has_gone = !group.nodes.contains(&step.from);
     group.other_members.is_empty() && (step.is_undone || (has_come && has_gone))
 }
 
-/// The record of a group that was bootstrapped by hand.
+/// Returns a new record for a group that was bootstrapped by hand, or `None` if its id is not in the range for such groups.
 fn adopted(group: &Sighting) -> Option<GroupRecord> {
     (1..FIRST_GROUP_ID)
         .contains(&group.group_id)
@@ -43,7 +43,7 @@ fn adopted(group: &Sighting) -> Option<GroupRecord> {
 }
 
 impl Directory {
-    /// Gives a record to a group that was bootstrapped by hand, before its leader has reported it.
+    /// Creates the record of a group that was bootstrapped by hand, without waiting for its leader's report.
     pub fn register(&self, group: &Sighting) -> Result<Change, Status> {
         let id = group.group_id;
         let mut change = Change::default();
@@ -59,7 +59,7 @@ impl Directory {
         Ok(change)
     }
 
-    /// The record that a report leads to, if it changes.
+    /// Returns the group's new record if the report changes it.
     pub(super) fn after_sighting(&mut self, seen: &Sighting) -> Option<GroupRecord> {
         let Some(old) = self.catalog.group(seen.group_id) else {
             return adopted(seen);
@@ -77,7 +77,7 @@ impl Directory {
             new.founders.clear();
         }
         new.r#move.take_if(|step| has_ended(*step, seen));
-        // The learner of a move is not worth a change, which every node would fetch.
+        // The temporary learner of a move is not recorded, because every node would have to fetch that change.
         if new.r#move.is_none() || new.nodes != seen.nodes {
             new.nodes.clone_from(&seen.nodes);
             new.other_members.clone_from(&seen.other_members);
@@ -100,7 +100,10 @@ impl Directory {
         (new != *old).then_some(new)
     }
 
-    /// An outcast without a replica may join again. A voter without one is removed, and the planner then grows its group.
+    /// Handles the reports of missing replicas.
+    ///
+    /// An outcast (a member that a quorum recovery has left out) may join again once its replica is gone. A voter without a
+    /// replica is removed, and the planner then adds a new voter.
     pub(super) fn after_absences(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
         for ((id, node), revision) in std::mem::take(&mut self.absences) {
             let old = changed.get(&id).or(self.catalog.group(id));
@@ -118,13 +121,14 @@ impl Directory {
                     reason: Reason::Resize.into(),
                     ..Move::default()
                 };
-                // A move that counts on this voter may never get its majority.
+                // Any other move is undone, because it may never get a majority without this voter.
                 let other = old.r#move.map(|step| Move {
                     is_undone: step.is_undone || step.from != node,
                     ..step
                 });
                 new.r#move = other.or(Some(removal));
-                // Else: 1. the move is undone; 2. the planner starts it again before the node's next report; 3. this never ends.
+                // The report is kept until that move is gone. Otherwise: 1. the move is undone; 2. the planner starts it again
+                // before the node's next report; 3. this repeats for ever.
                 if other.is_some_and(|step| step.from != node) {
                     self.absences.insert((id, node), None);
                 }

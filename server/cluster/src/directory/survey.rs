@@ -1,4 +1,4 @@
-//! What the leader shows of the cluster and of its plan.
+//! Builds the leader's responses to requests for the cluster's status (a survey) and for the planner's next steps.
 
 use std::cmp::Reverse;
 
@@ -15,7 +15,7 @@ use super::moves::recorded;
 use super::replacement::is_import;
 use crate::record::{is_directory, label};
 
-/// The most moves, and the most blocked groups, of a survey.
+/// The maximum number of moves, and of blocked groups, that a survey lists.
 const MOST_SHOWN: usize = 1000;
 
 fn count(length: usize) -> u32 {
@@ -23,14 +23,14 @@ fn count(length: usize) -> u32 {
 }
 
 impl Directory {
-    /// The cluster as its `leader` sees it.
+    /// Returns the cluster's status. `leader` is the id of this node.
     pub fn survey(&self, leader: u32) -> SurveyResponse {
         let mut survey = self.catalog.survey();
         for node in &mut survey.nodes {
             let id = node.record.as_ref().map_or(0, |record| record.node_id);
             node.set_health(match (self.health(id), self.report(id)) {
                 (Health::Late, None) => Shown::Unknown,
-                // A restore chooses its node by this, and a node with a failed disk takes no import.
+                // A restore chooses its node by the shown health, and a node with a failed disk accepts no import.
                 (Health::Late, _) if self.has_failed(id) => Shown::Silent,
                 (Health::Up | Health::Late, _) => Shown::Up,
                 (Health::Silent | Health::Absent, _) => Shown::Silent,
@@ -48,7 +48,7 @@ impl Directory {
         }
         let mut blocked: Vec<_> = self.shown(&self.planner.blocked()).collect();
         if blocked.len() > MOST_SHOWN {
-            // A command that waits for an import or a new group looks for it in this list.
+            // Imports and the newest groups come first, because a command that waits for one looks for it in this list.
             blocked.sort_by_cached_key(|it| {
                 let is_import = self.catalog.group(it.group_id).is_some_and(is_import);
                 Reverse((is_import, it.group_id))
@@ -65,7 +65,7 @@ impl Directory {
         }
     }
 
-    /// What the planner will do.
+    /// Returns the current moves, the planner's next steps, and the blocked groups.
     pub fn plan(&self, request: PlanRequest) -> Result<PlanResponse, Status> {
         let without_nodes = request.without_nodes;
         if let Some(node) = without_nodes
@@ -124,7 +124,7 @@ impl Directory {
         })
     }
 
-    /// A deleted group is no problem, unless it keeps a node from leaving.
+    /// Converts the planner's blocked groups for a response. A deleted group is omitted, unless it keeps a node from leaving.
     fn shown(&self, blocked: &[planner::Blocked]) -> impl Iterator<Item = Blocked> {
         blocked.iter().filter_map(|blocked| {
             let obstacle = match (self.catalog.group(blocked.group)?.state(), blocked.reason) {

@@ -1,10 +1,11 @@
-//! Voters that do not work although their nodes are up: they have no usable state, make no progress, or are not reached.
+//! Tracks unfit voters. A voter is unfit if its node is up, but it has no usable state, makes no progress, or is unreachable for
+//! its group's leader.
 //!
 //! A voter that stays unfit for `--dead-after` is replaced, if another voter works. The group then prefers other nodes for ten
 //! minutes, as it does after a stalled move.
 //!
-//! A group's leader reports the voters that it does not reach. That report cannot arrive if the unreached node leads the
-//! directory, so the group's leader then hands over to a voter that reaches both.
+//! A group's leader reports the voters that it cannot reach. That report cannot arrive if the unreachable node leads the
+//! directory. In that case, the group's leader transfers its leadership to a voter that reaches both nodes.
 
 use std::time::Duration;
 
@@ -18,18 +19,19 @@ use crate::internal::recovery::refused;
 use crate::record::label;
 use crate::{Change, list};
 
-/// A voter is fit again after so long without a report. One report may get lost.
+/// A voter counts as fit again after this long without a report. The time allows for one lost report.
 const REPORT_LIFETIME: Duration = Duration::from_secs(2 * UNFIT_PERIOD.as_secs() + 2);
 /// How long a group avoids a node on which it has failed.
 const AVOIDANCE: Duration = Duration::from_secs(600);
 
-/// An unbroken series of reports.
+/// An unbroken series of reports that one voter is unfit.
 #[derive(Debug, Default)]
 pub(super) struct Unfit {
     first: Option<Duration>,
     last: Duration,
-    /// The node itself has reported that the replica has no state.
+    /// Whether the voter's own node has reported that the replica has no usable state.
     is_stateless: bool,
+    /// Whether the series has lasted for `--dead-after`, or a move to this node has stalled.
     has_failed: bool,
 }
 
@@ -44,13 +46,13 @@ impl Directory {
         }
     }
 
-    /// Has a group prefer other nodes to the receiver of its stalled move.
+    /// Makes a group avoid the target node of its stalled move.
     pub(super) fn avoid(&mut self, group: u32, node: u32) {
         let unfit = self.unfit.entry((group, node)).or_default();
         (unfit.last, unfit.has_failed) = (self.now.led, true);
     }
 
-    /// Tells the planner of the failed voters. A node that is not up is left to the rules for silence.
+    /// Expires old reports, and passes the failed voters to the planner. A node that is not up is handled by its health instead.
     pub(super) fn describe_unfit(&mut self) {
         let mut all = std::mem::take(&mut self.unfit);
         all.retain(|&(group, node), unfit| {
@@ -68,8 +70,9 @@ impl Directory {
         self.unfit = all;
     }
 
-    /// Refuses a recovery that leaves out a part of a working majority. Otherwise: 1. one member loses its links to the others;
-    /// 2. the operator recovers there; 3. the others are cast out with acknowledged writes.
+    /// Refuses a quorum recovery that leaves out a member of a working majority. Otherwise: 1. one member loses its links to the
+    /// others; 2. the operator recovers the group on that member; 3. the others become outcasts, and their acknowledged writes
+    /// are lost.
     #[doc(hidden)]
     pub fn check_recovery(&self, survivors: &Sighting) -> Result<Change, Status> {
         let record = self.catalog.find(&survivors.group_id.to_string())?;

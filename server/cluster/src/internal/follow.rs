@@ -1,4 +1,4 @@
-//! How a node follows the directory: whom it asks, what it reports, and how long its copy counts as current.
+//! How a node keeps its copy of the directory's records current: it finds the directory's leader, and sends it periodic reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,14 +10,14 @@ use multiraft_proto::cluster::{ClusterRecord, ReportRequest, ReportResponse, Sig
 
 use crate::{Catalog, position};
 
-/// A leader answers each report within a second. A copy counts as current for this long after that report was sent.
+/// How long a copy counts as current after the node has sent a successful report. A leader responds within a second.
 pub const CURRENT: Duration = Duration::from_millis(2500);
 /// How often a node reports the unfit voters that it knows of.
 pub const UNFIT_PERIOD: Duration = Duration::from_secs(5);
-/// Nodes outside the directory that a search asks, for their records and for their idea of the leader.
+/// The number of nodes outside the directory's group that a leader search also asks for their records and for the leader.
 const FURTHER_PEERS: usize = 2;
 
-/// The directory's leader, as it last answered.
+/// The node's last successful report to the directory's leader.
 #[derive(Debug, Clone, Copy)]
 pub struct Contact {
     pub leader: NodeId,
@@ -27,8 +27,9 @@ pub struct Contact {
 }
 
 impl Contact {
-    /// What a response proves, once the copy has taken its records. The leader of an earlier generation, or of another
-    /// history, is none.
+    /// Returns the contact that a response proves. The catalog must already include the response's records.
+    ///
+    /// Returns `None` if the peer is not the leader, or leads another generation or history of the directory.
     pub fn of(
         peer: NodeId,
         response: &ReportResponse,
@@ -53,7 +54,7 @@ impl Contact {
     }
 }
 
-/// The nodes that a search for the leader asks first. `draw` is a random number.
+/// Returns the nodes that a search for the leader asks first. `draw` is a random number.
 pub fn search_targets(catalog: &Catalog, node: NodeId, draw: usize) -> BTreeSet<NodeId> {
     let others = catalog
         .nodes()
@@ -76,7 +77,7 @@ pub fn search_targets(catalog: &Catalog, node: NodeId, draw: usize) -> BTreeSet<
         .collect()
 }
 
-/// The response to a report with this `copy`. `term` is 0 unless this node leads.
+/// Returns the response to a report from a node with this `copy`. `term` is 0 unless this node leads.
 pub fn response(
     catalog: &Catalog,
     copy: &ClusterRecord,
@@ -91,7 +92,7 @@ pub fn response(
     }
 }
 
-/// A report as the planner is to see a node in this condition. A hung node counts as silent, and a full one has no room.
+/// Adds the node's condition to a report. The planner treats a hung node as silent, and a full one as having no free space.
 pub fn with_condition(mut report: ReportRequest, condition: NodeCondition) -> ReportRequest {
     match condition {
         NodeCondition::Serving => {}
@@ -101,15 +102,17 @@ pub fn with_condition(mut report: ReportRequest, condition: NodeCondition) -> Re
     report
 }
 
-/// What a node has to tell the leader of one group. A report may get lost, so the steward repeats it until the record changes.
+/// An update about one group for the directory's leader. A report may get lost, so the node repeats the update until the group's
+/// record changes.
 #[derive(Debug, Clone)]
 pub enum News {
+    /// The group's state, as its leader sees it.
     Seen(Box<Sighting>),
     /// The record with this revision lists the node, which has no replica.
     Absent(u64),
 }
 
-/// A report with this news.
+/// Adds the groups' updates to a report.
 pub fn with_news(mut report: ReportRequest, news: BTreeMap<GroupId, News>) -> ReportRequest {
     for (group, news) in news {
         match news {

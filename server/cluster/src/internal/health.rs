@@ -2,13 +2,13 @@
 //!
 //! ```text
 //! Observations ─▶ Health::step ─┬─▶ Verdicts: readiness, routing, streams, the planner, the console, the metrics
-//!       ▲                       └─▶ Actions:  questions, notices, visits, hand-overs, log lines
+//!       ▲                       └─▶ Actions:  peer checks, notices, progress reads, leadership transfers, log lines
 //!       └──────────── Input: the outcome of an action ◀───┘
 //! ```
 //! Invariants:
-//! - A step waits for nothing. An action that takes time returns its outcome as an [`Input`] of a later step.
-//! - All periods are times, so an additional step is harmless.
-//! - A step of a well node with idle groups visits no group, and has no action.
+//! - A step never blocks. An action that takes time returns its outcome as an [`Input`] of a later step.
+//! - All periods are measured in time and not in steps, so an additional step is harmless.
+//! - On a healthy node with idle groups, a step examines no group and returns no action.
 //! - A missing connection counts against a peer. An existing one does not outweigh failed calls or missing progress.
 
 mod calls;
@@ -55,16 +55,16 @@ pub use self::verdicts::{Obstacle, Streams, Verdicts};
 
 /// The longest interval between two steps.
 pub const STEP_PERIOD: Duration = Duration::from_millis(200);
-/// Election timeouts after which an election, a hand-over or a short replay is over.
+/// The number of election timeouts within which an election, a leadership transfer or a short replay normally ends.
 const SETTLING_ELECTIONS: u32 = 3;
 
-/// What does not change while a node runs.
+/// The settings that do not change while a node runs.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
     pub node: NodeId,
-    /// The election timeout, and at least a second.
+    /// The election timeout, but at least a second.
     pub election_time: Duration,
-    /// A member of etcd keeps its streams in a minority.
+    /// Whether the node runs as a drop-in etcd member. Like etcd, it then keeps its streams open while it is in a minority.
     pub is_etcd_member: bool,
 }
 
@@ -74,23 +74,25 @@ impl Settings {
     }
 }
 
-/// What the node does after a step.
+/// An action that the node performs after a step.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// It asks a peer, and returns [`Input::Responded`] or [`Input::Unanswered`].
+    /// Send a health check or probe to a peer. The outcome is [`Input::Responded`] or [`Input::Unanswered`].
     Ask(NodeId, Question),
-    /// It sends the parts of a notice in order, and returns [`Input::Notified`] whatever the outcome.
+    /// Send the parts of a disk space notice to a peer, in order. The outcome is always [`Input::Notified`], even after a
+    /// failure.
     Notify(NodeId, Arc<[PeerRequest]>),
-    /// It reads the progress of groups that it leads, and returns [`Input::Visited`].
+    /// Read the replication progress of groups that this node leads. The outcome is [`Input::Visited`].
     Visit(Scope),
-    /// It waits for a replica to apply a read index, and returns [`Input::TestPassed`] or [`Input::TestFailed`].
+    /// Wait for a replica to apply a read index. The outcome is [`Input::TestPassed`] or [`Input::TestFailed`].
     Test(GroupId),
+    /// Change whether this node leads groups at all.
     Shift(Shift),
-    /// It transfers the leadership of one group.
+    /// Transfer the leadership of one group to a peer.
     Transfer(GroupId, NodeId),
-    /// It takes no entries of these groups, and takes those of all others.
+    /// Reject appended entries of exactly these groups, to save disk space.
     Decline(Arc<BTreeSet<GroupId>>),
-    /// It tells watchers of these replicas, although no leader has admitted them.
+    /// Announce these replicas to watchers as ready, although no leader has admitted them.
     Announce(Vec<GroupId>),
     Log(Change),
 }
@@ -103,7 +105,7 @@ pub struct Step {
     pub actions: Vec<Action>,
 }
 
-/// What all rules of one step see.
+/// The time, settings and observations that all rules of one step share.
 #[derive(Clone, Copy)]
 struct Moment<'a> {
     now: Duration,
@@ -111,7 +113,7 @@ struct Moment<'a> {
     seen: &'a Observations<'a>,
 }
 
-/// See the module's documentation.
+/// The state that the health rules keep between steps.
 #[derive(Debug)]
 pub struct Health {
     settings: Settings,
@@ -126,6 +128,7 @@ pub struct Health {
     leaderless: Onsets<GroupId>,
     replaying: Onsets<GroupId>,
     isolated_since: Option<Duration>,
+    /// The time until which [`Verdicts::is_evicting`] holds.
     evicts_until: Duration,
 }
 
@@ -148,7 +151,7 @@ impl Health {
         }
     }
 
-    /// Judges the node. `now` never goes back. Equal histories of observations give equal steps.
+    /// Evaluates the node's health. `now` must never go back. The result depends only on the sequence of observations.
     pub fn step(&mut self, now: Duration, mut observations: Observations) -> Step {
         let visited = self.take_inputs(now, std::mem::take(&mut observations.inputs));
         let at = Moment {
@@ -191,7 +194,7 @@ impl Health {
         }
     }
 
-    /// Returns the result of a visit of all led groups, if the inputs have one.
+    /// Passes each input to its rule. Returns the progress of all led groups, if an input contains it.
     fn take_inputs(&mut self, now: Duration, inputs: Vec<Input>) -> Option<Vec<LedGroup>> {
         let mut visited = None;
         for input in inputs {
@@ -211,7 +214,8 @@ impl Health {
         visited
     }
 
-    /// A node in trouble asks its peers, and so tells its own fault from one that all share.
+    /// Decides which peers are healthy, and whether this node is isolated. A node in trouble checks all its peers, to distinguish
+    /// its own fault from one that all nodes share.
     fn judge_peers(&mut self, at: Moment, verdicts: &mut Verdicts, actions: &mut Vec<Action>) {
         let Moment {
             now,
@@ -242,7 +246,7 @@ impl Health {
         verdicts.lossy_peers = self.peers.lossy();
         verdicts.reached = &seen.connected - &verdicts.lossy_peers;
         verdicts.reached.insert(settings.node);
-        // Heartbeats pass a lossy path, so a known leader proves nothing there.
+        // Heartbeats pass a path that drops large packets, so a known leader does not prove that such a path works.
         let has_lossy_path = !verdicts.lossy_peers.is_empty();
         let is_alone = (is_adrift || has_lossy_path) && self.peers.is_alone();
         self.isolated_since = is_alone.then(|| self.isolated_since.unwrap_or(now));

@@ -1,11 +1,13 @@
-//! One term of the directory's leader, as a step function. The node and the simulator add the clocks and the I/O.
+//! One term of the directory's leader, as a step function. The server and the simulator add the clocks and the I/O.
+//!
+//! An order is an operator's request to the directory, and a round is a periodic run of the timers and the planner.
 //!
 //! ```text
 //! Loaded, Round, Order, Enrol ─▶ Write ─▶ Written ─▶ Write ─▶ … ─▶ Done
 //! ```
 //! Invariants:
-//! - One change is under way at a time. Reports may arrive between its batches.
-//! - The directory and the node's copy get a batch only after the log has it.
+//! - One change is in progress at a time. Reports may arrive between its batches.
+//! - A batch is applied to the leader's state and to the node's copy only after the log has committed it.
 //! - A term may end between any two batches.
 
 use std::collections::VecDeque;
@@ -24,14 +26,15 @@ use crate::{Directory, Now, tenures};
 
 /// The longest time between two rounds.
 pub const ROUND_PERIOD: Duration = Duration::from_millis(200);
-/// The most time that one round adds to the nodes' silences. No node can report to a paused process.
+/// The maximum time that one round adds to the leader's clock. Nodes cannot report while this process is paused, so a pause must
+/// not make them look silent.
 const LONGEST_ROUND: Duration = Duration::from_secs(1);
-/// The interval between two comparisons with silent nodes grows from the first to the second.
+/// The minimum and maximum interval between two comparisons of records with nodes that do not report.
 pub const COMPARE_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(16)];
 
 /// The state of the leader's node at one step.
 pub struct View {
-    /// The directory's group and term, if Raft has this node as its leader.
+    /// The directory's group and term, if this node is its Raft leader.
     pub mandate: Option<(GroupId, Term)>,
     /// The cluster's record in the node's copy.
     pub copy: ClusterRecord,
@@ -42,7 +45,7 @@ pub struct View {
 }
 
 pub enum Input {
-    /// The first input: all records of the fenced log, and of the node's copy.
+    /// The first input: all records in the directory's log, read after earlier leaders were fenced, and those of the node's copy.
     Loaded {
         log: Records,
         copy: Records,
@@ -50,25 +53,25 @@ pub enum Input {
     /// A round of the planner, which began at this monotonic time.
     Round(Duration),
     Order(Box<Order>),
-    /// The nodes of an adoption.
+    /// Running nodes that the directory adopts.
     Enrol(Vec<NodeRecord>),
-    /// The outcome of [`Next::Write`]. A failure ends the term, because the log may have the batch.
+    /// The outcome of [`Next::Write`]. A failure ends the term, because the log may or may not have the batch.
     Written(Result<(), Status>),
 }
 
 pub enum Next {
-    /// One transaction for the log.
+    /// Write this batch to the log as one transaction.
     Write(Records),
     Done(Changed),
 }
 
-/// The records for the node's copy, and the caller's next action.
+/// The result of a step: any records to apply to the node's copy, and the caller's next action.
 pub type Step = Result<(Option<Records>, Next), Status>;
 
 /// The limits of a leader. The simulator lowers them.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// The most records of a change in one transaction.
+    /// The maximum number of records in one transaction.
     pub batch_records: usize,
     /// How long a deleted group is kept.
     pub kept_millis: u64,
@@ -88,9 +91,9 @@ pub struct Leader {
     tenure: NonZeroU64,
     limits: Limits,
     directory: Directory,
-    /// The term's first records, until the log has them all.
+    /// The records with which the term starts. They are held here until the log has them all.
     initial: Option<Records>,
-    /// The first batch is being written.
+    /// The remaining batches of the current change. The first one is being written.
     unwritten: VecDeque<Records>,
     response: Changed,
     has_failed: bool,
@@ -100,7 +103,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// `tenure` is a random number.
+    /// Starts a term. `tenure` is a random number that tags this leader's revisions, so that divergent histories can be detected.
     pub fn new(mandate: (GroupId, Term), tenure: NonZeroU64, limits: Limits) -> Self {
         assert!(
             limits.batch_records >= 2,
@@ -146,7 +149,8 @@ impl Leader {
         Ok(&mut self.directory)
     }
 
-    /// The founder fills a new log from its copy. The cluster's record comes last, so a log that has it is complete.
+    /// Starts from the log's records. The first leader of a new directory fills the empty log from its own copy, and writes the
+    /// cluster's record last. A log that has that record is therefore complete.
     fn on_loaded(&mut self, view: &View, mut log: Records, copy: Records) -> Step {
         if log.cluster.is_none() {
             self.unwritten = split(
@@ -187,7 +191,7 @@ impl Leader {
         Ok((written, Next::Done(std::mem::take(&mut self.response))))
     }
 
-    /// The term, unless it is over.
+    /// Returns the term, or an error if this node may no longer lead.
     pub fn check(&self, view: &View) -> Result<Term, Status> {
         check_log(self.mandate.0, &self.directory.cluster(), &view.copy)?;
         self.check_history(view)?;
@@ -202,17 +206,17 @@ impl Leader {
         Ok(())
     }
 
-    /// Whether a round or a response to a report needs a read index first. A paused leader may have been deposed.
+    /// Whether the process was paused, and may have been deposed meanwhile. A round or a response then needs a read index first.
     pub fn was_paused(&self, now: Duration) -> bool {
         now >= self.last_round + 2 * LONGEST_ROUND
     }
 
-    /// Takes a report at any time. Returns whether it calls for a round.
+    /// Records a report, which may arrive at any time. Returns whether a round should run soon.
     pub fn on_report(&mut self, report: ReportRequest) -> bool {
         self.directory.observe(report)
     }
 
-    /// The nodes whose copies are to be compared now, and the interval until the next comparison.
+    /// Returns the nodes whose copies should be compared now, and the interval until the next comparison.
     pub fn next_comparison(&mut self, own: NodeId) -> (Vec<NodeId>, Duration) {
         let nodes = strangers(&self.directory, own);
         self.compare_interval = match nodes[..] {

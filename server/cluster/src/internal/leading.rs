@@ -1,4 +1,5 @@
-//! The decisions of the directory's leader: whether it may lead, what an order changes, and when the order is done.
+//! The stateless decisions of the directory's leader: whether it may lead, which records an operator's request (an `Order`)
+//! changes, and when that request is complete.
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::node_record::Wish;
@@ -16,7 +17,7 @@ pub fn no_leader() -> Status {
     )
 }
 
-/// The conflict between two copies of the records, and its remedy.
+/// Returns the error for two copies of the records with divergent histories.
 pub fn two_histories() -> Status {
     Status::failed_precondition(
         "multiraft: the directory's records have two histories, because some disks went back in time: each node keeps its own \
@@ -24,7 +25,7 @@ pub fn two_histories() -> Status {
     )
 }
 
-/// Whether a node with this `copy` may lead from the records in the `log` of a group.
+/// Fails unless a node with this `copy` may lead the directory's `group`, whose log has the cluster record `log`.
 ///
 /// A copy is ahead of the log after a recovery, or after the log was rolled back. A leader would then give out ids and
 /// revisions a second time.
@@ -42,9 +43,10 @@ pub(super) fn check_log(
     ))
 }
 
-/// The nodes with which the leader compares copies, because they do not report. The side with the newer copy sends it.
+/// Returns the nodes that do not report, and with which the leader therefore compares copies. The side with the newer copy sends
+/// it to the other.
 ///
-/// The nodes that a recovery has retired may run the former directory among themselves.
+/// The list includes nodes that a recovery has retired, because they may still run the former directory among themselves.
 pub fn strangers(directory: &Directory, leader: NodeId) -> Vec<NodeId> {
     let catalog = directory.catalog();
     let is_retired = |node: &&NodeRecord| node.wish() == Wish::Retired;
@@ -74,7 +76,7 @@ pub fn needs_reports(order: &Order) -> bool {
     )
 }
 
-/// The records that an order changes. An adoption takes the nodes' descriptions, and is decided by [`Directory::enrol`].
+/// Returns the change for an order. An adoption needs the nodes' descriptions, so [`Directory::enrol`] handles it separately.
 pub(super) fn decide(directory: &mut Directory, order: &Order) -> Result<Change, Status> {
     match order {
         Order::Barrier(_) | Order::Survey(_) | Order::Plan(_) | Order::Adopt(_) => {
@@ -94,17 +96,17 @@ pub(super) fn decide(directory: &mut Directory, order: &Order) -> Result<Change,
     }
 }
 
-/// How far an order is that has changed a group.
+/// The progress of an order that has changed a group's record.
 #[derive(Debug)]
 pub enum Completion<'a> {
     Done(&'a GroupRecord),
-    /// The group has not logged its new name or the end of its seal. Nothing else waits for that.
+    /// The group has not yet logged its new name or the removal of its seal. No other operation depends on that entry.
     Unlogged(&'a GroupRecord),
-    /// The group has not logged that it gives up its name or its tenant. The status is for a caller that waits no longer.
+    /// The group has not yet logged the loss of its name or tenant. The status is the error for a caller that stops waiting.
     Pending(Status),
 }
 
-/// The state of an order whose change has named this group.
+/// Returns the progress of an order that has changed `group`.
 pub fn completion<'a>(
     catalog: &'a Catalog,
     order: &Order,

@@ -1,10 +1,11 @@
-//! A move, as the leader of its group carries it out.
+//! Moves a replica from one node to another. The leader of the replica's group carries out the steps.
 //!
 //! ```text
-//! the new node joins as a learner ─▶ it keeps up ─▶ the leader hands over if it is to go ─▶ one joint change swaps both
+//! the new node joins as a learner ─▶ it catches up ─▶ a leaving leader transfers leadership ─▶ one joint change swaps both
 //! ```
-//! A fourth voter, even briefly, would not survive the loss of the zone that has two. The Raft core refuses the swap unless a
-//! majority of both configurations answers. Each step follows from the membership and the record, so a new leader goes on.
+//! The group never has a fourth voter, even briefly, because it would then not survive the loss of the zone with two voters. The
+//! Raft core refuses the swap unless a majority of both configurations responds. Each step follows from the membership and the
+//! record, so a new leader can continue the move.
 //!
 //! `docs/internals/cluster.md#moves` says when a move waits or is undone, and what becomes of a voter that has lost its replica.
 
@@ -24,15 +25,16 @@ use super::follow::{CURRENT, News};
 use super::recovery::is_unrecorded;
 use super::steward::{Action, Steward, report};
 
-/// Entries that a learner may lack when it gets its vote.
+/// The maximum number of entries that a learner may lack when it is promoted.
 const MOST_LAG: u64 = 200;
-/// The share of a move that is the copy of the state, in percent.
+/// The percentage of a move's progress that the snapshot transfer accounts for.
 const COPY_PERCENT: u64 = 90;
 
-/// What the leader does next.
+/// The leader's next step in a move.
 enum Next {
     Change(Vec<Change>),
     HandOver(NodeId),
+    /// Holds the progress in percent, and a text that says what the move waits for.
     Wait(u64, String),
 }
 
@@ -44,7 +46,7 @@ fn follower(status: &GroupStatus, node: NodeId) -> Option<&FollowerStatus> {
 }
 
 impl Steward<'_> {
-    /// A member of a managed group whose node has another address now.
+    /// Returns a member of a managed group whose node has changed its address, together with the new address.
     pub(super) fn moved_member(
         &self,
         record: &GroupRecord,
@@ -66,7 +68,7 @@ impl Steward<'_> {
         moved.find_map(|(node, _)| Some((*node, self.address_of(*node).filter(is_free)?)))
     }
 
-    /// The next step for a managed group. `waited` is the time for which it has been due.
+    /// Returns the next action for a group that the planner manages. `waited` is the time for which an action has been due.
     pub(super) fn advance(
         &self,
         record: &GroupRecord,
@@ -74,11 +76,12 @@ impl Steward<'_> {
         mut seen: Sighting,
         waited: Duration,
     ) -> Action {
-        // An outcast is about to delete its replica, also one that has just joined.
+        // A move to an outcast is skipped. An outcast is about to delete its replica, even one that has only just joined.
         let step = record
             .r#move
             .filter(|step| !step.is_undone && !record.outcasts.contains(&step.to));
-        // A learner may have joined both sides of a recovery, and have the other side's state.
+        // Learners are removed before a quorum recovery is reported. A learner may have joined both sides of the recovery, and
+        // have the other side's state.
         let step = step.filter(|_| !is_unrecorded(record, &seen));
         let mut strays = seen
             .other_members
@@ -89,7 +92,7 @@ impl Steward<'_> {
             ..ConfChange::new(Transition::Auto, Vec::new())
         };
         if let Some(stray) = strays.next().copied() {
-            // Its node may have a record that is still on its way here.
+            // The learner's node may act on a newer record that has not arrived here yet.
             if waited < CURRENT && record.r#move.is_none_or(|step| step.to != stray) {
                 return Action::Wait;
             }
@@ -120,7 +123,8 @@ impl Steward<'_> {
         let from = NodeId::new(step.from).filter(|node| membership.members.contains_key(node));
         let to = NodeId::new(step.to);
         if let Some(to) = to.filter(|to| !membership.members.contains_key(to)) {
-            // A group refuses two members at one address. The former one cannot answer, so its removal costs no quorum.
+            // A group refuses two members at one address. The former member cannot respond, so its removal does not weaken the
+            // quorum.
             let address = self.address_of(to);
             return match from
                 .filter(|from| Some(&membership.members[from].address) == address.as_ref())
@@ -133,7 +137,7 @@ impl Steward<'_> {
             return wait;
         }
         let me = self.node;
-        // It has acknowledged the last membership change, so it is more than a connection.
+        // A connection alone is not enough: the node must have acknowledged the last membership change.
         let answers = |node: NodeId| {
             node == me
                 || (self.replicas.is_connected(node)
@@ -170,7 +174,7 @@ impl Steward<'_> {
         )
     }
 
-    /// `None`: the learner keeps up.
+    /// Returns the wait for a learner that is still catching up, or `None` once it has caught up.
     fn catching_up(&self, status: &GroupStatus, learner: NodeId) -> Option<Next> {
         let progress = follower(status, learner);
         let replicated = progress.filter(|progress| progress.state == ProgressState::Replicate);

@@ -1,11 +1,12 @@
-//! What a node's copy says of its replicas: which group a name means, and which replica must not serve.
+//! Lookups in a node's copy of the records: which group a name refers to, and which replicas must not serve.
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::GroupRecord;
 
 use crate::{Catalog, FIRST_GROUP_ID, is_live, members};
 
-/// The record of a replica on `node`. A group that was bootstrapped by hand may have the id of another one.
+/// Returns the record that describes the replica on `node`. A group that was bootstrapped by hand may share its id with an
+/// unrelated recorded group, and then has no record.
 pub fn record_of(catalog: &Catalog, group: GroupId, node: NodeId) -> Option<&GroupRecord> {
     catalog.group(group.0).filter(|record| {
         record.group_id >= FIRST_GROUP_ID
@@ -14,10 +15,10 @@ pub fn record_of(catalog: &Catalog, group: GroupId, node: NodeId) -> Option<&Gro
     })
 }
 
-/// Whether a replica on `node` belongs to a deleted group, or was left out by a recovery.
+/// Whether the replica on `node` belongs to a deleted group, or is an outcast (a member that a quorum recovery has left out).
 ///
-/// A recovery of the directory forgets which of its lost nodes were outcasts. It has retired them. The target of a move can be such an
-/// outcast, so only the present members are exempt.
+/// A recovery of the directory retires its lost nodes, and removes them from the lists of outcasts. A retired node is therefore
+/// treated as an outcast of every recovered group. Only current members are exempt: the target of a move can be such an outcast.
 pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
     let me = node.get();
     record_of(catalog, group, node).is_some_and(|record| {
@@ -30,10 +31,10 @@ pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
     })
 }
 
-/// The groups that a name can mean on `node`, whose replicas `local` have it in their logs.
+/// Returns the groups that `name` can refer to on `node`. `local` lists the node's replicas that have this name in their logs.
 ///
-/// A record overrides a replica's name. Where groups that were made by hand share the name, one that is on this node comes first.
-/// A group of the directory without a record is newer than the copy, or its record was lost in a recovery.
+/// A record overrides the name in a replica's log. If groups that were bootstrapped by hand share the name, a local one is
+/// preferred. A group with a directory-assigned id and no record is newer than this copy, or has lost its record in a recovery.
 pub fn named(catalog: &Catalog, name: &str, node: NodeId, mut local: Vec<GroupId>) -> Vec<GroupId> {
     let recorded = catalog.named(name);
     local.retain(|group| {

@@ -1,7 +1,8 @@
-//! The rules of the two recoveries: of a group's quorum, and of the directory.
+//! The rules for recovering from a lost quorum, both for a tenant's group and for the directory.
 //!
-//! Both continue without members that may only be cut off. The rules refuse a recovery beside a working majority, and stop
-//! the members that it has left out. `docs/internals/cluster.md#recoveries` gives each rule with its reason.
+//! A recovery continues without members that may only be partitioned away. The rules refuse a recovery while a majority still
+//! works, and stop the members that a recovery has left out (the outcasts). `docs/internals/cluster.md#recoveries` gives each
+//! rule with its reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,12 +19,12 @@ use super::names::record_of;
 use crate::record::KEPT_MILLIS;
 use crate::{Catalog, founding, is_directory, position};
 
-/// A refusal before any change.
+/// Returns the error for a request that was refused before it changed anything.
 pub fn refused(why: impl std::fmt::Display) -> Status {
     Status::failed_precondition(format!("nothing was changed: {why}"))
 }
 
-/// The epoch of a term. Each recovery of a quorum leaps into the next one, and needs no directory for that.
+/// Returns the epoch of a term. Each quorum recovery advances the term into the next epoch, which needs no directory.
 pub(super) fn epoch(term: Term) -> u64 {
     term.0 / TERM_LEAP
 }
@@ -32,24 +33,25 @@ pub(crate) fn has_member(seen: &Sighting, node: u32) -> bool {
     seen.nodes.contains(&node) || seen.other_members.contains(&node)
 }
 
-/// Whether a report shows a recovery that the record lacks: the term has leapt, and members have gone without a move.
+/// Whether a report shows a recovery that the record lacks: the epoch is higher, and members have gone without a move.
 pub(crate) fn is_unrecorded(group: &GroupRecord, seen: &Sighting) -> bool {
     let is_gone =
         |node: &u32| !has_member(seen, *node) && group.r#move.is_none_or(|step| step.from != *node);
     seen.epoch > group.epoch && group.nodes.iter().chain(&group.other_members).any(is_gone)
 }
 
-/// Whether an outcast's data of this age stays. The purge of a tenant ends it early.
+/// Whether the export file of an outcast replica is still kept at this age. Purging the tenant deletes the file early.
 pub fn is_export_kept(catalog: &Catalog, group: u32, age: Duration) -> bool {
     age < Duration::from_millis(KEPT_MILLIS) && !is_purged_tenant(catalog, group)
 }
 
-/// Whether an operator has given up a group's data. The record of a former directory is purged without that.
+/// Whether an operator has deleted a group's data for good. A former directory does not count, because its record is purged
+/// automatically.
 pub(super) fn is_purged_tenant(catalog: &Catalog, group: u32) -> bool {
     !is_directory(group) && catalog.group(group).map(GroupRecord::state) == Some(State::Purged)
 }
 
-/// Whether the replica on `node` may go on with these survivors.
+/// Fails unless the replica on `node` may recover its group with these survivors.
 pub fn check_survivor(
     catalog: &Catalog,
     node: NodeId,
@@ -75,35 +77,36 @@ pub fn check_survivor(
                 "group {group} was recovered without the replica on node {node}: choose another survivor, or import a backup"
             )))
         }
-        // Only a witness is a reason for that. A survivor could meanwhile commit with a member that is taken for lost.
+        // Survivors that are a quorum need a recovery only because of a witness, and a managed group has none. A survivor could
+        // meanwhile commit entries with a member that is considered lost.
         Some(record) if are_quorum && !record.is_pinned => Err(refused(RecoveryRefusal::HasQuorum)),
         Some(_) | None => Ok(()),
     }
 }
 
-/// The recovery of a directory, from the newest copy of its records.
+/// Recovers the directory from the newest surviving copy of its records. The node that runs the recovery is the founder.
 #[derive(Debug)]
 pub struct Recovery {
     founder: NodeId,
     lost: Vec<u32>,
     newest: Records,
-    /// The nodes that were asked, and whether each has answered.
+    /// The nodes that were asked for their copies, and whether each has responded.
     asked: BTreeMap<u32, bool>,
-    /// A survivor hears a leader that the founder does not reach.
+    /// Whether a survivor hears a leader that the founder does not reach.
     has_leader: bool,
-    /// A node whose copy has another history than those before it.
+    /// A node whose copy diverges from the copies that were received before it.
     dissenter: Option<u32>,
 }
 
-/// What the founder does next.
+/// The founder's next step.
 #[derive(Debug)]
 pub enum Next {
-    /// It claims a survivor and asks for its copy.
+    /// Claim a survivor for this recovery, and ask for its copy.
     Claim(NodeRecord),
-    /// It asks a lost node for its copy.
+    /// Ask a supposedly lost node for its copy, to confirm that it does not respond.
     Probe(NodeRecord),
-    /// These survivors store the records, and the founder does so last. Otherwise: 1. the founder alone has a generation, and
-    /// fails; 2. the others recover with a lower one, and run for months; 3. the founder returns, and its records win.
+    /// Store the records on these survivors, and on the founder last. Otherwise: 1. only the founder has the new generation, and
+    /// fails; 2. the others recover with a lower generation, and run for months; 3. the founder returns, and its records win.
     Found(Records, Vec<NodeId>),
 }
 
@@ -119,7 +122,7 @@ impl Recovery {
         }
     }
 
-    /// Takes a node's copy. `None`: the node does not answer.
+    /// Records a node's copy. `response` is `None` if the node has not responded.
     pub fn on_copy(&mut self, node: &NodeRecord, answer: Option<Description>) {
         let answer = answer.unwrap_or_default();
         let own = self.newest.cluster.unwrap_or_default();
@@ -141,7 +144,7 @@ impl Recovery {
         }
     }
 
-    /// A newer copy may list nodes that the founder's lacks.
+    /// Returns the next step. The survivors are taken from the newest copy so far, which may list nodes that the founder's lacks.
     pub fn next(&self) -> Result<Next, Status> {
         if self.has_leader {
             return Err(refused("another node hears the directory's leader"));

@@ -1,4 +1,4 @@
-//! The choice of the replica that serves a call.
+//! Chooses the replica that serves a client's call.
 //!
 //! ```text
 //! serves_here? ─ no ─▶ each member, by rank: takes(First)? ─ none ─▶ last_resorts: takes(LastResort)? ─ none ─▶ here, or an error
@@ -15,7 +15,8 @@ use multiraft_proto::cluster::GroupRecord;
 pub enum Fitness {
     /// The replica serves.
     Fit,
-    /// The replica leads on a full disk. It has all entries, so it serves reads. A full follower may never get the last ones.
+    /// The replica leads on a full disk. It has all entries, so it can serve reads. A full follower may never get the last
+    /// entries.
     FullLeader,
     /// A call would wait for a leader, or until the replica has caught up.
     Waiting,
@@ -28,45 +29,45 @@ pub enum Fitness {
 /// The round in which a member is offered a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Round {
-    /// Another member may be fit.
+    /// The member takes the call only if it is fit, because another member may be.
     First,
-    /// No member is fit.
+    /// No member is fit, so any member with a usable replica takes the call.
     LastResort,
 }
 
-/// What a forwarding node knows of another member.
+/// The facts by which a forwarding node ranks another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidate {
     /// The member.
     pub node: NodeId,
-    /// Its last dial has failed, or a ping is overdue.
+    /// Whether the last dial to the member has failed, or a ping is overdue.
     pub is_down: bool,
-    /// It has lately declined a call of the group or been slow with one, or its node is in maintenance.
+    /// Whether the member has recently declined a call of the group or been slow with one, or its node is in maintenance.
     pub is_late: bool,
-    /// It is in this node's zone. Without a record: it has a Raft connection to this node.
+    /// Whether the member is in this node's zone. For a group without a record, whether it has a Raft connection to this node.
     pub is_near: bool,
 }
 
-/// Whether a node is a voter, and remains one.
+/// Whether a node is a voter that no move is removing.
 ///
-/// A write that a replica has passed to its leader loses its outcome when the replica is removed.
+/// A replica that is being removed should not serve: it would not learn the outcome of a write that it has passed to its leader.
 pub fn stays(record: &GroupRecord, node: NodeId) -> bool {
     let node = node.get();
     record.nodes.contains(&node) && record.r#move.is_none_or(|step| step.from != node)
 }
 
-/// Whether a node serves its own client without asking another member. `record` is the group's, if that is live.
+/// Whether a node serves its own client without trying another member. `record` is the group's record, if the group is live.
 pub fn serves_here(node: NodeId, own: Fitness, record: Option<&GroupRecord>) -> bool {
     own == Fitness::Fit && record.is_none_or(|record| record.is_pinned || stays(record, node))
 }
 
-/// The voters of a record that `node` can forward to.
+/// Returns the voters of a record that `node` can forward to.
 pub fn other_voters(record: &GroupRecord, node: NodeId) -> impl Iterator<Item = NodeId> {
     let voters = record.nodes.iter().copied().filter_map(NodeId::new);
     voters.filter(move |voter| *voter != node)
 }
 
-/// The key by which members are sorted for the first round.
+/// Returns the key by which members are sorted for the first round. The lowest key is tried first.
 pub fn rank(member: Candidate, record: Option<&GroupRecord>) -> impl Ord + use<> {
     let leaves = record.is_some_and(|record| !stays(record, member.node));
     let follows = record.and_then(preferred_leader) != Some(member.node);
@@ -87,7 +88,7 @@ pub fn takes(fitness: Fitness, round: Round) -> bool {
     }
 }
 
-/// The members that are asked again after all have declined: those that are fitter than the replica here, the fittest first.
+/// Returns the members to try again after all have declined: those that are fitter than the local replica, the fittest first.
 pub fn last_resorts(own: Fitness, mut declined: Vec<(NodeId, Fitness)>) -> Vec<NodeId> {
     // A fit replica forwards only because it leaves the group.
     let own = if own == Fitness::Fit {
@@ -100,7 +101,7 @@ pub fn last_resorts(own: Fitness, mut declined: Vec<(NodeId, Fitness)>) -> Vec<N
     declined.into_iter().map(|(node, _)| node).collect()
 }
 
-/// The member that leads whenever it is well.
+/// Returns the member that leads whenever it is healthy.
 fn preferred_leader(record: &GroupRecord) -> Option<NodeId> {
     let at = (record.group_id as usize).checked_rem(record.nodes.len())?;
     NodeId::new(record.nodes[at])

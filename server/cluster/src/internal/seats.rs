@@ -1,10 +1,13 @@
-//! When a blank seat may found a cluster, and when a seat has made up for its lost disk.
+//! The rules for seats. A seat is a machine's fixed number, under which each new disk gets a new node id.
+//!
+//! The rules decide when a blank seat (one with an empty disk) may create a cluster, and when the cluster has repaired the loss
+//! of a seat's disk.
 
 use multiraft_proto::cluster::{GroupRecord, NodeRecord};
 
 use crate::{Catalog, is_live, members};
 
-/// The distance between the ids of a seat.
+/// The difference between two successive node ids of one seat.
 pub const SEAT_STRIDE: u32 = 10_000;
 
 fn are_siblings(one: u32, other: u32) -> bool {
@@ -16,33 +19,34 @@ pub fn share_seat(one: &NodeRecord, other: &NodeRecord) -> bool {
     are_siblings(one.node_id, other.node_id) && one.raft_address == other.raft_address
 }
 
-/// What a blank seat says of itself while it waits for a cluster.
+/// The state that a blank seat reports while it waits for a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Waiting {
     pub seat: u32,
-    /// It has an order to found the cluster. A seat says so before it asks the others.
+    /// Whether the seat was asked to create the cluster. A seat sets this flag before it queries the other seats.
     pub is_candidate: bool,
 }
 
-/// What a candidate does next. An index is that of an address.
+/// A candidate's next step. Each index refers to the list of addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Founding {
-    /// It founds the cluster, and has this address itself.
+    /// Create the cluster. The index is that of the candidate's own address.
     Found(usize),
-    /// It asks again, because the node at this address may have a directory, or may found one.
+    /// Query again, because the node at this address may have a directory, or may create one.
     Await(usize),
-    /// It drops its order in favour of a lower seat.
+    /// Drop the request in favour of a candidate with a lower seat number.
     Yield,
-    /// The others would never find it, because no address is its own.
+    /// Fail, because no listed address is the candidate's own, so the other seats would never find it.
     Unlisted,
 }
 
-/// The decision from one response for each address. `None`: no blank seat has responded there.
+/// Decides a candidate's next step from one response per address. `None` means that no blank seat has responded there.
 ///
-/// The first `listed` addresses are those of `--join`, which every candidate asks. Only a seat among them may found.
+/// The first `listed` addresses are those of `--join`, which every candidate queries. Only a seat among them may create the
+/// cluster.
 ///
-/// Silence is no consent. Else: 1. a seat loses its disk; 2. the other nodes restart; 3. a script repeats `cluster init`; 4. a
-/// second cluster serves behind the address of the first.
+/// A missing response blocks the creation. Otherwise: 1. a seat loses its disk; 2. the other nodes restart; 3. a script repeats
+/// `cluster init`; 4. a second cluster serves behind the address of the first.
 pub fn founding(seat: u32, listed: usize, responses: &[Option<Waiting>]) -> Founding {
     if responses
         .iter()
@@ -64,10 +68,10 @@ pub fn founding(seat: u32, listed: usize, responses: &[Option<Waiting>]) -> Foun
     own.map_or(Founding::Unlisted, Founding::Found)
 }
 
-/// Why the other nodes cannot count on a seat yet.
+/// The reason why the other nodes cannot rely on a seat yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unhealed {
-    /// Its copy lacks the records of the groups.
+    /// The seat's copy of the directory lacks the records of the groups.
     Unenrolled,
     /// This former id of the seat is a voter.
     FormerVoter(u32),
@@ -77,7 +81,7 @@ pub enum Unhealed {
     MissingVoter(u32),
 }
 
-/// Fails while a managed group is weaker for the loss of a seat's disk.
+/// Fails while a managed group has less redundancy because this node's seat has lost a disk.
 pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
     if catalog
         .cluster()
@@ -102,9 +106,10 @@ pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
             });
         }
         if 2 * group.nodes.iter().copied().filter(is_retired).count() >= group.nodes.len() {
-            continue; // it has lost its quorum on other nodes, and cannot grow
+            // The group has lost its quorum on other nodes, and cannot grow.
+            continue;
         }
-        // A former id leaves before its successor at the same address joins. The group then has no voter to spare either.
+        // A former id is removed before its successor at the same address joins. In between, the group is still a voter short.
         if group.nodes.len() < group.voters as usize && !group.nodes.contains(&node) {
             return Err(Unhealed::MissingVoter(group.group_id));
         }

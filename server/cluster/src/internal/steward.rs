@@ -1,4 +1,7 @@
-//! Makes a node's replicas agree with the records: it starts, joins, fences, reports and deletes them.
+//! The steward is each node's reconciliation loop, which makes the local replicas agree with the directory's records.
+//!
+//! It bootstraps, joins, reports and deletes replicas. It also proposes fences: log entries after which a group refuses its
+//! former name or all clients. An outcast is a replica that a quorum recovery has left out.
 //!
 //! A group has a [`Task`] while its replica and its record differ. Invariants:
 //! - A task keeps no state that a restart could lose.
@@ -6,8 +9,8 @@
 //! - Only the purge of its tenant deletes a replica without an export.
 //! - Only a node with a current copy changes a group's members. An older record would undo a newer one.
 //!
-//! The steward bootstraps the replica of an initial member that has never had one, however late that is. It does not join the
-//! group, because a joining replica cannot vote before a quorum without it has named its barrier (scenario
+//! An initial member that has never had a replica is always bootstrapped, however late that is. It does not join the group as a
+//! new member, because a joining replica cannot vote until a quorum without it has confirmed a commit index for it (scenario
 //! `limit_joining_founder`).
 
 use std::sync::Arc;
@@ -32,16 +35,16 @@ use crate::{
     Catalog, FIRST_GROUP_ID, address, directory_group, is_directory, members, position, same_group,
 };
 
-/// The pause between two steps for one version of a record grows from the first to the second.
+/// The minimum and maximum interval between two steps. The interval grows while the record stays the same.
 pub const STEP_PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(500)];
-/// How long one attempt to join lasts. A replica that is catching up goes on between attempts.
+/// The time limit of one attempt to join. A replica that is catching up continues between attempts.
 pub const JOIN_TIME: Duration = Duration::from_secs(5);
-/// How long a removed replica may wait to hear of its removal from its group. The others may need its vote until then.
+/// How long a removed replica waits to learn of its removal from its group. The other members may need its vote until then.
 const FAREWELL_TIME: Duration = Duration::from_secs(30);
-/// How long a replica is absent before that is reported. A damaged one leaves and joins again by itself.
+/// How long a replica must be missing before that is reported. A damaged replica leaves and joins again by itself.
 const ABSENCE_TIME: Duration = Duration::from_secs(5);
 
-/// What a group's log says of its tenant.
+/// The tenant's name, port and fence, as the group's own log has them.
 #[derive(Debug, Clone, Default)]
 pub struct Logged {
     pub name: String,
@@ -49,72 +52,72 @@ pub struct Logged {
     pub fence: Option<Fence>,
 }
 
-/// What a node knows of its replicas. No method waits.
+/// The state of a node's replicas. No method blocks.
 pub trait Replicas {
-    /// The members and the leader of a group that has a replica here.
+    /// Returns the membership and the leader of a group that has a replica here.
     fn replica(&self, group: GroupId) -> Option<(Arc<Membership>, Option<NodeId>)>;
     fn has_state(&self, group: GroupId) -> bool;
-    /// Whether the node has had a replica that others went on with.
+    /// Whether the node once had a replica of this group, and the group has continued without it.
     fn has_left(&self, group: GroupId) -> bool;
-    /// Whether the replica has stopped because of a recovery.
+    /// Whether the replica has stopped because a quorum recovery has left it out.
     fn is_outcast(&self, group: GroupId) -> bool;
     fn logged(&self, group: GroupId) -> Logged;
     fn is_connected(&self, peer: NodeId) -> bool;
-    /// See [`Verdicts::is_working`](super::health::Verdicts::is_working).
+    /// Whether a voter is reachable and makes progress. See [`Verdicts::is_working`](super::health::Verdicts::is_working).
     fn is_working(&self, group: GroupId, voter: NodeId) -> bool;
-    /// The bytes of a snapshot that were sent to a peer, and all its bytes.
+    /// Returns the sent bytes and the total bytes of a snapshot transfer to a peer.
     fn copied(&self, group: GroupId, peer: NodeId) -> Option<(u64, u64)>;
 }
 
-/// A node at one moment.
+/// The state of a node at one moment, from which the steward decides.
 pub struct Steward<'a> {
     pub node: NodeId,
     pub catalog: &'a Catalog,
-    /// The directory's leader has just confirmed the catalog.
+    /// Whether the directory's leader has just confirmed that the catalog is current.
     pub is_current: bool,
     pub replicas: &'a dyn Replicas,
 }
 
-/// What a group needs from this node.
+/// The work that a group needs from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Need {
     Bootstrap,
     Join,
     /// This node leads the group, and has to change it or to report it.
     Lead,
-    /// The same would be true if it became the leader.
+    /// This node would have to change or report the group if it became the leader.
     StandBy,
     Purge,
-    /// The replica is of a former directory, or has stopped.
+    /// The replica belongs to a former directory, or has stopped as an outcast.
     SetAside,
     /// The record says that a recovery has left this replica out.
     CastOut,
-    /// The group has gone on without this replica.
+    /// The group has removed this replica, and the replica has not learnt that from its log.
     Retire,
-    /// The record counts on a replica that is not here.
+    /// The record lists a replica that this node does not have.
     ReportAbsence,
 }
 
-/// What the node does next for a group.
+/// The node's next action for a group.
 #[derive(Debug)]
 pub enum Action {
     Wait,
     Bootstrap(Membership),
     Join(Membership),
-    /// It confirms its leadership by a read index, and passes the group's status to [`Task::lead`].
+    /// Confirm the leadership with a read index, and pass the group's status to [`Task::lead`].
     Confirm,
     Propose(Bytes),
-    /// It proposes a change, and publishes the news if the change is refused.
+    /// Propose a membership change. If it is refused, report the update to the directory.
     Change(Box<ConfChange>, Option<News>),
     HandOver(NodeId),
     Publish(News),
     Stop,
-    /// It exports the replica to a file, and discards it if that succeeds.
+    /// Export the replica to a file, and discard it if that succeeds.
     SetAside,
     Discard,
 }
 
-/// The work for one group.
+/// The reconciliation of one group.
 #[derive(Debug)]
 pub struct Task {
     group: GroupId,
@@ -125,7 +128,7 @@ pub struct Task {
 }
 
 impl Task {
-    /// `None`: the group needs nothing.
+    /// Returns a task for the group, or `None` if its replica agrees with its record.
     pub fn new(steward: &Steward, group: GroupId) -> Option<Self> {
         steward.need(group).map(|_| Self {
             group,
@@ -135,7 +138,7 @@ impl Task {
         })
     }
 
-    /// `None`: the task is done.
+    /// Returns the next action, or `None` if the task is done.
     pub fn next(&mut self, steward: &Steward, now: Duration) -> Option<Action> {
         let need = steward.need(self.group)?;
         let state = (need, steward.version(self.group));
@@ -151,7 +154,7 @@ impl Task {
                 Action::Bootstrap(steward.membership(&record.founders))
             }
             (Need::SetAside, _) if !steward.replicas.is_outcast(self.group) => Action::Stop,
-            // The record may yet follow the history that has this voter.
+            // The directory may still decide in favour of the history that includes this voter.
             (Need::SetAside, Some(record)) if steward.may_count(record, waited) => Action::Wait,
             // A replica that cannot be exported stays until its tenant is purged.
             (Need::SetAside, _) if !is_purged_tenant(steward.catalog, self.group.0) => {
@@ -172,7 +175,8 @@ impl Task {
                     "a recorded voter keeps its replica"
                 );
                 match (need, record.epoch) {
-                    // A record does not prove that the members have this replica's writes: their disks may have gone back.
+                    // The replica is exported, because a record does not prove that the members have its writes. Their disks may
+                    // have been rolled back.
                     (Need::Retire, 0) => Action::SetAside,
                     _ => Action::Stop,
                 }
@@ -184,13 +188,13 @@ impl Task {
         })
     }
 
-    /// The step after [`Action::Confirm`]. A status counts only for the record that was here before the read index.
+    /// Returns the action after [`Action::Confirm`]. The status is ignored if the record has changed since the read index began.
     pub fn lead(&self, steward: &Steward, status: &GroupStatus, now: Duration) -> Action {
         assert_eq!(
             status.group, self.group,
             "the status is that of the task's group"
         );
-        // A leader that is still removing lost members speaks to the survivors only.
+        // After a quorum recovery, the leader tracks only the survivors until it has removed the lost members.
         let is_settled = status.membership.joint.is_none()
             && status.followers.len() + 1 >= status.membership.members.len();
         if status.leader != Some(steward.node)
@@ -219,14 +223,14 @@ impl Task {
         }
     }
 
-    /// The time until the next step.
+    /// Returns the time until the next step, and lengthens the following interval.
     pub fn pause(&mut self) -> Duration {
         let next = (self.pause + self.pause / 2).min(STEP_PAUSES[1]);
         std::mem::replace(&mut self.pause, next)
     }
 }
 
-/// The groups whose records have changed since a position of the catalog, which then becomes the present one.
+/// Returns the groups whose records have changed since the catalog position `seen`, and advances `seen` to the current one.
 pub fn changed_groups(catalog: &Catalog, seen: &mut (u32, u64)) -> Vec<GroupId> {
     let (generation, revision) =
         std::mem::replace(seen, catalog.cluster().map(position).unwrap_or_default());
@@ -234,7 +238,7 @@ pub fn changed_groups(catalog: &Catalog, seen: &mut (u32, u64)) -> Vec<GroupId> 
     changed.map(|group| GroupId(group.group_id)).collect()
 }
 
-/// A replica as the directory is told of it.
+/// Returns the description of a replica's group that is reported to the directory.
 pub fn sighting(group: GroupId, membership: &Membership, logged: Logged) -> Sighting {
     let with = |is_voter: bool| {
         let members = membership.members.iter();
@@ -258,7 +262,7 @@ fn is_in_flux(record: &GroupRecord) -> bool {
     record.state() == State::Creating || record.r#move.is_some() || record.pending.is_some()
 }
 
-/// Whether the directory has to hear of a group that agrees with its record in all else.
+/// Whether the directory needs a report of this group: a change is in progress, or the record is outdated.
 fn has_news(record: &GroupRecord, seen: &Sighting) -> bool {
     is_in_flux(record)
         || (&seen.nodes, &seen.other_members) != (&record.nodes, &record.other_members)
@@ -274,7 +278,7 @@ pub(super) fn report(record: &GroupRecord, seen: Sighting) -> Action {
 }
 
 impl Steward<'_> {
-    /// This node's voters without a usable state, and the voters that it leads and that do not work.
+    /// Returns the local voters without a usable state, and the unreachable or stalled voters of the groups that this node leads.
     pub fn unfit_voters(&self) -> Vec<Voter> {
         let (me, replicas, mut unfit) = (self.node, self.replicas, Vec::new());
         let is_here =
@@ -292,7 +296,7 @@ impl Steward<'_> {
         unfit
     }
 
-    /// Whether a record may count on a replica that only the survivors' word has cast out.
+    /// Whether the record may still rely on a replica that has learnt only from a recovery's survivors that it is an outcast.
     fn may_count(&self, record: &GroupRecord, waited: Duration) -> bool {
         let me = self.node.get();
         let is_overdue = self.is_current && waited > FAREWELL_TIME;
@@ -327,7 +331,7 @@ impl Steward<'_> {
         };
         let is_former = is_directory(group.0) && group.0 > directory_group(self.generation());
         if is_former || self.replicas.is_outcast(group) {
-            // The purge of another group with this id would take the replica or its export.
+            // The record may be that of an unrelated group with the same id, whose purge would delete this replica or its export.
             let seen = sighting(group, &membership, Logged::default());
             let is_other =
                 record.is_some_and(|it| !same_group(it, &seen) && !it.outcasts.contains(&me));
@@ -347,7 +351,8 @@ impl Steward<'_> {
             record.state() == State::Purged,
         );
         if !leads && !is_purged && !is_in_flux(record) && (is_member || record.is_pinned) {
-            return None; // as for most replicas
+            // This is the common case.
+            return None;
         }
         let seen = sighting(group, &membership, Logged::default());
         if !is_member && !same_group(record, &seen) {
@@ -395,9 +400,10 @@ impl Steward<'_> {
         }
     }
 
-    /// The command that gives a group's log the name and the seal of its record. The loss of a name ends its streams.
+    /// Returns the command that brings the name and seal in a group's log up to date with its record, if one is needed. A group
+    /// that loses a name ends the streams that were opened under it.
     ///
-    /// A fence needs no current copy, because the group refuses an older one. A cluster with older nodes logs only the name.
+    /// A fence needs no current copy, because the group refuses an outdated fence. A cluster with older nodes logs only the name.
     fn naming(&self, record: &GroupRecord) -> Option<Bytes> {
         let (logged, wanted) = (
             self.replicas.logged(GroupId(record.group_id)),
@@ -443,7 +449,7 @@ impl Steward<'_> {
     fn joining(&self, record: &GroupRecord) -> Option<Membership> {
         let (role, address) = (MemberRole::Learner, self.address_of(self.node)?);
         let mut membership = self.membership(&record.nodes);
-        // The node that had this address before is removed by the group's leader.
+        // Omit a former node with the same address. The group's leader removes that node.
         membership
             .members
             .retain(|_, member| member.address != address);

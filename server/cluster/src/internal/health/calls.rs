@@ -1,27 +1,28 @@
-//! What the outcomes of clients' calls mean. A call records its outcome at once, because the next call's route depends on it.
+//! Tracks failed and slow client calls. A call records its outcome at once, because the route of the next call depends on it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, NodeId};
 
-/// A call that ends without an outcome after so long has failed, also if its client has given up.
+/// A call that ends without an outcome after this long counts as failed, even if its client has cancelled it.
 pub const LONG_WAIT: Duration = Duration::from_millis(400);
-/// A streak of this length is more than an election.
+/// A streak of failures that lasts this long cannot be explained by an election.
 const LONG_STREAK: Duration = Duration::from_secs(4);
-/// A streak ends with a success, or after so long without a failure.
+/// How long a failure or a slow call is remembered. A success ends a streak of failures earlier.
 const MEMORY: Duration = Duration::from_secs(8);
-/// How long a stream stays with a replica that is out of service. An election takes less, and so does a replica's start.
+/// How long a stream stays open on a replica that is out of service. An election or a replica's start takes less.
 const STREAM_PATIENCE: Duration = Duration::from_secs(3);
 
-/// The groups whose calls keep failing at this node, and the members that have lately been slow, whatever the cause.
+/// The groups whose calls keep failing at this node, and the members that have recently been slow, whatever the cause.
 #[derive(Debug, Default)]
 pub struct Calls {
     streaks: BTreeMap<GroupId, Streak>,
-    /// When a member last kept a group's call waiting, or declined it.
+    /// The last time at which a member was slow with a group's call, or declined it.
     late: BTreeMap<(GroupId, NodeId), Duration>,
 }
 
+/// Consecutive failed calls of one group: the times of the first and last failure, and the member of the last one.
 #[derive(Debug)]
 struct Streak {
     first: Duration,
@@ -51,12 +52,12 @@ impl Calls {
         self.streaks.remove(&group);
     }
 
-    /// Whether a success could change anything.
+    /// Whether any group has a streak of failures. If none has, a success need not be recorded.
     pub fn has_streaks(&self) -> bool {
         !self.streaks.is_empty()
     }
 
-    /// Whether other members are to get the group's calls first.
+    /// Whether the member has recently been slow with this group, so that other members should get its calls first.
     pub fn is_late(&self, now: Duration, group: GroupId, member: NodeId) -> bool {
         self.late
             .get(&(group, member))
@@ -74,12 +75,12 @@ impl Calls {
     }
 }
 
-/// When one stream first and last found its replica out of service.
+/// The first and last time at which one stream found its replica out of service.
 #[derive(Debug, Default)]
 pub struct StreamPatience(Option<(Duration, Duration)>);
 
 impl StreamPatience {
-    /// Notes that the replica is out of service. Returns whether the stream is to end.
+    /// Records that the replica is out of service. Returns whether the outage has lasted long enough to end the stream.
     pub fn on_outage(&mut self, now: Duration) -> bool {
         let unbroken = self.0.filter(|(_, last)| now < *last + STREAM_PATIENCE);
         let first = unbroken.map_or(now, |(first, _)| first);

@@ -1,7 +1,8 @@
-//! A follower whose calls keep failing tests itself with a read index, and forwards its calls while that fails too.
+//! Detects local followers that have fallen behind. A follower whose calls keep failing tests itself with a read index, and
+//! forwards its calls to other members while that test fails.
 //!
 //! Otherwise: 1. a follower needs a snapshot, which waits for disk space or for a slow link; 2. it hears its leader, and counts
-//! as fit; 3. each call at its node times out, although the other members serve.
+//! as healthy; 3. each call at its node times out, although the other members could serve it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,16 +11,16 @@ use multiraft_engine::types::GroupId;
 
 use super::{Action, Moment, Standing};
 
-/// The pause between two tests of one replica.
+/// The interval between two tests of one replica.
 const TEST_PAUSE: Duration = Duration::from_secs(1);
-/// The most tests at a time. They share the shards' inboxes with clients.
+/// The maximum number of tests in flight. They share the shards' inboxes with client requests.
 const MOST_OPEN: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Followers {
     /// The replicas whose last test has failed.
     behind: BTreeSet<GroupId>,
-    /// When each suspect may be tested again.
+    /// The earliest time of each replica's next test.
     due: BTreeMap<GroupId, Duration>,
     open: BTreeSet<GroupId>,
 }
@@ -40,7 +41,7 @@ impl Followers {
         self.due.insert(group, now + TEST_PAUSE);
     }
 
-    /// Returns the replicas that are behind.
+    /// Starts the tests that are due, and returns the replicas that are behind.
     pub fn step(&mut self, at: Moment, actions: &mut Vec<Action>) -> BTreeSet<GroupId> {
         let follows = |group: &GroupId| {
             let replica = at.seen.lookups.replica(*group);
@@ -54,7 +55,7 @@ impl Followers {
         suspects.extend(at.seen.failing_calls.keys().copied().filter(follows));
         self.due.retain(|group, _| suspects.contains(group));
 
-        // The longest wait comes first, so that replicas that stay behind hold up no other.
+        // The replica that has waited longest comes first, so that replicas that stay behind do not starve the others.
         let waiting: BTreeSet<_> = suspects
             .difference(&self.open)
             .map(|group| (self.due.get(group).copied().unwrap_or_default(), *group))

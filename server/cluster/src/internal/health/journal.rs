@@ -1,4 +1,5 @@
-//! One log line for each change of a verdict, a peer or a quorum. The number of lines does not depend on the number of groups.
+//! Produces a log line for each change of the node's health, a peer's state or a quorum. Groups are summarised, so the number of
+//! lines does not depend on the number of groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,22 +12,22 @@ use super::timing::Onsets;
 use super::{Condition, Moment, Unready, Verdicts};
 use crate::list;
 
-/// The least time between two lines about one topic. The later line covers all changes in between.
+/// The minimum time between two lines about one topic. The later line covers all changes in between.
 const SUMMARY_PERIOD: Duration = Duration::from_secs(5);
-/// The groups that a line names.
+/// The maximum number of groups that a line names.
 const MOST_NAMED: usize = 5;
 
-/// One line of the log.
+/// A change that is logged as one line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     Condition(Condition),
     Readiness(Option<Unready>),
     Peer(NodeId, PeerState),
-    /// The groups that are now in a state. An empty set ends it.
+    /// The groups that are now in this state. An empty set means that all groups have left it.
     Groups(Topic, BTreeSet<GroupId>),
 }
 
-/// The worst that is known of a peer.
+/// The worst problem that is known of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerState {
     Reached,
@@ -61,7 +62,7 @@ impl Topic {
         Self::StalledVoters,
     ];
 
-    /// A replica without a leader appears under one topic only.
+    /// Returns the groups in this state. A replica without a leader appears under one topic only.
     fn groups(self, verdicts: &Verdicts) -> BTreeSet<GroupId> {
         let with_quorum = || &verdicts.leaderless - &verdicts.without_quorum;
         match self {
@@ -102,7 +103,7 @@ impl Topic {
     }
 }
 
-/// What the log has said last.
+/// The states that were logged last.
 #[derive(Debug, Default)]
 pub(super) struct Journal {
     peers: BTreeMap<NodeId, PeerState>,
@@ -173,7 +174,7 @@ impl Journal {
 }
 
 impl Change {
-    /// Whether the line reports trouble. A wait that belongs to a normal start is none.
+    /// Whether the line is a warning. A wait that belongs to a normal start is not.
     pub fn is_warning(&self) -> bool {
         match self {
             Self::Condition(condition) => *condition != Condition::Well,
@@ -204,7 +205,7 @@ impl fmt::Display for Change {
                 write!(f, "the condition of this node changed to {name}: {effect}")
             }
             Self::Readiness(None) => f.write_str("this node passes its readiness check"),
-            // Each new group passes through this state, so the line omits the page's remedies.
+            // Each new group passes through this state, so the line omits the remedies that `/readyz` shows.
             Self::Readiness(Some(Unready::NotAdmitted(group))) => {
                 write!(
                     f,

@@ -1,10 +1,11 @@
-//! When an unwell node hands its groups over, and when it asks for them again.
+//! Decides when a node with a full or stuck disk transfers its leaderships to peers, and when it asks for them again.
 //!
-//! A hand-over has made no progress if the node soon needs another one. Each such relapse doubles a delay. The delay holds back
-//! the node's requests for its groups, and the hand-over from a full disk. Otherwise: 1. the work of a leader fills its disk;
-//! 2. it hands over, drops that work, and has room again; 3. its heir fills up, and hands back; 4. the work never ends.
+//! A transfer has not helped if the node soon needs another one. Each such repetition doubles a delay, which applies both to
+//! asking for leaderships again and to the next transfer from a full disk. Otherwise: 1. a leader's work fills its disk; 2. it
+//! transfers its leadership, drops that work, and has free space again; 3. the new leader's disk fills, and it transfers the
+//! leadership back; 4. the work never ends.
 //!
-//! A stuck leader serves nothing, so its first hand-over never waits.
+//! A leader with a stuck disk serves nothing, so its first transfer is never delayed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,44 +15,44 @@ use multiraft_engine::types::NodeId;
 use super::Condition;
 use super::timing::Backoff;
 
-/// How long one hand-over may take. All pauses between hand-overs start from this time.
+/// The time limit for one attempt to transfer the leaderships. All delays between attempts start from this value.
 pub const HAND_OVER_TIME: Duration = Duration::from_secs(5);
-/// The interval between two searches for a group that can move.
+/// The interval between two searches for a group whose leadership can be transferred.
 const SEARCH_PERIOD: Duration = Duration::from_secs(1);
-/// So many illnesses in a row can be chance, and cause no delay.
+/// The number of consecutive outages that can be chance, and cause no delay.
 const FREE_ILLNESSES: u32 = 2;
-/// The delay is limited, because a full leader refuses puts meanwhile, and its illness may have another cause this time.
+/// Limits the delay, because a full leader refuses puts meanwhile, and the next outage may have another cause.
 const MOST_DOUBLINGS: u32 = 4;
-/// A node forgets its illnesses after it has been well for this time, plus four times its delay.
+/// The count of outages is reset after the node has been healthy for this time, plus four times its delay.
 const CALM_TIME: Duration = Duration::from_secs(60);
 
-/// A change of what the node leads.
+/// A change in whether the node leads groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Shift {
-    /// The node asks for no group.
+    /// The node stops asking for the leadership of any group.
     GiveWay,
-    /// It hands its groups to these peers, for up to [`HAND_OVER_TIME`]. Any later shift ends that.
+    /// The node transfers its leaderships to these peers, for up to [`HAND_OVER_TIME`]. Any later shift cancels the transfers.
     HandOver(BTreeSet<NodeId>),
-    /// It asks for the groups that prefer it.
+    /// The node asks again for the leadership of the groups whose preferred leader it is.
     LeadAgain,
 }
 
-/// See the module's documentation.
+/// The state of the rules that move leaderships away from an unhealthy node.
 #[derive(Debug, Default)]
 pub struct Leadership {
     illness: Option<Illness>,
-    /// The past illnesses with a hand-over, since the last calm.
+    /// The number of past outages with a transfer, since the count was last reset.
     illnesses: u32,
-    /// When the last of those ended.
+    /// When the last outage with a transfer ended.
     recovered_at: Duration,
     leads_again_at: Option<Duration>,
 }
 
-/// An unbroken time in which the node takes no entries.
+/// An unbroken period in which the node accepts no log entries.
 #[derive(Debug, Default)]
 struct Illness {
     since: Duration,
-    /// Each heir of a search so far. A peer that is well only at times is new only once.
+    /// The transfer targets of all searches so far. A peer whose health flaps thus triggers an early search only once.
     known_heirs: BTreeSet<NodeId>,
     next_search: Duration,
     attempts: Backoff,
@@ -59,7 +60,7 @@ struct Illness {
 }
 
 impl Leadership {
-    /// `can_move` says whether one of the `heirs` may lead a group that this node leads.
+    /// Returns the shifts that are due. `can_move` says whether one of the `targets` may lead a group that this node leads.
     pub fn step(
         &mut self,
         now: Duration,
@@ -82,7 +83,7 @@ impl Leadership {
         let may_hand_over = match condition {
             Condition::Stuck => true,
             Condition::Full => now >= illness.since + delay,
-            // The peers of a failed node hear nothing of it, and elect others.
+            // A failed node needs no transfer: its peers get no heartbeats from it, and elect other leaders.
             Condition::Failed | Condition::Well | Condition::NearlyFull => false,
         };
         let has_new_heir = !heirs.is_subset(&illness.known_heirs);
@@ -99,7 +100,7 @@ impl Leadership {
         shifts
     }
 
-    /// The node takes the entries of all groups again, so it may lead them too.
+    /// Records that the node accepts the entries of all groups again, so it may lead them too.
     pub(super) fn on_declining_ended(&mut self, now: Duration) {
         self.leads_again_at.get_or_insert(now);
     }

@@ -1,4 +1,4 @@
-//! The facts from which a step judges. The driver collects them, and compares none with a threshold.
+//! The inputs of a health step. The caller collects these raw facts, and leaves all thresholds to the step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,46 +13,47 @@ use multiraft_proto::peer::{PeerHealth, PeerRequest};
 use super::Scope;
 use crate::internal::seats::Unhealed;
 
-/// A node at one moment. No field grows with the number of groups that are well.
+/// The state of a node at one moment. No field grows with the number of healthy groups.
 pub struct Observations<'a> {
-    /// The node has started all its services.
+    /// Whether the node has started all its services.
     pub has_started: bool,
     pub disk: Disk,
-    /// A counter of the entries that the log has taken.
+    /// A counter of the entries that were appended to the log.
     pub logged_entries: u64,
     /// The nodes that share a group with this one.
     pub peers: BTreeSet<NodeId>,
     pub connected: BTreeSet<NodeId>,
-    /// Peers refuse this node's connections.
+    /// Whether peers refuse this node's connections.
     pub is_shut_out: bool,
     pub enrolment: Enrolment,
-    /// Peers have another history of the directory's records.
+    /// Whether peers have a divergent history of the directory's records.
     pub has_conflicting_records: bool,
     pub unsettled: Unsettled,
-    /// See [`Calls::failing`](super::Calls::failing).
+    /// The groups whose calls keep failing, from [`Calls::failing`](super::Calls::failing).
     pub failing_calls: BTreeMap<GroupId, NodeId>,
-    /// What has arrived since the last step, in order.
+    /// The inputs that have arrived since the last step, in order.
     pub inputs: Vec<Input>,
     pub lookups: &'a dyn Lookups,
 }
 
-/// The facts that a step needs only at a start or in trouble. No method waits.
+/// The facts that a step looks up on demand, only during startup or in trouble. No method blocks.
 pub trait Lookups {
-    /// The groups that have a replica here.
+    /// Returns the groups that have a replica on this node.
     fn groups(&self) -> Vec<GroupId>;
+    /// Returns the groups that this node leads.
     fn led(&self) -> Vec<GroupId>;
     fn replica(&self, group: GroupId) -> Replica;
     fn members(&self, group: GroupId) -> Option<Configuration>;
-    /// Some other nodes of the directory's records, to which this one would forward calls.
+    /// Returns some other nodes from the directory's records, to which this node would forward calls.
     fn recorded_nodes(&self) -> BTreeSet<NodeId>;
-    /// Fails for a seat on which the other nodes cannot count yet.
+    /// Fails if this node's machine (its seat) has lost a disk, and the cluster has not yet repaired that loss.
     fn check_seat(&self) -> Result<(), Unhealed>;
 }
 
 /// The outcome of an action, or a peer's notice.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// The response to a probe has no health, nor has that of an older release.
+    /// A peer's response. The health is `None` for a probe, and for a peer of an older release.
     Responded(NodeId, Option<PeerHealth>),
     Unanswered(NodeId),
     Notice(NodeId, Box<PeerRequest>),
@@ -62,7 +63,7 @@ pub enum Input {
     Visited(Scope, Vec<LedGroup>),
 }
 
-/// What the log and the store say of their disk.
+/// The state of the disk, as the log and the store report it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Disk {
     pub has_failed: bool,
@@ -70,26 +71,26 @@ pub struct Disk {
     pub pace: Pace,
 }
 
-/// What a disk has room for, from most to least.
+/// The writes for which a disk has free space, from most space to least.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Room {
     #[default]
     Puts,
-    /// Deletions, and the entries that leaders send.
+    /// Deletions and the entries that leaders send, but no puts from this node's clients.
     Deletions,
-    /// The same, but half of the reserve for deletions is used.
+    /// Like `Deletions`, but half of the space that is reserved for deletions is used.
     FewDeletions,
     Nothing,
 }
 
-/// How long a disk takes.
+/// The latency of a disk's writes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Pace {
     #[default]
     Normal,
-    /// A write has lately come near the limit.
+    /// A recent write has come near the time limit.
     Slow,
-    /// The disk has exceeded the limit, or returns errors.
+    /// A write has exceeded the time limit, or the disk returns errors.
     Stuck,
 }
 
@@ -99,7 +100,7 @@ pub enum Condition {
     Well,
     /// The node refuses the puts of its own clients.
     NearlyFull,
-    /// The node refuses deletions and its leaders' entries too.
+    /// The node also refuses deletions, and the entries that leaders send.
     Full,
     Stuck,
     Failed,
@@ -124,7 +125,7 @@ impl Disk {
         self.room != Room::Puts
     }
 
-    /// Whether peers are to hand no group to this node.
+    /// Whether the disk is full, slow or failed, so that peers should transfer no leadership to this node.
     pub fn is_sick(self) -> bool {
         !self.condition().takes_entries() || self.pace == Pace::Slow
     }
@@ -147,7 +148,7 @@ impl From<Condition> for NodeCondition {
     }
 }
 
-/// A node's relation to a directory.
+/// Whether a node is enrolled in a directory, and in contact with its leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Enrolment {
     None,
@@ -160,20 +161,20 @@ pub enum Enrolment {
 #[derive(Debug, Clone, Default)]
 pub struct Unsettled {
     pub leaderless: BTreeSet<GroupId>,
-    /// The replicas that replay, and know a leader.
+    /// The replicas that know a leader, and are still replaying their logs.
     pub led_replays: Vec<GroupId>,
-    /// The replicas that have their data, and serve nothing.
+    /// The replicas that have their data but must not serve, each with the reason.
     pub withdrawn: BTreeMap<GroupId, Withdrawal>,
     /// The replicas that no leader is known to have admitted.
     pub unadmitted: BTreeMap<GroupId, Admission>,
-    /// Some replica is admitted.
+    /// Whether a leader has admitted any replica of this node.
     pub has_admitted: bool,
-    /// Some replica knows a leader.
+    /// Whether any replica of this node knows a leader.
     pub knows_leader: bool,
 }
 
 impl Unsettled {
-    /// The response to a peer's question about health.
+    /// Returns the response to a peer's health check.
     pub fn health_for_peer(&self, disk: Disk) -> PeerHealth {
         PeerHealth {
             is_sick: disk.is_sick(),
@@ -183,14 +184,14 @@ impl Unsettled {
     }
 }
 
-/// Whether watchers have been told of a replica that is not admitted.
+/// Whether a replica that no leader has admitted was nevertheless announced to watchers as ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
     Withheld,
     Announced,
 }
 
-/// One replica at one moment.
+/// The state of one replica at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Replica {
     pub standing: Standing,
@@ -198,13 +199,13 @@ pub struct Replica {
     pub is_corrupt: bool,
 }
 
-/// How far a replica is on its way into service.
+/// How far a replica has come on its way into service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
     Absent,
     Witness,
     Stateless,
-    /// The replica has applied no read index since its start or refill.
+    /// The replica has not applied a read index since it started, or since its state was rebuilt.
     Replaying,
     Current,
 }
@@ -219,7 +220,7 @@ pub struct LedGroup {
     pub followers: Vec<Follower>,
 }
 
-/// Another member of a [`LedGroup`].
+/// A follower of a [`LedGroup`].
 #[derive(Debug, Clone, Copy)]
 pub struct Follower {
     pub node: NodeId,

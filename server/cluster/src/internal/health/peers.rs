@@ -1,8 +1,8 @@
-//! The questions to peers, and what their outcomes prove.
+//! Sends health checks to peers, and draws conclusions from their outcomes.
 //!
-//! A question about health and its response are padded, so each needs several packets. A probe follows a failed question.
-//! A path is **lossy** if it passes the probes and none of the questions. Without that test: 1. a wrong MTU drops large packets;
-//! 2. each new connection succeeds, and carries a few heartbeats; 3. the node counts as well, and serves no call.
+//! A health check and its response are padded, so each needs several packets. After a failed check, the node sends a minimal
+//! probe. A path is **lossy** if it passes the probes and none of the checks. Without that test: 1. a wrong MTU drops large
+//! packets; 2. each new connection succeeds, and carries a few heartbeats; 3. the node counts as healthy, but serves no call.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,18 +13,18 @@ use multiraft_proto::peer::{PeerHealth, PeerRequest};
 
 use super::{Action, Moment};
 
-/// The interval between two questions to a peer.
+/// The interval between two requests to a peer.
 const QUESTION_PERIOD: Duration = Duration::from_millis(800);
-/// The transport takes questions of up to 4 KiB.
+/// The transport accepts requests of up to 4 KiB.
 const QUESTION_PADDING_BYTES: usize = 4000;
-/// A response exceeds a jumbo frame.
+/// The padding makes a response larger than a jumbo frame.
 const RESPONSE_PADDING_BYTES: usize = 9500;
-/// A path is lossy after so many questions have each failed right after a successful probe.
+/// A path is lossy after this many health checks have each failed right after a successful probe.
 const LOSSY_ROUNDS: u32 = 2;
-/// A peer is down, and not lossy, after so many probes have failed in a row.
+/// A peer counts as down, and not as lossy, after this many probes have failed in a row.
 const SILENT_PROBES: u32 = 3;
 
-/// What a peer is asked.
+/// The kind of request that is sent to a peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Question {
     #[default]
@@ -49,7 +49,7 @@ impl Question {
     }
 }
 
-/// The padding of the response to a request.
+/// Returns the padding for the response to a request.
 pub fn padding_for(request: &PeerRequest) -> Vec<u8> {
     if request.padding.is_empty() {
         Vec::new()
@@ -58,34 +58,34 @@ pub fn padding_for(request: &PeerRequest) -> Vec<u8> {
     }
 }
 
-/// The peers that are being asked. A node without trouble has none.
+/// The peers that are being checked. The map is empty on a node without trouble.
 #[derive(Debug, Default)]
 pub(super) struct Peers(BTreeMap<NodeId, Peer>);
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// The open question, or else the next one.
+    /// The kind of the request in flight, or of the next request if none is in flight.
     question: Question,
     open_since: Option<Duration>,
     due: Duration,
-    /// The response to the last question about health.
+    /// The response to the last health check.
     response: Option<Response>,
-    /// A question has failed, and none has succeeded since.
+    /// Set if a health check has failed, and none has succeeded since.
     failure: Option<Failure>,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
 struct Failure {
-    /// The further questions that have failed, each after a successful probe.
+    /// The number of further health checks that have failed, each after a successful probe.
     rounds: u32,
-    /// The probes that have failed in a row.
+    /// The number of probes that have failed in a row.
     failed_probes: u32,
 }
 
 #[derive(Debug)]
 struct Response {
     asked_at: Duration,
-    /// An older release gives none.
+    /// `None` if the peer runs an older release.
     health: Option<PeerHealth>,
 }
 
@@ -134,7 +134,7 @@ impl Peers {
         peer.question = Question::Probe;
     }
 
-    /// Returns the peer, and the time of its question.
+    /// Ends a peer's request in flight. Returns the peer, and the time at which the request was sent.
     fn close_question(&mut self, node: NodeId) -> (&mut Peer, Duration) {
         let peer = self
             .0
@@ -149,8 +149,10 @@ impl Peers {
         self.ask(at.now, &all, actions);
     }
 
-    /// Asks the connected suspects, and each peer whose path is in doubt. The doubt outlasts the trouble that has raised it.
-    /// Otherwise: 1. an unready node gets no calls; 2. none fails; 3. the node is ready again.
+    /// Checks the connected `suspects`, and each peer whose path may be lossy.
+    ///
+    /// Such a path is still checked after the trouble that exposed it has ended. Otherwise: 1. an unready node gets no calls;
+    /// 2. no call fails; 3. the node becomes ready again.
     pub fn ask_suspects(
         &mut self,
         at: Moment,
@@ -185,13 +187,13 @@ impl Peers {
         }
     }
 
-    /// The peers that respond, and whose disks are well.
+    /// Returns the peers that respond, and whose disks are healthy.
     pub fn well(&self) -> BTreeSet<NodeId> {
         let is_well = |response: &Response| response.health.as_ref().is_none_or(|it| !it.is_sick);
         self.with(|peer| peer.response.as_ref().is_some_and(is_well))
     }
 
-    /// Whether a peer says that its disk is sick, or has not been asked yet.
+    /// Whether a peer reports an unhealthy disk, or has not been checked yet.
     pub fn may_be_sick(&self, node: NodeId) -> bool {
         let has_failed = self.0.get(&node).is_some_and(|peer| peer.failure.is_some());
         !has_failed && !self.well().contains(&node)
@@ -209,7 +211,7 @@ impl Peers {
                 .any(|(_, response)| response.may_know_leader())
     }
 
-    /// Whether another member has known a leader of the group at this time, or later.
+    /// Whether another member has reported a leader of the group, in response to a check that was sent at or after `at`.
     pub fn know_leader(&self, group: GroupId, members: &Configuration, at: Duration) -> bool {
         self.responses()
             .filter(|(node, response)| members.contains(*node) && response.asked_at >= at)

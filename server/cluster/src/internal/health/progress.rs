@@ -1,13 +1,15 @@
-//! A leader judges its voters by their progress.
+//! Detects stalled voters in the groups that this node leads. The node reads their replication progress in periodic "visits".
 //!
 //! A voter **stands still** if it lacks committed entries, and has acknowledged nothing between two visits. It is **stalled** if
-//! that lasts, and nothing explains it. The planner replaces a voter that stays stalled, so each of these counts as an explanation:
-//! - Its node has no connection, which is reported by itself.
+//! that lasts, and has no harmless explanation. The planner replaces a voter that stays stalled, so each of these cases is
+//! exempt:
+//! - The voter's node has no connection. That fault is reported separately.
 //! - The disk of either node is full or slow.
 //! - The voter waits for a snapshot, which may be queued behind many others.
-//! - Its node is catching up in other groups.
+//! - The voter's node is catching up in other groups.
 //!
-//! A lossy path overrides them. A quorum has each committed entry, so a leader with a bad link can blame only a minority.
+//! No exemption applies on a path that drops large packets. A quorum has each committed entry, so a leader with a bad link can
+//! report only a minority as stalled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,14 +19,15 @@ use multiraft_engine::types::{GroupId, Index, NodeId};
 use super::peers::Peers;
 use super::{Action, LedGroup, Moment, Verdicts};
 
-/// The pause between two visits of the groups with a lagging member.
+/// The interval between two visits of the groups with a lagging member.
 const VISIT_PERIOD: Duration = Duration::from_secs(5);
-/// The pause between two visits of all led groups, which happen only while some node lacks room.
+/// The interval between two visits of all led groups. Such visits happen only while some node lacks disk space.
 const FULL_VISIT_PERIOD: Duration = Duration::from_millis(400);
 /// How long a voter stands still before it is stalled.
 const STALL_TIME: Duration = Duration::from_secs(10);
-/// A voter also stands still if it has lacked an uncommitted entry for so long. Otherwise: 1. one follower hangs; 2. the other
-/// declines the group, which seems not to need it; 3. nothing commits, so neither ever lacks a committed entry.
+/// A voter also stands still if it has lacked an uncommitted entry for this long. Otherwise: 1. one follower hangs; 2. the other
+/// has a full disk and rejects the group's entries, because the quorum seems not to need it; 3. nothing commits, so neither
+/// follower ever lacks a committed entry.
 const UNCOMMITTED_TIME: Duration = Duration::from_secs(3);
 
 /// The led groups that a visit covers.
@@ -41,12 +44,12 @@ pub(super) struct Progress {
     lagging: BTreeMap<NodeId, BTreeMap<GroupId, Lag>>,
     /// The nodes with a voter that stands still.
     suspects: BTreeSet<NodeId>,
-    /// When a node last reduced a lag that had lasted.
+    /// The last time at which each node reduced a lasting lag.
     catching_up: BTreeMap<NodeId, Duration>,
     visited_at: Duration,
     is_visiting: bool,
     logged_entries: u64,
-    /// When that counter last changed.
+    /// When `logged_entries` last changed.
     logged_at: Option<Duration>,
 }
 
@@ -54,7 +57,7 @@ pub(super) struct Progress {
 struct Lag {
     matched: Index,
     commit: Index,
-    /// The first visit that found this match index.
+    /// The time of the first visit that found this match index.
     since: Duration,
     needs_snapshot: bool,
 }
@@ -75,7 +78,7 @@ impl Progress {
                         lag.since = was.since;
                         self.suspects.insert(node);
                     }
-                    // A busy group always lags by its newest entries, which is no catching up.
+                    // A busy group always lags by its newest entries. Progress on only those does not count as catching up.
                     lag => {
                         let is_behind = lag.is_some_and(|lag| lag.matched < was.commit);
                         if is_behind || was.since < self.visited_at {

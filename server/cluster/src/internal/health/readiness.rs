@@ -1,10 +1,11 @@
-//! Whether a node is ready: it is of use to clients, has caught up since its start, and has made up for a lost disk.
+//! Decides whether a node is ready: it can serve clients, has caught up since its start, and has recovered from any lost disk.
 //!
 //! A rolling update or a drain stops the next node as soon as this one is ready. If this one is still behind, its groups
 //! then take no writes until it has caught up. Time alone therefore never makes a node ready.
 //!
-//! A seat that has lost its disk comes back under a new id, and its groups are a voter short until they have replaced the former
-//! one. It is not ready before that. `docs/internals/cluster.md#seats` lists all cases in which a seat waits.
+//! A seat is a machine's fixed number, under which each new disk gets a new node id. After a seat has lost its disk, its groups
+//! are a voter short until they have replaced the former id. The node is not ready before that. `docs/internals/cluster.md#seats`
+//! lists all cases in which a seat waits.
 
 use std::fmt;
 use std::time::Duration;
@@ -19,16 +20,16 @@ use crate::internal::seats::Unhealed;
 
 /// How long a node that serves other groups waits for a replica that cannot catch up.
 const STARTING_TIME: Duration = Duration::from_secs(120);
-/// How long `member_ready` waits for a first response from the group. It exceeds the transport's pause between two dials.
+/// How long `member_ready` waits for a first response from the group. It exceeds the transport's interval between two dials.
 const LONELY_WAIT: Duration = Duration::from_secs(5);
 
 /// Why a node is not ready. Its text is the body of `/readyz`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unready {
-    /// See [`Verdicts::uselessness`].
+    /// The node is failed, stuck or isolated. The text comes from [`Verdicts::uselessness`].
     Useless(&'static str),
     Unhealed(Unhealed),
-    /// The gravest withdrawal, with the first of its groups and their number.
+    /// Replicas have their data but must not serve. Holds the most serious reason, its first group, and its number of groups.
     Withdrawn(Withdrawal, GroupId, usize),
     ConflictingRecords,
     CatchingUp,
@@ -38,9 +39,9 @@ pub enum Unready {
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
     started_at: Option<Duration>,
-    /// The replicas of the start for which the node still waits.
+    /// The replicas that existed at startup, and have not caught up yet.
     behind: Vec<GroupId>,
-    /// When one of them last had a leader from which it could catch up.
+    /// The last time at which a replica in `behind` had a leader, and the disk space to catch up.
     fed_at: Duration,
     is_healed: bool,
     unadmitted: Onsets<GroupId>,
@@ -79,13 +80,17 @@ impl Readiness {
     fn check_seat(&mut self, at: Moment) -> Result<(), Unhealed> {
         if !self.is_healed {
             at.seen.lookups.check_seat()?;
-            // The copy on an earlier disk lacks the later ids.
+            // The result is final only with a current copy of the records. The copy on an earlier disk lacks the seat's later
+            // ids.
             self.is_healed = at.seen.enrolment == Enrolment::Confirmed;
         }
         Ok(())
     }
 
-    /// One group without a quorum, or disks that are all full, must not keep all nodes from their other clients.
+    /// Updates the list of replicas that have not caught up since startup.
+    ///
+    /// The wait is abandoned if they cannot catch up. Otherwise one group without a quorum, or disks that are all full, would
+    /// keep all nodes from serving their other clients.
     fn follow_start(&mut self, at: Moment, verdicts: &Verdicts) {
         let lookups = at.seen.lookups;
         if self.started_at.is_none() && at.seen.has_started {
@@ -115,10 +120,12 @@ impl Readiness {
         }
     }
 
-    /// A new group must not take a serving node out of its load balancer.
+    /// Returns a group whose leader must admit its replica before this node is ready. A new group does not count at first,
+    /// because it must not take a serving node out of its load balancer.
     fn awaited_admission(&self, at: Moment) -> Option<GroupId> {
         if at.seen.enrolment != Enrolment::None {
-            return None; // its disk is the one that its peers know
+            // The enrolment proves that the node has the disk that its peers know.
+            return None;
         }
         let unsettled = &at.seen.unsettled;
         let awaited = unsettled.unadmitted.iter().find(|(group, admission)| {
@@ -129,7 +136,8 @@ impl Readiness {
         awaited.map(|(group, _)| *group)
     }
 
-    /// A controller may wait for the `member_ready` of one founder before it bootstraps the next.
+    /// Announces the replicas that have waited too long for a leader. A controller may wait for the `member_ready` of one initial
+    /// member before it bootstraps the next.
     fn announce_lonely(&self, at: Moment) -> Option<Action> {
         let lonely: Vec<_> = self
             .unadmitted

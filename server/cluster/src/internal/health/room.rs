@@ -1,10 +1,12 @@
-//! Whether a group's quorum has disk space for new data.
+//! Decides whether a group's quorum has disk space for new data.
 //!
-//! A node whose disk is nearly full tells its peers, so that each member refuses puts by itself. Otherwise: 1. the leader has
-//! more room than a follower that the quorum needs; 2. puts use up that follower's reserve; 3. no deletion commits any more.
+//! A node whose disk is nearly full sends its peers a notice, so that each member can refuse puts locally. Otherwise: 1. the
+//! leader has more free space than a follower that the quorum needs; 2. puts use up the space that this follower reserves for
+//! deletions; 3. no deletion can commit any more.
 //!
-//! Only a leader knows which connected voters acknowledge, so it names such groups too. The puts of groups with another
-//! quorum would also use the reserve up, so a node that some group needs takes no entries of the others.
+//! Only a leader knows which connected voters acknowledge entries, so its notice also lists the groups that need a full voter.
+//! The puts of other groups would use up the reserve too. A full node that some group needs therefore declines (rejects the
+//! entries of) the groups that have a quorum without it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,14 +21,14 @@ use super::timing::Backoff;
 use super::{Action, LedGroup, Moment, Room, Verdicts, is_quorum};
 use crate::is_directory;
 
-/// A node repeats its notice this often while it reports a lack of room.
+/// How often a node repeats its notice while the notice reports a lack of space.
 const REPEAT_PERIOD: Duration = Duration::from_secs(1);
-/// A notice expires, because its sender may restart with more room.
+/// How long a notice is valid. It expires because its sender may restart with more free space.
 const NOTICE_LIFETIME: Duration = Duration::from_secs(6);
-/// The groups in one part of a notice. An id takes up to five bytes, and the transport takes 4 KiB.
+/// The maximum number of groups in one part of a notice. An id takes up to five bytes, and the transport accepts 4 KiB.
 const PART_GROUPS: usize = 800;
 
-/// What one node says of full disks.
+/// One node's report about full disks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Notice {
     lacks_room: bool,
@@ -39,7 +41,7 @@ impl Notice {
         self.lacks_room || !self.groups.is_empty()
     }
 
-    /// Each part covers a range of ids, and all parts together cover each id.
+    /// Splits the notice into requests. Each part covers a range of group ids, and the ranges together cover all ids.
     fn parts(&self) -> Arc<[PeerRequest]> {
         let mut ids = self.groups.iter().map(|group| group.0).peekable();
         let (mut parts, mut next) = (Vec::new(), Some(0));
@@ -75,15 +77,15 @@ impl Notice {
     }
 }
 
-/// What this node knows of full disks.
+/// This node's view of the full disks in the cluster.
 #[derive(Debug, Default)]
 pub(super) struct FullDisks {
     own: Notice,
-    /// The peers' notices that report a lack, with their times.
+    /// The peers' notices that report a lack of space, with their times of arrival.
     received: BTreeMap<NodeId, (Duration, Notice)>,
-    /// The last notice to each peer, if that has reported a lack.
+    /// The last notice that was sent to each peer, if it reported a lack of space.
     sent: BTreeMap<NodeId, (Duration, Notice)>,
-    /// The peers to which a notice is on its way.
+    /// The peers to which a notice is in flight.
     sending: BTreeSet<NodeId>,
     needing: Arc<BTreeSet<GroupId>>,
     declined: Arc<BTreeSet<GroupId>>,
@@ -124,7 +126,7 @@ impl FullDisks {
             .full_nodes
             .extend(self.own.lacks_room.then_some(node));
 
-        // An empty visit clears all that an earlier lack has left.
+        // When no disk is full, evaluating an empty list of groups clears the state of an earlier shortage.
         let visited = if verdicts.full_nodes.is_empty() {
             Some(&[][..])
         } else {
@@ -141,7 +143,7 @@ impl FullDisks {
         self.notify(at, actions);
     }
 
-    /// Names the led groups that need a full voter, and declines the groups that can do without this node.
+    /// Finds the led groups that need a full voter, and declines the groups that have a quorum without this node.
     fn judge_groups(
         &mut self,
         at: Moment,
@@ -154,7 +156,8 @@ impl FullDisks {
         let needs_full_voter = |led: &&LedGroup| {
             let mut live: BTreeSet<_> = working(led, progress).collect();
             live.insert(at.settings.node);
-            live.extend(full); // a full voter stands still while it declines the group
+            // A full voter counts as live, although it makes no progress while it declines the group.
+            live.extend(full);
             depends_on(&led.members, &live, full)
         };
         self.own.groups = Arc::new(
@@ -172,7 +175,7 @@ impl FullDisks {
         let mut transfers = Vec::new();
         for led in led {
             let is_heir = |node: &NodeId| led.members.may_lead(*node) && !full.contains(node);
-            // A leader cannot decline.
+            // A leader cannot decline its own group, so it transfers the leadership first.
             if declined.remove(&led.group)
                 && let Some(heir) = working(led, progress).find(is_heir)
             {
@@ -191,7 +194,8 @@ impl FullDisks {
         }
     }
 
-    /// The groups here that need a full voter, and the others. Both are empty while this node has room.
+    /// Returns the local groups that need a full voter, and the other local groups. Both sets are empty while this node has
+    /// space.
     fn divide_groups(
         &self,
         at: Moment,
@@ -205,7 +209,7 @@ impl FullDisks {
             let replica = || Some((lookups.members(*group)?, lookups.replica(*group).leader));
             self.own.groups.contains(group) || verdicts.needs_full_voter(*group, replica)
         };
-        // The directory may use the reserve.
+        // The directory is never declined, because it may use the reserve.
         let tenants = lookups
             .groups()
             .into_iter()
@@ -213,7 +217,7 @@ impl FullDisks {
         tenants.partition(is_needed)
     }
 
-    /// Sends each change, and repeats a lack. A slow peer delays no other.
+    /// Sends the notice after each change, and repeats it while space is lacking. A slow peer does not delay the others.
     fn notify(&mut self, at: Moment, actions: &mut Vec<Action>) {
         self.sent
             .retain(|_, (since, _)| at.now < *since + NOTICE_LIFETIME);
@@ -237,7 +241,7 @@ impl FullDisks {
     }
 }
 
-/// The followers with which a leader can commit.
+/// Returns the followers that are reachable and make progress.
 fn working(led: &LedGroup, progress: &Progress) -> impl Iterator<Item = NodeId> {
     let reached = led.followers.iter().filter(|follower| follower.is_reached);
     reached

@@ -1,4 +1,4 @@
-//! How long a state has lasted, and when an action may be repeated.
+//! Timers for the health rules: how long a state has lasted, and when an action may be repeated.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +24,7 @@ impl<K: Copy + Ord> Onsets<K> {
         }
     }
 
-    /// The keys that have lasted longer than `age`, with their onsets.
+    /// Returns the keys that have lasted longer than `age`, each with the time at which it appeared.
     pub fn older_than(&self, now: Duration, age: Duration) -> impl Iterator<Item = (K, Duration)> {
         let all = self.0.iter().map(|(key, since)| (*key, *since));
         all.filter(move |(_, since)| now > *since + age)

@@ -1,4 +1,4 @@
-//! The verdicts of a step, and what they mean for one replica.
+//! The conclusions of a health step, and their effect on the calls and streams of one replica.
 //!
 //! A request combines the last verdicts with the present [`Replica`]. A replica that loses its state or gains a leader
 //! therefore does not wait for the next step.
@@ -13,41 +13,42 @@ use super::room::depends_on;
 use super::{Condition, Disk, Replica, Standing, Unready};
 use crate::internal::route::Fitness;
 
-/// What a node concludes about itself, its peers and its groups.
+/// A node's conclusions about itself, its peers and its groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdicts {
     pub node: NodeId,
     pub disk: Disk,
     pub unready: Option<Unready>,
-    /// No majority of the peers responds, and no working path leads to a leader.
+    /// Whether no majority of the peers responds, and no working path leads to a leader.
     pub is_isolated: bool,
-    /// The open streams date from a time when the node was better. A later stream has found no better member.
+    /// Whether the node has just become worse, so that open streams should move to other members. A stream that opens after this
+    /// period stays, because it has found no better member.
     pub is_evicting: bool,
     /// This node, and the connected peers that are not lossy.
     pub reached: BTreeSet<NodeId>,
-    /// The peers whose disks are well. All of them are known only while this node is in trouble.
+    /// The peers whose disks are healthy. The set is complete only while this node is in trouble.
     pub well_peers: BTreeSet<NodeId>,
-    /// The peers that get this node's small messages, and not its large ones.
+    /// The peers that receive this node's small messages, but not its large ones.
     pub lossy_peers: BTreeSet<NodeId>,
-    /// The nodes that refuse puts, this one too.
+    /// The nodes that refuse puts for lack of space. The set can include this node.
     pub full_nodes: BTreeSet<NodeId>,
-    /// The groups that need a full voter, by the leader that says so.
+    /// The groups whose quorum needs a voter with a full disk, by the leader that has reported them.
     pub named_full: BTreeMap<NodeId, Arc<BTreeSet<GroupId>>>,
     /// The groups that may use the reserve of this full node, because each of their quorums has a full voter.
     pub needing: Arc<BTreeSet<GroupId>>,
-    /// The groups of which this node takes no entries.
+    /// The groups whose entries this node rejects, to save space.
     pub declined: Arc<BTreeSet<GroupId>>,
     /// The replicas that have had no leader for longer than an election takes.
     pub leaderless: BTreeSet<GroupId>,
-    /// Those of them that reach no quorum.
+    /// The subset of `leaderless` in which this node reaches no quorum.
     pub without_quorum: BTreeSet<GroupId>,
     /// The replicas without a leader whose groups may go on without them.
     pub cut_off: BTreeSet<GroupId>,
     /// The replicas that have a leader, and take long to catch up.
     pub long_replays: BTreeSet<GroupId>,
-    /// The followers that have been current, and now apply no read index in time.
+    /// The followers that had caught up, and now fail to apply a read index in time.
     pub behind: BTreeSet<GroupId>,
-    /// The groups led here in which a peer's voter makes no progress.
+    /// For each peer, the groups led by this node in which the peer's voter makes no progress.
     pub stalled_voters: BTreeMap<NodeId, BTreeSet<GroupId>>,
     /// The groups whose calls keep failing here, each with the member of its last failure.
     pub failing_calls: BTreeMap<GroupId, NodeId>,
@@ -61,7 +62,7 @@ pub enum Obstacle {
     Corrupt,
     Stuck,
     DiskFull,
-    /// The disk takes what the leader sends, but the node refuses new data from its own clients.
+    /// The disk accepts the leader's entries, but the node refuses new data from its own clients.
     NearlyFull,
     Replaying,
     Behind,
@@ -70,20 +71,20 @@ pub enum Obstacle {
     CutOff,
 }
 
-/// What becomes of a replica's open streams.
+/// What happens to a replica's open streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Streams {
     Stay,
-    /// They end at once, because another member is better.
+    /// The streams end at once, because another member can serve them better.
     Evict,
-    /// They get the error of a replica without a state.
+    /// The streams get the error of a replica without a state.
     LackState,
-    /// They end if this lasts. The text completes "the replica …".
+    /// The streams end if this condition lasts. The text completes the sentence "the replica …".
     Wait(&'static str),
 }
 
 impl Verdicts {
-    /// The verdicts before the first step.
+    /// Returns the verdicts that hold before the first step.
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
@@ -112,7 +113,8 @@ impl Verdicts {
         self.disk.condition()
     }
 
-    /// The condition for the planner and for leadership. A node behind lossy paths is heard, and is as useless as a failed one.
+    /// Returns the condition that the planner and the leadership rules use. A node whose paths all drop large packets counts as
+    /// failed, because it serves nothing although its heartbeats arrive.
     pub fn condition_as_member(&self) -> Condition {
         if self.is_behind_lossy_paths() {
             Condition::Failed
@@ -125,7 +127,8 @@ impl Verdicts {
         self.is_isolated && !self.lossy_peers.is_empty()
     }
 
-    /// Why a load balancer is to send its clients to other nodes. Disks that are all full or all slow are no reason.
+    /// Returns the reason why a load balancer should avoid this node, if there is one. A disk problem that all nodes share is not
+    /// such a reason.
     pub fn uselessness(&self) -> Option<&'static str> {
         if self.condition() == Condition::Failed {
             Some("FAILED")
@@ -142,18 +145,18 @@ impl Verdicts {
         }
     }
 
-    /// The replicas that have a leader, and forward their calls until they have caught up.
+    /// Returns the replicas that have a leader, and forward their calls until they have caught up.
     pub fn catching_up(&self) -> BTreeSet<GroupId> {
         &self.long_replays | &self.behind
     }
 
-    /// Whether the leader of a group can count on a voter. The planner replaces one that stays out of work.
+    /// Whether a voter is reachable and makes progress. The planner replaces a voter for which this stays false.
     pub fn is_working(&self, group: GroupId, voter: NodeId) -> bool {
         let stalled = self.stalled_voters.get(&voter);
         self.reached.contains(&voter) && !stalled.is_some_and(|groups| groups.contains(&group))
     }
 
-    /// Whether each quorum of a group's working voters includes one that lacks room. `replica` gives its members and leader.
+    /// Whether each quorum of a group's working voters includes a full disk. `replica` returns the group's members and leader.
     pub fn needs_full_voter(
         &self,
         group: GroupId,
@@ -167,7 +170,7 @@ impl Verdicts {
             })
     }
 
-    /// The worst obstacle of a group's replica here.
+    /// Returns the most serious reason why the local replica cannot serve, if there is one.
     pub fn obstacle(&self, group: GroupId, replica: Replica) -> Option<Obstacle> {
         let wait = match (replica.standing, replica.leader) {
             (Standing::Absent | Standing::Witness | Standing::Stateless, _) => {
@@ -200,7 +203,7 @@ impl Verdicts {
         }
     }
 
-    /// What the obstacle means for the route of a call.
+    /// Returns how well the local replica can serve a call, for routing.
     pub fn fitness(
         &self,
         group: GroupId,
@@ -211,7 +214,8 @@ impl Verdicts {
             return Fitness::Fit;
         };
         let leads = replica.leader == Some(self.node);
-        // No member may take a put. The others learn that a moment later, or never if they run an older release.
+        // The leader refuses the put itself if no member may accept it. The other members learn of the shortage a moment later,
+        // or never if they run an older release.
         if obstacle == Obstacle::NearlyFull
             && leads
             && replica.standing == Standing::Current
@@ -229,7 +233,7 @@ impl Verdicts {
         }
     }
 
-    /// What the obstacle means for an open stream.
+    /// Returns what happens to the open streams of the local replica.
     pub fn streams(&self, group: GroupId, replica: Replica) -> Streams {
         let follows = replica.leader.is_some_and(|leader| leader != self.node);
         let has_better_member = follows && !self.well_peers.is_empty();
