@@ -1,4 +1,4 @@
-//! The objects of one cluster: the folder of its directory's id.
+//! Reads and writes the backup objects of one cluster. They are all in one folder, named after the cluster's directory id.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -15,9 +15,10 @@ use crate::object::{self, Body, Header, Opened};
 use crate::plan::parts;
 use crate::time::Time;
 
-/// Each state of the records is uploaded so many times.
+/// The number of copies that are uploaded of each version of the directory's records.
 pub const RECORDS_COPIES: usize = 2;
 
+/// One cluster's folder in a bucket.
 #[derive(Clone)]
 pub struct Archive {
     pub bucket: Arc<Bucket>,
@@ -29,7 +30,7 @@ impl Archive {
         format!("{}/{name}", self.directory)
     }
 
-    /// Prepares a `file://` bucket. No other call creates the cluster's folder.
+    /// Creates the cluster's folder in a `file://` bucket. No other call creates that folder.
     pub fn create(&self) -> Result<(), Error> {
         self.bucket.create_folder(&self.path(""))
     }
@@ -47,17 +48,18 @@ impl Archive {
             })
     }
 
-    /// Whether a `file://` bucket lacks an object. A late mount swaps such a bucket for another one without any failure.
+    /// Whether an object is missing from a `file://` bucket. A late mount can replace such a bucket with another one, without
+    /// causing any error.
     pub fn has_vanished(&self, name: impl Name) -> bool {
         self.bucket.check_folder(&self.path(name)).is_err()
     }
 
-    /// The groups that have a folder.
+    /// Returns the ids of the groups that have a folder.
     pub fn groups(&self) -> Result<Vec<u32>, Error> {
         self.bucket.folders(&self.path(GROUPS))
     }
 
-    /// The bases and slices of all timelines of a group, in order. Slices whose base has never arrived are left out.
+    /// Lists the bases and slices of all timelines of a group, in order. Slices whose base was never uploaded are omitted.
     pub fn pieces(&self, group: u32) -> Result<Vec<Listed>, Error> {
         let (objects, mut pieces) = (self.list(&group_folder(group), None)?, Vec::new());
         for (is_loose, part) in parts(&objects) {
@@ -75,7 +77,7 @@ impl Archive {
         self.bucket.erase(&self.path(group_folder(group)))
     }
 
-    /// Returns the object's size.
+    /// Encrypts and uploads an object, and returns its size.
     pub(crate) fn put(
         &self,
         name: impl Name,
@@ -113,14 +115,14 @@ impl Archive {
         self.read(self.download(object), |opened| Ok(opened.header))
     }
 
-    /// Authenticates a whole object. Returns the id of its key.
+    /// Reads and authenticates a whole object, and returns the id of its encryption key.
     pub fn read_through(&self, object: &Listed<impl Name>) -> Result<u64, Error> {
         self.read(self.download(object), |mut opened| {
             io::copy(&mut opened, &mut io::sink()).map(|_| opened.key_id)
         })
     }
 
-    /// The copies of the records, in order.
+    /// Lists the copies of the directory's records, oldest first.
     pub fn list_records(
         &self,
         after: Option<RecordsName>,
@@ -145,9 +147,10 @@ impl Archive {
             .map(drop)
     }
 
-    /// The last of these copies that can be read, with its place.
+    /// Returns the index and the content of the last readable one of these copies.
     ///
-    /// One flipped bit can look like an unknown key or format. Two such copies in a row mean that the reader is at fault.
+    /// One flipped bit can look like an unknown key or format, so one such copy is skipped. Two in a row end the search, because
+    /// they mean that this reader really lacks the key or the format.
     pub fn last_records(&self, copies: &[Listed<RecordsName>]) -> Result<(usize, Records), Error> {
         let (mut first, mut strangers) = (None, 0);
         for (at, copy) in copies.iter().enumerate().rev() {
@@ -173,7 +176,7 @@ impl Archive {
         self.put_records_on(0, records, term)
     }
 
-    /// Returns the name of the last copy.
+    /// Uploads all copies of one version of the records, and returns the name of the last copy.
     pub fn put_records_on(
         &self,
         timeline: u32,

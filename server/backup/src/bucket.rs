@@ -1,4 +1,4 @@
-//! Blocking access to an S3 bucket or a directory.
+//! Blocking access to an S3 bucket or to a local directory.
 
 mod location;
 mod transfer;
@@ -24,25 +24,25 @@ use crate::time::Time;
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
-    /// The folder of a `file://` URL.
+    /// The local directory of a `file://` URL.
     root: Option<PathBuf>,
     pub(crate) keys: Keyring,
     runtime: Handle,
     is_closed: watch::Receiver<()>,
-    /// The latest upload that a listing has shown, by the bucket's clock.
+    /// The newest upload time that any listing has shown, in milliseconds by the bucket's clock.
     latest: AtomicU64,
-    /// Retries and further pages of a listing do not count.
+    /// The number of requests made. Retries and further pages of a listing are not counted.
     pub requests: AtomicU64,
     pub uploaded_bytes: AtomicU64,
 }
 
-/// Ends all calls of its bucket when it is dropped. A blocked thread would otherwise keep the process from exiting.
+/// Cancels all calls of its bucket when it is dropped. A blocked thread would otherwise keep the process from exiting.
 pub struct Closer {
     _sender: watch::Sender<()>,
 }
 
 impl Bucket {
-    /// Checks the settings, and makes no request. The current runtime will drive the requests.
+    /// Validates the settings and opens the bucket, without making a request. Requests will run on the current Tokio runtime.
     pub fn open(access: &Access, retries: Retries) -> Result<(Arc<Self>, Closer), Error> {
         let keys = Keyring::read(&access.key_file)?;
         let (store, prefix) = access.connect(retries)?;
@@ -64,13 +64,13 @@ impl Bucket {
         Ok((Arc::new(bucket), Closer { _sender: sender }))
     }
 
-    /// The ids of the directories that have a folder.
+    /// Returns the directory ids of the clusters that have a folder in this bucket.
     pub fn directories(&self) -> Result<Vec<u64>, Error> {
         self.check_folder("")?;
         self.folders("")
     }
 
-    /// The earlier of this machine's clock and the bucket's, so that one wrong clock deletes nothing.
+    /// Returns the earlier of this machine's time and the bucket's, so that one wrong clock cannot cause a deletion.
     pub(crate) fn now(&self) -> Time {
         Time::now().min(Time(self.latest.load(Ordering::Relaxed)))
     }
@@ -113,7 +113,8 @@ impl Bucket {
         call(&path).map_err(|cause| Error::Folder { path, cause })
     }
 
-    /// A directory that is not mounted looks like an empty bucket, and uploads would fill the disk below it.
+    /// Fails if a folder of a `file://` bucket does not exist. An unmounted volume would otherwise look like an empty bucket, and
+    /// uploads would fill the disk below its mount point.
     pub(crate) fn check_folder(&self, folder: &str) -> Result<(), Error> {
         self.in_directory(folder, |path| path.metadata().map(drop))
     }
@@ -122,7 +123,7 @@ impl Bucket {
         self.in_directory(folder, |path| std::fs::create_dir_all(path))
     }
 
-    /// The numbers that name folders within a folder, in order.
+    /// Returns the numeric names of a folder's subfolders, in order.
     pub(crate) fn folders<N: std::str::FromStr + Ord>(
         &self,
         folder: &str,
@@ -137,7 +138,7 @@ impl Bucket {
         Ok(numbers)
     }
 
-    /// The objects below a folder whose names follow `after` and can be parsed, in order.
+    /// Lists the objects below a folder whose names sort after `after` and can be parsed, in order.
     pub(crate) fn list<N: Ord>(
         &self,
         folder: &str,
@@ -176,7 +177,7 @@ impl Bucket {
         Ok(found)
     }
 
-    /// An object that is gone already counts as deleted.
+    /// Deletes objects. An object that does not exist counts as deleted.
     pub(crate) fn delete(&self, names: impl Iterator<Item = String>) -> Result<(), Error> {
         let paths: Vec<_> = names.map(|name| Ok(self.path(&name))).collect();
         self.request(async {
@@ -190,7 +191,7 @@ impl Bucket {
         })
     }
 
-    /// Deletes a folder, with the unfinished uploads of a directory. Returns the number of its objects.
+    /// Deletes a folder, and returns the number of its objects. In a `file://` bucket, unfinished uploads are deleted too.
     pub(crate) fn erase(&self, folder: &str) -> Result<usize, Error> {
         let objects = self.list(folder, None, |name| Some(name.to_owned()))?;
         self.delete(objects.iter().map(|object| object.name.clone()))?;

@@ -1,6 +1,6 @@
-//! The two times of an object: its writer's, and the bucket's. Each is a witness against the other. This module has no I/O.
+//! Detects wrong clocks by comparing the two timestamps of an object: its writer's and the bucket's. This module has no I/O.
 //!
-//! The bucket's time alone overrules nothing, because the copy of a bucket gives all objects the time of that copy.
+//! The bucket's timestamp alone never overrides the writer's, because copying a bucket gives all objects the time of that copy.
 
 use std::time::Duration;
 
@@ -8,16 +8,16 @@ use crate::name::{Listed, Piece, RecordsName};
 use crate::object::Mark;
 use crate::time::Time;
 
-/// The times of two leaders whose clocks agree may be out of order by so much.
+/// How far the timestamps of two leaders with correct clocks may be out of order.
 pub(crate) const DISORDER: Duration = Duration::from_secs(2);
-/// A clock agrees with the bucket's within this time, which covers a small upload and its retries.
+/// How far a correct clock may differ from the bucket's timestamp. The time covers a small upload and its retries.
 pub(crate) const TOLERANCE: Duration = Duration::from_secs(60);
-/// A large upload is taken to be at least so fast.
+/// The assumed minimum speed of a large upload.
 const BYTES_A_SECOND: u64 = 1 << 20;
 const WRONG_CLOCK: &str =
     "a clock may have been wrong, so check that the point is from the right time";
 
-/// A name with its writer's time.
+/// An object name that contains its writer's timestamp.
 pub trait Stamped {
     fn stamp(&self) -> Time;
 }
@@ -34,7 +34,7 @@ impl Stamped for RecordsName {
     }
 }
 
-/// A writer's time, or the bucket's if the writer was ahead of it.
+/// Returns the writer's timestamp, or the bucket's if the writer's is later by more than the tolerance.
 pub(crate) fn capped(stamp: Time, stored: Time) -> Time {
     if stamp.minus(TOLERANCE) > stored {
         stored
@@ -44,7 +44,7 @@ pub(crate) fn capped(stamp: Time, stored: Time) -> Time {
 }
 
 impl<N: Stamped> Listed<N> {
-    /// See [`capped`].
+    /// Returns the writer's timestamp, limited by the bucket's as in [`capped`].
     pub(crate) fn capped(&self) -> Time {
         capped(self.name.stamp(), self.stored)
     }
@@ -55,7 +55,8 @@ impl<N: Stamped> Listed<N> {
     }
 }
 
-/// A time by which each object of a history had ended. It is the bucket's if both the order and the bucket refute the writer's.
+/// Returns for each object a time by which its content was complete. That is the writer's timestamp, unless it is earlier than
+/// both a preceding object and the bucket's timestamp. In that case it is the bucket's.
 ///
 /// Otherwise: 1. a leader's clock is two hours behind; 2. its upload counts as the last one before each time of those hours;
 /// 3. a restore to such a time gets later data.
@@ -70,7 +71,7 @@ pub(crate) fn ends<N: Stamped>(history: &[Listed<N>]) -> Vec<Time> {
     history.iter().map(end).collect()
 }
 
-/// Drops the marks that go back behind an earlier one, or behind the object before. Returns whether any mark is out of order.
+/// Removes the marks whose times precede an earlier mark or the object `before`, or follow `end`. Returns whether it removed any.
 pub(crate) fn keep_ordered(marks: &mut Vec<Mark>, before: Option<&Listed>, end: Time) -> bool {
     let (mut latest, mut is_disordered) = (Time::default(), false);
     marks.retain(|mark| {
@@ -87,7 +88,8 @@ pub(crate) fn keep_ordered(marks: &mut Vec<Mark>, before: Option<&Listed>, end: 
     is_disordered
 }
 
-/// A warning if the witnesses disagree on the objects at a time. The bucket's clock knows nothing before its `first_upload`.
+/// Returns a warning if the two clocks disagree on which objects existed at `time`. The bucket's timestamps say nothing about
+/// times before `first_upload`.
 pub(crate) fn dispute<N: Stamped>(
     history: &[Listed<N>],
     time: Time,
@@ -98,7 +100,7 @@ pub(crate) fn dispute<N: Stamped>(
         .iter()
         .rposition(|end| *end <= time)
         .map_or(0, |last| last + 1);
-    // A bucket on its writer's own disk has the same wrong clock, so only the order shows it.
+    // A bucket on its writer's own disk shares the wrong clock, so only the order of the objects reveals the error.
     if let Some((last, earlier)) = history[..next].split_last()
         && let Some(latest) = earlier.iter().map(Listed::capped).max()
         && latest > time

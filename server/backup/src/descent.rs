@@ -1,8 +1,10 @@
-//! Whether a group has the history that its newest timeline holds.
+//! Checks whether a group's state descends from its backup, so that the backup may continue with an incremental upload (a slice).
 //!
-//! Ids, terms and indexes cannot prove that: 1. all volumes are set back to earlier copies; 2. the group uses the same terms,
-//! indexes and revisions for other writes; 3. its next slice fits the chain's name; 4. a restore joins two histories.
-//! The evidence is therefore the digest of the content, which the objects of every release have.
+//! A chain is a full copy (a base) and the slices that follow it. A timeline holds the chains of one history of the group.
+//!
+//! Ids, terms and indexes cannot prove descent: 1. all volumes are rolled back to earlier copies; 2. the group uses the same
+//! terms, indexes and revisions for other writes; 3. the name of its next slice fits the chain; 4. a restore mixes two histories.
+//! The check therefore uses the digest of the content, which the objects of every release have.
 
 use std::sync::atomic::AtomicU64;
 
@@ -16,31 +18,31 @@ use crate::plan::{Plan, chain};
 use crate::restore::Verdict;
 use crate::ship::Position;
 
-/// The end of a timeline.
+/// The end of a timeline in the bucket.
 pub struct Tip {
     pub timeline: Timeline,
-    /// `None`: the timeline needs a base.
+    /// The end of the last chain, or `None` if the timeline needs a base.
     pub position: Option<Position>,
     /// The newest base, if there is one, and the slices from its revision on.
     objects: Vec<Listed>,
-    /// These three are those of the position.
+    /// The term, compacted revision and digest at `position`.
     term: u64,
     compacted: i64,
     digest: Option<u64>,
 }
 
-/// What a group is to a [`Tip`].
+/// How a group's state relates to a [`Tip`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Descent {
-    /// The group has had the chain's content, so a slice may follow.
+    /// The group's history includes the chain's content, so a slice may follow.
     Proven,
-    /// Only [`Archive::descent_by_join`] can tell.
+    /// The digests are not directly comparable, so [`Archive::descent_by_join`] must read the chain.
     NeedsJoin,
-    /// The evidence is compacted or unreadable. A base may follow, because it builds on nothing.
+    /// The evidence is compacted or unreadable. A base may follow, because it does not depend on earlier objects.
     Unknown,
     /// The bucket has later entries: either this replica is stale, or the group has lost them.
     Behind,
-    /// The group has another history.
+    /// The group has a different history.
     Diverged,
 }
 
@@ -55,12 +57,12 @@ impl Descent {
 }
 
 impl Tip {
-    /// The revision that a cut for [`Self::descent`] follows.
+    /// Returns the revision after which the `Cut` (the view of the group's state) for [`Self::descent`] must start.
     pub fn revision(&self) -> Option<i64> {
         self.position.map(|position| position.revision)
     }
 
-    /// The highest index of its objects.
+    /// Returns the highest log index of the tip's objects.
     pub fn index(&self) -> u64 {
         self.objects
             .iter()
@@ -68,7 +70,7 @@ impl Tip {
             .fold(0, u64::max)
     }
 
-    /// The timeline for another history.
+    /// Returns the timeline in which a different history starts.
     pub fn next_timeline(&self) -> Timeline {
         Timeline {
             number: self.timeline.number.saturating_add(1),
@@ -76,7 +78,7 @@ impl Tip {
         }
     }
 
-    /// Whether the chain follows a quorum recovery that a group in this term has not had.
+    /// Whether the chain was written after a quorum recovery that a group in this term has not had.
     pub fn follows_recovery_after(&self, term: u64) -> bool {
         self.recoveries(self.term) > self.recoveries(term)
     }
@@ -85,7 +87,7 @@ impl Tip {
         Timeline::of_term(self.timeline.group, term).number
     }
 
-    /// Judges a cut with a digest, without a request to the bucket.
+    /// Compares the group's state with this tip by their digests, without a request to the bucket.
     pub fn descent(&self, cut: &Cut) -> Result<Descent, Error> {
         let (revision, index) = cut.end();
         let is_later = |it: &Listed| it.name.revision > revision || it.name.index > index;
@@ -100,7 +102,7 @@ impl Tip {
         {
             return Ok(Descent::Diverged);
         }
-        // The digest then covers only a part of the keys that the chain ends with.
+        // After a later compaction, the group's digest covers only some of the keys at the end of the chain.
         if cut.compacted() > end {
             return Ok(Descent::Unknown);
         }
@@ -112,7 +114,7 @@ impl Tip {
 }
 
 impl Archive {
-    /// The end of a group's newest timeline, which is at least the `lowest` one.
+    /// Returns the end of a group's newest timeline. That timeline is at least `lowest`.
     pub fn tip(&self, lowest: Timeline) -> Result<Tip, Error> {
         let numbers = self
             .bucket
@@ -157,7 +159,7 @@ impl Archive {
         Ok(self.tip(lowest)?.position)
     }
 
-    /// Decides [`Descent::NeedsJoin`]: reads the whole chain, and compacts it as the group has done.
+    /// Resolves [`Descent::NeedsJoin`]: reads the whole chain, compacts it like the group, and compares the digests.
     pub fn descent_by_join(&self, tip: &mut Tip, cut: &Cut) -> Result<Descent, Error> {
         let plan = Plan::of_run(&tip.objects);
         let mut join = Join::new(plan.moment.revision, None);

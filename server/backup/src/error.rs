@@ -1,4 +1,4 @@
-//! The failures of a backup or a restore.
+//! The error type of this crate.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::plan::{Moment, Point};
 use crate::time::Time;
 
-/// See the module's documentation.
+/// A failure of a backup or a restore.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages name the fields")]
 pub enum Error {
@@ -84,7 +84,7 @@ pub enum Error {
     Replica(Box<multiraft_kv::KvError>),
     #[error("a scratch file in {} (see TMPDIR): {}", std::env::temp_dir().display(), .0)]
     Scratch(io::Error),
-    /// The source of an upload has failed.
+    /// Reading the data for an upload has failed.
     #[error("{0}")]
     Source(io::Error),
 }
@@ -102,7 +102,7 @@ impl From<Error> for io::Error {
 }
 
 impl Error {
-    /// A failure while an object was read. The bucket's own errors pass through the readers unchanged.
+    /// Classifies an I/O error that occurred while `object` was read. A wrapped error of the bucket is returned unchanged.
     pub(crate) fn reading(object: &str, error: io::Error) -> Self {
         error
             .downcast()
@@ -117,7 +117,7 @@ impl Error {
             })
     }
 
-    /// The object that is unreadable.
+    /// Returns the name of the unreadable object, if this error is about one.
     pub(crate) fn object(&self) -> Option<&String> {
         match self {
             Self::Missing { object }
@@ -133,7 +133,7 @@ impl Error {
         self.object().is_some()
     }
 
-    /// Whether a read of the records has failed for good.
+    /// Whether a read of the directory's records has failed permanently.
     pub(crate) fn lacks_records(&self) -> bool {
         self.is_unreadable() || matches!(self, Self::NoRecords { .. })
     }

@@ -1,4 +1,5 @@
-//! The nodes' heartbeats. They tell an idle group from one whose uploads have stopped, and show where each chain must end.
+//! Backup heartbeats: objects in which each node states where the backups of its groups end, and until when they are complete.
+//! They distinguish an idle group from one whose uploads have stopped, and are unrelated to Raft's heartbeats.
 //!
 //! Each node overwrites two heartbeat objects in turn. No restore needs them. `docs/internals/backup.md#heartbeats` says when
 //! they are written, which losses they show, and when their time can be too late.
@@ -15,12 +16,12 @@ use crate::name::{HEARTBEATS, HeartbeatName, Listed};
 use crate::retention::Keep;
 use crate::time::Time;
 
-/// A node whose claims have no new end sends a heartbeat after so many intervals.
+/// The number of backup intervals between two heartbeats of a node that has uploaded nothing new.
 pub const IDLE_INTERVALS: u32 = 10;
-/// A backup is late after three intervals and this time.
+/// A backup counts as late after three intervals plus this time.
 pub const GRACE: Duration = Duration::from_secs(10);
 
-/// The body of a heartbeat. Fields are only added.
+/// The body of a heartbeat. For compatibility, fields may only be added.
 #[derive(Clone, PartialEq, Message)]
 pub struct Heartbeat {
     #[prost(uint64, tag = "1")]
@@ -33,7 +34,7 @@ pub struct Heartbeat {
     pub claims: Vec<Claim>,
 }
 
-/// The end of a chain that a leader has seen in the bucket. A claim stays true when its node no longer leads.
+/// A leader's statement of where a group's backup ends in the bucket. A claim stays true when its node no longer leads.
 ///
 /// The directory's claim has the generation of its records as the timeline, and their revision as the index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
@@ -46,16 +47,16 @@ pub struct Claim {
     pub revision: i64,
     #[prost(uint64, tag = "4")]
     pub index: u64,
-    /// The group had no further change at this time.
+    /// The time until which the group had no further change.
     #[prost(uint64, tag = "5")]
     pub complete_millis: u64,
-    /// The time of the chain's last object.
+    /// The time of the group's last object.
     #[prost(uint64, tag = "6")]
     pub written_millis: u64,
 }
 
 impl Claim {
-    /// Forgets a confirmed time from the future, which no later claim would replace.
+    /// Clears a `complete_millis` that lies in the future, because no later claim would replace it.
     pub fn retract_after(&mut self, now: Time) {
         if Time(self.complete_millis).minus(DISORDER) > now {
             self.complete_millis = 0;
@@ -67,12 +68,12 @@ impl Claim {
     }
 }
 
-/// The heartbeats of all nodes. A bucket of release 0.2.0 has none.
+/// A summary of the heartbeats of all nodes. A bucket of release 0.2.0 has no heartbeats.
 #[derive(Default)]
 pub struct Heartbeats {
-    /// The newest one, without its claims.
+    /// The newest heartbeat, without its claims.
     newest: Option<Heartbeat>,
-    /// The last upload of any of them, by the bucket's clock.
+    /// The time of the last upload of a heartbeat, by the bucket's clock.
     pub(crate) stored: Time,
     /// The furthest claim for each group.
     pub claims: BTreeMap<u32, Claim>,
@@ -84,12 +85,12 @@ impl Heartbeats {
         *known = claim.max(*known);
     }
 
-    /// The cluster's last sign of life.
+    /// Returns the time of the cluster's newest heartbeat.
     pub fn last(&self) -> Option<Time> {
         self.newest.as_ref().map(|newest| Time(newest.millis))
     }
 
-    /// Fails if the bucket has a heartbeat from this machine's future.
+    /// Fails if the bucket has a heartbeat that is later than this machine's clock.
     pub fn check_clock(&self, now: Time) -> Result<(), Error> {
         if now < self.stored.minus(TOLERANCE) {
             return Err(Error::ClockBehind {
@@ -100,7 +101,7 @@ impl Heartbeats {
         Ok(())
     }
 
-    /// Whether the cluster only looks stopped, because its clock is behind the bucket's.
+    /// Whether the cluster is running, and only looks stopped because its clock is behind the bucket's.
     pub(crate) fn runs_behind(&self, now: Time) -> bool {
         self.last() < Some(self.stored.minus(TOLERANCE)) && !self.is_overdue(self.stored, now)
     }
@@ -119,7 +120,7 @@ impl Heartbeats {
         })
     }
 
-    /// The time up to which a listing has all changes of a group. `None`: the listing has lost its end.
+    /// Returns the time up to which `objects` has all changes of a group, or `None` if it ends before the group's claim.
     pub(crate) fn complete_until(&self, group: u32, objects: &[Listed]) -> Option<Time> {
         let last = objects.last().filter(|it| it.name.timeline.group == group);
         let time = last.map_or(Time::default(), Listed::capped);
@@ -133,16 +134,17 @@ impl Heartbeats {
 }
 
 impl Archive {
-    /// Reads the heartbeats. A listing that follows has all that they claim.
+    /// Reads the heartbeats. A listing that is made afterwards includes all objects that they claim.
     pub fn heartbeats(&self) -> Result<Heartbeats, Error> {
         let mut all = Heartbeats::default();
         for object in self.list::<HeartbeatName>(HEARTBEATS, None)? {
             let mut heartbeat: Heartbeat = match self.message(&object) {
-                // The node may be overwriting it, and its other slot is whole.
+                // The node may be overwriting this heartbeat. Its other slot is then intact.
                 Err(error) if error.is_unreadable() => continue,
                 read => read?,
             };
-            // Else a clock that was ahead would confirm the backup for days after its cluster has stopped.
+            // Limit the times by the bucket's clock. Otherwise a clock that was ahead would make the backup look current for days
+            // after its cluster has stopped.
             let written = Time(heartbeat.millis);
             heartbeat.millis = capped(written, object.stored).0;
             for mut claim in heartbeat.claims.drain(..) {

@@ -1,23 +1,23 @@
-//! The times in which a node deletes nothing, because its clock has not proved steady.
+//! Suspends the deletion of old backups after a node's start and after a jump of its wall clock.
 //!
-//! Otherwise: 1. a single node has its bucket on a local disk, so both have one clock; 2. that clock jumps ahead by a week;
-//! 3. all points but the newest ones look expired.
+//! Otherwise: 1. a single node has its bucket on a local disk, so both share one clock; 2. that clock jumps ahead by a week;
+//! 3. all backups but the newest ones look expired.
 
 use std::time::Duration;
 
 use crate::retention::Keep;
 use crate::time::Time;
 
-/// A smaller step may be a pause between the readings of the two clocks.
+/// The smallest clock jump that counts. A smaller one may be a pause between the readings of the two clocks.
 const LEAST_STEP: Duration = Duration::from_secs(60);
-/// A machine has synchronised its clock so long after its boot.
+/// The time after its boot within which a machine has synchronised its clock.
 const AFTER_START: Duration = Duration::from_secs(3600);
 
 pub struct Hold {
     keep: Keep,
-    /// The wall time at the monotonic clock's zero, by the last look.
+    /// The wall time at the monotonic clock's zero, as of the last reading.
     origin: Option<Time>,
-    /// By the monotonic clock.
+    /// The end of the hold, by the monotonic clock.
     end: Duration,
 }
 
@@ -30,9 +30,9 @@ impl Hold {
         }
     }
 
-    /// Takes a reading of both clocks, and returns the rest of the hold.
+    /// Records a reading of both clocks, and returns how long deletions remain suspended.
     ///
-    /// The hold after a step forwards lasts until the objects from before that step have really expired.
+    /// After a jump forwards, the hold lasts until the objects from before that jump have really expired.
     pub fn look(&mut self, wall: Time, monotonic: Duration) -> Option<Duration> {
         let origin = wall.minus(monotonic);
         match self.origin.replace(origin) {

@@ -14,7 +14,7 @@ use crate::error::{Error, invalid};
 
 pub(crate) struct Key {
     secret: [u8; 32],
-    /// The key's public name, in each object.
+    /// The key's public id, which each object stores.
     pub id: u64,
 }
 
@@ -34,7 +34,7 @@ impl Key {
     }
 }
 
-/// At least one key.
+/// The keys of a key file. There is at least one.
 pub struct Keyring(Vec<Key>);
 
 fn parse_lines(text: &str) -> io::Result<Vec<Key>> {

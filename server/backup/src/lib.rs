@@ -1,15 +1,19 @@
-//! The bucket of the continuous backup. This crate is internal to the `multiraft` program, and none of it is public API.
+//! The continuous backup: its objects in a bucket, and restores from them. This crate is internal to the `multiraft` program, and
+//! none of it is public API.
+//!
+//! A group's backup consists of full copies (bases) and incremental uploads (slices). A chain is a base and the slices that
+//! follow it. A timeline is a group's history between two quorum recoveries or rollbacks. A restore joins the objects of a chain.
 //!
 //! | Module | Job |
 //! |---|---|
 //! | `procedures` | The commands: restores into a cluster, checks, erasures and requested uploads |
-//! | `point` | One point of a tenant, and the doubts about it |
-//! | `ship`, `restore`, `retention` | One upload, join or deletion |
+//! | `point` | Reads a tenant's state at one restore point, with warnings if that point is uncertain |
+//! | `ship`, `restore`, `retention` | Uploads, joins and deletions of objects |
 //! | `descent`, `rollback` | Whether a group, or the directory, has the history that the bucket holds |
 //! | `tenants` | The directory's records in the bucket |
-//! | `heartbeat` | The nodes' signs of life, and the ends that the chains must have |
+//! | `heartbeat` | The nodes' periodic statements of where each chain must end |
 //! | `plan`, `marks` | The objects that a point needs, and the times of revisions; without I/O |
-//! | `dates`, `hold` | Times that a wrong clock has written, and the pause of deletions after its step; without I/O |
+//! | `dates`, `hold` | Detection of wrong clocks, and the suspension of deletions after a clock jump; without I/O |
 //! | `archive` | The objects of one cluster |
 //! | `name`, `object`, `keys` | The format |
 //! | `bucket` | S3, or a directory |
@@ -17,10 +21,10 @@
 //! Invariants:
 //! - The bucket is the only state, and only heartbeats are ever overwritten.
 //! - A cluster writes and deletes only below its directory's id.
-//! - A slice continues only a chain whose content its group has.
+//! - A slice continues a chain only if the group's history includes that chain's content.
 //! - A time never resolves to a revision that the group's leader applied later.
 //!
-//! All calls outside `procedures` block, and belong on threads that may do so.
+//! All calls outside `procedures` block, and must run on threads that may block.
 //!
 //! The tests restore random histories, and `SEEDS=0..100` makes them run more. They also read the sample bucket in
 //! `server/backup/samples`. A new format version needs a further sample, which `write.sh` in that folder records.

@@ -1,9 +1,10 @@
-//! The times of the revisions that a leader has not uploaded yet.
+//! Records when a leader reached each revision that it has not uploaded yet, so that a restore can resolve a time to a revision.
+//! One such pair of time and revision is a mark.
 
 use crate::object::Mark;
 use crate::time::Time;
 
-/// The marks of a group take at most 16 KiB. An outage thins them out beyond this number.
+/// The maximum number of marks of one group, which take 16 KiB. During a longer outage of the bucket, marks are thinned out.
 pub(crate) const MOST_MARKS: usize = 1024;
 
 #[derive(Debug, Default)]
@@ -15,7 +16,7 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// The time of the oldest change that the bucket may lack.
+    /// Returns the time of the oldest change that the bucket may lack.
     pub fn behind_since(&self) -> Option<Time> {
         self.behind_since
     }
@@ -24,9 +25,9 @@ impl Marks {
         self.behind_since.get_or_insert(now);
     }
 
-    /// Takes the revision that the group had just before `now`. `None`: it has not changed since the node's start.
+    /// Records the revision that the group had just before `now`. `None` means that it has not changed since the node's start.
     pub fn sample(&mut self, now: Time, revision: Option<i64>) {
-        // A clock that goes back must not hide the lag until it has caught up.
+        // A clock that goes back must not hide the backup's lag until the clock has caught up.
         self.behind_since = self.behind_since.map(|since| since.min(now));
         let known = self.last.map(|last| last.revision);
         let Some(revision) = revision.max(known) else {
@@ -41,7 +42,7 @@ impl Marks {
             return;
         }
         if self.list.is_empty() {
-            // The end of a quiet time. That time can be restored even if a gap follows.
+            // Keep the last mark of an idle period. That period can then be restored even if a gap in the backup follows.
             self.list.extend(before);
         } else if self.list.len() >= MOST_MARKS {
             self.thin();
@@ -50,7 +51,7 @@ impl Marks {
         self.note_behind(now);
     }
 
-    /// Keeps the first mark, and the last one of each step of time. The step doubles with the length of the outage.
+    /// Keeps the first mark, and the last mark of each time step. The step doubles as the outage gets longer.
     fn thin(&mut self) {
         let (first, last) = (self.list[0], self.list[self.list.len() - 1]);
         let span = last.millis.abs_diff(first.millis);
@@ -73,7 +74,7 @@ impl Marks {
             .collect()
     }
 
-    /// The bucket has all that the group had at `time`, when it was at this revision.
+    /// Records that the bucket has all changes up to `revision`, which the group had at `time`.
     pub fn on_shipped(&mut self, time: Time, revision: i64) {
         self.list.retain(|mark| mark.revision > revision);
         self.list.shrink_to_fit();

@@ -1,4 +1,4 @@
-//! The names of objects, below the folder of a directory's id.
+//! The names of backup objects. They are relative to the cluster's folder, which is named after its directory id.
 //!
 //! ```text
 //! records/GENERATION-REVISION-TERM-TIME
@@ -6,9 +6,9 @@
 //! groups/ID/TIMELINE/slice/REVISION-INDEX-AFTER-TIME
 //! nodes/NODE-SLOT
 //! ```
-//! The numbers of the last part have 20 digits, so names sort. Readers ignore any other name.
+//! The numbers in the last path segment have 20 digits, so names sort numerically. Readers ignore any other name.
 //!
-//! The upper half of the records' 32-bit `GENERATION` is their timeline. Every release therefore sorts a later timeline last.
+//! The upper half of the records' 32-bit `GENERATION` holds their timeline. Every release therefore sorts a later timeline last.
 
 use std::fmt::{self, Display};
 
@@ -29,7 +29,7 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// The lowest timeline of a group in this term: the number of its quorum recoveries.
+    /// Returns the lowest possible timeline of a group in this term, whose number is that of the group's quorum recoveries.
     pub fn of_term(group: u32, term: u64) -> Self {
         Self {
             group,
@@ -54,21 +54,21 @@ pub(crate) fn group_folder(group: u32) -> String {
     format!("{GROUPS}/{group}")
 }
 
-/// A base sorts after the slice that ends at the same entry.
+/// An incremental upload (slice) or a full copy (base). A base sorts after the slice that ends at the same log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     Slice,
     Base,
 }
 
-/// A base or a slice. The order is that of the tenant's history.
+/// The name of a base or a slice. Names sort in the order of the tenant's history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Piece {
     pub timeline: Timeline,
     pub revision: i64,
     pub index: u64,
     pub kind: Kind,
-    /// The writer's clock, just after it took the content.
+    /// The writer's time, just after it read the content.
     pub time: Time,
     /// The revision that a slice follows, or at which a base is compacted.
     pub from: i64,
@@ -133,13 +133,13 @@ impl Display for Piece {
 /// The generation and revision of the records, and the term of the directory's leader.
 pub type RecordsPosition = ((u32, u64), u64);
 
-/// The ids of directories leave room for fewer generations than these bits hold.
+/// The number of bits for the generation. The range of directory group ids allows fewer generations than these bits hold.
 const GENERATION_BITS: u32 = 16;
 
-/// All records of the directory.
+/// The name of an object with all records of the directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecordsName {
-    /// Its generation includes the timeline.
+    /// The position of the records. The upper bits of its generation hold the timeline.
     pub position: RecordsPosition,
     pub time: Time,
 }
@@ -154,12 +154,12 @@ impl RecordsName {
         Self { position, time }
     }
 
-    /// The number of times that the directory has lost records which the bucket had.
+    /// Returns the timeline: the number of times that the directory has lost records which the bucket already had.
     pub fn timeline(self) -> u32 {
         self.position.0.0 >> GENERATION_BITS
     }
 
-    /// The position as the directory counts it.
+    /// Returns the position as the directory counts it, without the timeline.
     pub fn in_directory(self) -> RecordsPosition {
         let ((generation, revision), term) = self.position;
         ((generation % (1 << GENERATION_BITS), revision), term)
@@ -187,7 +187,7 @@ impl Display for RecordsName {
     }
 }
 
-/// A node overwrites its two heartbeats in turn, so one of them is always whole.
+/// The name of a heartbeat. A node overwrites its two slots in turn, so one of them is always intact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HeartbeatName {
     pub node: u32,

@@ -1,4 +1,4 @@
-//! The bytes of an object; the only file that knows them.
+//! The encrypted format of a backup object. No other file depends on this layout.
 //!
 //! ```text
 //! object   = preamble | chunk … | last chunk          integers little endian
@@ -6,8 +6,9 @@
 //! chunk    = 64 KiB of the deflated content, and a tag of 16 bytes; the last chunk is shorter
 //! content  = length u32 | Header | body
 //! ```
-//! The chunks are ChaCha20-Poly1305 in the STREAM construction. An object's key is the HMAC of its preamble and its name, so an
-//! object that was cut, changed or renamed fails. No two objects share a key, so the nonce's prefix is zero.
+//! The chunks are encrypted with ChaCha20-Poly1305 in the STREAM construction. An object's key is the HMAC of its preamble and
+//! its name, so a truncated, changed or renamed object fails authentication. No two objects share a key, so the nonce's prefix is
+//! zero.
 
 use std::io::{self, BufRead, Read, Write};
 
@@ -30,29 +31,29 @@ const TAG_BYTES: usize = 16;
 const NONCE: [u8; 7] = [0; 7];
 const MAX_HEADER_BYTES: u32 = 1 << 20;
 
-/// The facts about a base or a slice that its stream lacks. Fields are only added.
+/// The metadata of a full copy (base) or an incremental upload (slice). For compatibility, fields may only be added.
 #[derive(Clone, PartialEq, Message)]
 pub struct Header {
-    /// The digest's sum over the group's changes; none during a sweep.
+    /// The group's digest, which is a sum over its changes. It is `None` while a compaction is still removing old revisions.
     #[prost(fixed64, optional, tag = "1")]
     pub digest: Option<u64>,
-    /// The next leader learns from this whether the settings have changed.
+    /// A checksum of the group's settings, from which the next leader learns whether they have changed.
     #[prost(fixed64, tag = "2")]
     pub settings_sum: u64,
     #[prost(message, repeated, tag = "3")]
     pub marks: Vec<Mark>,
-    /// Slices reached this base when it was written. A gap before it is therefore damage.
+    /// Set on a base if the slices reached it when it was written. A gap before that base is therefore damage.
     #[prost(bool, tag = "4")]
     pub follows_slices: bool,
-    /// The base that this slice follows was still uploading. The absence of that base is therefore no damage.
+    /// Set on a slice if its base was still uploading. The absence of that base is therefore not damage.
     #[prost(bool, tag = "5")]
     pub lacks_base: bool,
-    /// An outage has thinned the marks, so the group may have changed between two of them.
+    /// Whether marks were dropped during an outage, so that the group may have changed between two of them.
     #[prost(bool, tag = "6")]
     pub is_thinned: bool,
 }
 
-/// The leader had this revision shortly before this time.
+/// A revision that the leader had shortly before the given time.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct Mark {
     #[prost(uint64, tag = "1")]
@@ -61,7 +62,7 @@ pub struct Mark {
     pub revision: i64,
 }
 
-/// Writes the body of an object.
+/// A function that writes the body of an object.
 pub type Body<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
 
 pub fn write(
@@ -113,7 +114,8 @@ struct Encrypting<'a> {
 
 impl Write for Encrypting<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // The encoder writes again when it is dropped after a failure. The chunk then still has its tag.
+        // The encoder writes again when it is dropped after a failure. The chunk then still has its tag, and exceeds
+        // `CHUNK_BYTES`.
         let room = CHUNK_BYTES
             .checked_sub(self.chunk.len())
             .ok_or(io::ErrorKind::BrokenPipe)?;
@@ -134,7 +136,7 @@ impl Write for Encrypting<'_> {
     }
 }
 
-/// Reads the body of an object. Each byte is authentic, and the end is the object's own.
+/// A reader of an object's body. It returns only authenticated bytes, and fails if the object was truncated.
 pub struct Opened {
     pub header: Header,
     pub key_id: u64,

@@ -1,6 +1,10 @@
-//! The points that a listing can restore, and the objects that each needs. This module has no I/O.
+//! Determines which restore points a listing of the bucket offers, and which objects each point needs. This module has no I/O.
 //!
-//! A history is the sorted listing of all groups that a tenant has had. A line is the part of it with one group and timeline.
+//! The functions take these parts of a sorted listing:
+//! - A history has the objects of all groups that a tenant has had.
+//! - A line is the part of a history with one group and timeline.
+//! - A run is one full copy (base), and all incremental uploads (slices) before the next base.
+//! - A chain is the part of a run that continues its base without a hole.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,7 +17,7 @@ use crate::name::{Listed, Piece, Timeline};
 use crate::object::Header;
 use crate::time::Time;
 
-/// The time between two marks of a group that keeps changing.
+/// The time between two marks (recorded times of revisions) of a group that keeps changing.
 const PRECISION: Duration = Duration::from_secs(1);
 
 /// The point that an operator asks for.
@@ -56,29 +60,29 @@ impl fmt::Display for Moment {
     }
 }
 
-/// Revisions that can all be restored.
+/// A range of revisions that can all be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Range {
     pub first: Moment,
     pub last: Moment,
 }
 
-/// The objects for one point.
+/// The objects that restore one point.
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub timeline: Timeline,
     pub moment: Moment,
-    /// The times of the next revisions are lost, so the group may have been further at the time that was asked for.
+    /// Whether the times of the next revisions are lost, so that the group may have had a later revision at the requested time.
     pub is_rough: bool,
     pub(crate) point: Point,
     /// A base and its slices.
     pub(crate) chain: Vec<Listed>,
-    /// The number of them that end at or before the point.
+    /// The number of objects in `chain` that end at or before the point.
     pub(crate) ended: usize,
 }
 
 impl Plan {
-    /// The plan for the end of a run's chain.
+    /// Returns the plan for the end of a run's chain.
     pub(crate) fn of_run(run: &[Listed]) -> Self {
         let (last, objects) = (reach(run), chain(run).copied().collect::<Vec<_>>());
         Self {
@@ -91,7 +95,7 @@ impl Plan {
         }
     }
 
-    /// The end of the chain's object `at`, seen from the point.
+    /// Returns where the chain's object with index `at` ends, relative to the point.
     pub(crate) fn ending(&self, at: usize) -> Ending {
         if at >= self.ended {
             Ending::After
@@ -107,13 +111,13 @@ pub fn lines(history: &[Listed]) -> impl DoubleEndedIterator<Item = &[Listed]> {
     history.chunk_by(|a, b| a.name.timeline == b.name.timeline)
 }
 
-/// Each base of a line, with the slices before the next base.
+/// Splits a line into runs.
 pub(crate) fn runs(line: &[Listed]) -> impl DoubleEndedIterator<Item = &[Listed]> {
     line.chunk_by(|_, next| !next.name.is_base())
         .filter(|run| run[0].name.is_base())
 }
 
-/// The base with which `objects` begins, and the slices that continue it without a hole.
+/// Returns the base with which `objects` begins, and the slices that continue it without a hole.
 pub(crate) fn chain(objects: &[Listed]) -> impl Iterator<Item = &Listed> {
     let mut end: Option<(i64, u64)> = None;
     objects.iter().filter(move |Listed { name, .. }| {
@@ -126,7 +130,7 @@ pub(crate) fn chain(objects: &[Listed]) -> impl Iterator<Item = &Listed> {
     })
 }
 
-/// Splits a history where its slices lose or regain their connection to a base. The flag marks the parts without one.
+/// Splits a history wherever its slices lose or regain their connection to a base. The flag is set for the parts without a base.
 pub(crate) fn parts(history: &[Listed]) -> impl Iterator<Item = (bool, &[Listed])> {
     lines(history).flat_map(|mut line| {
         let mut end = None;
@@ -143,12 +147,12 @@ pub(crate) fn parts(history: &[Listed]) -> impl Iterator<Item = (bool, &[Listed]
     })
 }
 
-/// The last object of a run's chain.
+/// Returns the last object of a run's chain.
 pub(crate) fn reach(run: &[Listed]) -> Piece {
     chain(run).last().expect("a run has a base").name
 }
 
-/// The ranges of a line, in order. A gap lies between each two.
+/// Returns the restorable ranges of a line, in order. Consecutive ranges are separated by a gap.
 pub fn ranges(line: &[Listed]) -> Vec<Range> {
     let mut ranges: Vec<Range> = Vec::new();
     for run in runs(line) {
@@ -182,7 +186,7 @@ pub fn plan(
     point: Point,
     header: ReadHeader<'_>,
 ) -> Result<Plan, Error> {
-    // The newest group has no object, so the end of the history is data that a replacement has discarded.
+    // If the newest group has no object, the history ends with data that a replacement has discarded.
     if let Some(last) = history
         .last()
         .map(|object| object.name)
@@ -198,7 +202,7 @@ pub fn plan(
         let ends = ends.split_off(ends.len() - line.len());
         let (last, ranges) = (line[line.len() - 1].name, ranges(line));
         let Some(&Range { first, .. }) = ranges.first() else {
-            // A running deletion leaves a former line without a base for a moment.
+            // A deletion in progress briefly leaves an older line without a base.
             if above.or(below).is_some() {
                 continue;
             }
@@ -215,7 +219,8 @@ pub fn plan(
                 continue;
             }
             Point::Revision(revision) => {
-                // Changes of users take no revision, so later objects with this one have the users of a later time.
+                // Use the first object with this revision. Changes of auth users do not raise the revision, so later objects with
+                // the same revision may have later users.
                 let earlier = line.partition_point(|object| object.name.revision < revision);
                 let end = Moment::end_of(line[earlier].name);
                 Some((
@@ -263,7 +268,7 @@ fn outside(group: u32, point: Point, below: Option<Moment>, above: Option<Moment
     }
 }
 
-/// The error for a revision that a line spans, and cannot restore.
+/// Returns the error for a revision that a line spans but cannot restore.
 fn gap(line: &[Listed], point: Point, revision: i64) -> Error {
     let (ranges, group) = (ranges(line), line[0].name.timeline.group);
     let (below, above) =
@@ -282,17 +287,19 @@ fn gap(line: &[Listed], point: Point, revision: i64) -> Error {
     }
 }
 
+/// The result of looking up a time in a line.
 enum Resolved {
-    /// The line began later.
+    /// The time is before the start of the line.
     Earlier,
-    /// The revision, and the number of the line's objects that had ended.
+    /// The revision at that time, and the number of the line's objects that had ended by then.
     Found(Moment, usize),
-    /// The same, where an election, an outage or a wrong clock has lost the times of the next revisions.
+    /// Like `Found`, but an election, an outage or a wrong clock has lost the times of the next revisions.
     Rough(Moment, usize),
     /// The group may have had this revision, which the line lacks.
     Unknown(i64),
 }
 
+/// Finds the revision that the group had at `time`. `ends` has the end time of each object of the line.
 fn resolve(
     line: &[Listed],
     ends: &[Time],
@@ -370,7 +377,8 @@ fn resolve(
     }
 }
 
-/// The chain from the newest base before the point. Failing that, a later base whose history has the revision.
+/// Returns the plan with the chain from the newest base before the point. If that chain ends too early, uses a later base whose
+/// own history has the revision.
 fn collect(line: &[Listed], point: Point, moment: Moment, ended: usize) -> Option<Plan> {
     let (timeline, (before, after)) = (line[0].name.timeline, line.split_at(ended));
     if let Some(base) = before.iter().rposition(|object| object.name.is_base()) {

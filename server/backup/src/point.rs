@@ -1,4 +1,4 @@
-//! One point of a tenant, read and checked. Exports, restores and their dry runs all take this path.
+//! Reads and checks a tenant's state at one restore point. Exports, restores and their dry runs all use this module.
 
 use std::sync::atomic::AtomicU64;
 
@@ -10,19 +10,20 @@ use crate::restore::Snapshot;
 use crate::tenants::Tenants;
 use crate::time::Time;
 
-/// The lost objects that one search goes around.
+/// The maximum number of unreadable or missing objects that one search works around.
 const MOST_LOSSES: usize = 4;
 
+/// The restore point that a command asks for.
 pub struct Wanted {
     /// All groups that the tenant has had, the newest last.
     pub groups: Vec<u32>,
     pub point: Point,
     pub timeline: Option<u64>,
-    /// If the point is lost, the last one before the loss will do.
+    /// Whether the last point before a loss is acceptable if the requested point is lost.
     pub takes_older: bool,
 }
 
-/// A point of a tenant.
+/// The restore point that was chosen.
 pub struct Choice {
     pub plan: Plan,
     /// The highest revision that any of the tenant's groups and timelines has in the bucket.
@@ -86,14 +87,14 @@ impl Tenants {
         Ok((choice, snapshot))
     }
 
-    /// Why a time may select the wrong ones of these objects.
+    /// Returns a warning if a wrong clock may make `time` select the wrong objects.
     pub(crate) fn dispute(&self, objects: &[Listed<impl Stamped>], time: Time) -> Option<String> {
         let records = self.copies.iter().map(|it| it.stored);
         let first_upload = objects.iter().map(|it| it.stored).chain(records).min()?;
         dates::dispute(objects, time, first_upload)
     }
 
-    /// Why the end of a history may be older than the point.
+    /// Returns a warning if the history may end before the requested point.
     fn doubt(&self, group: u32, history: &[Listed], point: Point) -> Option<String> {
         let (heartbeats, end) = (&self.heartbeats, history.last()?.capped());
         let complete = heartbeats.complete_until(group, history);
@@ -114,7 +115,7 @@ impl Tenants {
         })
     }
 
-    /// Goes around an unreadable base by an earlier one. Returns the losses as warnings.
+    /// Plans and fetches the point, and falls back to an earlier base if one is unreadable. Returns each loss as a warning.
     fn search(
         &self,
         wanted: &Wanted,
@@ -168,7 +169,7 @@ impl Tenants {
         Err(losses.swap_remove(0))
     }
 
-    /// Whether a group had a point at this time. A failure is left to its restore.
+    /// Whether a group's backup had begun by this time. Other errors of the plan are left for its restore to report.
     pub fn began_by(&self, group: u32, time: Time) -> Result<bool, Error> {
         let history = self.archive.pieces(group)?;
         let plan = self.archive.plan(group, &history, Point::At(time));

@@ -1,4 +1,4 @@
-//! The procedures of the commands that read a bucket. They are asynchronous, and print nothing themselves.
+//! The logic of the commands that use a bucket. The functions are asynchronous, and print nothing themselves.
 
 pub mod cluster_restore;
 mod folders;

@@ -1,4 +1,6 @@
-//! Reading a group back: the join of a plan's objects, and the check of a group's folder.
+//! Reads a group back from the bucket, either to restore it or to verify its objects.
+//!
+//! A read joins a chain, which is a full copy (a base) and the incremental uploads (slices) that follow it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
@@ -14,19 +16,19 @@ use crate::name::Listed;
 use crate::plan::{self, Moment, Plan, Point, lines, parts, reach, runs};
 use crate::time::Time;
 
-/// The objects whose first ranges are fetched together. A chain may have thousands of small slices.
+/// The number of objects whose downloads start ahead of the reader. A chain may have thousands of small slices.
 const OBJECTS_AHEAD: usize = 16;
 
-/// A group at one point.
+/// A group's state at one restore point.
 pub struct Snapshot {
     joined: Joined,
     pub moment: Moment,
-    /// The end of an object that has both the point and a change of users. Their order is unknown.
+    /// Set if one object contains both the restore point and a change of auth users, in unknown order. Holds that object's time.
     pub users_changed_by: Option<Time>,
 }
 
 impl Snapshot {
-    /// Writes a snapshot file of etcd, with its hash.
+    /// Writes the state as an etcd snapshot file, followed by its hash.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut hashing = Hashing(out, Sha256::new());
         self.joined.write_to(&mut hashing)?;
@@ -43,6 +45,7 @@ pub enum Extent {
     All,
 }
 
+/// The result of a verification.
 #[derive(Debug, Default)]
 pub struct Verdict {
     pub objects: usize,
@@ -55,7 +58,7 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    /// Takes the outcome of [`Archive::read_through`].
+    /// Records the outcome of [`Archive::read_through`].
     pub fn note(&mut self, key_id: Result<u64, Error>) {
         self.objects += 1;
         match key_id {
@@ -66,13 +69,13 @@ impl Verdict {
 }
 
 impl Archive {
-    /// The listing of these groups, which are in the order of their ids.
+    /// Lists the objects of these groups. `groups` must be sorted by id.
     pub fn history(&self, groups: &[u32]) -> Result<Vec<Listed>, Error> {
         let listings: Result<Vec<_>, _> = groups.iter().map(|group| self.pieces(*group)).collect();
         Ok(listings?.concat())
     }
 
-    /// See [`plan::plan`].
+    /// Plans the restore of a point with [`plan::plan`], and reads the headers that this needs.
     pub fn plan(&self, group: u32, history: &[Listed], point: Point) -> Result<Plan, Error> {
         plan::plan(group, history, point, &|object| self.header(object))
     }
@@ -90,7 +93,8 @@ impl Archive {
         })
     }
 
-    /// Returns the plan's moment, with the earliest time that had its keys and users, and [`Snapshot::users_changed_by`].
+    /// Feeds the plan's objects into `join`. Returns the plan's moment and [`Snapshot::users_changed_by`]. The moment's time is
+    /// the earliest one at which the group had these keys and auth users.
     pub(crate) fn join(
         &self,
         plan: &Plan,
@@ -129,7 +133,8 @@ impl Archive {
         Ok((moment, users_changed_by))
     }
 
-    /// Joins the objects of a group, and keeps nothing. A failed check is repeated if retention has deleted objects meanwhile.
+    /// Verifies a group by joining its objects and discarding the result. A failed check is repeated if the listing has changed
+    /// meanwhile, for example through retention.
     pub fn verify(
         &self,
         group: u32,
@@ -144,7 +149,7 @@ impl Archive {
             if verdict.errors.is_empty() {
                 return Ok(verdict);
             }
-            // A listing is no snapshot, so it can also miss an upload and show the next one.
+            // A listing is not atomic, so it can also miss one upload and show the next one.
             let again = self.pieces(group)?;
             if again.starts_with(&objects) || (is_repeated && again.first() == objects.first()) {
                 return Ok(verdict);
@@ -179,7 +184,8 @@ impl Archive {
                 let last = Moment::end_of(last);
                 verdict.errors.push(Error::Hole { group, last });
             }
-            // An interrupted deletion leaves slices without a base, but only before its anchor.
+            // An interrupted deletion leaves slices without a base, but only before the oldest base that retention keeps (the
+            // anchor).
             let keep = heartbeats.keep();
             let anchor =
                 keep.and_then(|keep| keep.anchor(objects, last.timeline, self.bucket.now()));
@@ -219,7 +225,7 @@ impl Archive {
         }
     }
 
-    /// Tells a missing slice before a base from the gap of a compaction.
+    /// Fails if a slice is missing between a run and the next base. A gap that a compaction has caused is not an error.
     fn verify_joint(&self, run: &[Listed], base: &Listed) -> Result<(), Error> {
         let last = reach(run);
         if last.revision < base.name.revision && self.header(base)?.follows_slices {

@@ -1,7 +1,8 @@
-//! The deletion of objects that no kept point needs.
+//! Deletes the objects that no restore point within `--backup-keep` needs.
 //!
-//! A group's leader deletes what precedes the newest base that is old enough and readable. The directory's leader deletes old
-//! records, and erases purged groups. A missing record never deletes anything. `docs/internals/backup.md#retention` has the rules.
+//! A group's leader deletes the objects before the newest full copy (base) that is old enough and readable. The directory's
+//! leader deletes old records, and erases purged groups. A missing record never causes a deletion.
+//! `docs/internals/backup.md#retention` has the rules.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,20 +19,20 @@ use crate::time::Time;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The time for which points can be restored.
+/// The retention time: how far back points can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Keep(pub Duration);
 
 impl Keep {
-    /// The time between two deletions, and the least time between two bases of a group that changes little.
+    /// Returns the interval between two deletions. It is also the minimum time between two bases of a group that changes little.
     pub fn period(self) -> Duration {
         (self.0 / 4).min(24 * HOUR)
     }
 
     /// Whether an object is older than every kept point, by its writer's clock and by the bucket's.
     ///
-    /// Without the margin: 1. a restore plans the oldest kept point; 2. a later base becomes old enough; 3. the deletion takes
-    /// the objects that the restore is reading.
+    /// The test adds a margin. Otherwise: 1. a restore plans the oldest kept point; 2. a later base becomes old enough; 3. the
+    /// objects that the restore is reading are deleted.
     fn has_passed(self, written: Time, stored: Time, now: Time) -> bool {
         written.max(stored) < now.minus(self.0 + self.margin())
     }
@@ -40,7 +41,8 @@ impl Keep {
         self.0.min(HOUR)
     }
 
-    /// The objects before the first one that is young by both clocks. An older time after that one is from a wrong clock.
+    /// Returns the objects before the first one that is recent by both clocks. An older timestamp after that object is from a
+    /// wrong clock.
     fn old<N: Stamped>(self, objects: &[Listed<N>], now: Time) -> &[Listed<N>] {
         let is_old = |it: &&Listed<N>| {
             let earlier = it.name.stamp().min(it.stored);
@@ -49,7 +51,8 @@ impl Keep {
         &objects[..objects.iter().take_while(is_old).count()]
     }
 
-    /// The place of the newest base that precedes all kept points. The leader of a former timeline deletes nothing in a later one.
+    /// Returns the index of the anchor: the newest base that precedes all kept points. Timelines after `own` are ignored, so that
+    /// the leader of a former timeline deletes nothing in them.
     pub(crate) fn anchor(self, objects: &[Listed], own: Timeline, now: Time) -> Option<usize> {
         self.old(objects, now)
             .iter()
@@ -60,7 +63,8 @@ impl Keep {
 }
 
 impl Archive {
-    /// The earlier of this machine's clock and the bucket's. The heartbeats show the latter where no group changes.
+    /// Returns the earlier of this machine's time and the bucket's. If no group changes, the heartbeats provide the bucket's
+    /// time.
     fn now(&self, keep: Keep) -> Result<Time, Error> {
         if self.bucket.now() < Time::now().minus(keep.period().min(HOUR)) {
             self.list::<HeartbeatName>(HEARTBEATS, None)?;
@@ -68,14 +72,14 @@ impl Archive {
         Ok(self.bucket.now())
     }
 
-    /// Deletes a group's objects before the oldest base that is needed, once that base has proved readable.
+    /// Deletes a group's objects before the oldest base that is still needed, after checking that this base is readable.
     pub fn thin_group(&self, own: Timeline, keep: Keep) -> Result<(), Error> {
         let objects = self.list(&group_folder(own.group), None)?;
         let Some(anchor @ 1..) = keep.anchor(&objects, own, self.now(keep)?) else {
             return Ok(());
         };
         self.read_through(&objects[anchor])?;
-        // Bases go first, the oldest first. An interrupted deletion then leaves nothing that looks like a hole.
+        // Bases are deleted first, starting with the oldest. An interrupted deletion then leaves nothing that looks like a hole.
         let (bases, slices): (Vec<&Listed>, Vec<_>) = objects[..anchor]
             .iter()
             .partition(|object| object.name.is_base());
@@ -86,7 +90,7 @@ impl Archive {
         Ok(())
     }
 
-    /// The same for the records. The groups that the oldest kept records show as purged go too.
+    /// Deletes old copies of the directory's records, and erases the groups that the oldest kept records show as purged.
     pub fn thin_records(&self, keep: Keep) -> Result<(), Error> {
         let objects = self.list_records(None)?;
         let now = self.now(keep)?;

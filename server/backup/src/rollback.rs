@@ -1,6 +1,7 @@
-//! The records of a directory that has gone back in time, and the groups that it has dropped.
+//! Detects that the directory's disks were rolled back, and finds the groups whose records the rollback has dropped.
 //!
-//! Such a directory begins a new timeline of records. The last copy of each former timeline still describes the dropped groups.
+//! After a rollback, the directory uploads its records in a new timeline. The last copy of each former timeline still describes
+//! the dropped groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,10 +14,10 @@ use crate::Error;
 use crate::archive::Archive;
 use crate::name::{Listed, RecordsName};
 
-/// Whether a directory with the records `own` can once have had the `stored` ones.
+/// Whether the records `own` can be a later version of the `stored` ones.
 ///
-/// No record is ever removed, no purge is undone, and each change gives a record the directory's next revision.
-/// Whole records are not compared, because a node of an earlier release drops the fields that it does not know.
+/// The check relies on three rules: no record is ever removed, no purge is undone, and each change gives a record the directory's
+/// next revision. It does not compare whole records, because a node of an earlier release drops the fields that it does not know.
 pub fn descends(own: &Records, stored: &Records) -> bool {
     let [now, then] = [own, stored].map(|it| position(&it.cluster.unwrap_or_default()));
     let mut former: BTreeMap<_, _> = stored.groups.iter().map(|it| (it.group_id, it)).collect();
@@ -52,12 +53,12 @@ pub(crate) fn timelines(
 /// A group that the newest records lack.
 pub(crate) struct Dropped {
     pub group: GroupRecord,
-    /// The last copy that has it.
+    /// The last copy of the records that has the group.
     pub copy: RecordsName,
 }
 
 impl Archive {
-    /// The last readable copy of each timeline before the newest one, the latest first.
+    /// Returns the last readable copy of each timeline before the newest one, the latest first.
     fn former_records(
         &self,
         copies: &[Listed<RecordsName>],
@@ -73,7 +74,7 @@ impl Archive {
         Ok(found)
     }
 
-    /// The groups that only former timelines have. The `copies` end with the `newest` records.
+    /// Returns the groups that only former timelines have. The last of the `copies` must be the `newest` records.
     pub(crate) fn dropped_groups(
         &self,
         copies: &[Listed<RecordsName>],
@@ -90,7 +91,8 @@ impl Archive {
         Ok(dropped)
     }
 
-    /// The group id after all that have a folder or a record, in any timeline. A base can arrive before its group's record.
+    /// Returns the first group id above all ids with a folder or a record, in any timeline. Folders count too, because a group's
+    /// data can be uploaded before its record.
     pub fn unused_id(
         &self,
         copies: &[Listed<RecordsName>],

@@ -1,4 +1,7 @@
-//! A leader's position in the bucket, and the uploads that advance it.
+//! Uploads a group to the bucket, and tracks where its backup ends.
+//!
+//! A group's leader uploads a full copy (a base), and then the later changes in increments (slices). A base and its slices form a
+//! chain. Each upload is written from a `Cut`, which is a consistent view of the group's state.
 
 use multiraft_kv::backup::slice::Cut;
 
@@ -10,14 +13,14 @@ use crate::object::{Header, Mark};
 use crate::retention::Keep;
 use crate::time::Time;
 
-/// A restore reads at most about so many slices.
+/// The number of slices after which a new base is due. It bounds the number of objects that a restore reads.
 pub(crate) const MOST_SLICES: u64 = 10_000;
-/// The request for a slice takes about as long as so many bytes of a base.
+/// The cost of the request for one slice, expressed as the bytes of a base that take as long to read.
 const SLICE_REQUEST_BYTES: u64 = 16 << 10;
-/// Slices cause a base by their size only above this.
+/// The total size of slices up to which their size alone never makes a new base due.
 pub(crate) const LEAST_SLICE_BYTES: u64 = 64 << 20;
 
-/// The end of the unbroken chain from a timeline's newest base.
+/// The end of the unbroken chain that starts at a timeline's newest base.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Position {
     pub revision: i64,
@@ -26,7 +29,8 @@ pub struct Position {
     /// The chain's last object.
     pub last: Option<Piece>,
     pub(crate) settings_sum: u64,
-    /// The last object's digest is from before a compaction. One more slice spares the next leader a join.
+    /// Whether the last object's digest predates a compaction. One more slice then records the current digest, so that the next
+    /// leader need not read the whole chain to verify it.
     pub(crate) needs_digest: bool,
     base_bytes: u64,
     slices: u64,
@@ -47,7 +51,7 @@ impl Position {
         }
     }
 
-    /// A base of this size ends here.
+    /// Records that a base of this size ends at this position, and resets the slice counters.
     pub fn on_base(&mut self, bytes: u64) {
         (
             self.base_bytes,
@@ -57,7 +61,10 @@ impl Position {
         ) = (bytes, 0, 0, None);
     }
 
-    /// A base is due when its slices cost as much as the base itself. Retention needs one in each `keep`, to delete old data.
+    /// Whether the next upload should include a base.
+    ///
+    /// A base is due when reading the slices costs as much as reading the base. Retention also needs one base within each `keep`,
+    /// or it could not delete old data.
     pub fn is_base_due(&self, Keep(keep): Keep, now: Time) -> bool {
         let is_older = |age| self.first_slice.is_some_and(|time| time <= now.minus(age));
         let cost = (self.slice_bytes).saturating_add(self.slices * SLICE_REQUEST_BYTES);
@@ -67,7 +74,7 @@ impl Position {
             || is_older(keep)
     }
 
-    /// The claim that the group had no further change at the time `complete`.
+    /// Returns the heartbeat's claim that the backup ends here, and that the group had no further change until `complete`.
     pub fn claim(&self, timeline: Timeline, complete: Time) -> Claim {
         Claim {
             group: timeline.group,
@@ -80,22 +87,24 @@ impl Position {
     }
 }
 
-/// A cut on its way into the bucket.
+/// The data and metadata of one upload.
 pub struct Shipment {
     pub timeline: Timeline,
     pub cut: Cut,
-    /// The clock just after the cut.
+    /// The time just after the cut was taken.
     pub time: Time,
+    /// The times at which the group reached the uploaded revisions.
     pub marks: Vec<Mark>,
+    /// Whether some marks were dropped during an outage.
     pub is_thinned: bool,
-    /// The position follows a base that is still uploading.
+    /// Whether the base of this upload's chain is still uploading.
     pub lacks_base: bool,
-    /// The size of the group.
+    /// The size of the group, which is the expected size of a base.
     pub bytes: u64,
 }
 
 impl Shipment {
-    /// The position after its base.
+    /// Returns the position that the backup has once this shipment is uploaded as a base.
     pub fn base_position(&self) -> Position {
         let (piece, header) = self.describe(Kind::Base, self.cut.compacted());
         let mut position = Position {
@@ -131,7 +140,7 @@ impl Shipment {
 }
 
 impl Archive {
-    /// Uploads the slice that follows the position, unless it would restore nothing new.
+    /// Uploads the slice that follows `position`, and advances the position. Uploads nothing if the group has not changed.
     pub fn put_slice(&self, position: &mut Position, shipment: &Shipment) -> Result<(), Error> {
         assert_eq!(
             shipment.cut.after(),
@@ -161,10 +170,10 @@ impl Archive {
         Ok(())
     }
 
-    /// Erases a group that has no object from before this shipment.
+    /// Undoes the upload of a shipment by erasing its group's folder, unless the folder has an object from before the shipment.
     pub fn retract(&self, shipment: &Shipment) -> Result<(), Error> {
         let objects: Vec<Listed> = self.list(&group_folder(shipment.timeline.group), None)?;
-        // By the times alone, a clock that is behind would make all objects look later.
+        // Positions are compared too. By timestamps alone, a clock that is behind would make all objects look newer.
         let end = (shipment.timeline, shipment.cut.end());
         let is_new = |Listed { name, .. }: &Listed| {
             name.time == shipment.time
@@ -176,7 +185,7 @@ impl Archive {
         Ok(())
     }
 
-    /// Uploads the base. The slice of the same cut, if it has one, must be in the bucket.
+    /// Uploads the shipment as a base. If the same cut also has a slice, that slice must already be in the bucket.
     pub fn put_base(&self, shipment: &Shipment) -> Result<(), Error> {
         let (piece, header) = shipment.describe(Kind::Base, shipment.cut.compacted());
         let body = |out: &mut dyn std::io::Write| shipment.cut.write_base(out);

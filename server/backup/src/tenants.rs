@@ -1,6 +1,7 @@
-//! The tenants of a cluster, by the records in its bucket.
+//! Finds a cluster's tenants and their groups in the directory's records that the bucket holds.
 //!
-//! The bucket holds two copies of each state of the directory's records, so one damaged object loses no tenant.
+//! A tenant gets a new group whenever its data is replaced, and the list of those groups is its lineage. The bucket holds two
+//! copies of each version of the records, so one damaged object loses no tenant.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -28,15 +29,15 @@ pub struct Tenants {
     pub heartbeats: Heartbeats,
     /// All copies of the records, in order.
     pub copies: Vec<Listed<RecordsName>>,
-    /// The number of them up to the newest one that can be read.
+    /// The number of `copies` up to and including the newest readable one.
     readable: usize,
-    /// The id of the directory's next group, by that copy and the dropped groups.
+    /// The directory's next group id according to that copy, raised above the ids of the dropped groups.
     pub next_group_id: u32,
-    /// The groups of each tenant in that copy, by rising id.
+    /// The groups in that copy by directory id and tenant id, each list sorted by group id.
     by_tenant: BTreeMap<(u64, u32), Vec<GroupRecord>>,
-    /// The groups that a rollback has dropped. They count as deleted.
+    /// The groups that a rollback of the directory has dropped. They count as deleted.
     dropped: BTreeSet<u32>,
-    /// Those of them that had replaced a group which the rollback has brought back. Each is a lineage of its own.
+    /// The dropped groups that had replaced a group which the rollback has brought back. Each forms a lineage of its own.
     undone: Vec<GroupRecord>,
 }
 
@@ -81,7 +82,7 @@ impl Tenants {
         })
     }
 
-    /// A cluster whose records are lost.
+    /// Returns an empty list of tenants, for a cluster whose records are lost.
     pub fn unknown(archive: Archive) -> Result<Self, Error> {
         Ok(Self {
             heartbeats: archive.heartbeats()?,
@@ -95,7 +96,7 @@ impl Tenants {
         })
     }
 
-    /// The time up to which the readable records have all changes. Fails if the bucket has had newer ones.
+    /// Returns the time up to which the readable records have all changes. Fails if newer records were uploaded and are lost.
     pub fn complete_until(&self) -> Result<Time, Error> {
         let directory = self.archive.directory;
         let read = self.copies[..self.readable].last();
@@ -113,12 +114,12 @@ impl Tenants {
         Ok(time.max(Time(claim.complete_millis)))
     }
 
-    /// All groups of a tenant, the newest last.
+    /// Returns all groups of a tenant, the newest last.
     pub fn of(&self, tenant: (u64, u32)) -> &[GroupRecord] {
         self.by_tenant.get(&tenant).map_or(&[], Vec::as_slice)
     }
 
-    /// The other clusters of the bucket. A folder that this key file cannot read belongs to someone else.
+    /// Returns the other clusters in the bucket. A folder that this key file cannot read has another owner, and is skipped.
     pub fn others(&self) -> Result<Vec<Self>, Error> {
         let (own, mut found) = (&self.archive, Vec::new());
         for directory in own.bucket.directories()? {
@@ -131,7 +132,7 @@ impl Tenants {
         Ok(found)
     }
 
-    /// Whether this cluster went on after another one had stopped. A drill has not outlived its source.
+    /// Whether this cluster kept running after `other` had stopped. A test restore beside a running source does not count.
     pub fn has_outlived(&self, other: &Self) -> bool {
         let last = other.heartbeats.last().unwrap_or_default();
         let has_stopped = other.heartbeats.is_overdue(last, self.archive.bucket.now());
@@ -153,13 +154,13 @@ impl Tenants {
         group.state() == State::Purged || self.is_dropped(group)
     }
 
-    /// The replacements of a tenant that a rollback has undone.
+    /// Returns a tenant's replacement groups that a rollback has undone.
     pub fn undone(&self, tenant: (u64, u32)) -> impl Iterator<Item = &GroupRecord> {
         let undone = self.undone.iter();
         undone.filter(move |it| tenant_of(it, self.archive.directory) == tenant)
     }
 
-    /// The one of them that served the tenant at this time.
+    /// Returns the undone replacement that served the tenant at this time, if there is one.
     pub fn undone_at(&self, tenant: (u64, u32), time: Time) -> Result<Option<GroupRecord>, Error> {
         if self.undone(tenant).next().is_none() {
             return Ok(None);
@@ -168,7 +169,7 @@ impl Tenants {
         Ok(live.find(|group| self.undone(tenant).any(|it| it.group_id == group.group_id)))
     }
 
-    /// The highest revision in the objects of a tenant, with its undone replacements.
+    /// Returns the highest revision in a tenant's objects, including those of its undone replacements.
     pub fn highest_revision(&self, tenant: (u64, u32)) -> Result<i64, Error> {
         let groups = self.of(tenant).iter().chain(self.undone(tenant));
         let ids: Vec<u32> = groups.map(|group| group.group_id).collect();
@@ -187,12 +188,12 @@ impl Tenants {
         Ok(lineage.iter().any(|it| stored.contains(&it.group_id)))
     }
 
-    /// The groups in any state, tenant by tenant.
+    /// Returns the groups in any state, tenant by tenant.
     pub fn groups(&self) -> impl Iterator<Item = &GroupRecord> {
         self.by_tenant.values().flatten().chain(&self.undone)
     }
 
-    /// The live groups with a name, or else the one that was deleted last.
+    /// Returns the live groups with this name, or else the one that was deleted last.
     pub fn named(&self, name: &str) -> Vec<&GroupRecord> {
         let (mut live, deleted): (Vec<_>, Vec<_>) = self
             .groups()
@@ -208,7 +209,7 @@ impl Tenants {
         live
     }
 
-    /// All groups that the tenant of this one has had, the newest last.
+    /// Returns all groups that this group's tenant has had, the newest last.
     pub fn lineage<'a>(&'a self, group: &'a GroupRecord) -> &'a [GroupRecord] {
         let known = self.of(tenant_of(group, self.archive.directory));
         if known.is_empty() || self.undone.iter().any(|it| it.group_id == group.group_id) {
@@ -217,7 +218,7 @@ impl Tenants {
         known
     }
 
-    /// The groups in the copy at this place, or in the nearest one that can be read.
+    /// Returns the groups in the copy with index `at`, or in the nearest copy that is readable.
     fn groups_in(&self, at: usize) -> Result<Vec<GroupRecord>, Error> {
         let twin = self.copies.get(at + 1);
         let has_twin = twin.is_some_and(|it| it.name.position == self.copies[at].name.position);
@@ -225,9 +226,10 @@ impl Tenants {
         Ok(self.archive.last_records(copies)?.1.groups)
     }
 
-    /// The groups that were live at a time, or in the newest copy. `None`: the oldest copy is later.
+    /// Returns the groups that were live at `time`, or in the newest copy without a time. Returns `None` if all copies are later.
     ///
-    /// An outage delays the records. A new tenant of the next copy therefore counts if it has a point at that time.
+    /// An outage can delay the upload of the records. A tenant that first appears in the next copy is therefore included if its
+    /// backup had begun by `time`.
     pub fn live_at(&self, time: Option<Time>) -> Result<Option<Vec<GroupRecord>>, Error> {
         let copies = &self.copies[..self.readable];
         let is_earlier = |end: &Time| time.is_none_or(|it| *end <= it);
@@ -251,7 +253,7 @@ impl Tenants {
         Ok(Some(groups))
     }
 
-    /// The newest record with the settings and revocations of a group's tenant. A purged record has lost them.
+    /// Returns the newest record that has the settings and revocations of a group's tenant. A purged record no longer has them.
     pub fn settings(&self, group: &GroupRecord) -> Result<Option<GroupRecord>, Error> {
         let known = self.of(tenant_of(group, self.archive.directory));
         let newest = known.last().unwrap_or(group);
@@ -269,7 +271,7 @@ impl Tenants {
         Ok(None)
     }
 
-    /// No group comes back from a purge within one timeline, so a bisection finds the last copy before it.
+    /// Returns the tenant's last record before its purge. A binary search works, because no purge is undone within one timeline.
     fn before_purge(
         &self,
         newest: &GroupRecord,

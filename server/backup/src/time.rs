@@ -1,4 +1,4 @@
-//! Times of the wall clock.
+//! Wall-clock timestamps, and their text form.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,7 +15,8 @@ pub fn millis(duration: Duration) -> u64 {
 }
 
 impl Time {
-    /// The agreed time on a node, and the machine's own in a command. Rounded up, so that all that has happened is at or before it.
+    /// Returns the cluster's agreed time on a node, and the machine's own time in a command. The result is rounded up, so that no
+    /// past event has a later timestamp.
     pub fn now() -> Self {
         Self(millis(multiraft_kv::clock::agreed()) + 1)
     }
@@ -42,7 +43,7 @@ impl fmt::Display for Time {
     }
 }
 
-/// RFC 3339, also with a space in place of `T`, without seconds, and with the offset as `date` and git print it.
+/// Parses RFC 3339. Also accepts a space in place of `T`, a time without seconds, and the offset as `date` and git print it.
 impl FromStr for Time {
     type Err = &'static str;
 

@@ -1,4 +1,4 @@
-//! The URL of a bucket, and the client for it.
+//! Parses the URL of a bucket, and builds the client for it.
 
 use std::collections::HashMap;
 use std::path::{Component, PathBuf};
@@ -16,12 +16,12 @@ use crate::Error;
 /// The value of `AWS_CHECKSUM_ALGORITHM` for a server that refuses checksums.
 const NO_CHECKSUM: &str = "none";
 
-/// Both kinds are the library's ten retries within three minutes, which also cover a timeout.
+/// The retry policy. Both variants keep the library's limit of ten retries within three minutes, which also covers a timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retries {
-    /// The pauses add up to about three seconds. A node tries again in each interval anyway.
+    /// For a node: the backoffs add up to about three seconds. A node tries again in each backup interval anyway.
     Node,
-    /// The pauses add up to at least ten seconds, and mostly to thirty.
+    /// For a command: the backoffs add up to at least ten seconds, and usually to thirty.
     Command,
 }
 
@@ -62,7 +62,7 @@ impl FromStr for Location {
     }
 }
 
-/// All that opens a bucket, beside the `AWS_*` variables.
+/// The settings needed to open a bucket, apart from the `AWS_*` environment variables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Access {
     pub location: Location,
@@ -71,7 +71,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// The client, and the prefix of all names.
+    /// Returns the client, and the prefix of all object names.
     pub(super) fn connect(&self, retries: Retries) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
         Ok(match &self.location {
             Location::Directory(path) => {
@@ -89,7 +89,7 @@ impl Access {
     }
 }
 
-/// The `AWS_*` variables. Uploads have a checksum by default, because a bucket with Object Lock refuses them otherwise.
+/// Reads the `AWS_*` variables. Uploads have a checksum by default, because a bucket with Object Lock refuses them otherwise.
 fn from_env() -> AmazonS3Builder {
     let variables = std::env::vars_os().filter_map(|(name, value)| {
         let name = name.to_str().filter(|name| name.starts_with("AWS_"))?;
@@ -103,7 +103,7 @@ fn from_env() -> AmazonS3Builder {
     settings.into_iter().fold(AmazonS3Builder::new(), with)
 }
 
-/// The library falls back to link-local addresses unless it has a key or a web identity.
+/// Whether the library would ask the cloud's link-local metadata service, as it does without an access key or a web identity.
 fn asks_metadata_service(builder: &AmazonS3Builder) -> bool {
     let has = |setting| {
         builder
@@ -123,9 +123,9 @@ fn refused(problem: String) -> Error {
 
 #[expect(deprecated, reason = "the node has no other cryptography library")]
 fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectStore>, Error> {
-    // An error means that a provider is installed already.
+    // An error only means that a provider is already installed.
     drop(tokio_rustls::rustls::crypto::ring::default_provider().install_default());
-    // The library panics at its first request if one of these does not fit into a header or a URL. That would end the node.
+    // The library panics at its first request if one of these values is invalid in a header or a URL. That would crash the node.
     for setting in [
         Setting::AccessKeyId,
         Setting::SecretAccessKey,
@@ -165,7 +165,7 @@ fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectSt
                 "an endpoint without TLS needs AWS_ALLOW_HTTP=true".to_owned(),
             ));
         }
-        // The client would not start on a machine without CA certificates.
+        // The client would otherwise fail to start on a machine without CA certificates.
         if value(Setting::AccessKeyId).is_some() {
             builder = builder.with_config(
                 Setting::Client(ClientConfigKey::NoSystemCertificates),
@@ -193,7 +193,7 @@ fn is_endpoint(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// No client is built here.
+    /// This test builds no client, so it makes no request.
     #[test]
     fn only_a_key_or_a_web_identity_avoids_the_metadata_service() {
         for (settings, want) in [

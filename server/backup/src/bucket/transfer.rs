@@ -1,4 +1,4 @@
-//! Objects as streams. Each request is small, because the client's timeout covers a whole request.
+//! Streams objects to and from the bucket. Each request is small, because the client's timeout covers a whole request.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -13,15 +13,15 @@ use tokio::task::JoinHandle;
 use super::Bucket;
 use crate::Error;
 
-/// S3 takes no smaller part, except for the last. Some servers also require parts of one size.
+/// The minimum size that S3 accepts for any part but the last. Some servers also require all parts to have the same size.
 const LEAST_PART_BYTES: usize = 5 << 20;
-/// S3 takes 10,000 parts. An object may have twice its expected size.
+/// The number of parts for an object of the expected size. S3 accepts 10,000, so an object may grow to twice that size.
 const EXPECTED_PARTS: u64 = 5_000;
-/// The first range has the header, which is often all that a reader wants.
+/// The first range is small, because readers often need only the header.
 const FIRST_RANGE_BYTES: u64 = 256 << 10;
 const RANGE_BYTES: u64 = 4 << 20;
 
-/// Holds one part in memory. The object appears with [`Self::finish`], or not at all.
+/// An upload that buffers one part in memory. The object appears only when [`Self::finish`] succeeds.
 pub(crate) struct Upload<'a> {
     bucket: &'a Bucket,
     path: Path,
@@ -56,7 +56,7 @@ impl<'a> Upload<'a> {
         bucket.request(async { multipart.put_part(part.into()).await })
     }
 
-    /// Returns the object's size.
+    /// Completes the upload, and returns the object's size.
     pub fn finish(mut self) -> Result<u64, Error> {
         if self.multipart.is_some() {
             self.send_part()?;
@@ -104,7 +104,7 @@ impl Drop for Upload<'_> {
     }
 }
 
-/// Requests its first range at once. From the second range on, it is one range ahead of its reader.
+/// A download in ranges. It requests the first range at once, and prefetches one range from the second range on.
 pub(crate) struct Download {
     bucket: Arc<Bucket>,
     pub name: String,

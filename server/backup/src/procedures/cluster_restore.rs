@@ -1,4 +1,4 @@
-//! `cluster restore`: all tenants of a bucket, into a new cluster.
+//! `cluster restore`: restores all tenants of a backup into a new cluster.
 
 use std::sync::Arc;
 
@@ -21,9 +21,9 @@ use crate::tenants::{Tenants, is_live, is_served, tenant_of};
 use crate::time::Time;
 
 pub const WHAT: &str = "cluster restore";
-/// The groups under way. Most of them only wait for their voters.
+/// The maximum number of groups in progress. Most of them only wait for their voters.
 const UNDER_WAY: usize = 3 * TOGETHER;
-/// The nodes at which the import of one tenant is tried.
+/// The number of nodes at which the import of one tenant is tried.
 const ATTEMPTS: usize = 3;
 
 pub struct Request {
@@ -35,10 +35,10 @@ pub struct Request {
 
 pub enum Outcome {
     Exists,
-    /// This cluster has purged the tenant, or its backups are erased.
+    /// This cluster has purged the tenant, or the tenant's backups are erased.
     Erased,
     Planned(Choice),
-    /// The point, and the new group.
+    /// The restored point, and the new group.
     Restored(Choice, Box<GroupRecord>),
 }
 
@@ -46,16 +46,16 @@ pub struct Restore {
     request: Request,
     pub source: Source,
     pub wanted: Vec<GroupRecord>,
-    /// The cluster's directory id, and its groups before the restore.
+    /// The target cluster's directory id. `present` has that cluster's groups before the restore.
     own: u64,
     present: Vec<GroupRecord>,
-    /// The source, and the clusters that have outlived it.
+    /// The backups of the source cluster, and of the clusters that kept running after it had stopped.
     heirs: Vec<Arc<Tenants>>,
-    /// Held while a group has a scratch file.
+    /// Limits the groups that have a scratch file at the same time.
     transfers: Semaphore,
 }
 
-/// Finds the tenants.
+/// Opens the backup, and finds the tenants to restore.
 pub async fn prepare(request: Request, location: Location) -> Result<Restore, Error> {
     let directory = Directory::connect(WHAT, &request.options).await?;
     let (own, at) = (directory_id(&directory), request.at);
@@ -98,7 +98,7 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
     })
 }
 
-/// The source may have been restored from another cluster, but only in part.
+/// Warns if the source was itself restored from the cluster `other`, but lacks some of that cluster's tenants.
 fn warn_of_left_behind(source: &Source, other: &Tenants) {
     let (own, id) = (&source.tenants, other.archive.directory);
     let is_left = |it: &&GroupRecord| is_served(it) && own.of(tenant_of(it, id)).is_empty();
@@ -148,9 +148,10 @@ impl Restore {
         self.attempt(group, &takeover, turn + ATTEMPTS - 1).await?
     }
 
-    /// The newest settings and revocations, with the name and the port of the chosen time.
+    /// Returns the record for a restored tenant: its newest settings and revocations, with its name and port at the chosen time.
     ///
-    /// A name or a port that has gone to another tenant since then would lead that tenant's clients to this data.
+    /// A name or port that another tenant has taken since then is not restored, because it would lead that tenant's clients to
+    /// this data.
     async fn record(&self, group: &GroupRecord) -> Result<GroupRecord, Error> {
         let (source, title) = (&self.source, group_title(group));
         let mut wanted = identity(source, group).await?;
@@ -175,7 +176,8 @@ impl Restore {
         Ok(wanted)
     }
 
-    /// The usable nodes take turns. After the inner error, another one may succeed.
+    /// Tries to restore one tenant on the node that `turn` selects. An outer error is final. After an inner error, another node
+    /// may succeed.
     async fn attempt(
         &self,
         group: &GroupRecord,

@@ -1,4 +1,4 @@
-//! The choice among the clusters that share a bucket.
+//! Chooses one of the clusters that share a bucket.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use crate::bucket::Bucket;
 use crate::tenants::{Tenants, is_served};
 use crate::time::Time;
 
-/// The cluster that is meant without `--directory`.
+/// How the cluster is chosen if the command has no `--directory`.
 #[derive(Clone, Copy)]
 pub enum Fallback {
     TheOnlyOne,
-    /// This one if the bucket has it.
+    /// The cluster with this directory id, if the bucket has it.
     Prefer(u64),
     OtherThan(u64),
 }
@@ -47,7 +47,7 @@ pub(super) fn choose(bucket: &Arc<Bucket>, fallback: Fallback) -> Result<u64, St
     }
 }
 
-/// The newest write, the number of tenants, and their origin.
+/// Describes a cluster's backup by its number of tenants, its newest write, and the clusters that its tenants were restored from.
 fn describe(archive: Archive) -> Result<String, Error> {
     let tenants = Tenants::read(archive)?;
     let live: Vec<_> = tenants.groups().filter(|it| is_served(it)).collect();

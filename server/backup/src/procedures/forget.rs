@@ -1,4 +1,4 @@
-//! `backup forget`: the erasure of a purged tenant from the folder of one cluster.
+//! `backup forget`: erases a purged tenant's objects from the folder of one cluster.
 
 use multiraft_server_client::text::group_title;
 use multiraft_server_client::{Error, GroupRef};
@@ -6,10 +6,10 @@ use multiraft_server_client::{Error, GroupRef};
 use super::source::{Source, with_progress};
 use crate::tenants::{Tenants, tenant_of};
 
-/// Returns the number of erased objects.
+/// Erases a tenant's objects, and returns their number.
 ///
-/// The leader of a group that is not purged would upload it again. A former cluster never records the purge, so its folder is
-/// erased when it has stopped, and a cluster that was restored from it shows the tenant as purged.
+/// The tenant must be purged, because its leader would otherwise upload it again. A cluster that has stopped never records the
+/// purge. Its folder may be erased if a cluster that was restored from it shows the tenant as purged.
 pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
     let (lineage, own) = (source.lineage(group)?, source.directory());
     let tenant = tenant_of(&lineage[0], own);

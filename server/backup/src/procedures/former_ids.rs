@@ -1,7 +1,7 @@
-//! A cluster that restores from another one gives out none of that cluster's group ids.
+//! Keeps a cluster that restores from another cluster's backup from reusing that source's group ids.
 //!
-//! Otherwise: 1. each directory counts from the same id; 2. a restored or later group gets the id of another tenant; 3. that
-//! tenant's certificate for `gID` opens it.
+//! Otherwise: 1. both directories count from the same id; 2. a restored or later group gets the former id of another tenant;
+//! 3. that tenant's certificate for `gID` grants access to the group.
 
 use std::collections::BTreeSet;
 
@@ -14,12 +14,13 @@ use super::group_restore::directory_id;
 use super::source::Source;
 use crate::tenants::is_live;
 
-/// The ids that the source may have given out after its last upload.
+/// An upper bound for the number of ids that the source may have allocated after its last upload.
 const UNRECORDED_IDS: u32 = 1_000_000;
-/// The range over which the random ids of directories spread the clusters that restore from one source.
+/// The range of a further offset, which is derived from the random directory id. It separates the ids of several clusters that
+/// restore from one source.
 const SPREAD_IDS: u64 = 10_000_000;
 
-/// Raises the cluster's next group id above those of the source. A repetition changes nothing.
+/// Raises the cluster's next group id above all ids of the source. The call is idempotent.
 pub(super) async fn skip(source: &Source, directory: &Directory) -> Result<(), Error> {
     let own = directory_id(directory);
     if own == source.directory() {
@@ -43,7 +44,7 @@ pub(super) async fn skip(source: &Source, directory: &Directory) -> Result<(), E
     Ok(())
 }
 
-/// Warns of the `present` groups that have an id of the source already.
+/// Warns of the `present` groups that already have one of the source's ids.
 pub(super) fn warn_of_taken(source: &Source, directory: &Directory, present: &[GroupRecord]) {
     let former: BTreeSet<u32> = source
         .tenants

@@ -1,4 +1,4 @@
-//! `group restore`: one point of one tenant, as a clone or in the tenant's place.
+//! `group restore`: restores one point of one tenant, either as a clone or in place of the tenant's data.
 //!
 //! The command reads and checks the whole point before it changes anything in the cluster.
 
@@ -25,15 +25,15 @@ use crate::time::Time;
 const WHAT: &str = "restore";
 /// How long the command waits for the tenant's last writes to reach the bucket.
 const UPLOAD_PATIENCE: Duration = Duration::from_secs(20);
-/// No group makes so many revisions in a millisecond.
+/// An upper bound for the number of revisions that a group can create in a millisecond.
 const REVISIONS_A_MILLISECOND: u64 = 1000;
 const PART_BYTES: usize = 256 << 10;
 
 pub struct Request {
     pub group: GroupRef,
-    /// The point, and its timeline.
+    /// The restore point, and optionally its timeline.
     pub point: (Point, Option<u64>),
-    /// The name of a new tenant. Without one, the tenant is replaced.
+    /// The name of the clone. Without one, the tenant's data is replaced.
     pub clone: Option<String>,
     pub force: bool,
     pub dry_run: bool,
@@ -43,17 +43,17 @@ pub(super) fn directory_id(directory: &Directory) -> u64 {
     directory.survey.cluster.unwrap_or_default().directory_id
 }
 
-/// The groups of the cluster in any state.
+/// Returns the cluster's groups in any state.
 pub(super) async fn all_groups(directory: &Directory) -> Result<Vec<GroupRecord>, Error> {
     let mut request = ListGroupsRequest::default();
     (request.with_deleted, request.with_purged) = (true, true);
     Ok(directory.list(request).await?.groups)
 }
 
-/// The distance of a restored tenant's first revision from its last known one.
+/// Returns how far a restored tenant's first revision is above its last known one.
 ///
-/// Between clusters it grows with the age of the last upload. Otherwise: 1. two clusters restore from one source; 2. neither knows of
-/// the other's writes; 3. the tenant's clients see the same revisions twice.
+/// For a restore into another cluster, the gap grows with the age of the last upload. Otherwise: 1. two clusters restore from one
+/// source; 2. neither knows of the other's writes; 3. the tenant's clients see the same revisions twice.
 pub(super) fn revision_gap(source: &Source, directory: &Directory, choice: &Choice) -> u64 {
     if source.directory() == directory_id(directory) {
         return REVISION_GAP;
@@ -62,7 +62,7 @@ pub(super) fn revision_gap(source: &Source, directory: &Directory, choice: &Choi
     REVISION_GAP + now.0.saturating_sub(choice.last_upload.0) * REVISIONS_A_MILLISECOND
 }
 
-/// `backup now` for these groups. Returns their highest revision.
+/// Runs `backup now` for these groups, and returns their highest revision.
 async fn upload(directory: &Directory, groups: &[GroupRecord], note: Note) -> Result<i64, String> {
     let uploads = Uploads::new(directory, false);
     let line = || "waiting for the last writes to reach the bucket".to_owned();
@@ -75,7 +75,7 @@ async fn upload(directory: &Directory, groups: &[GroupRecord], note: Note) -> Re
     Ok(highest)
 }
 
-/// Returns the restored point, and the new group. A dry run has none.
+/// Restores the tenant. Returns the restored point and the new group, which is `None` for a dry run.
 pub async fn restore(
     request: Request,
     location: Location,
@@ -99,7 +99,7 @@ pub async fn restore(
     let source = Source::open(WHAT, location, Fallback::Prefer(own)).await?;
     let lineage = source.lineage(&request.group)?;
     let tenant = tenant_of(&lineage[0], source.directory());
-    // Old records, or those of another cluster, may have given the name to someone else.
+    // In old records, or in those of another cluster, the name may belong to a different tenant.
     let is_foreign_clone = source.directory() != own && request.clone.is_some();
     if let Some(other) =
         named.filter(|group| is_live(group) && tenant_of(group, own) != tenant && !is_foreign_clone)
@@ -132,7 +132,7 @@ pub async fn restore(
         check_uploaded(&request, &source, &takeover, uploaded, choice.highest)?;
     }
     former_ids::warn_of_taken(&source, &directory, &present);
-    // A clone keeps its revision, unless its name has had revisions before.
+    // A clone keeps the backup's revision, unless an earlier group with its name has already used revisions.
     let is_former = |group: &&GroupRecord| match &request.clone {
         Some(name) => group.name == *name,
         None => tenant_of(group, own) == tenant,
@@ -160,7 +160,8 @@ pub async fn restore(
     let doing = || "copying the group to its nodes".to_owned();
     let mut changed = with_progress(note, doing, running).await?;
     let new = changed.groups.pop().unwrap_or_default();
-    // The old group's last writes make the restore undoable, and the new group's base ends the old one's time.
+    // Upload both groups. The old group's last writes make the restore undoable, and the new group's first base marks the time
+    // from which the old group no longer applies.
     if request.clone.is_none() {
         let groups = match takeover.target {
             Target::Live(old) if !request.force => vec![new.clone(), old],
@@ -175,7 +176,8 @@ pub async fn restore(
     Ok((choice, Some(new)))
 }
 
-/// A replacement drops the writes that the bucket lacks, and no later restore can bring them back.
+/// Refuses an unforced replacement if the bucket may lack the tenant's last writes, because no later restore could bring them
+/// back.
 fn check_uploaded(
     request: &Request,
     source: &Source,
@@ -235,7 +237,7 @@ async fn target(
     }))
 }
 
-/// The record with which a tenant comes back.
+/// Returns the record, with settings and revocations, under which a tenant is restored.
 pub(super) async fn identity(source: &Source, group: &GroupRecord) -> Result<GroupRecord, Error> {
     let (tenant_directory_id, _) = tenant_of(group, source.directory());
     let (title, group) = (group_title(group), group.clone());
@@ -249,7 +251,7 @@ pub(super) async fn identity(source: &Source, group: &GroupRecord) -> Result<Gro
     })
 }
 
-/// Sends a snapshot, until it ends or the node has responded.
+/// Streams a snapshot to the importing node, until it ends or the node has responded.
 pub(super) async fn send(snapshot: Snapshot, to: Parts) -> Result<(), Error> {
     blocking(WHAT, move || {
         match snapshot.write_to(&mut BufWriter::with_capacity(PART_BYTES, Sending(to))) {

@@ -1,4 +1,4 @@
-//! The backup of one cluster, as the commands read it.
+//! Opens the backup of one cluster for a command, and reads tenants from it. The blocking calls run on separate threads.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,11 +20,11 @@ use crate::restore::Snapshot;
 use crate::tenants::{Tenants, is_backed_up, is_live, tenant_of};
 use crate::time::Time;
 
-/// The groups that a command reads at a time.
+/// The number of groups that a command reads concurrently.
 pub const TOGETHER: usize = 8;
 const PROGRESS_PERIOD: Duration = Duration::from_secs(2);
 
-/// Takes a line of progress, or a warning.
+/// A callback that prints a progress line or a warning.
 pub type Note = fn(&str);
 
 /// Where a command finds a backup.
@@ -39,7 +39,7 @@ pub struct Location {
 pub struct Source {
     pub what: &'static str,
     pub tenants: Arc<Tenants>,
-    /// The bytes of state that were read.
+    /// The number of bytes of state that were read so far.
     pub read: Arc<AtomicU64>,
     pub(super) note: Note,
     _closer: Closer,
@@ -55,7 +55,7 @@ pub async fn blocking<T: Send + 'static, E: ToString + Send + 'static>(
         .map_err(|error| refusal(error.to_string()))
 }
 
-/// Notes a line now and then, until the work is done.
+/// Runs `work`, and prints a progress line periodically until it is done.
 pub async fn with_progress<T>(
     note: Note,
     line: impl Fn() -> String,
@@ -71,7 +71,8 @@ pub async fn with_progress<T>(
 }
 
 impl Source {
-    /// Reads a point of a tenant for a file. The id of a group needs no record.
+    /// Reads a restore point of a tenant for `backup export`. A group that is given by id can be read without the directory's
+    /// records.
     pub async fn export(
         mut location: Location,
         group: &GroupRef,
@@ -140,7 +141,7 @@ impl Source {
         (self.note)(&format!("warning: {}", escape(text.as_bytes())));
     }
 
-    /// Warns of the `stored` groups that the records lack.
+    /// Warns of the `stored` groups that the directory's records lack.
     pub(super) fn warn_of_unrecorded(&self, stored: &[u32]) {
         let mut unrecorded: BTreeSet<u32> = stored.iter().copied().collect();
         for group in self.tenants.groups() {
@@ -173,7 +174,7 @@ impl Source {
         }
     }
 
-    /// Notes the bytes that were read, until the work is done.
+    /// Runs `work`, and prints the number of bytes read periodically until it is done.
     pub async fn reading<T>(&self, work: impl Future<Output = T>) -> T {
         let read = || HumanBytes(self.read.load(Ordering::Relaxed));
         let line = || format!("{} read from the bucket", read());
@@ -188,7 +189,7 @@ impl Source {
         blocking(self.what, move || work(&tenants)).await
     }
 
-    /// All groups that the named tenant has had, the newest last.
+    /// Returns the tenant's lineage: all groups that it has had, the newest last.
     pub fn lineage(&self, group: &GroupRef) -> Result<&[GroupRecord], Error> {
         let found = match group {
             GroupRef::Name(name) => self.tenants.named(name),
@@ -213,7 +214,7 @@ impl Source {
         }
     }
 
-    /// Reads and checks all objects of a point, and warns of each doubt about it. See [`Wanted::takes_older`].
+    /// Reads and checks all objects of a point, and prints its warnings. [`Wanted::takes_older`] explains the last argument.
     pub async fn fetch(
         &self,
         lineage: &[GroupRecord],
@@ -237,7 +238,7 @@ impl Source {
         let (mut choice, snapshot) = reading.await?;
         let began = lineage.iter().map(|group| group.first_revision);
         choice.highest = began.fold(choice.highest, i64::max);
-        // The revisions of an undone replacement and of its tenant's other groups must not be used again.
+        // A rollback may have undone a replacement of this tenant. The revisions of that group must not be used again either.
         if self.tenants.undone(tenant).next().is_some() {
             let highest = self.work(move |it| it.highest_revision(tenant)).await?;
             choice.highest = choice.highest.max(highest);

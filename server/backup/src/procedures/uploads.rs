@@ -1,4 +1,4 @@
-//! `backup now`: each node is asked for the groups that it leads.
+//! `backup now`: asks each node to upload the groups that it leads.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,23 +15,23 @@ use tonic::Code;
 pub const WHAT: &str = "backup now";
 const GROUPS_A_CALL: usize = 64;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// How long the remaining groups may all be without a leader.
+/// How long the command waits while none of the remaining groups finds a leader.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(15);
 
 /// The revision that the bucket has, or the cause of a failure.
 type Outcome = Result<i64, String>;
 
-/// Uploads that a command waits for.
+/// The requested uploads of one command, and their outcomes.
 pub struct Uploads<'a> {
     directory: &'a Directory,
     is_base: bool,
     outcomes: Mutex<BTreeMap<u32, Outcome>>,
-    /// The last failed call of each node.
+    /// The error of each node's last failed call.
     refusals: Mutex<BTreeMap<u32, String>>,
 }
 
 impl<'a> Uploads<'a> {
-    /// With `is_base`, each group is uploaded whole.
+    /// With `is_base`, each group is uploaded as a full copy.
     pub fn new(directory: &'a Directory, is_base: bool) -> Self {
         Self {
             directory,
@@ -41,7 +41,8 @@ impl<'a> Uploads<'a> {
         }
     }
 
-    /// Uploads the records, which a new cluster needs first, and then the groups. Returns the outcome of the records.
+    /// Uploads the directory's records, and then the groups. Returns the outcome for the records, which come first because a new
+    /// cluster needs them first.
     pub async fn run(&self, groups: &[GroupRecord]) -> Outcome {
         let records = [self.directory.survey.directory.clone().unwrap_or_default()];
         for groups in [&records[..], groups] {
@@ -51,7 +52,7 @@ impl<'a> Uploads<'a> {
                 .into_iter()
                 .map(|peer| self.ask(peer.node_id, groups));
             let mut nodes: FuturesUnordered<_> = nodes.collect();
-            // A node that hangs holds nothing up once others lead its groups.
+            // A hanging node does not delay the command once other nodes have uploaded its groups.
             while nodes.next().await.is_some() && !self.pending(groups).is_empty() {}
         }
         self.outcome(&records[0])
@@ -83,7 +84,7 @@ impl<'a> Uploads<'a> {
         let client = self.directory.client().via(node).for_work();
         let (mut left, mut since) = (groups.len(), Instant::now());
         while left > 0 && since.elapsed() < ELECTION_PATIENCE {
-            // A group that nobody answers for may have moved.
+            // After a while, ask for all groups: a group for which no node responds may have moved.
             let asks_for_all = since.elapsed() > ELECTION_PATIENCE / 10;
             let hosted = self
                 .pending(groups)

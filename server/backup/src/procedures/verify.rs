@@ -1,4 +1,4 @@
-//! `backup verify`: the records, and then each group by the plan that a restore would take.
+//! `backup verify`: checks the directory's records, and then reads each group as a restore would.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::tenants::{is_live, is_served};
 use crate::time::Time;
 
 pub struct Request {
-    /// Empty: all groups.
+    /// The groups to verify. An empty list means all groups.
     pub groups: Vec<GroupRef>,
     pub extent: Extent,
     pub max_age: Option<Duration>,
@@ -24,7 +24,7 @@ pub struct Request {
 pub struct Verification<'a> {
     source: &'a Source,
     request: Request,
-    /// Ages count from here, because the heartbeats are read only once.
+    /// The time from which ages are measured. It is fixed, because the heartbeats are read only once.
     pub began: Time,
     pub wanted: Vec<GroupRecord>,
 }
@@ -74,7 +74,7 @@ impl<'a> Verification<'a> {
         let mut verdict = Verdict::default();
         while let Some(read) = reads.next().await {
             match read? {
-                // Retention has taken it since the listing, and nothing builds on a copy.
+                // Retention has deleted this copy since the listing. That is harmless, because no object depends on it.
                 Err(Missing { .. }) => {}
                 read => verdict.note(read),
             }
@@ -91,7 +91,7 @@ impl<'a> Verification<'a> {
         Ok(verdict)
     }
 
-    /// Yields the wanted groups in order.
+    /// Verifies the wanted groups, and yields their results in order.
     pub fn groups(&self) -> impl Stream<Item = Result<(&GroupRecord, Verdict), Error>> {
         let check = async |group: &GroupRecord| {
             let (id, read) = (group.group_id, Arc::clone(&self.source.read));
@@ -103,7 +103,8 @@ impl<'a> Verification<'a> {
             if is_live(group) {
                 self.check_age(&mut verdict);
             } else if self.request.groups.is_empty() {
-                // A group can be deleted before its first base, and retention erases it later.
+                // A missing base is no error for a deleted group. The group may have been deleted before its first base, or
+                // already be erased by retention.
                 verdict.errors.retain(|it| !matches!(it, NoBase { .. }));
             }
             Ok(verdict)
