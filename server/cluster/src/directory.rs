@@ -38,7 +38,7 @@ use crate::record::KEPT_MILLIS;
 use crate::{Catalog, Change, is_directory, position};
 
 /// The minimum of `--dead-after`. Nodes report once a second, and the directory needs about two seconds to elect a leader.
-const LEAST_DEAD_AFTER_MILLIS: u64 = 5000;
+const MIN_DEAD_AFTER_MILLIS: u64 = 5000;
 
 /// The current time, by the leader's monotonic clock and by the wall clock.
 #[derive(Debug, Clone, Copy, Default)]
@@ -126,11 +126,11 @@ impl Directory {
         self.catalog.apply(records);
         self.planner.set_paused(self.cluster().is_paused);
         if has_nodes {
-            self.follow_maintenances();
-            self.describe_nodes();
+            self.track_maintenances();
+            self.update_planner_nodes();
         }
         for group in groups {
-            self.describe_group(group);
+            self.update_planner_group(group);
         }
     }
 
@@ -154,10 +154,10 @@ impl Directory {
         for (group, bytes) in sizes {
             if self.catalog.group(group).is_some() {
                 self.bytes.insert(group, bytes);
-                self.describe_group(group);
+                self.update_planner_group(group);
             }
         }
-        let has_news = !groups.is_empty() || !absent.is_empty();
+        let has_updates = !groups.is_empty() || !absent.is_empty();
         self.absences.extend(
             absent
                 .into_iter()
@@ -172,14 +172,14 @@ impl Directory {
                 self.sightings.insert(seen.group_id, seen);
             }
         }
-        has_news
+        has_updates
     }
 
     /// Returns the changes that follow from new reports, from expired timers and from a round of the planner.
     pub fn tick(&mut self, now: Now) -> Change {
         self.now = now;
-        self.describe_nodes();
-        self.describe_unfit();
+        self.update_planner_nodes();
+        self.update_planner_unfit();
         if let Some(change) = self.due_replacement() {
             return change;
         }
@@ -196,7 +196,7 @@ impl Directory {
         self.end_requests(&mut groups);
         // The planner must know which moves have ended before it starts new ones.
         for record in groups.values() {
-            self.describe(record);
+            self.update_planner(record);
         }
         self.plan_moves(&mut groups);
         Change {
@@ -258,7 +258,7 @@ pub(crate) fn check_voters(voters: u32, default: u32) -> Result<u32, Status> {
 pub(crate) fn check_dead_after(millis: u64, default: u64) -> Result<u64, Status> {
     match millis {
         0 => Ok(default),
-        LEAST_DEAD_AFTER_MILLIS.. => Ok(millis),
+        MIN_DEAD_AFTER_MILLIS.. => Ok(millis),
         _ => Err(Status::invalid_argument(
             "--dead-after must be at least 5s: a node that restarts would count as dead",
         )),

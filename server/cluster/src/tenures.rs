@@ -16,7 +16,7 @@ use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Records, Tenure};
 use crate::{Catalog, directory_group};
 
 /// The maximum number of tenures in a record. A term without a change adds none.
-const MOST_TENURES: usize = 256;
+const MAX_TENURES: usize = 256;
 
 fn tenure_at(directory: Option<&GroupRecord>, revision: u64) -> u64 {
     let mut tenures = directory.into_iter().flat_map(|group| &group.tenures);
@@ -38,7 +38,7 @@ pub(crate) fn mark(batches: &mut [Records], catalog: &Catalog, id: u64) {
     let first_revision = first.since + 1;
     let mut tenures = old.tenures.clone();
     tenures.push(Tenure { id, first_revision });
-    tenures.drain(..tenures.len().saturating_sub(MOST_TENURES));
+    tenures.drain(..tenures.len().saturating_sub(MAX_TENURES));
     if first.groups.iter().all(|it| it.group_id != old.group_id) {
         first.groups.push(GroupRecord {
             revision: first_revision,

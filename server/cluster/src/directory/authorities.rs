@@ -8,7 +8,7 @@ use crate::list;
 use crate::record::label;
 
 /// The maximum number of CAs of one tenant. Every node keeps the keys of all tenants in memory.
-const MOST_AUTHORITIES: usize = 8;
+const MAX_AUTHORITIES: usize = 8;
 /// The length and the first byte of an uncompressed point of P-256.
 const KEY_BYTES: usize = 65;
 const UNCOMPRESSED: u8 = 4;
@@ -48,9 +48,9 @@ impl Directory {
                 new.generation, policy.credential_generation
             ));
         }
-        if group.authorities.len() >= MOST_AUTHORITIES {
+        if group.authorities.len() >= MAX_AUTHORITIES {
             return refuse(format!(
-                "group {name} has {MOST_AUTHORITIES} authorities: deploy its newest credentials, and run `multiraft group credentials \
+                "group {name} has {MAX_AUTHORITIES} authorities: deploy its newest credentials, and run `multiraft group credentials \
                  {name} --revoke-older`"
             ));
         }

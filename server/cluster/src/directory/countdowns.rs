@@ -30,17 +30,17 @@ type Recorded = (u64, u64);
 pub(super) struct Countdowns {
     /// The deadline on the leader's clock by group or node id, with the recorded values from which it was calculated.
     ends: BTreeMap<u32, (Recorded, Duration)>,
-    longest_interval: Duration,
+    max_interval: Duration,
     next_save: Duration,
     /// Whether the current round writes the remaining times to the records.
     is_saving: bool,
 }
 
 impl Countdowns {
-    pub fn new(longest_interval: Duration) -> Self {
+    pub fn new(max_interval: Duration) -> Self {
         Self {
             ends: BTreeMap::new(),
-            longest_interval,
+            max_interval,
             next_save: FIRST_SAVE,
             is_saving: false,
         }
@@ -50,13 +50,13 @@ impl Countdowns {
     pub fn on_round(&mut self, led: Duration) {
         self.is_saving = self.next_save <= led;
         if self.is_saving {
-            self.next_save = led + led.min(self.longest_interval);
+            self.next_save = led + led.min(self.max_interval);
         }
     }
 
     /// Starts a countdown unless it is already running. `default_millis` applies to records of earlier releases, which have no
     /// remaining time.
-    fn follow(&mut self, id: u32, recorded: Recorded, default_millis: u64, led: Duration) {
+    fn track(&mut self, id: u32, recorded: Recorded, default_millis: u64, led: Duration) {
         if self.ends.get(&id).is_none_or(|known| known.0 != recorded) {
             let left = match recorded.1 {
                 0 => default_millis,
@@ -81,8 +81,8 @@ impl Directory {
     /// that date. Otherwise: 1. a name is deleted twice, the second time under a clock that is behind;
     /// 2. `group delete NAME --now` purges the first group.
     pub(super) fn deleted(&self, group: &GroupRecord) -> GroupRecord {
-        let namesakes = self.catalog.groups().filter(|it| it.name == group.name);
-        let dates = namesakes.map(|it| it.purge_at_millis.saturating_add(1));
+        let same_name = self.catalog.groups().filter(|it| it.name == group.name);
+        let dates = same_name.map(|it| it.purge_at_millis.saturating_add(1));
         let by_clock = self.now.millis.saturating_add(self.kept_millis);
         GroupRecord {
             state: State::Deleted.into(),
@@ -92,23 +92,23 @@ impl Directory {
         }
     }
 
-    pub(super) fn follow_deletion(&mut self, group: &GroupRecord) {
+    pub(super) fn track_deletion(&mut self, group: &GroupRecord) {
         let (id, led) = (group.group_id, self.now.led);
         if group.state() == State::Deleted {
             let recorded = (group.purge_at_millis, group.purge_in_millis);
-            self.purges.follow(id, recorded, self.kept_millis, led);
+            self.purges.track(id, recorded, self.kept_millis, led);
         } else {
             self.purges.ends.remove(&id);
         }
     }
 
-    pub(super) fn follow_maintenances(&mut self) {
+    pub(super) fn track_maintenances(&mut self) {
         for node in self.catalog.nodes() {
             let (id, date) = (node.node_id, node.maintenance_end_millis);
             if node.wish() == Wish::Maintenance {
                 let recorded = (date, node.maintenance_left_millis);
                 let by_clock = date.saturating_sub(self.now.millis);
-                (self.maintenances).follow(id, recorded, by_clock, self.now.led);
+                (self.maintenances).track(id, recorded, by_clock, self.now.led);
             } else {
                 self.maintenances.ends.remove(&id);
             }

@@ -34,7 +34,7 @@ impl Fencing {
 }
 
 /// Clears the record's pending fence, and carries out a purge that was waiting for it.
-pub(super) fn settled(mut group: GroupRecord) -> GroupRecord {
+pub(super) fn without_pending_fence(mut group: GroupRecord) -> GroupRecord {
     match group.pending.take() {
         Some(pending) if pending.purges => purged(group),
         Some(_) | None => group,
@@ -52,10 +52,10 @@ impl Directory {
         let differs = (&old.name, is_live(old), is_sealed(old))
             != (&new.name, is_live(&new), is_sealed(&new));
         if !(differs || old.pending.is_some()) || !self.catalog.older_nodes().is_empty() {
-            return Ok(Change::of_group(old, settled(new)));
+            return Ok(Change::of_group(old, without_pending_fence(new)));
         }
         if fencing == Fencing::Forced {
-            let mut change = Change::of_group(old, settled(new));
+            let mut change = Change::of_group(old, without_pending_fence(new));
             change.response.warnings.extend(self.unfenced_warning(old));
             return Ok(change);
         }

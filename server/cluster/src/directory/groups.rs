@@ -221,15 +221,15 @@ impl Directory {
         })
     }
 
-    fn place(&mut self, group: &mut GroupRecord, least_zones: u32) -> Result<(), Status> {
+    fn place(&mut self, group: &mut GroupRecord, min_zones: u32) -> Result<(), Status> {
         let placed = self.planner.place(group.group_id, group.voters as usize);
         group.nodes = placed.map_err(|error| Status::failed_precondition(error.to_string()))?;
         group.nodes.sort_unstable();
         group.founders.clone_from(&group.nodes);
         let zones = self.zones(&group.nodes);
-        if zones < least_zones as usize {
+        if zones < min_zones as usize {
             return Err(Status::failed_precondition(format!(
-                "the voters of group {} can be spread over {zones} zones, not over {least_zones}: start nodes in further zones",
+                "the voters of group {} can be spread over {zones} zones, not over {min_zones}: start nodes in further zones",
                 group.name
             )));
         }

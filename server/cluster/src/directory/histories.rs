@@ -21,7 +21,7 @@ use crate::internal::recovery::{has_member, is_unrecorded};
 use crate::{members, same_group};
 
 /// The time that the recorded voters have to commit the challenge's fence. After it, a rival with a later history wins.
-const CHALLENGE_TIME: Duration = Duration::from_secs(30);
+const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The members of a group's divergent histories that its record does not list, and the time of their first report.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ fn is_about(old: &GroupRecord, seen: &Sighting) -> bool {
 }
 
 /// Updates the record from a credible report: the nodes that the report proves to be in another history become outcasts.
-pub(super) fn note_recovery(group: &mut GroupRecord, seen: &Sighting, rival: Option<Rival>) {
+pub(super) fn record_recovery(group: &mut GroupRecord, seen: &Sighting, rival: Option<Rival>) {
     let rivals = rival.into_iter().flat_map(|rival| rival.nodes);
     let mut others: BTreeSet<u32> = rivals.filter(|node| !is_listed(group, *node)).collect();
     if is_unrecorded(group, seen) {
@@ -65,7 +65,7 @@ impl Directory {
         let has_won = self
             .rivals
             .get(&old.group_id)
-            .is_some_and(|rival| rival.since + CHALLENGE_TIME <= self.now.led);
+            .is_some_and(|rival| rival.since + CHALLENGE_TIMEOUT <= self.now.led);
         let is_later = (seen.epoch, seen.configuration) >= (old.epoch, old.configuration);
         is_about(old, seen)
             && !old.outcasts.iter().any(|node| has_member(seen, *node))

@@ -14,7 +14,7 @@ use super::replacement::is_import;
 use crate::is_directory;
 
 /// A move that makes no progress for this long is undone. It is retried after the same time.
-const STALL: Duration = Duration::from_secs(180);
+const STALL_TIMEOUT: Duration = Duration::from_secs(180);
 /// The number of nodes from which the directory has five voters.
 const LARGE_CLUSTER: usize = 7;
 
@@ -110,18 +110,18 @@ impl Directory {
     /// Adds to `changed` the records of the groups whose moves start or are undone in this round.
     pub(super) fn plan_moves(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
         let now = self.now.led;
-        let rested = self.stalled.iter().filter(|(_, until)| **until <= now);
-        for group in rested.map(|(group, _)| *group).collect::<Vec<_>>() {
+        let retryable = self.stalled.iter().filter(|(_, until)| **until <= now);
+        for group in retryable.map(|(group, _)| *group).collect::<Vec<_>>() {
             self.stalled.remove(&group);
             if !changed.contains_key(&group) {
-                self.describe_group(group);
+                self.update_planner_group(group);
             }
         }
         let mut steps = Vec::new();
         for (&group, progress) in &mut self.moves {
-            if progress.since + STALL <= now {
+            if progress.since + STALL_TIMEOUT <= now {
                 progress.since = now;
-                self.stalled.insert(group, now + STALL);
+                self.stalled.insert(group, now + STALL_TIMEOUT);
                 steps.push(Step::Undo(group));
             }
         }
@@ -156,14 +156,14 @@ impl Directory {
     }
 
     /// Passes a group's committed record to the planner.
-    pub(super) fn describe_group(&mut self, id: u32) {
+    pub(super) fn update_planner_group(&mut self, id: u32) {
         if let Some(record) = self.catalog.group(id).cloned() {
-            self.describe(&record);
+            self.update_planner(&record);
         }
     }
 
     /// Passes a record to the planner, and updates the tracking of its move and its deletion.
-    pub(super) fn describe(&mut self, group: &GroupRecord) {
+    pub(super) fn update_planner(&mut self, group: &GroupRecord) {
         let id = group.group_id;
         if group.r#move.is_none() || group.state() == State::Purged {
             self.moves.remove(&id);
@@ -184,7 +184,7 @@ impl Directory {
         } else {
             self.requested.insert(id);
         }
-        self.follow_deletion(group);
+        self.track_deletion(group);
         let hold = match group.state() {
             State::Purged => {
                 self.bytes.remove(&id);

@@ -26,7 +26,7 @@ pub(super) struct Observed {
     /// The time of the node's last report. Before the first report, the time at which this leader learnt of the node.
     pub since: Duration,
     /// The last time at which a node of the same cell returned during a mass failure. `--dead-after` restarts at this time.
-    pub reprieve: Duration,
+    pub dead_timer_start: Duration,
     /// The node's last report, without its groups.
     pub report: Option<ReportRequest>,
     /// The generation and revision of the node's copy of the records.
@@ -105,13 +105,14 @@ impl Directory {
 
     pub(super) fn health(&self, node: u32) -> Health {
         let dead_after = Duration::from_millis(self.cluster().dead_after_millis);
-        let reprieve = self.observed.get(&node).map(|seen| seen.reprieve);
+        let dead_timer_start = self.observed.get(&node).map(|seen| seen.dead_timer_start);
         let is_confirmed = || {
             self.catalog
                 .node(node)
                 .is_some_and(|it| it.is_confirmed_down)
         };
-        let is_due = || reprieve.unwrap_or_default() + dead_after <= self.now.led || is_confirmed();
+        let is_due =
+            || dead_timer_start.unwrap_or_default() + dead_after <= self.now.led || is_confirmed();
         match self.silence(node) {
             long if long >= dead_after && is_due() => Health::Dead,
             long if long >= ABSENT => Health::Absent,
@@ -157,7 +158,10 @@ impl Directory {
         // failed zone would get the replicas of the nodes that start a little later.
         if !was_up && !report.has_failed && self.planner.guarded_cells().contains(&cell) {
             for peer in self.catalog.nodes().filter(|peer| peer.cell == cell) {
-                self.observed.entry(peer.node_id).or_default().reprieve = self.now.led;
+                self.observed
+                    .entry(peer.node_id)
+                    .or_default()
+                    .dead_timer_start = self.now.led;
             }
         }
         let observed = self.observed.entry(node.node_id).or_default();
@@ -169,7 +173,7 @@ impl Directory {
         }
         if counts != was_up {
             // A request that has waited for this report runs before the next tick.
-            self.describe_nodes();
+            self.update_planner_nodes();
         }
         counts
     }
@@ -183,7 +187,7 @@ impl Directory {
     }
 
     /// Passes the current state of all nodes to the planner.
-    pub(super) fn describe_nodes(&mut self) {
+    pub(super) fn update_planner_nodes(&mut self) {
         for node in self.catalog.nodes() {
             self.observed.entry(node.node_id).or_insert(Observed {
                 since: self.now.led,
@@ -227,17 +231,17 @@ impl Directory {
             node.is_failing |=
                 self.has_failed(node.node_id) && self.health(node.node_id) == Health::Dead;
             let report = self.report(node.node_id).filter(|_| is_up);
-            if let Some(told) = report.and_then(|report| report.node.as_ref()) {
+            if let Some(reported) = report.and_then(|report| report.node.as_ref()) {
                 (node.is_confirmed_down, node.is_failing) = (false, false);
-                node.records_version = told.records_version;
-                node.zone.clone_from(&told.zone);
+                node.records_version = reported.records_version;
+                node.zone.clone_from(&reported.zone);
                 // A node reports no address if it listens on all interfaces and advertises none.
-                for (known, told) in [
-                    (&mut node.raft_address, &told.raft_address),
-                    (&mut node.api_address, &told.api_address),
+                for (known, reported) in [
+                    (&mut node.raft_address, &reported.raft_address),
+                    (&mut node.api_address, &reported.api_address),
                 ] {
-                    if address(told).is_some() {
-                        known.clone_from(told);
+                    if address(reported).is_some() {
+                        known.clone_from(reported);
                     }
                 }
             }

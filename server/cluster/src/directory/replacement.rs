@@ -36,7 +36,7 @@ pub(super) fn refuse<T>(why: String) -> Result<T, Status> {
 }
 
 /// Returns the record of `import` with the name, credentials and settings of `tenant`.
-pub(super) fn heir(tenant: &GroupRecord, import: &GroupRecord) -> GroupRecord {
+pub(super) fn with_tenant_of(tenant: &GroupRecord, import: &GroupRecord) -> GroupRecord {
     GroupRecord {
         name: tenant.name.clone(),
         tenant_id: tenant.tenant_id,
@@ -80,7 +80,7 @@ impl Directory {
     }
 
     /// Fails unless the import is active and has a quorum of its voters. The planner adds the other voters later.
-    pub(super) fn check_filled(&self, import: &GroupRecord) -> Result<(), Status> {
+    pub(super) fn check_import_quorum(&self, import: &GroupRecord) -> Result<(), Status> {
         let needed = import_quorum(import.voters, self.active_nodes().count());
         if import.state() != State::Active || import.nodes.len() < needed {
             return refuse(format!(
@@ -91,13 +91,13 @@ impl Directory {
         Ok(())
     }
 
-    pub(super) fn check_upgraded(&self, verb: &str) -> Result<(), Status> {
+    pub(super) fn check_upgraded(&self, operation: &str) -> Result<(), Status> {
         let older = self.catalog.older_nodes();
         if older.is_empty() {
             return Ok(());
         }
         refuse(format!(
-            "the nodes {} cannot {verb} a group: upgrade or retire them",
+            "the nodes {} cannot {operation} a group: upgrade or retire them",
             list(&older)
         ))
     }
@@ -167,7 +167,7 @@ impl Directory {
                 label(old)
             ));
         };
-        self.check_filled(new)?;
+        self.check_import_quorum(new)?;
         let new = GroupRecord {
             first_revision: request.first_revision,
             ..new.clone()
@@ -235,7 +235,7 @@ impl Directory {
                 old.voters
             },
             destination: old.destination.clone(),
-            ..heir(old, new)
+            ..with_tenant_of(old, new)
         });
         change
     }

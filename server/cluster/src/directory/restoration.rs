@@ -6,7 +6,7 @@ use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, RestoreGroupRequest};
 use tonic::Status;
 
-use super::replacement::{heir, is_import, refuse};
+use super::replacement::{is_import, refuse, with_tenant_of};
 use super::{Directory, check_voters};
 use crate::internal::tenant_of;
 use crate::record::label;
@@ -71,13 +71,13 @@ impl Directory {
         match (request.importer, import) {
             (importer @ 1.., None) => self.prepare_restore(&wanted, importer),
             (0, Some(import)) if is_import_for(import, &wanted) => {
-                self.check_filled(import)?;
+                self.check_import_quorum(import)?;
                 if wanted.tenant_id == 0 {
                     wanted.tenant_id = import.group_id;
                 }
                 let new = GroupRecord {
                     first_revision: request.first_revision,
-                    ..heir(&wanted, import)
+                    ..with_tenant_of(&wanted, import)
                 };
                 let mut change = Change::of_group(import, new);
                 change.groups.extend(former.map(|former| GroupRecord {

@@ -8,8 +8,8 @@ use multiraft_proto::cluster::{GroupRecord, Move, Policy, Sighting};
 use tonic::Status;
 
 use super::Directory;
-use super::fences::settled;
-use super::histories::note_recovery;
+use super::fences::without_pending_fence;
+use super::histories::record_recovery;
 use crate::{Change, FIRST_GROUP_ID, is_live, same_group};
 
 /// Whether the reported membership shows that a move has ended. A move that was undone too late counts as completed.
@@ -69,7 +69,7 @@ impl Directory {
             return self.challenge(old, seen);
         }
         let mut new = old.clone();
-        note_recovery(&mut new, seen, self.rivals.remove(&seen.group_id));
+        record_recovery(&mut new, seen, self.rivals.remove(&seen.group_id));
         if old.state() == State::Creating {
             new.set_state(State::Active);
         }
@@ -95,7 +95,7 @@ impl Directory {
             progress.waits_for.clone_from(&seen.waits_for);
         }
         if seen.is_fenced && (old.successor == 0 || !is_live(old)) {
-            new = settled(new);
+            new = without_pending_fence(new);
         }
         (new != *old).then_some(new)
     }

@@ -16,7 +16,7 @@ use super::replacement::is_import;
 use crate::record::{is_directory, label};
 
 /// The maximum number of moves, and of blocked groups, that a survey lists.
-const MOST_SHOWN: usize = 1000;
+const MAX_SHOWN: usize = 1000;
 
 fn count(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
@@ -47,7 +47,7 @@ impl Directory {
             }
         }
         let mut blocked: Vec<_> = self.shown(&self.planner.blocked()).collect();
-        if blocked.len() > MOST_SHOWN {
+        if blocked.len() > MAX_SHOWN {
             // Imports and the newest groups come first, because a command that waits for one looks for it in this list.
             blocked.sort_by_cached_key(|it| {
                 let is_import = self.catalog.group(it.group_id).is_some_and(is_import);
@@ -57,9 +57,9 @@ impl Directory {
         SurveyResponse {
             leader,
             move_count: count(self.moves.len()),
-            moves: self.moves_under_way().take(MOST_SHOWN).collect(),
+            moves: self.moves_under_way().take(MAX_SHOWN).collect(),
             blocked_count: count(blocked.len()),
-            blocked: blocked.into_iter().take(MOST_SHOWN).collect(),
+            blocked: blocked.into_iter().take(MAX_SHOWN).collect(),
             guarded_cells: self.planner.guarded_cells(),
             ..survey
         }
@@ -114,7 +114,7 @@ impl Directory {
         self.moves.iter().filter_map(|(&id, progress)| {
             let waits_for = match progress.waits_for.as_str() {
                 "" => "the group's leader",
-                told => told,
+                reported => reported,
             };
             Some(MoveState {
                 percent: progress.percent,

@@ -53,7 +53,7 @@ impl Directory {
     }
 
     /// Expires old reports, and passes the failed voters to the planner. A node that is not up is handled by its health instead.
-    pub(super) fn describe_unfit(&mut self) {
+    pub(super) fn update_planner_unfit(&mut self) {
         let mut all = std::mem::take(&mut self.unfit);
         all.retain(|&(group, node), unfit| {
             let record = self.catalog.group(group);

@@ -113,9 +113,9 @@ pub enum News {
 }
 
 /// Adds the groups' updates to a report.
-pub fn with_news(mut report: ReportRequest, news: BTreeMap<GroupId, News>) -> ReportRequest {
-    for (group, news) in news {
-        match news {
+pub fn with_news(mut report: ReportRequest, updates: BTreeMap<GroupId, News>) -> ReportRequest {
+    for (group, update) in updates {
+        match update {
             News::Seen(sighting) => report.groups.push(*sighting),
             News::Absent(revision) => drop(report.absent.insert(group.0, revision)),
         }

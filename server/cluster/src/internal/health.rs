@@ -12,6 +12,7 @@
 //! - A missing connection counts against a peer. An existing one does not outweigh failed calls or missing progress.
 
 mod calls;
+mod disk_space;
 mod followers;
 mod journal;
 mod leadership;
@@ -19,7 +20,6 @@ mod observations;
 mod peers;
 mod progress;
 mod readiness;
-mod room;
 #[cfg(test)]
 mod tests;
 mod timing;
@@ -35,6 +35,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::peer::PeerRequest;
 
 pub use self::calls::{Calls, LONG_WAIT, StreamPatience};
+use self::disk_space::FullDisks;
 use self::followers::Followers;
 use self::journal::Journal;
 pub use self::journal::{Change, PeerState, Topic};
@@ -49,7 +50,6 @@ use self::progress::Progress;
 pub use self::progress::Scope;
 use self::readiness::Readiness;
 pub use self::readiness::Unready;
-use self::room::FullDisks;
 use self::timing::Onsets;
 pub use self::verdicts::{Obstacle, Streams, Verdicts};
 
@@ -107,7 +107,7 @@ pub struct Step {
 
 /// The time, settings and observations that all rules of one step share.
 #[derive(Clone, Copy)]
-struct Moment<'a> {
+struct StepContext<'a> {
     now: Duration,
     settings: Settings,
     seen: &'a Observations<'a>,
@@ -154,7 +154,7 @@ impl Health {
     /// Evaluates the node's health. `now` must never go back. The result depends only on the sequence of observations.
     pub fn step(&mut self, now: Duration, mut observations: Observations) -> Step {
         let visited = self.take_inputs(now, std::mem::take(&mut observations.inputs));
-        let at = Moment {
+        let at = StepContext {
             now,
             settings: self.settings,
             seen: &observations,
@@ -170,8 +170,8 @@ impl Health {
         self.replaying
             .update(now, at.seen.unsettled.led_replays.iter().copied());
 
-        self.judge_peers(at, &mut verdicts, &mut actions);
-        self.judge_replicas(at, &mut verdicts);
+        self.evaluate_peers(at, &mut verdicts, &mut actions);
+        self.evaluate_replicas(at, &mut verdicts);
         verdicts.behind = self.followers.step(at, &mut actions);
         self.full_disks.step(
             at,
@@ -216,8 +216,13 @@ impl Health {
 
     /// Decides which peers are healthy, and whether this node is isolated. A node in trouble checks all its peers, to distinguish
     /// its own fault from one that all nodes share.
-    fn judge_peers(&mut self, at: Moment, verdicts: &mut Verdicts, actions: &mut Vec<Action>) {
-        let Moment {
+    fn evaluate_peers(
+        &mut self,
+        at: StepContext,
+        verdicts: &mut Verdicts,
+        actions: &mut Vec<Action>,
+    ) {
+        let StepContext {
             now,
             settings,
             seen,
@@ -225,13 +230,13 @@ impl Health {
         let leaderless = || self.leaderless.older_than(now, settings.election_time);
         // A group that is still being created does not count.
         let has_served = |(group, _)| seen.lookups.replica(group).standing == Standing::Current;
-        let is_adrift = !seen.unsettled.knows_leader
+        let lacks_any_leader = !seen.unsettled.knows_leader
             && match seen.enrolment {
                 Enrolment::None => leaderless().any(has_served),
                 Enrolment::Unconfirmed => true,
                 Enrolment::Confirmed => false,
             };
-        let is_in_trouble = is_adrift
+        let is_in_trouble = lacks_any_leader
             || seen.disk.is_sick()
             || leaderless().next().is_some()
             || !seen.failing_calls.is_empty();
@@ -242,21 +247,21 @@ impl Health {
                 .ask_suspects(at, self.progress.suspects(), actions);
         }
 
-        verdicts.well_peers = self.peers.well();
+        verdicts.healthy_peers = self.peers.healthy();
         verdicts.lossy_peers = self.peers.lossy();
         verdicts.reached = &seen.connected - &verdicts.lossy_peers;
         verdicts.reached.insert(settings.node);
         // Heartbeats pass a path that drops large packets, so a known leader does not prove that such a path works.
         let has_lossy_path = !verdicts.lossy_peers.is_empty();
-        let is_alone = (is_adrift || has_lossy_path) && self.peers.is_alone();
+        let is_alone = (lacks_any_leader || has_lossy_path) && self.peers.is_alone();
         self.isolated_since = is_alone.then(|| self.isolated_since.unwrap_or(now));
         verdicts.is_isolated = self
             .isolated_since
             .is_some_and(|since| now > since + settings.settling_time());
     }
 
-    fn judge_replicas(&mut self, at: Moment, verdicts: &mut Verdicts) {
-        let Moment {
+    fn evaluate_replicas(&mut self, at: StepContext, verdicts: &mut Verdicts) {
+        let StepContext {
             now,
             settings,
             seen,
@@ -289,19 +294,26 @@ impl Health {
         verdicts.is_evicting = now < self.evicts_until;
     }
 
-    fn shift_leadership(&mut self, at: Moment, verdicts: &Verdicts, actions: &mut Vec<Action>) {
-        let (lookups, heirs) = (at.seen.lookups, &verdicts.well_peers);
-        let has_heir = |members: Configuration| heirs.iter().any(|&heir| members.may_lead(heir));
+    fn shift_leadership(
+        &mut self,
+        at: StepContext,
+        verdicts: &Verdicts,
+        actions: &mut Vec<Action>,
+    ) {
+        let (lookups, targets) = (at.seen.lookups, &verdicts.healthy_peers);
+        let has_target =
+            |members: Configuration| targets.iter().any(|&target| members.may_lead(target));
         let can_move = || {
             let led = lookups.led().into_iter();
-            led.filter_map(|group| lookups.members(group)).any(has_heir)
+            led.filter_map(|group| lookups.members(group))
+                .any(has_target)
         };
         if verdicts.declined.is_empty() && !self.last.declined.is_empty() {
             self.leadership.on_declining_ended(at.now);
         }
-        let shifts = self
-            .leadership
-            .step(at.now, verdicts.condition_as_member(), heirs, can_move);
+        let shifts =
+            self.leadership
+                .step(at.now, verdicts.condition_as_member(), targets, can_move);
         actions.extend(shifts.into_iter().map(Action::Shift));
     }
 }

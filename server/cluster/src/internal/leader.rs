@@ -28,7 +28,7 @@ use crate::{Directory, Now, tenures};
 pub const ROUND_PERIOD: Duration = Duration::from_millis(200);
 /// The maximum time that one round adds to the leader's clock. Nodes cannot report while this process is paused, so a pause must
 /// not make them look silent.
-const LONGEST_ROUND: Duration = Duration::from_secs(1);
+const MAX_ROUND_TIME: Duration = Duration::from_secs(1);
 /// The minimum and maximum interval between two comparisons of records with nodes that do not report.
 pub const COMPARE_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(16)];
 
@@ -130,7 +130,7 @@ impl Leader {
             Input::Written(outcome) => return self.on_written(view, outcome),
             Input::Round(began) => {
                 let elapsed = began.saturating_sub(std::mem::replace(&mut self.last_round, began));
-                self.led += elapsed.min(LONGEST_ROUND);
+                self.led += elapsed.min(MAX_ROUND_TIME);
                 let (led, millis) = (self.led, view.millis);
                 self.begin_change(view)?.tick(Now { led, millis })
             }
@@ -208,7 +208,7 @@ impl Leader {
 
     /// Whether the process was paused, and may have been deposed meanwhile. A round or a response then needs a read index first.
     pub fn was_paused(&self, now: Duration) -> bool {
-        now >= self.last_round + 2 * LONGEST_ROUND
+        now >= self.last_round + 2 * MAX_ROUND_TIME
     }
 
     /// Records a report, which may arrive at any time. Returns whether a round should run soon.

@@ -26,7 +26,7 @@ use super::recovery::is_unrecorded;
 use super::steward::{Action, Steward, report};
 
 /// The maximum number of entries that a learner may lack when it is promoted.
-const MOST_LAG: u64 = 200;
+const MAX_LAG: u64 = 200;
 /// The percentage of a move's progress that the snapshot transfer accounts for.
 const COPY_PERCENT: u64 = 90;
 
@@ -83,7 +83,7 @@ impl Steward<'_> {
         // Learners are removed before a quorum recovery is reported. A learner may have joined both sides of the recovery, and
         // have the other side's state.
         let step = step.filter(|_| !is_unrecorded(record, &seen));
-        let mut strays = seen
+        let mut extra_members = seen
             .other_members
             .iter()
             .filter(|node| step.is_none_or(|step| step.to != **node));
@@ -91,21 +91,21 @@ impl Steward<'_> {
             expected: Some(status.membership.index),
             ..ConfChange::new(Transition::Auto, Vec::new())
         };
-        if let Some(stray) = strays.next().copied() {
+        if let Some(extra) = extra_members.next().copied() {
             // The learner's node may act on a newer record that has not arrived here yet.
-            if waited < CURRENT && record.r#move.is_none_or(|step| step.to != stray) {
+            if waited < CURRENT && record.r#move.is_none_or(|step| step.to != extra) {
                 return Action::Wait;
             }
             change
                 .changes
-                .extend(NodeId::new(stray).map(Change::Remove));
+                .extend(NodeId::new(extra).map(Change::Remove));
         } else if let Some((node, address)) = self.moved_member(record, &status.membership) {
             change.changes.push(Change::Update(node));
             change.addresses.insert(node, address);
         } else if let Some(step) = step.filter(|_| seen.nodes == record.nodes) {
             match self.next(step, status) {
                 Next::Change(changes) => change.changes = changes,
-                Next::HandOver(heir) => return Action::HandOver(heir),
+                Next::HandOver(target) => return Action::HandOver(target),
                 Next::Wait(percent, what) => {
                     (seen.percent, seen.waits_for) = (u32::try_from(percent).unwrap_or(0), what);
                 }
@@ -138,19 +138,19 @@ impl Steward<'_> {
         }
         let me = self.node;
         // A connection alone is not enough: the node must have acknowledged the last membership change.
-        let answers = |node: NodeId| {
+        let responds = |node: NodeId| {
             node == me
                 || (self.replicas.is_connected(node)
                     && follower(status, node).is_some_and(|it| it.matched >= membership.index))
         };
-        let is_given_up = |node: NodeId| {
+        let is_retired_or_failing = |node: NodeId| {
             self.catalog
                 .node(node.get())
                 .is_some_and(|node| node.wish() == Wish::Retired || node.is_failing)
         };
         let is_for_silence = step.reason() == Reason::Heal && !step.is_unfit;
         if let Some(from) =
-            from.filter(|from| is_for_silence && answers(*from) && !is_given_up(*from))
+            from.filter(|from| is_for_silence && responds(*from) && !is_retired_or_failing(*from))
         {
             let what = format!(
                 "node {from} to fail: the directory takes it for dead, but the group's leader reaches it"
@@ -158,12 +158,13 @@ impl Steward<'_> {
             return Next::Wait(COPY_PERCENT, what);
         }
         if from == Some(me) {
-            let heirs = membership.members.keys().copied();
-            let heirs = heirs.filter(|node| *node != me && Some(*node) != to && answers(*node));
-            if let Some(heir) =
-                heirs.max_by_key(|node| follower(status, *node).map(|it| it.matched))
+            let targets = membership.members.keys().copied();
+            let targets =
+                targets.filter(|node| *node != me && Some(*node) != to && responds(*node));
+            if let Some(target) =
+                targets.max_by_key(|node| follower(status, *node).map(|it| it.matched))
             {
-                return Next::HandOver(heir);
+                return Next::HandOver(target);
             }
         }
         Next::Change(
@@ -183,7 +184,7 @@ impl Steward<'_> {
         {
             let lacks = status.commit.0.saturating_sub(progress.matched.0);
             let what = format!("node {learner} to catch up");
-            return (lacks > MOST_LAG).then_some(Next::Wait(COPY_PERCENT, what));
+            return (lacks > MAX_LAG).then_some(Next::Wait(COPY_PERCENT, what));
         }
         let (sent, all) = self
             .replicas

@@ -95,7 +95,7 @@ pub struct Recovery {
     /// Whether a survivor hears a leader that the founder does not reach.
     has_leader: bool,
     /// A node whose copy diverges from the copies that were received before it.
-    dissenter: Option<u32>,
+    divergent_node: Option<u32>,
 }
 
 /// The founder's next step.
@@ -117,24 +117,24 @@ impl Recovery {
             lost,
             newest: copy,
             has_leader: false,
-            dissenter: None,
+            divergent_node: None,
             asked: [(founder.get(), true)].into(),
         }
     }
 
     /// Records a node's copy. `response` is `None` if the node has not responded.
-    pub fn on_copy(&mut self, node: &NodeRecord, answer: Option<Description>) {
-        let answer = answer.unwrap_or_default();
+    pub fn on_copy(&mut self, node: &NodeRecord, response: Option<Description>) {
+        let response = response.unwrap_or_default();
         let own = self.newest.cluster.unwrap_or_default();
-        let copy = answer.records.filter(|copy| {
+        let copy = response.records.filter(|copy| {
             copy.cluster
                 .is_some_and(|other| other.directory_id == own.directory_id)
         });
-        self.has_leader |= copy.is_some() && answer.hears_leader;
+        self.has_leader |= copy.is_some() && response.hears_leader;
         let mut newest = Catalog::default();
         newest.apply(self.newest.clone());
         if copy.as_ref().is_some_and(|copy| newest.contradicts(copy)) {
-            self.dissenter = Some(node.node_id);
+            self.divergent_node = Some(node.node_id);
         }
         self.asked.insert(node.node_id, copy.is_some());
         if let Some(copy) =
@@ -149,7 +149,7 @@ impl Recovery {
         if self.has_leader {
             return Err(refused("another node hears the directory's leader"));
         }
-        if let Some(node) = self.dissenter {
+        if let Some(node) = self.divergent_node {
             return Err(refused(format!(
                 "the records of node {node} have another history, because some disks went back in time: stop the nodes of one \
                  history, and name them in --lost"

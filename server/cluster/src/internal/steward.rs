@@ -40,7 +40,7 @@ pub const STEP_PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::fro
 /// The time limit of one attempt to join. A replica that is catching up continues between attempts.
 pub const JOIN_TIME: Duration = Duration::from_secs(5);
 /// How long a removed replica waits to learn of its removal from its group. The other members may need its vote until then.
-const FAREWELL_TIME: Duration = Duration::from_secs(30);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a replica must be missing before that is reported. A damaged replica leaves and joins again by itself.
 const ABSENCE_TIME: Duration = Duration::from_secs(5);
 
@@ -91,7 +91,7 @@ enum Need {
     /// The replica belongs to a former directory, or has stopped as an outcast.
     SetAside,
     /// The record says that a recovery has left this replica out.
-    CastOut,
+    StopOutcast,
     /// The group has removed this replica, and the replica has not learnt that from its log.
     Retire,
     /// The record lists a replica that this node does not have.
@@ -155,20 +155,24 @@ impl Task {
             }
             (Need::SetAside, _) if !steward.replicas.is_outcast(self.group) => Action::Stop,
             // The directory may still decide in favour of the history that includes this voter.
-            (Need::SetAside, Some(record)) if steward.may_count(record, waited) => Action::Wait,
+            (Need::SetAside, Some(record)) if steward.may_rely_on_replica(record, waited) => {
+                Action::Wait
+            }
             // A replica that cannot be exported stays until its tenant is purged.
             (Need::SetAside, _) if !is_purged_tenant(steward.catalog, self.group.0) => {
                 Action::SetAside
             }
             (Need::SetAside | Need::Purge, _) => Action::Discard,
-            (Need::Lead, Some(record)) if steward.naming(record).is_some() => Action::Confirm,
+            (Need::Lead, Some(record)) if steward.fence_command(record).is_some() => {
+                Action::Confirm
+            }
             _ if !steward.is_current => Action::Wait,
             (Need::Join, Some(record)) => {
                 steward.joining(record).map_or(Action::Wait, Action::Join)
             }
             (Need::Lead, _) => Action::Confirm,
-            (Need::CastOut | Need::Retire, Some(record))
-                if need == Need::CastOut || waited > FAREWELL_TIME =>
+            (Need::StopOutcast | Need::Retire, Some(record))
+                if need == Need::StopOutcast || waited > REMOVAL_TIMEOUT =>
             {
                 assert!(
                     !record.nodes.contains(&steward.node.get()),
@@ -210,7 +214,7 @@ impl Task {
         let Some(record) = steward.catalog.group(self.group.0) else {
             return Action::Publish(News::Seen(seen.into()));
         };
-        if let Some(command) = steward.naming(record) {
+        if let Some(command) = steward.fence_command(record) {
             return Action::Propose(command);
         }
         seen.revision = record.revision;
@@ -258,19 +262,19 @@ pub fn sighting(group: GroupId, membership: &Membership, logged: Logged) -> Sigh
     }
 }
 
-fn is_in_flux(record: &GroupRecord) -> bool {
+fn is_changing(record: &GroupRecord) -> bool {
     record.state() == State::Creating || record.r#move.is_some() || record.pending.is_some()
 }
 
 /// Whether the directory needs a report of this group: a change is in progress, or the record is outdated.
-fn has_news(record: &GroupRecord, seen: &Sighting) -> bool {
-    is_in_flux(record)
+fn needs_report(record: &GroupRecord, seen: &Sighting) -> bool {
+    is_changing(record)
         || (&seen.nodes, &seen.other_members) != (&record.nodes, &record.other_members)
         || (seen.has_met_all && !record.founders.is_empty())
 }
 
 pub(super) fn report(record: &GroupRecord, seen: Sighting) -> Action {
-    if has_news(record, &seen) {
+    if needs_report(record, &seen) {
         Action::Publish(News::Seen(seen.into()))
     } else {
         Action::Wait
@@ -297,9 +301,9 @@ impl Steward<'_> {
     }
 
     /// Whether the record may still rely on a replica that has learnt only from a recovery's survivors that it is an outcast.
-    fn may_count(&self, record: &GroupRecord, waited: Duration) -> bool {
+    fn may_rely_on_replica(&self, record: &GroupRecord, waited: Duration) -> bool {
         let me = self.node.get();
-        let is_overdue = self.is_current && waited > FAREWELL_TIME;
+        let is_overdue = self.is_current && waited > REMOVAL_TIMEOUT;
         let may_lag = record.epoch == 0 && !record.outcasts.contains(&me) && !is_overdue;
         let is_tenant = record.state() != State::Purged && !is_directory(record.group_id);
         is_tenant && (may_lag || record.nodes.contains(&me))
@@ -344,13 +348,13 @@ impl Steward<'_> {
             return (group.0 < FIRST_GROUP_ID && self.is_current).then_some(as_leader);
         };
         if record.outcasts.contains(&me) {
-            return Some(Need::CastOut);
+            return Some(Need::StopOutcast);
         }
         let (is_member, is_purged) = (
             members(record).any(|node| node == me),
             record.state() == State::Purged,
         );
-        if !leads && !is_purged && !is_in_flux(record) && (is_member || record.is_pinned) {
+        if !leads && !is_purged && !is_changing(record) && (is_member || record.is_pinned) {
             // This is the common case.
             return None;
         }
@@ -367,9 +371,9 @@ impl Steward<'_> {
             let is_led = leader.is_some_and(|leader| self.replicas.is_connected(leader));
             (!is_led && seen.configuration < record.configuration).then_some(Need::Retire)
         } else {
-            let differs =
-                self.naming(record).is_some() || self.moved_member(record, &membership).is_some();
-            (differs || has_news(record, &seen)).then_some(as_leader)
+            let differs = self.fence_command(record).is_some()
+                || self.moved_member(record, &membership).is_some();
+            (differs || needs_report(record, &seen)).then_some(as_leader)
         }
     }
 
@@ -404,7 +408,7 @@ impl Steward<'_> {
     /// that loses a name ends the streams that were opened under it.
     ///
     /// A fence needs no current copy, because the group refuses an outdated fence. A cluster with older nodes logs only the name.
-    fn naming(&self, record: &GroupRecord) -> Option<Bytes> {
+    fn fence_command(&self, record: &GroupRecord) -> Option<Bytes> {
         let (logged, wanted) = (
             self.replicas.logged(GroupId(record.group_id)),
             self.fence(record),

@@ -125,7 +125,7 @@ fn a_group_avoids_a_node_for_ten_minutes_or_until_it_moves_there() {
         });
         directory.avoid(FIRST_GROUP_ID, 4);
         directory.now.led += Duration::from_secs(seconds);
-        directory.describe_unfit();
+        directory.update_planner_unfit();
         assert_eq!(
             directory.planner.has_failed(FIRST_GROUP_ID, 4),
             want,

@@ -10,9 +10,9 @@ pub const LONG_WAIT: Duration = Duration::from_millis(400);
 /// A streak of failures that lasts this long cannot be explained by an election.
 const LONG_STREAK: Duration = Duration::from_secs(4);
 /// How long a failure or a slow call is remembered. A success ends a streak of failures earlier.
-const MEMORY: Duration = Duration::from_secs(8);
+const FAILURE_LIFETIME: Duration = Duration::from_secs(8);
 /// How long a stream stays open on a replica that is out of service. An election or a replica's start takes less.
-const STREAM_PATIENCE: Duration = Duration::from_secs(3);
+const STREAM_OUTAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The groups whose calls keep failing at this node, and the members that have recently been slow, whatever the cause.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl Calls {
         let open = self
             .streaks
             .get(&group)
-            .filter(|streak| now < streak.last + MEMORY);
+            .filter(|streak| now < streak.last + FAILURE_LIFETIME);
         let streak = Streak {
             first: open.map_or(now, |streak| streak.first),
             last: now,
@@ -61,13 +61,14 @@ impl Calls {
     pub fn is_late(&self, now: Duration, group: GroupId, member: NodeId) -> bool {
         self.late
             .get(&(group, member))
-            .is_some_and(|at| now < *at + MEMORY)
+            .is_some_and(|at| now < *at + FAILURE_LIFETIME)
     }
 
     /// Forgets old outcomes. Returns the groups with a long streak, each with the member of its last failure.
     pub fn failing(&mut self, now: Duration) -> BTreeMap<GroupId, NodeId> {
-        self.late.retain(|_, at| now < *at + MEMORY);
-        self.streaks.retain(|_, streak| now < streak.last + MEMORY);
+        self.late.retain(|_, at| now < *at + FAILURE_LIFETIME);
+        self.streaks
+            .retain(|_, streak| now < streak.last + FAILURE_LIFETIME);
         let streaks = self.streaks.iter();
         let long = streaks.filter(|(_, streak)| streak.last >= streak.first + LONG_STREAK);
         long.map(|(group, streak)| (*group, streak.member))
@@ -82,10 +83,12 @@ pub struct StreamPatience(Option<(Duration, Duration)>);
 impl StreamPatience {
     /// Records that the replica is out of service. Returns whether the outage has lasted long enough to end the stream.
     pub fn on_outage(&mut self, now: Duration) -> bool {
-        let unbroken = self.0.filter(|(_, last)| now < *last + STREAM_PATIENCE);
+        let unbroken = self
+            .0
+            .filter(|(_, last)| now < *last + STREAM_OUTAGE_TIMEOUT);
         let first = unbroken.map_or(now, |(first, _)| first);
         self.0 = Some((first, now));
-        now >= first + STREAM_PATIENCE
+        now >= first + STREAM_OUTAGE_TIMEOUT
     }
 }
 

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use multiraft_engine::types::GroupId;
 
-use super::{Action, Moment, Standing};
+use super::{Action, Standing, StepContext};
 
 /// The interval between two tests of one replica.
-const TEST_PAUSE: Duration = Duration::from_secs(1);
+const TEST_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of tests in flight. They share the shards' inboxes with client requests.
-const MOST_OPEN: usize = 256;
+const MAX_IN_FLIGHT: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Followers {
@@ -22,7 +22,7 @@ pub(super) struct Followers {
     behind: BTreeSet<GroupId>,
     /// The earliest time of each replica's next test.
     due: BTreeMap<GroupId, Duration>,
-    open: BTreeSet<GroupId>,
+    in_flight: BTreeSet<GroupId>,
 }
 
 impl Followers {
@@ -37,12 +37,12 @@ impl Followers {
     }
 
     fn close(&mut self, now: Duration, group: GroupId) {
-        self.open.remove(&group);
-        self.due.insert(group, now + TEST_PAUSE);
+        self.in_flight.remove(&group);
+        self.due.insert(group, now + TEST_INTERVAL);
     }
 
     /// Starts the tests that are due, and returns the replicas that are behind.
-    pub fn step(&mut self, at: Moment, actions: &mut Vec<Action>) -> BTreeSet<GroupId> {
+    pub fn step(&mut self, at: StepContext, actions: &mut Vec<Action>) -> BTreeSet<GroupId> {
         let follows = |group: &GroupId| {
             let replica = at.seen.lookups.replica(*group);
             replica.standing == Standing::Current
@@ -57,12 +57,15 @@ impl Followers {
 
         // The replica that has waited longest comes first, so that replicas that stay behind do not starve the others.
         let waiting: BTreeSet<_> = suspects
-            .difference(&self.open)
+            .difference(&self.in_flight)
             .map(|group| (self.due.get(group).copied().unwrap_or_default(), *group))
             .filter(|(due, _)| *due <= at.now)
             .collect();
-        for (_, group) in waiting.into_iter().take(MOST_OPEN - self.open.len()) {
-            self.open.insert(group);
+        for (_, group) in waiting
+            .into_iter()
+            .take(MAX_IN_FLIGHT - self.in_flight.len())
+        {
+            self.in_flight.insert(group);
             actions.push(Action::Test(group));
         }
         self.behind.clone()

@@ -9,13 +9,13 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::admin::NodeCondition;
 
 use super::timing::Onsets;
-use super::{Condition, Moment, Unready, Verdicts};
+use super::{Condition, StepContext, Unready, Verdicts};
 use crate::list;
 
 /// The minimum time between two lines about one topic. The later line covers all changes in between.
 const SUMMARY_PERIOD: Duration = Duration::from_secs(5);
 /// The maximum number of groups that a line names.
-const MOST_NAMED: usize = 5;
+const MAX_NAMED: usize = 5;
 
 /// A change that is logged as one line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl Topic {
             Self::CatchingUp => verdicts.catching_up(),
             Self::FailingCalls => verdicts.failing_calls.keys().copied().collect(),
             Self::RefusedPuts => verdicts
-                .named_full
+                .reported_full
                 .values()
                 .flat_map(|groups| groups.iter())
                 .copied()
@@ -113,7 +113,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    pub fn step(&mut self, at: Moment, last: &Verdicts, verdicts: &Verdicts) -> Vec<Change> {
+    pub fn step(&mut self, at: StepContext, last: &Verdicts, verdicts: &Verdicts) -> Vec<Change> {
         let mut changes = Vec::new();
         if last.condition() != verdicts.condition() {
             changes.push(Change::Condition(verdicts.condition()));
@@ -130,7 +130,7 @@ impl Journal {
         changes
     }
 
-    fn compare_peers(&mut self, at: Moment, verdicts: &Verdicts, changes: &mut Vec<Change>) {
+    fn compare_peers(&mut self, at: StepContext, verdicts: &Verdicts, changes: &mut Vec<Change>) {
         let peers = &at.seen.peers;
         self.known_peers.update(at.now, peers.iter().copied());
         self.peers.retain(|peer, _| peers.contains(peer));
@@ -231,12 +231,8 @@ impl fmt::Display for Change {
                 write!(f, "{}: none", topic.title())
             }
             Self::Groups(topic, groups) => {
-                let named: Vec<_> = groups
-                    .iter()
-                    .take(MOST_NAMED)
-                    .map(|group| group.0)
-                    .collect();
-                let more = if groups.len() > MOST_NAMED {
+                let named: Vec<_> = groups.iter().take(MAX_NAMED).map(|group| group.0).collect();
+                let more = if groups.len() > MAX_NAMED {
                     " and more"
                 } else {
                     ""

@@ -20,11 +20,11 @@ pub const HAND_OVER_TIME: Duration = Duration::from_secs(5);
 /// The interval between two searches for a group whose leadership can be transferred.
 const SEARCH_PERIOD: Duration = Duration::from_secs(1);
 /// The number of consecutive outages that can be chance, and cause no delay.
-const FREE_ILLNESSES: u32 = 2;
+const UNDELAYED_OUTAGES: u32 = 2;
 /// Limits the delay, because a full leader refuses puts meanwhile, and the next outage may have another cause.
-const MOST_DOUBLINGS: u32 = 4;
+const MAX_DOUBLINGS: u32 = 4;
 /// The count of outages is reset after the node has been healthy for this time, plus four times its delay.
-const CALM_TIME: Duration = Duration::from_secs(60);
+const RESET_TIME: Duration = Duration::from_secs(60);
 
 /// A change in whether the node leads groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,9 +40,9 @@ pub enum Shift {
 /// The state of the rules that move leaderships away from an unhealthy node.
 #[derive(Debug, Default)]
 pub struct Leadership {
-    illness: Option<Illness>,
+    outage: Option<Outage>,
     /// The number of past outages with a transfer, since the count was last reset.
-    illnesses: u32,
+    outages: u32,
     /// When the last outage with a transfer ended.
     recovered_at: Duration,
     leads_again_at: Option<Duration>,
@@ -50,13 +50,13 @@ pub struct Leadership {
 
 /// An unbroken period in which the node accepts no log entries.
 #[derive(Debug, Default)]
-struct Illness {
+struct Outage {
     since: Duration,
     /// The transfer targets of all searches so far. A peer whose health flaps thus triggers an early search only once.
-    known_heirs: BTreeSet<NodeId>,
+    known_targets: BTreeSet<NodeId>,
     next_search: Duration,
     attempts: Backoff,
-    has_handed_over: bool,
+    has_transferred: bool,
 }
 
 impl Leadership {
@@ -65,36 +65,36 @@ impl Leadership {
         &mut self,
         now: Duration,
         condition: Condition,
-        heirs: &BTreeSet<NodeId>,
+        targets: &BTreeSet<NodeId>,
         can_move: impl FnOnce() -> bool,
     ) -> Vec<Shift> {
         if condition.takes_entries() {
-            return Vec::from_iter(self.while_well(now));
+            return Vec::from_iter(self.while_healthy(now));
         }
         let delay = self.delay();
         let mut shifts = Vec::new();
-        let illness = self.illness.get_or_insert_with(|| {
+        let outage = self.outage.get_or_insert_with(|| {
             shifts.push(Shift::GiveWay);
-            Illness {
+            Outage {
                 since: now,
-                ..Illness::default()
+                ..Outage::default()
             }
         });
-        let may_hand_over = match condition {
+        let may_transfer = match condition {
             Condition::Stuck => true,
-            Condition::Full => now >= illness.since + delay,
+            Condition::Full => now >= outage.since + delay,
             // A failed node needs no transfer: its peers get no heartbeats from it, and elect other leaders.
             Condition::Failed | Condition::Well | Condition::NearlyFull => false,
         };
-        let has_new_heir = !heirs.is_subset(&illness.known_heirs);
-        let is_due = now >= illness.next_search && illness.attempts.is_due(now);
-        if may_hand_over && (has_new_heir || is_due) {
-            illness.known_heirs.extend(heirs);
-            illness.next_search = now + SEARCH_PERIOD;
+        let has_new_target = !targets.is_subset(&outage.known_targets);
+        let is_due = now >= outage.next_search && outage.attempts.is_due(now);
+        if may_transfer && (has_new_target || is_due) {
+            outage.known_targets.extend(targets);
+            outage.next_search = now + SEARCH_PERIOD;
             if can_move() {
-                illness.attempts.on_attempt(now, HAND_OVER_TIME);
-                illness.has_handed_over = true;
-                shifts.push(Shift::HandOver(heirs.clone()));
+                outage.attempts.on_attempt(now, HAND_OVER_TIME);
+                outage.has_transferred = true;
+                shifts.push(Shift::HandOver(targets.clone()));
             }
         }
         shifts
@@ -105,16 +105,16 @@ impl Leadership {
         self.leads_again_at.get_or_insert(now);
     }
 
-    fn while_well(&mut self, now: Duration) -> Option<Shift> {
-        if let Some(illness) = self.illness.take() {
+    fn while_healthy(&mut self, now: Duration) -> Option<Shift> {
+        if let Some(outage) = self.outage.take() {
             self.leads_again_at = Some(now + self.delay());
-            if illness.has_handed_over {
-                self.illnesses = self.illnesses.saturating_add(1);
+            if outage.has_transferred {
+                self.outages = self.outages.saturating_add(1);
                 self.recovered_at = now;
             }
         }
-        if now >= self.recovered_at + CALM_TIME + 4 * self.delay() {
-            self.illnesses = 0;
+        if now >= self.recovered_at + RESET_TIME + 4 * self.delay() {
+            self.outages = 0;
         }
         self.leads_again_at
             .take_if(|at| now >= *at)
@@ -122,8 +122,8 @@ impl Leadership {
     }
 
     fn delay(&self) -> Duration {
-        match self.illnesses.checked_sub(FREE_ILLNESSES) {
-            Some(doublings) => HAND_OVER_TIME * (1 << doublings.min(MOST_DOUBLINGS)),
+        match self.outages.checked_sub(UNDELAYED_OUTAGES) {
+            Some(doublings) => HAND_OVER_TIME * (1 << doublings.min(MAX_DOUBLINGS)),
             None => Duration::ZERO,
         }
     }

@@ -11,12 +11,12 @@ use multiraft_engine::raft::membership::Configuration;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::peer::{PeerHealth, PeerRequest};
 
-use super::{Action, Moment};
+use super::{Action, StepContext};
 
 /// The interval between two requests to a peer.
-const QUESTION_PERIOD: Duration = Duration::from_millis(800);
+const CHECK_INTERVAL: Duration = Duration::from_millis(800);
 /// The transport accepts requests of up to 4 KiB.
-const QUESTION_PADDING_BYTES: usize = 4000;
+const REQUEST_PADDING_BYTES: usize = 4000;
 /// The padding makes a response larger than a jumbo frame.
 const RESPONSE_PADDING_BYTES: usize = 9500;
 /// A path is lossy after this many health checks have each failed right after a successful probe.
@@ -38,7 +38,7 @@ impl Question {
         match self {
             Self::Health => PeerRequest {
                 health: true,
-                padding: vec![0; QUESTION_PADDING_BYTES],
+                padding: vec![0; REQUEST_PADDING_BYTES],
                 ..PeerRequest::default()
             },
             Self::Probe => PeerRequest {
@@ -65,8 +65,8 @@ pub(super) struct Peers(BTreeMap<NodeId, Peer>);
 #[derive(Debug, Default)]
 struct Peer {
     /// The kind of the request in flight, or of the next request if none is in flight.
-    question: Question,
-    open_since: Option<Duration>,
+    check: Question,
+    in_flight_since: Option<Duration>,
     due: Duration,
     /// The response to the last health check.
     response: Option<Response>,
@@ -99,8 +99,8 @@ impl Response {
 
 impl Peers {
     pub fn on_response(&mut self, now: Duration, node: NodeId, health: Option<PeerHealth>) {
-        let (peer, asked_at) = self.close_question(node);
-        match peer.question {
+        let (peer, asked_at) = self.finish_request(node);
+        match peer.check {
             Question::Health => {
                 *peer = Peer {
                     due: peer.due,
@@ -109,15 +109,15 @@ impl Peers {
                 };
             }
             Question::Probe => {
-                peer.question = Question::Health;
+                peer.check = Question::Health;
                 peer.due = now;
             }
         }
     }
 
     pub fn on_silence(&mut self, node: NodeId) {
-        let (peer, _) = self.close_question(node);
-        match (&mut peer.failure, peer.question) {
+        let (peer, _) = self.finish_request(node);
+        match (&mut peer.failure, peer.check) {
             (None, _) => peer.failure = Some(Failure::default()),
             (Some(failure), Question::Health) => {
                 failure.rounds = failure.rounds.saturating_add(1);
@@ -131,20 +131,23 @@ impl Peers {
             }
         }
         peer.response = None;
-        peer.question = Question::Probe;
+        peer.check = Question::Probe;
     }
 
     /// Ends a peer's request in flight. Returns the peer, and the time at which the request was sent.
-    fn close_question(&mut self, node: NodeId) -> (&mut Peer, Duration) {
+    fn finish_request(&mut self, node: NodeId) -> (&mut Peer, Duration) {
         let peer = self
             .0
             .get_mut(&node)
-            .expect("a peer stays while its question is open");
-        let asked_at = peer.open_since.take().expect("a question has one outcome");
+            .expect("a peer stays while its request is in flight");
+        let asked_at = peer
+            .in_flight_since
+            .take()
+            .expect("a request has one outcome");
         (peer, asked_at)
     }
 
-    pub fn ask_all(&mut self, at: Moment, actions: &mut Vec<Action>) {
+    pub fn ask_all(&mut self, at: StepContext, actions: &mut Vec<Action>) {
         let all = &at.seen.peers | &at.seen.lookups.recorded_nodes();
         self.ask(at.now, &all, actions);
     }
@@ -155,7 +158,7 @@ impl Peers {
     /// 2. no call fails; 3. the node becomes ready again.
     pub fn ask_suspects(
         &mut self,
-        at: Moment,
+        at: StepContext,
         suspects: &BTreeSet<NodeId>,
         actions: &mut Vec<Action>,
     ) {
@@ -176,27 +179,28 @@ impl Peers {
 
     fn ask(&mut self, now: Duration, wanted: &BTreeSet<NodeId>, actions: &mut Vec<Action>) {
         self.0
-            .retain(|node, peer| wanted.contains(node) || peer.open_since.is_some());
+            .retain(|node, peer| wanted.contains(node) || peer.in_flight_since.is_some());
         for &node in wanted {
             let peer = self.0.entry(node).or_default();
-            if peer.open_since.is_none() && now >= peer.due {
-                peer.open_since = Some(now);
-                peer.due = now + QUESTION_PERIOD;
-                actions.push(Action::Ask(node, peer.question));
+            if peer.in_flight_since.is_none() && now >= peer.due {
+                peer.in_flight_since = Some(now);
+                peer.due = now + CHECK_INTERVAL;
+                actions.push(Action::Ask(node, peer.check));
             }
         }
     }
 
     /// Returns the peers that respond, and whose disks are healthy.
-    pub fn well(&self) -> BTreeSet<NodeId> {
-        let is_well = |response: &Response| response.health.as_ref().is_none_or(|it| !it.is_sick);
-        self.with(|peer| peer.response.as_ref().is_some_and(is_well))
+    pub fn healthy(&self) -> BTreeSet<NodeId> {
+        let is_healthy =
+            |response: &Response| response.health.as_ref().is_none_or(|it| !it.is_sick);
+        self.with(|peer| peer.response.as_ref().is_some_and(is_healthy))
     }
 
     /// Whether a peer reports an unhealthy disk, or has not been checked yet.
-    pub fn may_be_sick(&self, node: NodeId) -> bool {
+    pub fn may_be_unhealthy(&self, node: NodeId) -> bool {
         let has_failed = self.0.get(&node).is_some_and(|peer| peer.failure.is_some());
-        !has_failed && !self.well().contains(&node)
+        !has_failed && !self.healthy().contains(&node)
     }
 
     pub fn lossy(&self) -> BTreeSet<NodeId> {
@@ -302,7 +306,7 @@ mod tests {
         ] {
             let (mut peers, mut now) = (Peers::default(), Duration::ZERO);
             for outcome in outcomes.chars() {
-                now += QUESTION_PERIOD;
+                now += CHECK_INTERVAL;
                 peers.ask(now, &[node].into(), &mut Vec::new());
                 match outcome {
                     '+' => peers.on_response(now, node, None),

@@ -17,7 +17,7 @@ use std::time::Duration;
 use multiraft_engine::types::{GroupId, Index, NodeId};
 
 use super::peers::Peers;
-use super::{Action, LedGroup, Moment, Verdicts};
+use super::{Action, LedGroup, StepContext, Verdicts};
 
 /// The interval between two visits of the groups with a lagging member.
 const VISIT_PERIOD: Duration = Duration::from_secs(5);
@@ -99,18 +99,18 @@ impl Progress {
     pub fn stands_still(&self, group: GroupId, node: NodeId) -> bool {
         let lag = self.lagging.get(&node).and_then(|lags| lags.get(&group));
         lag.is_some_and(|lag| {
-            let patience = if lag.matched < lag.commit {
+            let grace = if lag.matched < lag.commit {
                 Duration::ZERO
             } else {
                 UNCOMMITTED_TIME
             };
-            lag.since + patience < self.visited_at
+            lag.since + grace < self.visited_at
         })
     }
 
     pub fn step(
         &mut self,
-        at: Moment,
+        at: StepContext,
         peers: &Peers,
         verdicts: &mut Verdicts,
         actions: &mut Vec<Action>,
@@ -146,7 +146,7 @@ impl Progress {
         let is_lossy = verdicts.lossy_peers.contains(&node);
         let is_explained = verdicts.disk.is_sick()
             || !verdicts.reached.contains(&node)
-            || peers.may_be_sick(node)
+            || peers.may_be_unhealthy(node)
             || verdicts.full_nodes.contains(&node)
             || self.catching_up.contains_key(&node);
         if is_explained && !is_lossy {

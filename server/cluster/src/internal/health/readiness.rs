@@ -14,14 +14,14 @@ use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::GroupId;
 
 use super::timing::Onsets;
-use super::{Action, Admission, Enrolment, Moment, Replica, Room, Standing, Verdicts};
+use super::{Action, Admission, Enrolment, Replica, Room, Standing, StepContext, Verdicts};
 use crate::internal::leading::two_histories;
 use crate::internal::seats::Unhealed;
 
 /// How long a node that serves other groups waits for a replica that cannot catch up.
 const STARTING_TIME: Duration = Duration::from_secs(120);
 /// How long `member_ready` waits for a first response from the group. It exceeds the transport's interval between two dials.
-const LONELY_WAIT: Duration = Duration::from_secs(5);
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a node is not ready. Its text is the body of `/readyz`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub(super) struct Readiness {
     /// The replicas that existed at startup, and have not caught up yet.
     behind: Vec<GroupId>,
     /// The last time at which a replica in `behind` had a leader, and the disk space to catch up.
-    fed_at: Duration,
+    could_catch_up_at: Duration,
     is_healed: bool,
     unadmitted: Onsets<GroupId>,
 }
@@ -50,21 +50,21 @@ pub(super) struct Readiness {
 impl Readiness {
     pub fn step(
         &mut self,
-        at: Moment,
+        at: StepContext,
         verdicts: &Verdicts,
         actions: &mut Vec<Action>,
     ) -> Option<Unready> {
         self.unadmitted
             .update(at.now, at.seen.unsettled.unadmitted.keys().copied());
-        actions.extend(self.announce_lonely(at));
-        self.follow_start(at, verdicts);
+        actions.extend(self.announce_leaderless(at));
+        self.track_startup(at, verdicts);
         let unhealed = self.check_seat(at).err();
         let is_behind = self.started_at.is_none() || !self.behind.is_empty();
         verdicts
             .uselessness()
             .map(Unready::Useless)
             .or(unhealed.map(Unready::Unhealed))
-            .or_else(|| gravest_withdrawal(at))
+            .or_else(|| worst_withdrawal(at))
             .or(at
                 .seen
                 .has_conflicting_records
@@ -77,7 +77,7 @@ impl Readiness {
         self.started_at.is_none_or(|at| now < at + STARTING_TIME)
     }
 
-    fn check_seat(&mut self, at: Moment) -> Result<(), Unhealed> {
+    fn check_seat(&mut self, at: StepContext) -> Result<(), Unhealed> {
         if !self.is_healed {
             at.seen.lookups.check_seat()?;
             // The result is final only with a current copy of the records. The copy on an earlier disk lacks the seat's later
@@ -91,7 +91,7 @@ impl Readiness {
     ///
     /// The wait is abandoned if they cannot catch up. Otherwise one group without a quorum, or disks that are all full, would
     /// keep all nodes from serving their other clients.
-    fn follow_start(&mut self, at: Moment, verdicts: &Verdicts) {
+    fn track_startup(&mut self, at: StepContext, verdicts: &Verdicts) {
         let lookups = at.seen.lookups;
         if self.started_at.is_none() && at.seen.has_started {
             self.started_at = Some(at.now);
@@ -104,16 +104,16 @@ impl Readiness {
         };
         self.behind.retain(|group| {
             let replica = lookups.replica(*group);
-            let has_room = at.seen.disk.room == Room::Puts;
-            if is_behind(replica) && follows(replica) && has_room {
-                self.fed_at = at.now;
+            let has_space = at.seen.disk.room == Room::Puts;
+            if is_behind(replica) && follows(replica) && has_space {
+                self.could_catch_up_at = at.now;
             }
             is_behind(replica)
         });
-        let is_hopeless = at.now > self.fed_at + at.settings.settling_time();
+        let cannot_catch_up = at.now > self.could_catch_up_at + at.settings.settling_time();
         if !self.behind.is_empty()
             && !self.is_starting(at.now)
-            && is_hopeless
+            && cannot_catch_up
             && can_serve(at, verdicts)
         {
             self.behind.clear();
@@ -122,14 +122,14 @@ impl Readiness {
 
     /// Returns a group whose leader must admit its replica before this node is ready. A new group does not count at first,
     /// because it must not take a serving node out of its load balancer.
-    fn awaited_admission(&self, at: Moment) -> Option<GroupId> {
+    fn awaited_admission(&self, at: StepContext) -> Option<GroupId> {
         if at.seen.enrolment != Enrolment::None {
             // The enrolment proves that the node has the disk that its peers know.
             return None;
         }
         let unsettled = &at.seen.unsettled;
         let awaited = unsettled.unadmitted.iter().find(|(group, admission)| {
-            let is_overdue = self.unadmitted.age(at.now, **group) > 2 * LONELY_WAIT;
+            let is_overdue = self.unadmitted.age(at.now, **group) > 2 * FIRST_CONTACT_TIMEOUT;
             let is_withheld = **admission == Admission::Withheld;
             !unsettled.has_admitted || (is_withheld && (self.is_starting(at.now) || is_overdue))
         });
@@ -138,16 +138,16 @@ impl Readiness {
 
     /// Announces the replicas that have waited too long for a leader. A controller may wait for the `member_ready` of one initial
     /// member before it bootstraps the next.
-    fn announce_lonely(&self, at: Moment) -> Option<Action> {
-        let lonely: Vec<_> = self
+    fn announce_leaderless(&self, at: StepContext) -> Option<Action> {
+        let leaderless: Vec<_> = self
             .unadmitted
-            .older_than(at.now, LONELY_WAIT)
+            .older_than(at.now, FIRST_CONTACT_TIMEOUT)
             .map(|(group, _)| group)
             .filter(|group| at.seen.unsettled.unadmitted[group] == Admission::Withheld)
             .filter(|group| at.seen.lookups.replica(*group).leader.is_none())
             .collect();
         let may_announce = at.seen.has_started && !at.seen.is_shut_out;
-        (may_announce && !lonely.is_empty()).then_some(Action::Announce(lonely))
+        (may_announce && !leaderless.is_empty()).then_some(Action::Announce(leaderless))
     }
 }
 
@@ -160,7 +160,7 @@ fn is_behind(replica: Replica) -> bool {
 }
 
 /// Whether the node can forward calls, or has a replica in service.
-fn can_serve(at: Moment, verdicts: &Verdicts) -> bool {
+fn can_serve(at: StepContext, verdicts: &Verdicts) -> bool {
     let serves = |group| {
         let replica = at.seen.lookups.replica(group);
         !is_behind(replica)
@@ -171,13 +171,13 @@ fn can_serve(at: Moment, verdicts: &Verdicts) -> bool {
     at.seen.enrolment == Enrolment::Confirmed || at.seen.lookups.groups().into_iter().any(serves)
 }
 
-fn gravest_withdrawal(at: Moment) -> Option<Unready> {
+fn worst_withdrawal(at: StepContext) -> Option<Unready> {
     let withdrawn = &at.seen.unsettled.withdrawn;
-    let (group, gravest) = withdrawn
+    let (group, worst) = withdrawn
         .iter()
         .min_by_key(|(_, withdrawal)| **withdrawal)?;
-    let count = withdrawn.values().filter(|it| *it == gravest).count();
-    Some(Unready::Withdrawn(*gravest, *group, count))
+    let count = withdrawn.values().filter(|it| *it == worst).count();
+    Some(Unready::Withdrawn(*worst, *group, count))
 }
 
 impl Unready {

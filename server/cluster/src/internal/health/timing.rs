@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The longest pause of a [`Backoff`].
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The time since which each key has been observed without a gap.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ impl Backoff {
     }
 
     pub fn on_attempt(&mut self, now: Duration, first_pause: Duration) {
-        self.pause = (2 * self.pause).max(first_pause).min(LONGEST_PAUSE);
+        self.pause = (2 * self.pause).max(first_pause).min(MAX_BACKOFF);
         self.due = now + self.pause;
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use multiraft_engine::raft::membership::Configuration;
 use multiraft_engine::types::{GroupId, NodeId};
 
-use super::room::depends_on;
+use super::disk_space::depends_on;
 use super::{Condition, Disk, Replica, Standing, Unready};
 use crate::internal::route::Fitness;
 
@@ -27,13 +27,13 @@ pub struct Verdicts {
     /// This node, and the connected peers that are not lossy.
     pub reached: BTreeSet<NodeId>,
     /// The peers whose disks are healthy. The set is complete only while this node is in trouble.
-    pub well_peers: BTreeSet<NodeId>,
+    pub healthy_peers: BTreeSet<NodeId>,
     /// The peers that receive this node's small messages, but not its large ones.
     pub lossy_peers: BTreeSet<NodeId>,
     /// The nodes that refuse puts for lack of space. The set can include this node.
     pub full_nodes: BTreeSet<NodeId>,
     /// The groups whose quorum needs a voter with a full disk, by the leader that has reported them.
-    pub named_full: BTreeMap<NodeId, Arc<BTreeSet<GroupId>>>,
+    pub reported_full: BTreeMap<NodeId, Arc<BTreeSet<GroupId>>>,
     /// The groups that may use the reserve of this full node, because each of their quorums has a full voter.
     pub needing: Arc<BTreeSet<GroupId>>,
     /// The groups whose entries this node rejects, to save space.
@@ -93,10 +93,10 @@ impl Verdicts {
             is_isolated: false,
             is_evicting: false,
             reached: BTreeSet::new(),
-            well_peers: BTreeSet::new(),
+            healthy_peers: BTreeSet::new(),
             lossy_peers: BTreeSet::new(),
             full_nodes: BTreeSet::new(),
-            named_full: BTreeMap::new(),
+            reported_full: BTreeMap::new(),
             needing: Arc::default(),
             declined: Arc::default(),
             leaderless: BTreeSet::new(),
@@ -132,7 +132,7 @@ impl Verdicts {
     pub fn uselessness(&self) -> Option<&'static str> {
         if self.condition() == Condition::Failed {
             Some("FAILED")
-        } else if self.condition() == Condition::Stuck && !self.well_peers.is_empty() {
+        } else if self.condition() == Condition::Stuck && !self.healthy_peers.is_empty() {
             Some("STUCK")
         } else if self.is_behind_lossy_paths() {
             Some(
@@ -164,7 +164,7 @@ impl Verdicts {
     ) -> bool {
         !self.full_nodes.is_empty()
             && replica().is_some_and(|(members, leader)| {
-                let named = leader.and_then(|leader| self.named_full.get(&leader));
+                let named = leader.and_then(|leader| self.reported_full.get(&leader));
                 named.is_some_and(|groups| groups.contains(&group))
                     || depends_on(&members, &self.reached, &self.full_nodes)
             })
@@ -236,7 +236,7 @@ impl Verdicts {
     /// Returns what happens to the open streams of the local replica.
     pub fn streams(&self, group: GroupId, replica: Replica) -> Streams {
         let follows = replica.leader.is_some_and(|leader| leader != self.node);
-        let has_better_member = follows && !self.well_peers.is_empty();
+        let has_better_member = follows && !self.healthy_peers.is_empty();
         match self.obstacle(group, replica) {
             None | Some(Obstacle::NearlyFull | Obstacle::Behind | Obstacle::Leaderless) => {
                 Streams::Stay

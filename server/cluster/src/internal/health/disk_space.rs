@@ -18,7 +18,7 @@ use multiraft_proto::peer::PeerRequest;
 
 use super::progress::Progress;
 use super::timing::Backoff;
-use super::{Action, LedGroup, Moment, Room, Verdicts, is_quorum};
+use super::{Action, LedGroup, Room, StepContext, Verdicts, is_quorum};
 use crate::is_directory;
 
 /// How often a node repeats its notice while the notice reports a lack of space.
@@ -105,7 +105,7 @@ impl FullDisks {
 
     pub fn step(
         &mut self,
-        at: Moment,
+        at: StepContext,
         visited: Option<&[LedGroup]>,
         progress: &Progress,
         verdicts: &mut Verdicts,
@@ -119,7 +119,9 @@ impl FullDisks {
             verdicts
                 .full_nodes
                 .extend(notice.lacks_room.then_some(peer));
-            verdicts.named_full.insert(peer, Arc::clone(&notice.groups));
+            verdicts
+                .reported_full
+                .insert(peer, Arc::clone(&notice.groups));
         }
         self.own.lacks_room = at.seen.disk.refuses_puts();
         verdicts
@@ -133,10 +135,10 @@ impl FullDisks {
             visited
         };
         if let Some(led) = visited {
-            self.judge_groups(at, led, progress, verdicts, actions);
+            self.evaluate_groups(at, led, progress, verdicts, actions);
         }
         verdicts
-            .named_full
+            .reported_full
             .insert(node, Arc::clone(&self.own.groups));
         verdicts.needing = Arc::clone(&self.needing);
         verdicts.declined = Arc::clone(&self.declined);
@@ -144,9 +146,9 @@ impl FullDisks {
     }
 
     /// Finds the led groups that need a full voter, and declines the groups that have a quorum without this node.
-    fn judge_groups(
+    fn evaluate_groups(
         &mut self,
-        at: Moment,
+        at: StepContext,
         led: &[LedGroup],
         progress: &Progress,
         verdicts: &Verdicts,
@@ -174,12 +176,12 @@ impl FullDisks {
         self.needing = Arc::new(needing);
         let mut transfers = Vec::new();
         for led in led {
-            let is_heir = |node: &NodeId| led.members.may_lead(*node) && !full.contains(node);
+            let is_target = |node: &NodeId| led.members.may_lead(*node) && !full.contains(node);
             // A leader cannot decline its own group, so it transfers the leadership first.
             if declined.remove(&led.group)
-                && let Some(heir) = working(led, progress).find(is_heir)
+                && let Some(target) = working(led, progress).find(is_target)
             {
-                transfers.push(Action::Transfer(led.group, heir));
+                transfers.push(Action::Transfer(led.group, target));
             }
         }
         if transfers.is_empty() {
@@ -198,7 +200,7 @@ impl FullDisks {
     /// space.
     fn divide_groups(
         &self,
-        at: Moment,
+        at: StepContext,
         verdicts: &Verdicts,
     ) -> (BTreeSet<GroupId>, BTreeSet<GroupId>) {
         if !self.own.lacks_room {
@@ -218,7 +220,7 @@ impl FullDisks {
     }
 
     /// Sends the notice after each change, and repeats it while space is lacking. A slow peer does not delay the others.
-    fn notify(&mut self, at: Moment, actions: &mut Vec<Action>) {
+    fn notify(&mut self, at: StepContext, actions: &mut Vec<Action>) {
         self.sent
             .retain(|_, (since, _)| at.now < *since + NOTICE_LIFETIME);
         let mut parts = None;
