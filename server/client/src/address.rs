@@ -1,12 +1,12 @@
-//! Parsers for the addresses of hosts and members. An error says what to write instead.
+//! Parsers for the addresses of hosts and members. Each error message describes the correct form.
 
 use std::net::IpAddr;
 
 use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role;
 
-/// A member such as `1=127.0.0.1:5000` or `2=[::1]:5000:witness`. Brackets are left out of the
-/// host, as the API wants it.
+/// Parses a member such as `1=127.0.0.1:5000` or `2=[::1]:5000:witness`. The host is returned without brackets, as the API
+/// expects.
 pub fn parse_member(text: &str) -> Result<MemberConfig, String> {
     let (id, rest) = text
         .split_once('=')
@@ -26,10 +26,10 @@ pub fn parse_member(text: &str) -> Result<MemberConfig, String> {
     })
 }
 
-/// A host with or without a port, such as `node1.example:5000`, `10.0.0.1`, `[::1]:5000` or `https://node1.example:5000`.
+/// Parses a host with an optional port, such as `node1.example:5000`, `10.0.0.1`, `[::1]:5000` or `https://node1.example:5000`.
 pub fn parse_host(text: &str) -> Result<(String, Option<u16>), String> {
     let address = without_scheme(text)?;
-    // An address of version 6 has colons of its own.
+    // An IPv6 address contains colons itself.
     let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, Some(port)),
         _ => (address, None),
@@ -45,7 +45,7 @@ pub fn parse_host(text: &str) -> Result<(String, Option<u16>), String> {
     Ok((host, port.transpose()?))
 }
 
-/// The `HOST:PORT` of one HTTP URL. Text that is no URL is only trimmed.
+/// Returns the `HOST:PORT` of an HTTP URL. Text that is not a URL is only trimmed.
 fn without_scheme(text: &str) -> Result<&str, String> {
     let text = text.trim();
     if text.contains(',') {
@@ -63,7 +63,7 @@ fn without_scheme(text: &str) -> Result<&str, String> {
     }
 }
 
-/// A host name or an IP address, without the brackets of IPv6.
+/// Validates a host name or an IP address, and returns it without the brackets of IPv6.
 fn checked_host(host: &str) -> Result<String, String> {
     let inner = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
     let host = inner.unwrap_or(host);

@@ -25,22 +25,23 @@ use crate::text::escape;
 use crate::tls::ClientTls;
 use crate::{Error, Failover, GROUP_METADATA, GroupRef, Options, Warning, dial};
 
-/// The largest answer taken. A range without a limit can be large; a node's own limits are lower.
+/// The maximum size of a response. A range without a limit can be large, but a node's own limits are lower than this.
 pub const ANSWER_BYTES: usize = 256 << 20;
 
-/// The metadata with which a call of the Node, Admin or Console service names a node by its id. An enrolled node passes it on.
+/// The metadata key that addresses a call of the Node, Admin or Console service to a node by its id. A node that is enrolled in a
+/// cluster's directory forwards the call to that node.
 pub const NODE_METADATA: &str = "multiraft-node";
-/// The metadata with which a node that is not enrolled refuses a call of the Directory service.
+/// The metadata key that a node sets when it refuses a call of the Directory service because it is not enrolled.
 pub const NOT_ENROLLED: &str = "multiraft-not-enrolled";
 
-/// How long to wait for a connection, and for what a node answers at once.
+/// The default timeout for connecting, and for calls to which a node responds at once.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for what a node works on: longer than the minute after which it gives up itself and
-/// says why.
+/// The default timeout for long-running calls. It exceeds the node's own limit of a minute, so that the node's more specific
+/// error arrives first.
 const WORK_TIMEOUT: Duration = Duration::from_secs(70);
-/// How often a node is asked for a sign of life while a call waits for it.
+/// The interval between HTTP/2 keep-alive pings while a call is in flight.
 const PING_PERIOD: Duration = Duration::from_secs(10);
-/// How long that sign may take: it comes behind all that is on its way already.
+/// The timeout of a keep-alive ping. It is long because the response queues behind all data that is already in flight.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A channel that sends the token with each call.
@@ -73,15 +74,15 @@ pub struct Client {
     channel: tonic::transport::Channel,
     bearer: Bearer,
     endpoint: String,
-    /// What `--timeout` says, if it was given.
+    /// The value of `--timeout`, if it was given.
     chosen_timeout: Option<Duration>,
     timeout: Duration,
-    /// Tells a group who asks.
+    /// The etcd auth token from [`Self::log_in`], which identifies the user to a group.
     token: Option<MetadataValue<Ascii>>,
 }
 
 impl Client {
-    /// Connects to this node.
+    /// Connects to the node at `endpoint`.
     pub async fn connect(endpoint: &str, options: &Options) -> Result<Self, Error> {
         let usage = || Error::Usage {
             message: format!("--endpoint {endpoint}: write HOST:PORT, as in 127.0.0.1:8080"),
@@ -141,7 +142,10 @@ impl Client {
         }
     }
 
-    /// Connects to an address that a node has named. A token does not go there: its receiver could use it.
+    /// Connects to an address that a node has reported.
+    ///
+    /// The token is only sent to the configured endpoints, because any other receiver could misuse it. A reported address is
+    /// therefore refused if there is a token, or if the address is a URL, unless it is also a configured endpoint.
     pub async fn connect_named(address: &str, options: &Options) -> Result<Self, Error> {
         if options.endpoints.iter().any(|given| given == address)
             || (options.token.is_none() && !address.contains("://"))
@@ -162,7 +166,8 @@ impl Client {
         Failover::new(&options.quiet()).connect().await
     }
 
-    /// Connects to the first node that has a replica of the group, to have it work. Returns the group's id with it.
+    /// Connects to the first node that has a replica of the group, with the timeout of [`Self::for_work`]. Also returns the
+    /// group's id.
     pub async fn connect_to_replica(
         options: &Options,
         group: &GroupRef,
@@ -170,10 +175,13 @@ impl Client {
         Failover::new(options).connect_to_replica(group).await
     }
 
-    /// Connects to the node with this id, among the endpoints or behind an enrolled one, or without an id to the only endpoint, to have it work.
+    /// Connects to one specific node, with the timeout of [`Self::for_work`].
     ///
-    /// Never to the first endpoint that answers: where that node is down, the operator who repeats
-    /// `leave` would take a second replica out of the group.
+    /// The node with this `id` is looked for at the endpoints, and then through an enrolled endpoint. Without an id, there must
+    /// be exactly one endpoint.
+    ///
+    /// This function never fails over to another node. Otherwise an operator who repeats `leave` while the first node is down
+    /// would remove a second replica from the group.
     pub async fn connect_to(
         what: &'static str,
         id: Option<u32>,
@@ -208,7 +216,7 @@ impl Client {
                     options.warn(Warning::Skipped(failure));
                     break;
                 }
-                // A node that is not enrolled responds for itself.
+                // A node that is not enrolled does not forward the call, and responds with its own status.
                 Ok(_) | Err(_) => {}
             }
         }
@@ -221,7 +229,7 @@ impl Client {
         })
     }
 
-    /// The node at this endpoint, and its status.
+    /// Connects to the node at this endpoint, and returns the client with the node's status.
     pub(crate) async fn identify(
         endpoint: &str,
         options: &Options,
@@ -231,9 +239,9 @@ impl Client {
         Ok((client, status))
     }
 
-    /// A client for another node of the cluster, over the same connection.
+    /// Returns a client for another node of the cluster, over the same connection.
     ///
-    /// An enrolled node passes the calls of the Node, Admin and Console services on. Any other node serves them itself.
+    /// An enrolled node forwards the calls of the Node, Admin and Console services. Any other node serves them itself.
     #[must_use]
     pub fn via(&self, node: u32) -> Self {
         let mut client = self.clone();
@@ -241,12 +249,13 @@ impl Client {
         client
     }
 
-    /// The node of [`Self::via`].
+    /// Returns the node that was chosen with [`Self::via`].
     pub fn routed_to(&self) -> Option<u32> {
         self.bearer.node
     }
 
-    /// A client for a replica of the group, and the group's id: this node, or one that its directory names.
+    /// Returns a client for a replica of the group, and the group's id. The replica is on this node, or on one that the cluster's
+    /// directory lists.
     pub async fn find_replica(&self, group: &GroupRef) -> Result<(Self, u32), Error> {
         match self.replica_id(group).await {
             Ok(group_id) => Ok((self.clone(), group_id)),
@@ -261,7 +270,7 @@ impl Client {
         InterceptedService::new(self.channel.clone(), self.bearer.clone())
     }
 
-    /// The endpoint, and the node behind it, for messages.
+    /// Describes the endpoint, and any node behind it, for error messages.
     fn place(&self) -> String {
         match self.bearer.node {
             Some(node) => format!("node {node} behind {}", self.endpoint),
@@ -269,66 +278,67 @@ impl Client {
         }
     }
 
-    /// From now on it waits for answers as long as a node may work on them.
+    /// Switches to the longer timeout for calls on which a node may work for up to a minute. An explicit timeout is kept.
     #[must_use]
     pub fn for_work(mut self) -> Self {
         self.timeout = self.chosen_timeout.unwrap_or(WORK_TIMEOUT);
         self
     }
 
-    /// The address that it was connected to.
+    /// Returns the address that this client is connected to.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
 
-    /// A stub of the Node service.
+    /// Returns a stub of the Node service.
     pub fn node(&self) -> NodeClient<Channel> {
         NodeClient::new(self.channel())
     }
 
-    /// A stub of the Admin service.
+    /// Returns a stub of the Admin service.
     pub fn admin(&self) -> AdminClient<Channel> {
         AdminClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES)
     }
 
-    /// A stub of the Directory service.
+    /// Returns a stub of the Directory service.
     pub fn directory(&self) -> DirectoryClient<Channel> {
         DirectoryClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES)
     }
 
-    /// A stub of the Console service.
+    /// Returns a stub of the Console service.
     pub fn console(&self) -> ConsoleClient<Channel> {
         ConsoleClient::new(self.channel())
     }
 
-    /// A stub of etcd's Watch service.
+    /// Returns a stub of etcd's Watch service.
     pub fn watch(&self) -> WatchClient<Channel> {
         WatchClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES)
     }
 
-    /// A stub of etcd's KV service.
+    /// Returns a stub of etcd's KV service.
     pub fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.channel()).max_decoding_message_size(usize::MAX) // the node bounds a range
+        // The node limits the size of a range response.
+        KvClient::new(self.channel()).max_decoding_message_size(usize::MAX)
     }
 
-    /// A stub of etcd's Auth service.
+    /// Returns a stub of etcd's Auth service.
     pub fn auth(&self) -> AuthClient<Channel> {
         AuthClient::new(self.channel())
     }
 
-    /// A stub of etcd's Lease service.
+    /// Returns a stub of etcd's Lease service.
     pub fn lease(&self) -> LeaseClient<Channel> {
         LeaseClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES)
     }
 
-    /// A request that also tells the node how long we wait.
+    /// Wraps a message in a request that carries this client's timeout.
     pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(self.timeout);
         request
     }
 
-    /// A request to one group's key-value store.
+    /// Wraps a message in a request to one group's key-value store.
     pub fn group_request<T>(&self, group: &GroupRef, message: T) -> Request<T> {
         let mut request = self.request(message);
         if !group.is_unspecified() {
@@ -341,7 +351,7 @@ impl Client {
         request
     }
 
-    /// Requests to the group are this user's from now on.
+    /// Authenticates as an etcd user of the group. Later requests from [`Self::group_request`] carry that user's token.
     pub async fn log_in(
         &mut self,
         group: &GroupRef,
@@ -354,7 +364,7 @@ impl Client {
         Ok(())
     }
 
-    /// What the node says of itself and of these groups, or of all if none is given.
+    /// Returns the status of the node and of these groups, or of all its groups if none is given.
     pub async fn status(&self, groups: &[GroupRef]) -> Result<StatusResponse, Error> {
         let mut request = StatusRequest::default();
         for group in groups {
@@ -379,7 +389,7 @@ impl Client {
         self.answer(what, self.admin().remove_member(request)).await
     }
 
-    /// The id of a group that may be given by name; the node is asked.
+    /// Returns the id of a group. A name is resolved by asking the node.
     pub async fn group_id(&self, group: &GroupRef) -> Result<u32, Error> {
         match group {
             GroupRef::Id(group) => Ok(group.0),
@@ -387,7 +397,7 @@ impl Client {
         }
     }
 
-    /// The id of a group, if the node has a replica of it.
+    /// Returns the id of a group. Fails unless the node has a replica of it.
     pub(crate) async fn replica_id(&self, group: &GroupRef) -> Result<u32, Error> {
         let answer = self.status(std::slice::from_ref(group)).await?;
         let id = answer.groups.first().map(|group| group.group_id);
@@ -397,7 +407,7 @@ impl Client {
         })
     }
 
-    /// The id of a group, also of one that the node has left: whoever repeats `leave` means that one.
+    /// Like [`Self::group_id`], but also resolves the name of a group that the node has left, so that `leave` can be repeated.
     pub async fn group_id_or_left(&self, group: &GroupRef) -> Result<u32, Error> {
         let found = self.group_id(group).await;
         if let Err(Error::Status { status, .. }) = &found
@@ -408,7 +418,7 @@ impl Client {
         found
     }
 
-    /// Waits for the answer of a call, and no longer than the timeout.
+    /// Waits for the response ("answer") of a call, at most until the timeout.
     pub async fn answer<T>(
         &self,
         what: &'static str,
@@ -421,7 +431,7 @@ impl Client {
         }
     }
 
-    /// Waits for the next message of a stream, each time no longer than the timeout.
+    /// Waits for the next message of a stream. The timeout applies to each message.
     pub async fn next<T>(
         &self,
         what: &'static str,
@@ -442,7 +452,7 @@ impl Client {
         }
     }
 
-    /// A status of this node as a failure.
+    /// Wraps an error status from this node in an [`Error`].
     pub fn failure(&self, what: &'static str, status: Status) -> Error {
         Error::Status {
             what,
@@ -460,7 +470,7 @@ fn is_expired(status: &Status) -> bool {
     status.code() == Code::Cancelled && status.message() == TimeoutExpired(()).to_string()
 }
 
-/// The id of the group that was here once, from the refusal of a node that was asked for it by name.
+/// Returns the id that a node attaches to its error when it is asked by name for a group that it has left.
 fn group_of(refusal: &Status) -> Option<u32> {
     let id = refusal.metadata().get(GROUP_METADATA)?;
     id.to_str().ok()?.parse().ok()

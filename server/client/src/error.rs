@@ -30,17 +30,17 @@ pub enum Error {
         endpoint: String,
         status: Box<Status>,
     },
-    /// The call may still take effect.
+    /// No response has arrived in time. The call may still take effect.
     #[error("{}", text::call_timeout(what, endpoint, *timeout))]
     Timeout {
         what: &'static str,
         endpoint: String,
         timeout: Duration,
     },
-    /// A part of the procedure has taken effect.
+    /// The procedure has failed after a part of it has taken effect.
     #[error("{what}: {left}")]
     Incomplete { what: &'static str, left: String },
-    /// Nothing has changed.
+    /// The procedure was refused, and has changed nothing.
     #[error("{what}: {message}")]
     Refused { what: &'static str, message: String },
 }
@@ -51,7 +51,7 @@ impl Error {
         Self::Usage { message }
     }
 
-    /// The code of the node's response, if there was one.
+    /// Returns the gRPC code of the node's response, if there was one.
     pub fn code(&self) -> Option<Code> {
         match self {
             Self::Status { status, .. } => Some(status.code()),

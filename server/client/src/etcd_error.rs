@@ -23,7 +23,7 @@ pub enum EtcdError {
 }
 
 impl EtcdError {
-    /// `None`: the status is not one of etcd's.
+    /// Decodes a status. Returns `None` if it is not an error of etcd's API.
     pub fn of(status: &Status) -> Option<Self> {
         Some(match status.message().strip_prefix("etcdserver: ")? {
             "authentication failed, invalid user ID or password" => Self::AuthFailed,

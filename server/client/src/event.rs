@@ -1,4 +1,4 @@
-//! A node's event, taken apart for display.
+//! Converts a node's event into the parts that are displayed.
 
 use multiraft_proto::node::event::Event as Kind;
 use multiraft_proto::node::{ConnectionInfo, Event};
@@ -6,38 +6,38 @@ use prost_types::Timestamp;
 
 use crate::text::escape;
 
-/// The seconds that a date from year 1 to 9999 can have. The first of them is left out: it stands
-/// for "no time known" with some writers.
+/// The timestamps of the years 1 to 9999, in seconds. The very first second is excluded, because some writers use it for an
+/// unknown time.
 const KNOWN_SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_799..=253_402_300_799;
 
-/// What an event means to somebody who watches a cluster.
+/// The category of an event, for an operator who watches a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tone {
-    /// Something works.
+    /// An operation has succeeded.
     Good,
-    /// Something broke or was given up.
+    /// An operation has failed or was aborted.
     Bad,
-    /// Who leads or who is a member changed.
+    /// The leader or the membership has changed.
     Notice,
-    /// Routine.
+    /// A routine event.
     Quiet,
 }
 
 /// The parts of an event's line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventText {
-    /// In UTC, to the millisecond; `-` if not known.
+    /// The time in UTC, to the millisecond, or `-` if it is unknown.
     pub time: String,
     /// The event's name in the API, without `Event`.
     pub kind: &'static str,
-    /// What it means.
+    /// The event's category.
     pub tone: Tone,
-    /// Names and values, the group first.
+    /// The event's fields as names and values, with the group first.
     pub fields: Vec<(&'static str, String)>,
 }
 
 impl EventText {
-    /// The group that the event is about; `None`: it is about a connection.
+    /// Returns the group that the event is about, or `None` for an event about a connection.
     pub fn group(&self) -> Option<&str> {
         let group = self.fields.iter().find(|(name, _)| *name == "group");
         group.map(|(_, value)| value.as_str())
@@ -62,7 +62,7 @@ pub const KINDS: [&str; 14] = [
     "ConnectionFailed",
 ];
 
-/// Takes an event apart.
+/// Converts an event into its displayed parts.
 pub fn describe(event: &Event) -> EventText {
     let (tone, fields) = match &event.event {
         Some(kind) => describe_kind(kind),
@@ -76,7 +76,7 @@ pub fn describe(event: &Event) -> EventText {
     }
 }
 
-/// The event's entry in [`KINDS`].
+/// Returns the event's entry in [`KINDS`].
 fn name_of(kind: &Kind) -> &'static str {
     match kind {
         Kind::MemberReady(_) => "MemberReady",

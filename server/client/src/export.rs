@@ -1,4 +1,4 @@
-//! The copy of a group into a file, as a snapshot of an etcd. This module is no part of the public API.
+//! Exports a group to a file in etcd's snapshot format. This module is not part of the public API.
 
 use std::io;
 
@@ -10,14 +10,15 @@ use tonic::{Request, Status, Streaming};
 
 use crate::{Client, Error, Failover, GroupRef, Options, Warning};
 
-/// In the metadata of a response: the replica has the alarm CORRUPT.
+/// The metadata key by which a response says that the replica has the alarm CORRUPT.
 pub const CORRUPT: &str = "multiraft-corrupt";
-/// In the metadata of a request: the caller accepts a state that no quorum has confirmed. In the response: it gets one.
+/// The metadata key for a state that no quorum has confirmed. In a request, the caller accepts such a state. In a response, the
+/// export has such a state.
 pub const UNCONFIRMED: &str = "multiraft-unconfirmed";
 /// A snapshot ends with its SHA-256.
 const HASH_BYTES: usize = 32;
 
-/// Another endpoint can make up for a failed call, but not for a failure on this host.
+/// A failed export. Another endpoint may succeed after a failed call, but not after a failure of the local file.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub enum ExportError {
@@ -48,7 +49,7 @@ pub async fn export<G>(
     }
 }
 
-/// Accepts a doubtful replica only if its node is the only endpoint.
+/// Starts the export stream. A corrupt or leaderless replica is accepted only if its node is the only endpoint.
 async fn open(
     client: &Client,
     group_id: u32,

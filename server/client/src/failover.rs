@@ -25,7 +25,7 @@ impl Failover {
         self.tried < self.options.endpoints.len()
     }
 
-    /// The endpoints that have been tried. The last one is the current one.
+    /// Returns the endpoints that have been tried. The last one is the current one.
     pub fn tried(&self) -> &[String] {
         &self.options.endpoints[..self.tried]
     }
@@ -51,13 +51,13 @@ impl Failover {
 
     /// Connects to the next node that has a replica of the group or a route to one, and returns the group's id with it.
     ///
-    /// The client waits for responses as long as a node may work on a request.
+    /// The returned client has the timeout of [`Client::for_work`].
     pub async fn connect_to_replica(&mut self, group: &GroupRef) -> Result<(Client, u32), Error> {
         loop {
             let client = self.connect().await?;
             match (client.find_replica(group).await, group) {
                 (Ok((client, group_id)), _) => return Ok((client.for_work(), group_id)),
-                // The operation itself says best why the last node cannot serve it.
+                // Use the last node anyway, because the operation's own error will explain the problem better.
                 (Err(_), GroupRef::Id(id)) if !self.has_more() => {
                     return Ok((client.for_work(), id.0));
                 }
@@ -69,7 +69,7 @@ impl Failover {
     /// Gives up on the current endpoint. The failed request must be safe to repeat.
     ///
     /// # Errors
-    /// The same failure, if any other node would fail in the same way.
+    /// Returns `failure` if any other node would fail in the same way.
     pub fn skip(&mut self, failure: Error) -> Result<(), Error> {
         if !failure.is_node_specific() {
             return Err(failure);
@@ -78,7 +78,7 @@ impl Failover {
         Ok(())
     }
 
-    /// Equal responses of several nodes become one failure that lists their endpoints.
+    /// Records a failure. Equal errors from several nodes are merged into one that lists their endpoints.
     fn record(&mut self, mut failure: Error) {
         if let Error::Status {
             endpoint, status, ..

@@ -5,20 +5,20 @@ use multiraft_kv::name::check_name;
 use multiraft_proto::admin::GroupStatus;
 use tonic::Status;
 
-/// The metadata that chooses a group: its id, decimal, or its name.
+/// The metadata key that selects a group by its decimal id or by its name.
 pub const GROUP_METADATA: &str = "multiraft-group";
 
-/// The group that somebody names.
+/// A reference to a group, as a user or a client gives it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupRef {
-    /// By its id.
+    /// The group's id.
     Id(GroupId),
-    /// By its name.
+    /// The group's name.
     Name(String),
 }
 
 impl GroupRef {
-    /// Whether the node is to choose the group: by certificate, host name or default. The empty name stands for that.
+    /// Whether this is the empty name, which lets the node choose the group by certificate, host name or default.
     pub fn is_unspecified(&self) -> bool {
         matches!(self, Self::Name(name) if name.is_empty())
     }
@@ -31,7 +31,7 @@ impl GroupRef {
         }
     }
 
-    /// The group that the first label of a host name selects: `g7` by id, `orders` by name.
+    /// Parses the first label of a host name: `g7` selects a group by id, and `orders` by name.
     pub fn from_label(label: &str) -> Result<Self, Status> {
         let label = label.to_ascii_lowercase();
         match Self::digits_of_label(&label) {
@@ -40,7 +40,7 @@ impl GroupRef {
         }
     }
 
-    /// The digits of a label such as `g7`.
+    /// Returns the digits of a label such as `g7`.
     pub fn digits_of_label(label: &str) -> Option<&str> {
         label
             .strip_prefix(['g', 'G'])
@@ -66,7 +66,7 @@ impl std::fmt::Display for GroupRef {
 impl std::str::FromStr for GroupRef {
     type Err = Status;
 
-    /// An id, decimal, or a name.
+    /// Parses a decimal id or a name.
     fn from_str(text: &str) -> Result<Self, Status> {
         if is_number(text) {
             return id(text).map(Self::Id);

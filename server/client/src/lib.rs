@@ -1,8 +1,8 @@
 //! A client for multiraft nodes. It parses no command line and prints nothing.
 //!
-//! [`Client`] is a connection to one node, and [`Failover`] tries several. [`groups`] has the procedures that take more than
-//! one call. They return their results, and pass each failure that they survive to [`Options::on_warning`].
-//! [`cluster`] has the same for a cluster with a directory.
+//! [`Client`] is a connection to one node, and [`Failover`] tries several. [`groups`] has the procedures that take more than one
+//! call. They return their results, and pass each non-fatal failure to [`Options::on_warning`]. [`cluster`] has the calls and
+//! procedures for a cluster with a directory.
 //!
 //! Error messages name the flags of the `multiraft` program, which correspond to the fields of [`Options`].
 

@@ -1,4 +1,4 @@
-//! Endpoints and credentials.
+//! The client's options: endpoints, timeout, credentials and the handler for warnings.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,12 +20,12 @@ pub struct Options {
     pub identity: Option<(PathBuf, PathBuf)>,
     /// A token from the nodes' token file. It is sent only to [`Self::endpoints`].
     pub token: Option<String>,
-    /// Receives the failures that a procedure survives.
+    /// Receives the failures that do not end a procedure.
     pub on_warning: Option<Arc<dyn Fn(Warning) + Send + Sync>>,
 }
 
 impl Options {
-    /// The same without warnings.
+    /// Returns a copy of these options that drops warnings.
     #[doc(hidden)]
     #[must_use]
     pub fn quiet(&self) -> Self {

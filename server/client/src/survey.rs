@@ -1,4 +1,4 @@
-//! The status of several nodes.
+//! Fetches the status of the nodes at all endpoints.
 
 use multiraft_proto::admin::StatusResponse;
 
@@ -6,11 +6,11 @@ use crate::{Client, Error, Options, Warning};
 
 /// The responses of the nodes at all endpoints.
 pub struct Survey {
-    /// Those that have answered, to have them work.
+    /// The clients of the nodes that have responded, with the timeout of [`Client::for_work`].
     pub clients: Vec<Client>,
-    /// What each of them says, in the same order.
+    /// The status of each of those nodes, in the same order.
     pub statuses: Vec<StatusResponse>,
-    /// The endpoints of the others.
+    /// The endpoints that have not responded.
     pub silent: Vec<String>,
 }
 
@@ -18,7 +18,7 @@ impl Survey {
     /// Asks the nodes at all endpoints. Each one that does not respond causes a warning.
     ///
     /// # Errors
-    /// The last failure, if nobody answers.
+    /// The last failure, if no node responds.
     pub async fn of(options: &Options) -> Result<Self, Error> {
         let (mut clients, mut statuses) = (Vec::new(), Vec::new());
         let (mut silent, mut failures) = (Vec::new(), Vec::new());

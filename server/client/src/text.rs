@@ -1,4 +1,4 @@
-//! Values from nodes as text for messages.
+//! Formats ids, names and errors from nodes for messages.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -9,7 +9,7 @@ use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role as MemberRole;
 use tonic::{Code, Status};
 
-/// As in `group orders (id 7)`.
+/// Formats a group, as in `group orders (id 7)`.
 #[doc(hidden)]
 pub fn group_title(group: &GroupRecord) -> String {
     match &*group.name {
@@ -18,7 +18,7 @@ pub fn group_title(group: &GroupRecord) -> String {
     }
 }
 
-/// The bytes on one line: control characters, backslashes and what is not UTF-8 are escaped.
+/// Formats bytes as one line of text. Control characters, backslashes and invalid UTF-8 are escaped.
 pub fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -36,19 +36,19 @@ pub fn escape(bytes: &[u8]) -> String {
     text
 }
 
-/// Node ids with their roles, as in `1 2 3:witness`.
+/// Formats node ids with their roles, as in `1 2 3:witness`.
 pub fn members_text(members: &[MemberConfig]) -> String {
     let members: Vec<String> = members.iter().map(member_text).collect();
     members.join(" ")
 }
 
-/// Node ids, as in `1 2 3`.
+/// Formats node ids, as in `1 2 3`.
 pub fn ids_text(nodes: &[u32]) -> String {
     let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     nodes.join(" ")
 }
 
-/// As in `node 1` and `the nodes 1 2 3`.
+/// Formats node ids for a sentence, as in `node 1` or `the nodes 1 2 3`.
 #[doc(hidden)]
 pub fn nodes_phrase(nodes: &[u32]) -> String {
     match nodes {
@@ -57,7 +57,7 @@ pub fn nodes_phrase(nodes: &[u32]) -> String {
     }
 }
 
-/// A group's name, or its id if it has none.
+/// Returns a group's name, or its id if it has none.
 pub fn group_label(group_id: u32, name: &str) -> String {
     if name.is_empty() {
         group_id.to_string()
@@ -66,7 +66,7 @@ pub fn group_label(group_id: u32, name: &str) -> String {
     }
 }
 
-/// A node id, with the role if it is not the usual one.
+/// Formats a node id, with the role unless the node is a voter.
 fn member_text(member: &MemberConfig) -> String {
     match MemberRole::try_from(member.role) {
         Ok(MemberRole::Member) => member.node_id.to_string(),
@@ -76,7 +76,7 @@ fn member_text(member: &MemberConfig) -> String {
     }
 }
 
-/// A number of groups, in words.
+/// Formats a number of groups, as in `1 group` or `3 groups`.
 pub fn groups(count: usize) -> String {
     match count {
         1 => "1 group".to_owned(),
@@ -84,12 +84,12 @@ pub fn groups(count: usize) -> String {
     }
 }
 
-/// The message for a failed connection attempt.
+/// Returns the message for a failed connection attempt.
 pub fn connect_failure(endpoint: &str, error: &tonic::transport::Error) -> String {
     format!("connect to {endpoint} (UNAVAILABLE): {}", root_cause(error))
 }
 
-/// The message for a call that has ended with an error status.
+/// Returns the message for a call that has ended with an error status.
 pub fn call_failure(what: &str, endpoint: &str, status: &Status) -> String {
     format!(
         "{what} at {endpoint} ({}): {}",
@@ -98,12 +98,12 @@ pub fn call_failure(what: &str, endpoint: &str, status: &Status) -> String {
     )
 }
 
-/// The message for a call without a response.
+/// Returns the message for a call without a response.
 pub fn call_timeout(what: &str, endpoint: &str, timeout: Duration) -> String {
     format!("{what} at {endpoint} (DEADLINE_EXCEEDED): no answer within {timeout:?}")
 }
 
-/// The code's name in the gRPC specification.
+/// Returns the code's name in the gRPC specification.
 fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
@@ -126,7 +126,7 @@ fn code_name(code: Code) -> &'static str {
     }
 }
 
-/// The status's message, and the cause if the call did not even reach the node.
+/// Returns the status's message, with the root cause if the call did not reach the node.
 fn status_text(status: &Status) -> String {
     let message = escape(status.message().as_bytes());
     match status.source() {
@@ -135,7 +135,7 @@ fn status_text(status: &Status) -> String {
     }
 }
 
-/// The error that all others follow from.
+/// Returns the text of the last error in the chain of sources.
 fn root_cause(error: &dyn Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {

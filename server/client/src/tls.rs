@@ -18,7 +18,7 @@ pub const SUPPORTED: &str = "supported are RSA with 2048 to 8192 bits (4096 for 
 pub const OWN_VERSION: &str =
     "the certificate must be of X.509 version 3; only a node accepts version 1, from its clients";
 
-/// A TLS configuration with these CA certificates, and this certificate and key.
+/// Returns a TLS configuration with these CA certificates, and this client certificate and key.
 pub fn client_tls(
     authority: Option<&Path>,
     identity: Option<(&Path, &Path)>,
@@ -40,15 +40,15 @@ pub fn client_tls(
 
 /// TLS for the connections of a command.
 ///
-/// Unlike [`client_tls`] alone, it accepts a server whose certificate is also an authority, as etcd's clients do.
+/// Unlike [`client_tls`] alone, it accepts a server whose certificate is also a CA certificate, as etcd's clients do.
 pub struct ClientTls {
     config: ClientTlsConfig,
-    /// `None`: tonic verifies the server.
+    /// The custom verifier for `--cacert`. Without one, tonic verifies the server.
     verifier: Option<Arc<ServerVerifier>>,
 }
 
 impl ClientTls {
-    /// Reads the files.
+    /// Reads the CA certificates, and the client's certificate and key.
     pub fn open(
         authority: Option<&Path>,
         identity: Option<(&Path, &Path)>,
@@ -64,7 +64,7 @@ impl ClientTls {
         })
     }
 
-    /// Trusts the system's authorities, unless a file was given.
+    /// Trusts the system's CAs, unless a CA file was given.
     #[must_use]
     pub fn or_native_roots(mut self) -> Self {
         if self.verifier.is_none() {
@@ -73,9 +73,9 @@ impl ClientTls {
         self
     }
 
-    /// The endpoint with these settings.
+    /// Returns the endpoint with these TLS settings.
     pub fn secure(&self, endpoint: Endpoint) -> Result<Endpoint, StdError> {
-        // Tonic takes the process's provider. An error means that it is installed already.
+        // Tonic uses the process's default crypto provider. An error only means that one is already installed.
         drop(Arc::unwrap_or_clone(transport::provider()).install_default());
         let config = self.config.clone();
         let secured = match self.verifier.clone() {

@@ -1,4 +1,4 @@
-//! The status of every node of a cluster, with or without a directory.
+//! Collects the status of every node of a cluster, with or without a directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,8 @@ use super::Directory;
 use crate::groups::Invitation;
 use crate::{Client, Error, Options, Warning};
 
-/// Asks all nodes of the directory, or without one the endpoints and their peers. Also returns the ids of the silent nodes.
+/// Returns the status of each node, and the ids of the nodes that have not responded. Without a directory, the nodes are the
+/// endpoints and their peers.
 pub async fn all_statuses(
     what: &'static str,
     options: &Options,

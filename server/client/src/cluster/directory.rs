@@ -1,4 +1,4 @@
-//! The calls of the Directory service.
+//! A client for the Directory service. The directory is the Raft group that has the records of a cluster's nodes and groups.
 
 use multiraft_proto::cluster::directory_client::DirectoryClient;
 use multiraft_proto::cluster::{
@@ -11,13 +11,13 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::{Channel, Client, Error, Failover, GroupRef, Options};
 
-/// A connection to an enrolled node.
+/// A connection to a node that is enrolled in a directory.
 pub struct Directory {
     /// The state of the cluster at the time of the connection.
     pub survey: SurveyResponse,
     pub(super) client: Client,
     pub(crate) options: Options,
-    /// The operation, for error messages.
+    /// The name of the operation, for error messages.
     pub(crate) what: &'static str,
 }
 
@@ -36,10 +36,10 @@ impl Directory {
         })
     }
 
-    /// The same for an operation that also works without a directory.
+    /// Like [`Self::connect`], for an operation that also works without a directory.
     ///
-    /// `None`: the node is not enrolled, or refuses this client the directory. Any other failure is an error, because the
-    /// operation would have a different effect without the directory.
+    /// Returns `None` if the node is not enrolled, or denies this client access to the directory. Any other failure is an error,
+    /// because the operation would have a different effect without the directory.
     pub async fn find(what: &'static str, options: &Options) -> Result<Option<Self>, Error> {
         let is_forbidden = |failure: &Error| {
             matches!(
@@ -54,7 +54,7 @@ impl Directory {
         }
     }
 
-    /// The same for an operation that takes only routes from the directory. No failure is reported.
+    /// Like [`Self::find`], for an operation that only uses the directory to reach nodes. Any failure silently gives `None`.
     pub async fn if_any(what: &'static str, options: &Options) -> Option<Self> {
         let mut directory = Self::first(what, &options.quiet()).await.ok()?;
         directory.options = options.clone();
@@ -71,7 +71,7 @@ impl Directory {
         }
     }
 
-    /// The directory of this node.
+    /// Connects to the directory through the node of `client`.
     pub(crate) async fn at(
         what: &'static str,
         client: &Client,
@@ -88,17 +88,18 @@ impl Directory {
         })
     }
 
-    /// The connection to the enrolled node.
+    /// Returns the connection to the enrolled node.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// The records of these groups, or of all groups. Without a leader they come from the node's copy.
+    /// Returns the records of the requested groups, or of all groups. If the directory has no leader, they come from the node's
+    /// copy.
     pub async fn list(&self, request: ListGroupsRequest) -> Result<ListGroupsResponse, Error> {
         list(self.what, &self.client, request).await
     }
 
-    /// The record of one group, and the id of its cluster.
+    /// Returns the record of one group, and the id of its cluster.
     pub async fn group(&self, group: &GroupRef) -> Result<(GroupRecord, u64), Error> {
         record(self.what, &self.client, group).await
     }
@@ -108,7 +109,7 @@ impl Directory {
         self.work(request, DirectoryClient::adopt).await
     }
 
-    /// What the planner will do.
+    /// Returns the replica moves that the planner will make.
     pub async fn plan(&self, request: PlanRequest) -> Result<PlanResponse, Error> {
         self.work(request, DirectoryClient::plan).await
     }
@@ -123,29 +124,29 @@ impl Directory {
         self.work(request, DirectoryClient::update_group).await
     }
 
-    /// Seals a group and frees its name.
+    /// Deletes a group: seals it against clients and frees its name.
     pub async fn delete_group(&self, request: DeleteGroupRequest) -> Result<Changed, Error> {
         self.work(request, DirectoryClient::delete_group).await
     }
 
-    /// Brings back a deleted group.
+    /// Reactivates a deleted group that has not been purged yet.
     pub async fn undelete_group(&self, request: UndeleteGroupRequest) -> Result<Changed, Error> {
         self.work(request, DirectoryClient::undelete_group).await
     }
 
-    /// Takes one step of a replacement.
+    /// Performs one step of replacing a group with an import.
     #[doc(hidden)]
     pub async fn replace_group(&self, request: ReplaceGroupRequest) -> Result<Changed, Error> {
         self.work(request, DirectoryClient::replace_group).await
     }
 
-    /// Takes one step of a restore that replaces no group.
+    /// Performs one step of a restore that replaces no group.
     #[doc(hidden)]
     pub async fn restore_group(&self, request: RestoreGroupRequest) -> Result<Changed, Error> {
         self.work(request, DirectoryClient::restore_group).await
     }
 
-    /// Changes the operator's wish for a node.
+    /// Changes a node's desired state (its "wish").
     pub async fn update_node(&self, request: UpdateNodeRequest) -> Result<Changed, Error> {
         self.work(request, DirectoryClient::update_node).await
     }

@@ -1,4 +1,4 @@
-//! The foundation of a directory, and the enrolment of running nodes.
+//! Creates a cluster's directory, and enrols running nodes in it.
 
 use multiraft_proto::cluster::{AdoptRequest, AdoptResponse, InitRequest};
 use multiraft_proto::node::MemberConfig;
@@ -10,9 +10,9 @@ use crate::address::parse_host;
 use crate::groups::Invitation;
 use crate::{Client, Error, Options, Warning};
 
-/// Founds a directory at the first endpoint, and enrols the nodes at the other endpoints. All endpoints have to respond.
+/// Creates a directory at the first endpoint, and enrols the nodes at the other endpoints. All endpoints have to respond.
 ///
-/// The endpoints fill in the request's `host` and add to its `raft_addresses`.
+/// This function sets the request's `host` from the first endpoint, and adds the other endpoints' nodes to its `raft_addresses`.
 pub async fn init(mut request: InitRequest, options: &Options) -> Result<AdoptResponse, Error> {
     let what = "cluster init";
     let first = options.first_endpoint()?;
@@ -30,7 +30,7 @@ pub async fn init(mut request: InitRequest, options: &Options) -> Result<AdoptRe
         }
         directories.extend(Directory::at(what, &other, options).await);
     }
-    // A repetition with the endpoints in another order must not found a second directory.
+    // Repeating the command with the endpoints in another order must not create a second directory.
     let is_enrolled = Directory::at(what, &founder, options).await.is_ok();
     if let Some(directory) = directories.first().filter(|_| !is_enrolled) {
         let enrolled = directory.client.endpoint();
@@ -57,7 +57,7 @@ fn host_of(endpoint: &str) -> String {
         .to_owned()
 }
 
-/// The endpoint's host stands in for a Raft address that listens on all addresses.
+/// Replaces a wildcard host in a Raft address with the endpoint's host.
 fn reachable(address: &str, endpoint: &str) -> String {
     match parse_host(address) {
         Ok((host, Some(port))) if ["0.0.0.0", "::"].contains(&host.as_str()) => {
@@ -77,7 +77,7 @@ fn joined(host: &str, port: i32) -> String {
 
 /// Prepares nodes to share a group. If one of `nodes` is enrolled, its directory adopts the `members` that it lacks.
 ///
-/// An enrolled node refuses peers that are not, so the group would otherwise wait for them for ever.
+/// An enrolled node refuses peers that are not enrolled, so the group would otherwise wait for them for ever.
 pub(crate) async fn enrol_together(
     what: &'static str,
     nodes: &[&Client],

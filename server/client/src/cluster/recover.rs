@@ -1,4 +1,4 @@
-//! The recovery of a directory that has lost its quorum for good: first a plan, then its execution.
+//! Recovers a directory that has permanently lost its quorum. The operator first gets a plan, and then confirms it.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ pub struct RecoveryPlan {
 }
 
 impl Directory {
-    /// Makes a plan. Nothing changes.
+    /// Returns the plan for a recovery without the `lost` nodes. This changes nothing.
     pub fn plan_recovery(&self, lost: &BTreeSet<u32>) -> Result<RecoveryPlan, Error> {
         if self.survey.leader != 0 {
             return Err(self.refused(format!(
@@ -49,7 +49,7 @@ impl Directory {
         })
     }
 
-    /// Founds the directory anew on the connected node, if `confirm` is the plan's code.
+    /// Recreates the directory on the connected node, if `confirm` is the plan's code.
     pub async fn recover(&self, plan: &RecoveryPlan, confirm: &str) -> Result<Changed, Error> {
         if confirm != plan.code {
             return Err(self.refused(format!(

@@ -1,4 +1,4 @@
-//! Any node of a cluster through one address.
+//! Reaches any node of a cluster through the connection to one enrolled node, which forwards the calls.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::Directory;
 use super::directory::record;
 use crate::{Client, Error, GroupRef, Options, Warning};
 
-/// Connects to a node that another one has named: through the directory's node, or else at the named address.
+/// Returns a client for a peer: through the directory's node if there is one, and otherwise at the peer's advertised address.
 pub async fn reach(
     directory: Option<&Directory>,
     peer: &PeerStatus,
@@ -25,9 +25,9 @@ pub async fn reach(
     }
 }
 
-/// The first replica of a group that responds through an enrolled node, and the group's id.
+/// Returns a client for the first replica of a group that responds through an enrolled node, and the group's id.
 ///
-/// `None`: the node has no directory, the client may not read it, or it has no such group.
+/// Returns `None` if the node has no directory, the client may not read it, or it has no such group.
 pub(crate) async fn replica_behind(
     client: &Client,
     group: &GroupRef,
@@ -44,7 +44,7 @@ pub(crate) async fn replica_behind(
     last
 }
 
-/// The nodes that have a replica of a group, or are getting one.
+/// Returns the nodes that have a replica of a group, or are getting one.
 fn hosts(group: &GroupRecord) -> impl Iterator<Item = u32> {
     let coming = group.r#move.map(|step| step.to).filter(|node| *node != 0);
     group
@@ -56,13 +56,13 @@ fn hosts(group: &GroupRecord) -> impl Iterator<Item = u32> {
 }
 
 impl Directory {
-    /// The records of all nodes, as of the last survey.
+    /// Returns the records of all nodes, as of the last status request ([`Self::survey`]).
     #[doc(hidden)]
     pub fn nodes(&self) -> impl Iterator<Item = &NodeRecord> {
         self.survey.nodes.iter().flat_map(|node| &node.record)
     }
 
-    /// All nodes that are not retired. `connected` is false for a node that is known to be down.
+    /// Returns all nodes that are not retired. `connected` is false for a node that is known to be down.
     pub fn peers(&self) -> Vec<PeerStatus> {
         let peers = self.survey.nodes.iter().filter_map(|node| {
             let record = node
@@ -79,7 +79,8 @@ impl Directory {
         peers.collect()
     }
 
-    /// The status of the nodes that host these groups, or of all nodes if none is given. Each silent node causes a warning.
+    /// Returns the status of the nodes that host these groups, or of all nodes if none is given. Each node that does not respond
+    /// causes a warning.
     pub async fn statuses(&self, groups: &[GroupRef]) -> Result<Vec<StatusResponse>, Error> {
         let mut wanted: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
         if !groups.is_empty() {
@@ -120,7 +121,8 @@ impl Directory {
     }
 }
 
-/// A record may name a node whose replica has just gone, or has not come yet.
+/// Returns a node's status for these groups. A missing replica is no error, because a record may list a node whose replica has
+/// just been removed or not been created yet.
 async fn status_of(node: Client, ids: Vec<u32>) -> Result<StatusResponse, Error> {
     let groups: Vec<GroupRef> = ids.iter().map(|id| (*id).into()).collect();
     match node.status(&groups).await {

@@ -1,4 +1,5 @@
-//! Waiting for the directory and its planner. The planner continues if the client stops waiting.
+//! Polls the cluster's directory until its planner has finished moving replicas. The planner continues if the client stops
+//! waiting.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -18,16 +19,17 @@ const LOOK_PERIOD: Duration = Duration::from_millis(200);
 const HEALTH_PERIOD: Duration = Duration::from_secs(2);
 /// How long all remaining work may be blocked. Some obstacles end by themselves, such as a node that has not reported yet.
 const BLOCKED_PATIENCE: Duration = Duration::from_secs(5);
-/// How long an import waits for an unusable node. Its own writes can stall a disk, and its failure discards the whole upload.
+/// How long an import waits for an unusable node. The import's own writes can stall a disk, and a failure discards the whole
+/// upload.
 const IMPORT_PATIENCE: Duration = Duration::from_secs(30);
-/// How long the directory may be out of reach, or the planner idle without a reason.
+/// How long the directory may be unreachable, or the planner idle without a reported obstacle.
 const IDLE_PATIENCE: Duration = Duration::from_secs(60);
 /// How long the directory may take to learn of a group that was started by hand.
 const REPORT_PATIENCE: Duration = Duration::from_secs(10);
-/// The blocked groups that an error names for each obstacle.
+/// The maximum number of blocked groups that an error names for each obstacle.
 const NAMED_GROUPS: usize = 20;
 
-/// What becomes of a request whose wait fails.
+/// What happens to the operator's request if the wait fails.
 #[derive(Clone, Copy)]
 enum Fate {
     Stays,
@@ -56,9 +58,9 @@ impl Fate {
 pub struct Progress {
     /// The number of replicas that still have to move.
     pub left: usize,
-    /// Their moves that are under way.
+    /// The moves of those replicas that are in progress.
     pub moves: Vec<MoveState>,
-    /// Their groups that get no move.
+    /// The groups among them for which the planner finds no move.
     pub blocked: Vec<Blocked>,
 }
 
@@ -82,7 +84,7 @@ impl Directory {
             let is_off_node = |_, step: Option<Move>| step.is_some_and(|step| step.from == node);
             match record.wish() {
                 Wish::Retired if state.replicas == 0 => Ok(Break(record)),
-                // A copy without a leader may be behind.
+                // Only a leader's response counts, because a node's own copy of the records may be stale.
                 Wish::Active | Wish::Maintenance if directory.survey.leader != 0 => Err(directory
                     .incomplete(format!(
                         "node {node} is not leaving any more: another command has changed that"
@@ -126,8 +128,8 @@ impl Directory {
         import_quorum(voters, active.count())
     }
 
-    /// Waits until an imported group runs with the voters that it can get, and at least with a quorum. The caller deletes the
-    /// group after a failure.
+    /// Waits until an imported group has all voters that it can get, and at least a quorum. The caller must delete the group
+    /// after a failure.
     #[doc(hidden)]
     pub async fn wait_for_voters(
         &mut self,
@@ -155,7 +157,8 @@ impl Directory {
         self.wait(look, on_progress, Fate::IsUndone).await
     }
 
-    /// Returns when a node has stayed unusable for [`IMPORT_PATIENCE`]. A call to a node whose disk hangs would never end.
+    /// Returns an error once a node has stayed unusable for [`IMPORT_PATIENCE`]. The caller races this against its import,
+    /// because a call to a node whose disk hangs would never end.
     pub(crate) async fn wait_for_failure(&mut self, node: u32) -> Error {
         let cause = format!("node {node} has failed, has a full disk, or is no longer active");
         let mut unusable_since = None;
@@ -220,7 +223,7 @@ impl Directory {
                 Ok(Break(outcome)) => return Ok(outcome),
                 Ok(Continue(progress)) => {
                     on_progress(&progress);
-                    // Other moves may occupy the places for which these wait.
+                    // These moves may be waiting for other moves, because the number of concurrent moves is limited.
                     let is_queued =
                         self.survey.move_count > 0 && progress.blocked.len() < progress.left;
                     if left.replace(progress.left) != Some(progress.left)
@@ -238,7 +241,7 @@ impl Directory {
         }
     }
 
-    /// Takes a new survey, at another endpoint if the node has gone or sees no leader.
+    /// Fetches the cluster's status again. Switches to another endpoint if the node is unreachable or knows no leader.
     async fn refresh(&mut self) -> Result<(), Error> {
         let same = Self::at(self.what, &self.client, &self.options).await.ok();
         if let Some(same) = same.filter(|same| same.survey.leader != 0) {
@@ -287,7 +290,7 @@ fn is_transient(failure: &Error) -> bool {
     matches!(failure, Error::Connect { .. }) || failure.is_node_specific()
 }
 
-/// One line for each obstacle, with its groups.
+/// Formats one line for each obstacle, with the groups that it blocks.
 fn obstacles(blocked: &[Blocked]) -> String {
     let causes: BTreeSet<&str> = blocked
         .iter()

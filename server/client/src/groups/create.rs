@@ -1,4 +1,4 @@
-//! The creation of a group.
+//! Creates a group by bootstrapping it on each of its nodes.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,8 @@ use super::target::{Target, target};
 use crate::cluster::{Directory, enrol_together, reach};
 use crate::{Error, GroupRef, Options, Warning};
 
-/// More members make each write slower and lose no less. Who wants them says so.
+/// The maximum number of members that are chosen automatically. More members slow down each write without making it safer in
+/// practice, so the operator must list them explicitly.
 const MOST_MEMBERS: usize = 7;
 
 /// Creates a group, or finds that it exists with the same members. Returns its id and members.
@@ -26,7 +27,7 @@ pub async fn create(
     nodes: &[u32],
     options: &Options,
 ) -> Result<GroupConfig, Error> {
-    // Each endpoint must answer, for each is meant.
+    // Every endpoint must respond, because the operator has chosen each of them.
     let mut targets = Vec::new();
     for endpoint in &options.endpoints {
         targets.push(target(endpoint, options).await?);
@@ -59,7 +60,7 @@ pub async fn create(
     enrol(&targets, &group, options).await?;
     match named {
         GroupRef::Name(name) if is_new => begin_new(&mut targets, &group, name, options).await?,
-        // Whoever repeats the call means the same id.
+        // No rollback is needed here, because a repeated call uses the same id.
         GroupRef::Id(_) | GroupRef::Name(_) => {
             for target in &targets {
                 begin(target, &group).await?;
@@ -108,7 +109,7 @@ fn is_held(targets: &[Target], group_id: u32) -> bool {
         .any(|target| has_data(target.replica(group_id)))
 }
 
-/// Refuses to found a group again that has data.
+/// Refuses to bootstrap a group with data again on a majority of empty voters.
 fn check_not_founding(targets: &[Target], group: &GroupConfig) -> Result<(), Error> {
     if !founds(targets, group) {
         return Ok(());
@@ -159,14 +160,15 @@ async fn begin(target: &Target, group: &GroupConfig) -> Result<(), Error> {
     Ok(())
 }
 
-/// Starts a group whose id was drawn for it, or leaves nothing of it: a repeated call draws another id.
+/// Starts a group with a newly drawn random id, and names it. A failed start is rolled back, because a repeated call would draw
+/// another id.
 async fn begin_new(
     targets: &mut [Target],
     group: &GroupConfig,
     name: &str,
     options: &Options,
 ) -> Result<(), Error> {
-    // The first one has to have data: it names the group, or takes it back.
+    // The first target must be a voter with data, because it names the group or rolls it back.
     let is_voter = |target: &Target| {
         group
             .members
@@ -182,11 +184,11 @@ async fn begin_new(
     let Err(refusal) = name_group(&targets[0].client, group.group_id, "", name).await else {
         return Ok(());
     };
-    // Another group had the name already.
+    // Another group already has the name.
     if refusal.code() == Some(Code::AlreadyExists) {
         return Err(take_back(targets, group, refusal, options).await);
     }
-    // The name may be given later, and then others use the group: it stays.
+    // The outcome is unknown. The group is kept, because it may still get its name, and clients would then use it.
     options.warn(Warning::Failed(refusal));
     let id = group.group_id;
     Err(Error::Incomplete {
@@ -197,7 +199,7 @@ async fn begin_new(
     })
 }
 
-/// Finds the nodes that are to be members, beyond the endpoints too, and leaves out the others.
+/// Chooses the members from the endpoints and their peers. Afterwards, `targets` holds exactly the chosen nodes.
 async fn choose(
     targets: &mut Vec<Target>,
     nodes: &[u32],
@@ -242,7 +244,7 @@ async fn choose(
     Ok(members)
 }
 
-/// An id for a group of this name; that of a group that is `called` so already, if it is the same one.
+/// Returns the id for the group with this name: a new one, or that of the `existing` group if it has the same members.
 fn id_for(
     name: &str,
     called: Option<GroupStatus>,
@@ -253,7 +255,7 @@ fn id_for(
         members.iter().map(|member| member.node_id).collect()
     };
     match called {
-        // The call is repeated.
+        // This is a repetition of an earlier call.
         Some(group) if nodes(&group.members) == nodes(members) => Ok(group.group_id),
         Some(group) => Err(taken(name, &group.members)),
         None => Ok(draw(targets.iter().map(|target| &target.status))),

@@ -33,7 +33,7 @@ pub async fn decommission(
     ask_peers(&mut asked, node, options).await;
     let (mut removed, mut left) = (0, 0);
     for (group_id, (at, replica)) in replicas_to_ask(node, &asked.statuses) {
-        // No other member has responded. The removal would wait a minute for a quorum.
+        // No other member has responded, so the removal would only wait a minute for a quorum.
         if !is_listed && asked.statuses[at].node_id == node && replica.members.len() > 1 {
             left += 1;
             continue;
@@ -58,7 +58,7 @@ pub async fn decommission(
     })
 }
 
-/// Adds the peers of the nodes that have responded, then their peers, and so on.
+/// Adds the status of the responding nodes' peers to `asked`, then that of their peers, and so on.
 ///
 /// A peer that cannot be asked counts as silent, unless it is the leaving node and is down.
 #[doc(hidden)]
@@ -81,7 +81,7 @@ pub async fn ask_peers(asked: &mut Survey, leaving: u32, options: &Options) {
             Err(_) => {}
         }
     }
-    // A silent endpoint fails the command already. Its node id is unknown, so it would be listed twice.
+    // A silent endpoint already fails the command. Its node id is unknown, so that node would be listed twice.
     if !asked.silent.is_empty() {
         return;
     }
@@ -92,7 +92,7 @@ pub async fn ask_peers(asked: &mut Survey, leaving: u32, options: &Options) {
     asked.silent.extend(missing);
 }
 
-/// The peers that these nodes name and that are not among them. A peer appears once for each node that names it.
+/// Returns the peers of these nodes that are not among them. A peer appears once for each node that lists it.
 fn unasked(statuses: &[StatusResponse]) -> impl Iterator<Item = PeerStatus> + use<> {
     let asked: BTreeSet<u32> = statuses.iter().map(|status| status.node_id).collect();
     let peers = statuses.iter().flat_map(|status| &status.peers);
@@ -100,7 +100,8 @@ fn unasked(statuses: &[StatusResponse]) -> impl Iterator<Item = PeerStatus> + us
     peers.cloned().collect::<Vec<_>>().into_iter()
 }
 
-/// An advertised address such as `127.0.0.1:8080` can lead to a different node from this machine.
+/// Fetches a peer's status, and checks its identity. From this machine, an advertised address such as `127.0.0.1:8080` can lead
+/// to a different node.
 async fn ask(
     peer: &PeerStatus,
     cluster_id: u64,
@@ -121,7 +122,8 @@ async fn ask(
     })
 }
 
-/// The groups that list a node as a member, each with a replica to ask and the position of that replica's node.
+/// Returns the groups that have `node` as a member. Each comes with a replica to ask, and the index of that replica's node in
+/// `statuses`.
 ///
 /// Another member is preferred to the node itself.
 fn replicas_to_ask(node: u32, statuses: &[StatusResponse]) -> BTreeMap<u32, (usize, &GroupStatus)> {

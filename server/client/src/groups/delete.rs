@@ -1,10 +1,10 @@
-//! How a whole group ends: by `group delete`, or because not all of its nodes have begun it.
+//! Deletes a whole group, either for `group delete` or to roll back a creation that some nodes have refused.
 //!
 //! ```text
-//! the name is taken away ─▶ the others are removed, one after the other ─▶ the last voter with data leaves ─▶ the group is gone
+//! remove the name ─▶ remove the other members one by one ─▶ the last voter with data leaves ─▶ the group is gone
 //! ```
-//! The last voter with data cannot be removed, only leave. So all calls go to one such voter from the beginning: by way
-//! of another member, the group would live on with one copy.
+//! The last voter with data cannot be removed by another member, and must leave by itself. All calls therefore go to one such
+//! voter from the start. Through any other member, the deletion would end with one replica still running.
 
 use std::collections::BTreeSet;
 
@@ -27,8 +27,9 @@ pub async fn delete(
     let (client, group_id) = Client::connect_to_replica(options, group).await?;
     let last = last_member(client, group_id, options).await?;
     let name = replica(&last.status, group_id).map_or("", |group| &group.name);
-    // A removed member cannot tell a deletion from a move. The loss of the name ends its clients' streams, which would
-    // otherwise resume in the next group of that name. A full disk refuses this step, and must not prevent the deletion.
+    // Remove the name first, which ends the clients' streams. A removed member cannot tell a deletion from a move, so the streams
+    // would otherwise resume in the next group with that name. A failure is ignored: a full disk refuses this step, and must not
+    // prevent the deletion.
     if !name.is_empty() {
         name_group(&last.client, group_id, name, "").await.ok();
     }
@@ -48,7 +49,7 @@ pub async fn delete(
     Ok(())
 }
 
-/// Removes all other members, then has the last one leave.
+/// Removes all other members, and then makes the last one leave.
 async fn dissolve(
     what: &'static str,
     client: &Client,
@@ -63,13 +64,13 @@ async fn dissolve(
     let request = client.request(LeaveRequest { group_id });
     match client.answer(what, client.node().leave(request)).await {
         Ok(_) => Ok(()),
-        // It was the last: nobody is there who could say more.
+        // This was the last member, so `NotFound` means that the group is gone.
         Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
         Err(failure) => Err(failure),
     }
 }
 
-/// Finds a voter with data to leave last: the node that was asked, one at another endpoint, or one that it knows.
+/// Finds a voter with data to leave last. Tries the node of `asked`, then the other endpoints, then that node's peers.
 async fn last_member(asked: Client, group_id: u32, options: &Options) -> Result<Target, Error> {
     let status = asked.status(&[group_id.into()]).await?;
     if is_voter_with_data(&status, group_id) {
@@ -110,10 +111,10 @@ fn is_voter_with_data(status: &StatusResponse, group_id: u32) -> bool {
     members.any(|member| member.node_id == status.node_id && member.role() == MemberRole::Member)
 }
 
-/// The other members of a group, in the order in which they can be removed.
+/// Returns the other members of a group, in the order in which they can be removed.
 ///
-/// Those that the node does not reach come first. Else: 1. of three members one is down; 2. the other one that runs is
-/// removed; 3. the two that are left have no quorum, and the group stays.
+/// Unreachable members come first. Otherwise: 1. one of three members is down; 2. the other running member is removed; 3. the
+/// remaining two have no quorum, and the group cannot be deleted.
 fn others(status: &StatusResponse, group_id: u32) -> Vec<u32> {
     let members = replica(status, group_id).into_iter();
     let members = members.flat_map(|group| &group.members);
@@ -125,9 +126,10 @@ fn others(status: &StatusResponse, group_id: u32) -> Vec<u32> {
     others
 }
 
-/// Takes a new group back from the nodes that have begun it, because of `refusal`. Returns what is to be told.
+/// Deletes a new group from the nodes that have `started` it, after its creation has failed with `refusal`. Returns the error to
+/// report.
 ///
-/// Only for a group whose id was drawn for it and that never had a name: nobody else can mean it.
+/// This is safe only for a group that has a newly drawn id and never had a name, because no client can refer to such a group.
 pub(super) async fn take_back(
     begun: &[Target],
     group: &GroupConfig,
@@ -170,12 +172,13 @@ async fn end_new(begun: &[Target], group: &GroupConfig) -> Result<(), Error> {
     let mut others: Vec<u32> = members
         .filter(|node| *node != last.status.node_id)
         .collect();
-    others.sort_by_key(|node| begun.contains(node)); // those without a replica first
+    // The members without a replica are removed first.
+    others.sort_by_key(|node| begun.contains(node));
     dissolve("create", &last.client, group_id, others, drop).await
 }
 
-/// Makes a node the only member of a new group. Less than a quorum has begun it, so it never had a leader: no write is
-/// lost.
+/// Makes a node the only member of a new group, by a quorum recovery. This loses no write: less than a quorum has started the
+/// group, so it never had a leader.
 async fn go_on_alone(client: &Client, group_id: u32) -> Result<(), Error> {
     let status = client.status(&[group_id.into()]).await?;
     let Some(replica) = replica(&status, group_id) else {

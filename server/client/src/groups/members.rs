@@ -1,4 +1,4 @@
-//! Nodes that join or leave a group.
+//! Adds a node to a group, and checks that a node may leave one.
 
 use multiraft_proto::admin::GroupStatus;
 use multiraft_proto::node::member_config::Role;
@@ -14,15 +14,16 @@ use crate::{Client, Error, Options};
 #[derive(Clone)]
 pub struct NewMember {
     client: Client,
-    /// What it is to be.
+    /// The node's id, Raft address and intended role.
     pub member: MemberConfig,
 }
 
 impl NewMember {
-    /// Asks the node at `endpoint` who it is, and where the others reach it unless that is said.
+    /// Connects to the node at `endpoint`, and asks for its id. Its Raft address is also taken from the node, unless
+    /// `raft_address` is given.
     ///
     /// # Errors
-    /// Nobody answers there, or the others could not reach it.
+    /// The node does not respond, or has no Raft address at which other nodes could reach it.
     pub async fn meet(
         endpoint: &str,
         options: &Options,
@@ -59,10 +60,10 @@ impl NewMember {
         })
     }
 
-    /// Has it join a group that has these members. Returns when it has its role.
+    /// Makes the node join a group that has these members. Returns when the node has its role.
     ///
     /// # Errors
-    /// What the node says.
+    /// The node's error, if the join fails.
     pub async fn join(&self, group_id: u32, mut members: Vec<MemberConfig>) -> Result<(), Error> {
         members.retain(|member| member.node_id != self.member.node_id);
         members.push(self.member.clone());
@@ -76,7 +77,7 @@ impl NewMember {
     }
 }
 
-/// Has the node at `endpoint` join a group of which `member` has a replica. Returns its entry in the membership.
+/// Makes the node at `endpoint` join a group of which `member` has a replica. Returns the new member's entry in the membership.
 pub async fn add(
     member: &Client,
     group_id: u32,
@@ -91,7 +92,7 @@ pub async fn add(
         new.check_port(group).await?;
     }
     let members = status.groups.into_iter().flat_map(|group| group.members);
-    // The node takes the place that was kept for its address.
+    // The node replaces any invitation (placeholder learner) for its address.
     let (invited, members): (Vec<_>, Vec<_>) = members.partition(|other| {
         Invitation::of(other.node_id).is_some()
             && other.role() == Role::Observer
@@ -107,7 +108,7 @@ pub async fn add(
     Ok(new.member)
 }
 
-/// A node as a member of a group, by what it says of itself.
+/// Returns the membership entry for the node of `client`, from its status. `raft_address` overrides the node's own address.
 pub async fn own_member(
     client: &Client,
     raft_address: Option<&str>,
@@ -129,11 +130,11 @@ pub async fn own_member(
     Ok(member)
 }
 
-/// Refuses if this node is the last member of the group, which takes all its data with it.
+/// Fails if this node is the last member of the group, because leaving would delete the group's data.
 pub async fn check_not_last(client: &Client, group: u32) -> Result<(), Error> {
     let groups = match client.status(&[group.into()]).await {
         Ok(status) => status.groups,
-        // A node that has left already may be told to leave again.
+        // Repeating `leave` on a node that has already left is not an error.
         Err(error) if error.code() == Some(Code::NotFound) => return Ok(()),
         Err(failure) => return Err(failure),
     };

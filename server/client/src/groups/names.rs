@@ -1,4 +1,4 @@
-//! Names of groups, and the ids that are drawn for them.
+//! Looks up and changes the names of groups, and draws random ids for named groups.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +10,11 @@ use crate::cluster::{Directory, reach};
 use crate::text::members_text;
 use crate::{Client, Error, GroupRef, Options, Survey, Warning};
 
-/// Groups with a name get an id from here, drawn anew for each: a node that has left a group never takes one of the
-/// same id again, and ids that people choose are small.
+/// The range of the random ids of named groups. Each new group gets a new id, because a node that has left a group never accepts
+/// that id again. The range avoids the small ids that people choose.
 const DRAWN_IDS: std::ops::Range<u32> = 100_000_000..1_000_000_000;
 
-/// The group that has this name, on these nodes or on any that they know: names lead to one group wherever a client asks.
+/// Finds the group with this name on the `known` nodes or their peers. A name must lead to the same group on every node.
 pub(super) async fn find_called(
     name: &str,
     known: &[&StatusResponse],
@@ -27,7 +27,8 @@ pub(super) async fn find_called(
     find_group(|group| group.name == name, known, options, unchecked).await
 }
 
-/// A group on these nodes, on their peers, or on any node of their directory. `unchecked` is the warning for a peer that does not answer.
+/// Finds a group on the `known` nodes, on their peers, or on any node of their directory. `unchecked` builds the warning for a
+/// peer that does not respond.
 pub(super) async fn find_group(
     is_wanted: impl Fn(&GroupStatus) -> bool,
     known: &[&StatusResponse],
@@ -57,7 +58,7 @@ pub(super) async fn find_group(
             return answer.map(|_| None);
         }
         let Ok(status) = answer else {
-            // One node that is down keeps nobody from working: its groups are most often on others too.
+            // One unreachable node must not block the operation. Its groups usually have replicas on other nodes too.
             options.warn(unchecked(peer.node_id));
             continue;
         };
@@ -69,7 +70,7 @@ pub(super) async fn find_group(
     Ok(None)
 }
 
-/// An id for a group that is to begin on this node.
+/// Returns the id for a new group on this node: the given id, or a random one for a name. Fails if the name is taken.
 pub async fn new_id(client: &Client, group: &GroupRef, options: &Options) -> Result<u32, Error> {
     let name = match group {
         GroupRef::Id(group) => return Ok(group.0),
@@ -99,7 +100,7 @@ pub(super) fn draw<'a>(nodes: impl IntoIterator<Item = &'a StatusResponse>) -> u
     ids.find(|id| !taken.contains(id)).expect("it never ends")
 }
 
-/// Changes the name of a group if it is `replaces`. The empty string stands for no name.
+/// Changes the name of a group if its current name is `replaces`. The empty string stands for no name.
 pub async fn name_group(
     client: &Client,
     group_id: u32,

@@ -1,4 +1,4 @@
-//! The port that a group has for itself.
+//! Assigns a dedicated client port to a group, and finds the addresses at which its members serve that port.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::{Client, Error, GroupRef, Options, Survey, Warning};
 const PATIENCE: Duration = Duration::from_secs(5);
 const LOOK_PERIOD: Duration = Duration::from_millis(20);
 
-/// Refuses a port that a group other than this one has, on the endpoints or on their peers.
+/// Fails if another group has this port, on the endpoints or on their peers.
 pub async fn check_port(group: &GroupRef, port: u16, options: &Options) -> Result<(), Error> {
     if port == 0 {
         return Ok(());
@@ -37,7 +37,7 @@ pub async fn check_port(group: &GroupRef, port: u16, options: &Options) -> Resul
     }
 }
 
-/// Gives a group a port, or with 0 none. Returns the addresses at which its members serve that port.
+/// Sets a group's port, or removes it if `port` is 0. Returns the addresses at which the members serve that port.
 ///
 /// A member that cannot open the port causes a warning.
 pub async fn set_port(
@@ -57,7 +57,8 @@ pub async fn set_port(
     port_addresses(&client, group_id, port, options).await
 }
 
-/// The addresses at which the members of a group serve its port, as soon as they have opened it. `client` has a replica.
+/// Waits until the members of a group have opened its port, and returns their addresses. The node of `client` must have a
+/// replica.
 ///
 /// A member that cannot open the port causes a warning.
 pub async fn port_addresses(
@@ -97,7 +98,7 @@ pub async fn port_addresses(
     Ok(addresses)
 }
 
-/// A node's status of the group, once it has tried to open the port. A witness never does.
+/// Returns a node's status of the group once the node has tried to open the port. A witness opens no port, and is not waited for.
 async fn opened(client: &Client, group_id: u32, port: u16) -> Result<StatusResponse, Error> {
     let began = Instant::now();
     loop {

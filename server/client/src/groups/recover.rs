@@ -1,4 +1,4 @@
-//! The recovery of a group that has lost its quorum for good: first a plan, then its execution.
+//! Recovers a group that has permanently lost its quorum. The operator first gets a plan, and then confirms it.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ pub struct Plan {
     pub group: u32,
     /// Each survivor and its replica, by rising id.
     pub survivors: Vec<(u32, GroupStatus)>,
-    /// The position of the survivor that will lead: of those with data, the one with the most complete log.
+    /// The index in `survivors` of the node that will lead. It has the most complete log of all survivors with data.
     pub best: usize,
     /// The members that will be removed.
     pub lost: Vec<u32>,
@@ -33,7 +33,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Asks the nodes at the endpoints and makes a plan. Nothing changes.
+    /// Asks the nodes at the endpoints for their status, and makes a plan. This changes nothing.
     pub async fn prepare(
         group: &GroupRef,
         survivors: &BTreeSet<u32>,
@@ -81,7 +81,7 @@ fn refused(message: String) -> Error {
     }
 }
 
-/// The group, as one of the survivors knows it.
+/// Returns the group's id. A name is looked up in the survivors' replicas.
 fn id_of(group: &GroupRef, statuses: &[StatusResponse]) -> Result<u32, Error> {
     let name = match group {
         GroupRef::Id(group) => return Ok(group.0),
@@ -107,9 +107,9 @@ fn has_data(replica: &GroupStatus) -> bool {
     )
 }
 
-/// A survivor that the others can elect without the one at `best`, under another membership than that one has.
+/// Returns a survivor that has a different membership than the one at `best`, and could be elected without it.
 ///
-/// If the chosen survivor runs release 0.4.0 or earlier, it asks for no votes, and both would commit entries at the same indexes.
+/// A chosen survivor of release 0.4.0 or earlier asks for no votes, so both nodes would commit entries at the same indexes.
 fn rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32> {
     let (chosen, replica) = survivors[best];
     let others = || survivors.iter().filter(|(node, _)| *node != chosen);
@@ -129,7 +129,7 @@ fn rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32> {
 }
 
 impl Plan {
-    /// The plan, or in words why there is none.
+    /// Makes the plan, or returns a message that explains why a recovery is refused.
     fn new(
         group: u32,
         survivors: &BTreeSet<u32>,
@@ -200,7 +200,7 @@ impl Plan {
         })
     }
 
-    /// A checksum of all that the plan was made of.
+    /// Returns the confirmation code, which is a checksum of all inputs of the plan.
     pub fn code(&self) -> String {
         let mut hasher = Hasher::new();
         let mut add = |number: u64| hasher.update(&number.to_le_bytes());

@@ -1,10 +1,10 @@
-//! A node that a procedure works on.
+//! A connection to one of the nodes that a procedure works on, together with that node's status.
 
 use multiraft_proto::admin::{GroupStatus, StatusResponse};
 
 use crate::{Client, Error, Options};
 
-/// A node with its status.
+/// A node's client and status.
 pub(super) struct Target {
     pub client: Client,
     pub status: StatusResponse,

@@ -1,13 +1,13 @@
-//! `import --follow`: a group goes on with an etcd, revision by revision, until its clients move.
+//! `import --follow`: replicates a live etcd into a group, revision by revision, until the etcd's clients switch to the group.
 //!
 //! ```text
-//! etcd ─ watch of all keys ─▶ revision 8, 9, … ─ one request each, the answer says 8, 9, … ─▶ group
-//!        leases ◀─ compared now and then: begun and ended in the group as there, and kept alive ─▶
+//! etcd ─ watch of all keys ─▶ revision 8, 9, … ─ one request each, whose response must have that revision ─▶ group
+//!        leases ◀─ compared periodically: granted and revoked in the group as in the etcd, and kept alive ─▶
 //! ```
 //! Invariants:
-//! - The group's newest revision is that of the etcd at which [`Follower`] is. Whatever else it is after a request,
-//!   somebody else writes to the group, and nothing more is sent.
-//! - No request takes effect twice, whatever breaks: see [`replay`].
+//! - The group's newest revision equals the etcd revision that [`Follower`] has last replayed. Any other revision in a response
+//!   means that another client writes to the group, and the replication stops.
+//! - No request takes effect twice, whatever fails. [`replay`] explains how.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,26 +38,26 @@ mod watch;
 
 pub use leases::Leases;
 
-/// How often leases are compared, and it is said how far the group is behind.
+/// How often leases and compactions are synchronised, and the progress is reported.
 const TELL_PERIOD: Duration = Duration::from_secs(5);
-/// How often it is said if nothing is to be caught up.
+/// How often the progress is reported while the group is up to date.
 const QUIET_PERIOD: Duration = Duration::from_secs(60);
-/// The pause before a request is sent again, or a connection made anew.
+/// The delay before a request is retried, or a connection is reopened.
 const RETRY_PERIOD: Duration = Duration::from_millis(500);
-/// How long nothing may go forward once this is to end.
+/// How long the final catch-up may go without progress.
 const LAST_PATIENCE: Duration = Duration::from_secs(60);
-/// How long the etcd may go on getting changes then before that is told.
+/// How long the etcd may keep changing during the final catch-up before the operator is warned.
 const WARN_PERIOD: Duration = Duration::from_secs(10);
-/// How long nothing may come before the last change counts as that.
+/// How long the etcd must stay unchanged before its newest revision counts as the last one.
 const LAST_QUIET: Duration = Duration::from_secs(1);
 
-/// Where the group is, and who we are there.
+/// The destination group, and how to connect and log in to it.
 #[derive(Clone)]
 pub struct Target {
-    /// By its id, which stays.
+    /// The group by its id, which cannot change.
     pub group: GroupRef,
     pub options: Options,
-    /// The etcd's users are the group's.
+    /// The name and password of a user. The group has the same users as the etcd.
     pub user: Option<(String, String)>,
 }
 
@@ -66,8 +66,8 @@ impl Target {
         self.options.warn(Warning::Import(text.to_owned()));
     }
 
-    /// The node that was reached has failed: the next connection is to another one. A node that accepts connections may
-    /// still answer nothing.
+    /// Makes the next connection go to another endpoint, after a failure. A node that accepts connections may still fail to
+    /// respond.
     fn pass_over(&mut self) {
         self.options.endpoints.rotate_left(1);
     }
@@ -81,28 +81,29 @@ impl Target {
     }
 }
 
-/// A group on its way behind an etcd.
+/// Replays the changes of an etcd in a group.
 pub struct Follower {
     target: Target,
-    /// As it was named to us.
+    /// The group as the operator has named it, for messages.
     shown: GroupRef,
     client: Client,
     source: Source,
     leases: Leases,
-    /// The leases whose time the etcd could not tell, because they had ended there.
+    /// The leases that were granted with a guessed TTL, because they had already ended in the etcd.
     guessed: BTreeSet<i64>,
-    /// The connection that has last told a lease's time. Each event of a guessed lease asks.
+    /// The cached connection to the etcd for TTL lookups. Each event of a guessed lease causes a lookup.
     lease_link: Option<Link>,
-    /// The first notification ends the replication after the last change. A second one gives up.
+    /// The first notification ends the replication after the etcd's last change. A second one aborts it.
     pub stop: Arc<Notify>,
     /// Receives the group's revision, and the number of revisions that it lacks.
     pub on_progress: fn(i64, i64),
-    /// The revision at which the group is.
+    /// The group's current revision.
     at: i64,
-    /// The newest of the etcd that is known.
+    /// The etcd's newest known revision.
     newest: i64,
-    /// At which history begins in the group.
+    /// The revision at which the group was last compacted.
     compacted: i64,
+    /// The time of the last progress report, and whether the group was behind then.
     told: Option<(Instant, bool)>,
 }
 
@@ -130,7 +131,7 @@ impl Follower {
         })
     }
 
-    /// Brings each change after this revision into the group, until [`Self::stop`]. Returns the last revision.
+    /// Replays each change after the revision `from` in the group, until [`Self::stop`] is notified. Returns the last revision.
     pub async fn follow(mut self, from: i64) -> Result<i64, Error> {
         (self.at, self.newest) = (from, from);
         let mut watch = Watch::start(self.source.clone(), from + 1, self.target.clone());
@@ -141,7 +142,7 @@ impl Follower {
                 changes = watch.next() => self.take(changes?).await?,
                 _ = tell.tick() => {
                     self.tell();
-                    // An etcd that does not answer is told of by the watch.
+                    // The error is not reported here. If the etcd is unreachable, the watch reports that.
                     if self.compare_leases().await.and(self.compact().await).is_err() {
                         self.change_node().await;
                     }
@@ -150,7 +151,7 @@ impl Follower {
         }
     }
 
-    /// The clients of the etcd have stopped: the group gets the last changes.
+    /// Runs the final catch-up after the etcd's clients have stopped, and returns the last revision.
     async fn end(mut self, mut watch: Watch) -> Result<i64, Error> {
         let mut tell = tokio::time::interval(TELL_PERIOD);
         let mut is_quiet = false;
@@ -161,7 +162,7 @@ impl Follower {
             if self.at == last && is_quiet {
                 break;
             }
-            // Leases end without clients, so that some changes may still come.
+            // Wait for a quiet period, because expiring leases still change the etcd after its clients have stopped.
             is_quiet = self.at == last;
             if is_quiet {
                 tokio::time::sleep(LAST_QUIET).await;
@@ -196,7 +197,7 @@ impl Follower {
         Ok(self.at)
     }
 
-    /// The newest revision of the etcd, which may have to be asked for some time.
+    /// Returns the etcd's newest revision, and retries for a while if the etcd does not respond.
     async fn newest_there(&mut self) -> Result<i64, Error> {
         let deadline = Instant::now() + LAST_PATIENCE;
         loop {
@@ -212,7 +213,7 @@ impl Follower {
         }
     }
 
-    /// The leases are those of the etcd, and all renewed, so that their owners have time to come.
+    /// Synchronises the leases a last time, and renews them all, so that their owners have time to switch to the group.
     async fn settle_leases(&mut self) -> Result<(), Error> {
         let deadline = Instant::now() + LAST_PATIENCE;
         while let Err(failure) = self.compare_leases().await {
@@ -227,7 +228,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Waits a little before something is tried again; too late, or when told to stop, it fails with this.
+    /// Sleeps before a retry. Fails with the reason `why` if the deadline passes or a stop is requested.
     async fn wait_until(&mut self, deadline: Instant, why: &str) -> Result<(), Error> {
         tokio::select! {
             () = self.stop.notified() => Err(self.incomplete(why)),
@@ -236,7 +237,7 @@ impl Follower {
         }
     }
 
-    /// Says how far the group is behind, now and then.
+    /// Reports how far the group is behind, if a report is due.
     fn tell(&mut self) {
         let is_behind = self.at < self.newest;
         let is_due = self.told.is_none_or(|(told, was_behind)| {
@@ -257,7 +258,8 @@ impl Follower {
         {
             let revision = revision_of(&events[0]);
             if revision <= self.at {
-                continue; // told again by a new watch
+                // A restarted watch repeats revisions.
+                continue;
             }
             if revision != self.at + 1 {
                 return Err(self.refuse(&format!(
@@ -271,7 +273,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Makes one revision.
+    /// Replays the events of one revision, so that the group reaches the same revision.
     async fn replay(&mut self, revision: i64, events: &[Event]) -> Result<(), Error> {
         for id in events
             .iter()
@@ -306,7 +308,8 @@ impl Follower {
         self.insist(revision, Step::Txn(txn)).await
     }
 
-    /// If these are the deletions of all keys of a lease: that lease. Many keys end so at once.
+    /// Returns the lease whose keys are exactly those that the events delete, if there is one. Revoking it can delete more keys
+    /// at once than a transaction can.
     async fn lease_of_all(&mut self, events: &[Event]) -> Result<Option<i64>, Error> {
         if !events.iter().all(is_deletion) {
             return Ok(None);
@@ -320,7 +323,7 @@ impl Follower {
         Ok((keys == deleted).then_some(id))
     }
 
-    /// Keys of the group, without their values.
+    /// Reads a range of the group's keys, without their values.
     async fn keys(&mut self, key: Bytes, range_end: Bytes) -> Result<RangeResponse, Error> {
         let request = RangeRequest {
             key,
@@ -335,13 +338,13 @@ impl Follower {
         .await
     }
 
-    /// Sends a request until the group is at this revision.
+    /// Sends a request, and retries it until the group is at this revision.
     async fn insist(&mut self, revision: i64, step: Step) -> Result<(), Error> {
         loop {
             let sent = step.send(&self.client, &self.target.group).await;
             let reached = match sent {
                 Ok(header) => header.map_or(0, |header| header.revision),
-                // A lease has ended in the group, and it is not known here yet.
+                // A lease has expired in the group, and [`Leases`] has not noticed that yet.
                 Err(status) if EtcdError::LeaseNotFound.matches(&status) => {
                     if let Step::Txn(txn) = &step {
                         for id in leases_of(txn) {
@@ -350,10 +353,11 @@ impl Follower {
                     }
                     self.revision().await?
                 }
-                // Whether it has taken effect shows in the revision.
+                // The group's revision shows whether the request has taken effect.
                 Err(status) if passes(&status) => {
                     if status.code() == Code::ResourceExhausted {
-                        self.compact().await.ok(); // at its quota the group takes hardly any put before that
+                        // A group at its quota accepts hardly any put until it is compacted.
+                        self.compact().await.ok();
                     }
                     self.pause(&status).await?;
                     self.revision().await?
@@ -392,7 +396,7 @@ impl Follower {
         refused(format!("group {}: {why}", self.shown))
     }
 
-    /// Asks the group until it answers.
+    /// Makes a call to the group, and retries it after each transient error.
     async fn ask<T>(
         &mut self,
         ask: impl AsyncFn(&Client, &GroupRef) -> Result<tonic::Response<T>, Status>,
@@ -406,7 +410,7 @@ impl Follower {
         }
     }
 
-    /// Waits a little, and goes to another node.
+    /// Warns of a transient error, waits briefly, and connects to another node.
     async fn pause(&mut self, status: &Status) -> Result<(), Error> {
         let message = status.message();
         let advice = if EtcdError::NoSpace.matches(status) {
@@ -431,7 +435,7 @@ impl Follower {
         }
     }
 
-    /// Goes to another node of the group, if one can be reached.
+    /// Connects to another node of the group. Returns whether one was reachable.
     async fn change_node(&mut self) -> bool {
         self.target.pass_over();
         let connected = self.target.connect().await;
@@ -439,10 +443,10 @@ impl Follower {
     }
 }
 
-/// What makes a revision.
+/// The request that reproduces one revision.
 enum Step {
     Txn(TxnRequest),
-    /// The keys of a lease are deleted with it.
+    /// Revokes the lease with this id, which deletes its keys.
     Revoke(i64),
 }
 
@@ -474,7 +478,7 @@ fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// Whether the group may answer soon, here or at another node.
+/// Whether a retry may succeed soon, on the same node or on another one.
 fn passes(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -483,8 +487,11 @@ fn passes(status: &Status) -> bool {
             | Code::DeadlineExceeded
             | Code::Cancelled
             | Code::Unknown
-            | Code::Internal // the connection has ended, or the outcome is not known
-            | Code::NotFound // the node does not have the group yet
-            | Code::Unauthenticated // the token has ended
+            // The connection has closed, or the outcome is unknown.
+            | Code::Internal
+            // The node does not have the group yet.
+            | Code::NotFound
+            // The auth token has expired.
+            | Code::Unauthenticated
     )
 }

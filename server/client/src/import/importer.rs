@@ -1,4 +1,4 @@
-//! The upload of a snapshot to one node.
+//! Uploads a snapshot to one node, which starts a group from it.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use super::refused;
 use crate::groups::own_member;
 use crate::{Client, Error};
 
-/// Parts read ahead.
+/// The number of snapshot parts that are read ahead.
 const PARTS_QUEUED: usize = 4;
 /// How long a failed import waits for the node to confirm that it was aborted.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a snapshot is sent to: nobody, once the node has answered.
+/// The channel for the parts of a snapshot. It closes once the node has responded.
 pub type Parts = mpsc::Sender<ImportRequest>;
 
 pub fn data_part(data: Vec<u8>) -> ImportRequest {
@@ -61,7 +61,8 @@ impl Importer {
             options: Some(options),
         };
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
-        // An older node would ignore the bump. It refuses a first request that has no group.
+        // A revision bump is first sent in a request without a group. An older node refuses that request, whereas it would
+        // silently ignore the option.
         let bump = group
             .options
             .clone()
@@ -83,7 +84,8 @@ impl Importer {
             answer = &mut importing => answer,
             result = send(sender) => {
                 if let Err(failure) = result {
-                    // A regular end of the stream would make the data look whole. A second group aborts the import.
+                    // A regular end of the stream would make the data look complete. Sending the group a second time aborts the
+                    // import.
                     let abort = async { tokio::join!(unfinished.send(group), importing) };
                     tokio::time::timeout(ABORT_TIMEOUT, abort).await.ok();
                     return Err(failure);

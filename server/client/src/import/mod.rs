@@ -1,4 +1,4 @@
-//! Procedures that fill a group from a snapshot or a live etcd. This module is no part of the public API.
+//! Procedures that fill a group from a snapshot or a live etcd. This module is not part of the public API.
 
 pub mod follow;
 mod importer;

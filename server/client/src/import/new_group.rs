@@ -1,4 +1,4 @@
-//! The import of a new group: it starts at the first endpoint, gets its name, and the other endpoints join it.
+//! Imports a new group: it starts at the first endpoint and gets its name, and then the other endpoints join it.
 
 use multiraft_proto::admin::{ImportOptions, ImportResponse};
 use multiraft_proto::node::member_config::Role;
@@ -32,9 +32,9 @@ impl NewGroup {
         })
     }
 
-    /// Takes all steps. `fill` uploads the snapshot. The nodes join also if `on_started` fails.
+    /// Runs the whole import. `fill` uploads the snapshot. The other nodes join even if `on_started` fails.
     ///
-    /// `follow` has the etcd's user, and the procedure that follows the etcd from a revision.
+    /// For `--follow`, `follow` has the etcd's user, and the procedure that replays the etcd's changes after a given revision.
     pub async fn run<E: From<Error>, F: Future<Output = Result<ImportResponse, E>>>(
         &self,
         fill: impl FnOnce(Importer, u32, ImportOptions) -> F,
@@ -56,7 +56,7 @@ impl NewGroup {
                 options,
                 user,
             };
-            // From here on the leases of the group would end by themselves.
+            // Start renewing at once, because the group's leases would otherwise begin to expire.
             let leases = Leases::keep(target.clone());
             follow(target, leases, revision)
         });
@@ -73,7 +73,8 @@ impl NewGroup {
         self.spread(group_id, on_joined, following).await.and(told)
     }
 
-    /// Has the other endpoints join. With `following`, the joins run beside it and end with it.
+    /// Makes the other endpoints join. With `following`, the joins run concurrently with that replay, and are cancelled when it
+    /// ends.
     async fn spread<E: From<Error>>(
         &self,
         group_id: u32,
@@ -99,32 +100,32 @@ impl NewGroup {
         };
         match following {
             None => joining.await,
-            // The etcd does not wait with forgetting its history until all nodes have the group.
+            // The replay cannot wait for the joins, because the etcd may compact its history meanwhile.
             Some(following) => tokio::select! {
                 followed = following => followed?,
                 () = joining => {}
             },
         }
-        // The next command finds the group through any node.
+        // Wait for the directory's record, so that the next command finds the group through any node.
         if let Ok(Some(directory)) = Directory::find("import", &self.options).await {
             directory.wait_until_listed(&self.group).await;
         }
         Ok(self.check_members(&missing)?)
     }
 
-    /// Returns the node's id, however long it takes to send the group there.
+    /// Adds the node at `endpoint` to the group, and returns its id. Waits for as long as the node needs to catch up.
     async fn join(&self, group_id: u32, endpoint: &str) -> Result<u32, Error> {
         let (client, options) = (&self.client, &self.options);
         loop {
             match add(client, group_id, endpoint, None, Role::Member, options).await {
-                // The node goes on catching up, and asks to be called again.
+                // The node is still catching up, and expects the call to be repeated.
                 Err(error) if error.code() == Some(Code::DeadlineExceeded) => {}
                 joined => return Ok(joined?.node_id),
             }
         }
     }
 
-    /// Fails if the group has fewer nodes than it was to have. A single node causes a warning.
+    /// Fails if some endpoints have not joined. Warns if the group has only one node.
     fn check_members(&self, missing: &[String]) -> Result<(), Error> {
         let (group, first) = (&self.group, self.client.endpoint());
         let add = format!("`multiraft group add {group} --new HOST:PORT --endpoint {first}`");

@@ -1,4 +1,4 @@
-//! A live etcd that a group takes over from, through its own API.
+//! A client for the live etcd from which a group is imported. It uses etcd's own API, and fails over between the members.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -29,15 +29,15 @@ use crate::etcd_error::EtcdError;
 use crate::tls::ClientTls;
 use crate::{Error, dial};
 
-/// How long a member may take to answer what it answers at once.
+/// The timeout for connecting, and for calls to which a member responds at once.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// An etcd takes pings no more often than each 5 s.
+/// The interval between keep-alive pings. etcd accepts at most one in 5 s.
 const PING_PERIOD: Duration = Duration::from_secs(10);
-/// All keys, as first and last key of a range.
+/// As both the key and the end of a range, this selects all keys.
 const ALL: &[u8] = b"\0";
 
-/// Whose turn among the members it is. A member that accepts connections may still answer nothing: after each failure it is
-/// the next one's.
+/// A shared round-robin counter that selects the member for the next connection. It advances after each failure, because a member
+/// that accepts connections may still fail to respond.
 #[derive(Clone, Default)]
 struct Turn(Arc<AtomicUsize>);
 
@@ -46,11 +46,11 @@ impl Turn {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// The member whose turn it was has failed.
+    /// Moves on to the next member, after the member at `position` has failed.
     fn end(&self, turn: usize) {
         let next = turn.wrapping_add(1);
         let order = Ordering::Relaxed;
-        // An error: another connection has failed there too, and has said so.
+        // An error means that another connection to that member has already advanced the counter.
         self.0.compare_exchange(turn, next, order, order).ok();
     }
 }
@@ -58,14 +58,14 @@ impl Turn {
 /// A live etcd.
 #[derive(Clone)]
 pub struct Source {
-    /// Its members, and how they are called.
+    /// Each member's endpoint, and its URL as the operator has given it.
     members: Vec<(Endpoint, String)>,
     turn: Turn,
     user: Option<(String, String)>,
 }
 
 impl Source {
-    /// The etcd at these client URLs. No connection is made yet.
+    /// Prepares a client for the etcd at these client URLs. It does not connect yet.
     pub fn new(
         urls: &[String],
         cacert: Option<&Path>,
@@ -115,8 +115,8 @@ impl Source {
         Err(last)
     }
 
-    /// Connects to a member that has all that was acknowledged before. One that is behind, or cut off from the others, gives
-    /// an old snapshot and old leases without a word.
+    /// Connects to a member that passes a linearizable read. A member that is behind or partitioned would return a stale snapshot
+    /// and stale leases without any error.
     pub(super) async fn connect_current(&self) -> Result<Link, Error> {
         let mut last = refused("--from is empty".to_owned());
         for _ in &self.members {
@@ -150,7 +150,7 @@ impl Source {
         }
     }
 
-    /// Sends a snapshot of it on.
+    /// Streams a snapshot of the etcd into `to`.
     pub async fn send_snapshot(&self, to: Parts) -> Result<(), Error> {
         let link = self.connect_current().await?;
         let mut maintenance =
@@ -167,11 +167,11 @@ impl Source {
     }
 }
 
-/// A connection to one of its members.
+/// A connection to one member of the etcd.
 pub(super) struct Link {
     channel: Channel,
     member: String,
-    /// Whose turn it was.
+    /// The shared counter, and its value when this member was selected.
     turn: (Turn, usize),
     token: Option<MetadataValue<Ascii>>,
 }
@@ -207,7 +207,7 @@ impl Link {
         Ok(answer.into_inner())
     }
 
-    /// What the member said, if not by a status. The next connection is to another member.
+    /// Returns an error with this reason, and makes the next connection go to another member.
     pub(super) fn refusal(&self, why: &str) -> Error {
         let (all, turn) = &self.turn;
         all.end(*turn);
@@ -220,14 +220,14 @@ impl Link {
         request
     }
 
-    /// Its newest revision, with all that was acknowledged before.
+    /// Returns the etcd's newest revision, by a linearizable read.
     pub(super) async fn revision(&self) -> Result<i64, Error> {
         let header = self.look_at(0).await;
         let header = header.map_err(|status| self.failure(&status))?;
         Ok(header.map_or(0, |header| header.revision))
     }
 
-    /// Asks for no key at this revision; 0 is the newest.
+    /// Reads only the response header at this revision, where 0 means the newest.
     async fn look_at(&self, revision: i64) -> Result<Option<ResponseHeader>, Status> {
         let request = self.quick(RangeRequest {
             key: Bytes::from_static(ALL),
@@ -239,7 +239,7 @@ impl Link {
         Ok(answer.into_inner().header)
     }
 
-    /// Rises with each change of users and roles.
+    /// Returns the auth revision, which rises with each change of users and roles.
     pub(super) async fn auth_revision(&self) -> Result<u64, Error> {
         let request = self.quick(AuthStatusRequest {});
         let mut auth = AuthClient::new(self.channel.clone());
@@ -247,7 +247,7 @@ impl Link {
         Ok(answer.auth_revision)
     }
 
-    /// The ids of all leases that this member knows: ask [`Source::connect_current`] for it.
+    /// Returns the ids of all leases that this member knows. The link should come from [`Source::connect_current`].
     pub(super) async fn leases(&self) -> Result<Vec<i64>, Error> {
         let request = self.quick(LeaseLeasesRequest {});
         let mut lease = LeaseClient::new(self.channel.clone());
@@ -255,7 +255,7 @@ impl Link {
         Ok(answer.leases.into_iter().map(|lease| lease.id).collect())
     }
 
-    /// For how many seconds a lease is granted; `None`: there is no such one any more.
+    /// Returns a lease's granted TTL in seconds, or `None` if the lease no longer exists.
     pub(super) async fn lease_seconds(&self, id: i64) -> Result<Option<i64>, Error> {
         let request = self.quick(LeaseTimeToLiveRequest { id, keys: false });
         let mut lease = LeaseClient::new(self.channel.clone());
@@ -263,7 +263,7 @@ impl Link {
         Ok(granted_seconds(&answer))
     }
 
-    /// All changes from a revision on.
+    /// Watches all keys from a revision on.
     pub(super) async fn watch(&self, start_revision: i64) -> Result<Watched, Error> {
         let create = WatchCreateRequest {
             key: Bytes::from_static(ALL),
@@ -277,7 +277,7 @@ impl Link {
         let (sender, further) = mpsc::channel(1);
         let requests = tokio_stream::once(create).chain(ReceiverStream::new(further));
         let mut request = self.request(requests);
-        // A member that is cut off from the others would tell nothing, and not say so.
+        // Require a leader. A partitioned member would otherwise send neither events nor an error.
         let metadata = request.metadata_mut();
         metadata.insert("hasleader", MetadataValue::from_static("true"));
         let mut client =
@@ -288,10 +288,11 @@ impl Link {
         })
     }
 
-    /// The revision at which its history begins, if that is after `known`.
+    /// Returns the etcd's compacted revision, if it is after `known`.
     ///
-    /// A watch from 1 on tells it. Of an etcd that has forgotten nothing such a watch would ask for the whole history, and
-    /// the etcd takes no write while it reads that: so it is asked first whether it has forgotten anything new.
+    /// A watch from revision 1 reports the compacted revision. On an etcd that was never compacted, that watch would read the
+    /// whole history, and block writes meanwhile. A cheap read at `known` therefore first checks whether there is a new
+    /// compaction.
     pub(super) async fn compacted(&self, known: i64) -> Result<Option<i64>, Error> {
         match self.look_at(known.max(1)).await {
             Ok(_) => return Ok(None),
@@ -312,21 +313,21 @@ impl Link {
     }
 }
 
-/// For how many seconds a lease was granted; `None`: there is no such one. The time that is left tells less: it is 0 for the
-/// last second, and negative where the etcd is late in ending it.
+/// Returns a lease's granted TTL in seconds, or `None` if the lease does not exist. The remaining TTL cannot show existence: it
+/// is 0 in the last second, and negative if the etcd is late in expiring the lease.
 fn granted_seconds(lease: &LeaseTimeToLiveResponse) -> Option<i64> {
     (lease.granted_ttl > 0).then_some(lease.granted_ttl)
 }
 
-/// What a watch says.
+/// The response stream of an open watch.
 pub(super) struct Watched {
     responses: Streaming<WatchResponse>,
-    /// Its drop ends the request stream, which would otherwise keep the call open.
+    /// Dropping this sender ends the request stream, which would otherwise keep the call open.
     _requests: mpsc::Sender<WatchRequest>,
 }
 
 impl Watched {
-    /// The next response; it has all changes of each of its revisions.
+    /// Returns the next response. A revision is never split between two responses.
     pub(super) async fn next(&mut self) -> Result<WatchResponse, Status> {
         let next = self.responses.message().await?;
         next.ok_or_else(|| Status::unavailable("it has ended the watch"))

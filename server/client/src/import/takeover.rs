@@ -1,4 +1,5 @@
-//! The steps by which an imported group gets a tenant: it is recorded, filled, given its voters, and put in place.
+//! Imports a group for a tenant of a cluster. The group is recorded in the directory, filled with data, grown to its voters, and
+//! finally given the tenant's name and credentials.
 
 use multiraft_proto::admin::{ImportOptions, ImportResponse};
 use multiraft_proto::cluster::group_record::State;
@@ -12,12 +13,13 @@ use crate::cluster::{Directory, Progress};
 use crate::text::{escape, group_title};
 use crate::{Error, Warning};
 
-/// The least distance from the tenant's last known revision. It covers the writes during the import, and those that a replica lacks.
+/// The minimum jump from the tenant's last known revision. It covers the writes during the import, and those that a replica
+/// lacks.
 pub const REVISION_GAP: u64 = 1_000_000_000;
 
-/// The tenant that gets the import.
+/// The tenant that gets the imported group.
 pub enum Target {
-    /// The tenant of this group, which is replaced.
+    /// The tenant of this live group, which the import replaces.
     Live(GroupRecord),
     /// A tenant without a live group, as this record describes it.
     Absent(GroupRecord),
@@ -28,7 +30,8 @@ pub struct Takeover {
     pub is_forced: bool,
 }
 
-/// The nodes that can take a replica. A new leader of the directory has not heard from all nodes yet.
+/// Returns the nodes that can take a replica. An unknown health counts as up, because a new leader of the directory has not heard
+/// from all nodes yet.
 pub fn usable_nodes(directory: &Directory) -> Vec<u32> {
     let up = directory
         .survey
@@ -42,13 +45,13 @@ pub fn usable_nodes(directory: &Directory) -> Vec<u32> {
         .collect()
 }
 
-/// The voters that an import needs before it serves: a majority of those that the cluster's active nodes can give it.
+/// Returns the number of voters that an import needs before it serves: a majority of those that the active nodes can provide.
 pub fn import_quorum(voters: u32, active_nodes: usize) -> usize {
     active_nodes.min(voters as usize) / 2 + 1
 }
 
 impl Takeover {
-    /// Finds what the directory would refuse, before anything is changed. `present` has the cluster's groups.
+    /// Fails early, before any change, if the directory would refuse the import. `present` has the cluster's groups.
     pub fn check(&self, directory: &Directory, present: &[GroupRecord]) -> Result<(), Error> {
         let (Target::Live(group) | Target::Absent(group)) = &self.target;
         let is_holder = |other: &&GroupRecord| {
@@ -64,7 +67,7 @@ impl Takeover {
         check_nodes(directory, if is_managed { group.voters } else { default })
     }
 
-    /// The options of an import that begins `bump_revision` above all that the tenant has had, and above `known`.
+    /// Returns the options for an import that starts `bump_revision` above the tenant's highest revision and above `known`.
     pub async fn options(
         &self,
         directory: &Directory,
@@ -82,7 +85,7 @@ impl Takeover {
         })
     }
 
-    /// Takes all steps. `fill` imports the group with a given id at the node `importer`.
+    /// Runs the whole import. `fill` uploads the data to the node `importer`, as the group with the given id.
     pub async fn run<E: From<Error>, F: Future<Output = Result<ImportResponse, E>>>(
         &self,
         directory: &mut Directory,
@@ -176,7 +179,7 @@ impl Takeover {
         warn(directory, &text);
     }
 
-    /// The highest revision that a replica has.
+    /// Returns the highest revision of any replica of the group.
     async fn highest_revision(
         &self,
         directory: &Directory,
@@ -198,7 +201,7 @@ impl Takeover {
     }
 }
 
-/// An upload can take long, and is in vain if the planner then finds no nodes for a quorum.
+/// Fails unless enough nodes are usable for a quorum. This is checked first, because a long upload would otherwise be wasted.
 fn check_nodes(directory: &Directory, voters: u32) -> Result<(), Error> {
     let (needed, usable) = (
         directory.import_quorum(voters),

@@ -1,5 +1,5 @@
-//! What an etcd has beside its revisions, and its watch does not tell: leases without keys, the beginning of its history,
-//! users.
+//! Synchronises the state that an etcd's watch does not report: leases without keys, and the compacted revision. It also checks
+//! that the auth users have not changed.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +14,12 @@ use super::{Client, Follower, GroupRef, RETRY_PERIOD};
 use crate::Error;
 use crate::etcd_error::EtcdError;
 
-/// The time of a lease that has ended in the etcd, but whose keys the group still gets: their end comes as well.
+/// The TTL for a lease that has already ended in the etcd, but that earlier revisions still use. A later revision deletes its
+/// keys.
 const ENDED_LEASE_SECONDS: i64 = 60;
 
 impl Follower {
-    /// Begins a lease in the group that a change of the etcd needs.
+    /// Grants a lease in the group, because an event of the etcd uses it.
     pub(super) async fn begin_lease(&mut self, id: i64) -> Result<(), Error> {
         let seconds = self.source_lease_seconds(id).await?;
         let ttl = seconds.unwrap_or(ENDED_LEASE_SECONDS);
@@ -27,8 +28,8 @@ impl Follower {
         Ok(())
     }
 
-    /// The id of an ended lease may be granted again in the etcd. The group's lease then begins anew with the right time, as soon
-    /// as it has no keys: its end makes no revision then.
+    /// Corrects a guessed TTL if the etcd has granted the same lease id again. The group's lease is revoked and granted anew, but
+    /// only while it has no keys, because the revocation then creates no revision.
     pub(super) async fn correct_lease(&mut self, id: i64) -> Result<(), Error> {
         if !self.guessed.contains(&id) {
             return Ok(());
@@ -50,7 +51,7 @@ impl Follower {
         Ok(())
     }
 
-    /// The keys of a lease in the group.
+    /// Returns the keys of a lease in the group.
     pub(super) async fn keys_of_lease(&mut self, id: i64) -> Result<Vec<Bytes>, Error> {
         let lease = self.ask(async |client: &Client, group: &GroupRef| {
             let request = LeaseTimeToLiveRequest { id, keys: true };
@@ -60,7 +61,7 @@ impl Follower {
         Ok(lease.await?.keys)
     }
 
-    /// Begins a lease in the group, as it is in the etcd.
+    /// Grants a lease in the group, and starts to keep it alive. An existing lease is not an error.
     async fn grant(&mut self, id: i64, ttl: i64) -> Result<(), Error> {
         self.ask(async |client: &Client, group: &GroupRef| {
             let request = client.group_request(group, LeaseGrantRequest { id, ttl });
@@ -96,7 +97,8 @@ impl Follower {
         }
     }
 
-    /// A watch does not tell of users. Where nobody tells us either, there is nothing to compare.
+    /// Warns if the etcd's users or roles have changed, which a watch does not report. The check is skipped if either side does
+    /// not return its auth revision.
     pub(super) async fn compare_users(&self) {
         let there = async { self.source.connect().await?.auth_revision().await };
         let request = self
@@ -113,7 +115,8 @@ impl Follower {
         }
     }
 
-    /// Leases without keys begin and end without a revision: the watch does not tell of them.
+    /// Grants and revokes leases in the group until it has the same ones as the etcd. The watch does not report leases without
+    /// keys, because they create no revision.
     pub(super) async fn compare_leases(&mut self) -> Result<(), Error> {
         let Some(here) = self.leases.ids() else {
             return Ok(());
@@ -128,7 +131,7 @@ impl Follower {
             let request = self.client.group_request(&self.target.group, request);
             let mut lease = self.client.lease();
             let answer = lease.lease_time_to_live(request);
-            // Keys that it has still are deleted by a later revision.
+            // A lease that still has keys is kept, because a later revision deletes them.
             if self.client.answer("import", answer).await?.keys.is_empty() {
                 let request = LeaseRevokeRequest { id: *id };
                 let request = self.client.group_request(&self.target.group, request);
@@ -154,11 +157,11 @@ impl Follower {
         Ok(())
     }
 
-    /// History that the etcd has forgotten is forgotten in the group too: else it would come to its quota.
+    /// Compacts the group as far as the etcd is compacted. The group would otherwise grow until it reaches its quota.
     pub(super) async fn compact(&mut self) -> Result<(), Error> {
         let link = self.source.connect().await?;
         let begin = link.compacted(self.compacted).await?;
-        // A group that is behind forgets what it has.
+        // A group that is behind can only be compacted up to its own revision.
         let revision = begin.unwrap_or_default().min(self.at);
         if revision <= self.compacted {
             return Ok(());

@@ -1,4 +1,4 @@
-//! The leases of a group that follows an etcd: there they end, not here.
+//! Renews the leases of a group while it replicates an etcd, so that only the source etcd decides when they expire.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use tokio::task::JoinSet;
 use super::Target;
 use crate::Error;
 
-/// How often leases are looked at.
+/// The interval between two checks for leases that need a renewal.
 const LOOK_PERIOD: Duration = Duration::from_millis(200);
 
-/// The leases that are kept alive. Dropping it lets them end.
+/// A background task that keeps a group's leases alive. Dropping this handle stops the renewals.
 pub struct Leases {
     kept: Arc<Mutex<Kept>>,
     _keeper: JoinSet<()>,
@@ -22,14 +22,14 @@ pub struct Leases {
 
 #[derive(Default)]
 struct Kept {
-    /// Each with its time, and when it was renewed: then the group has told the time.
+    /// The TTL and the time of the last renewal, by lease id. Each renewal's response updates the TTL.
     leases: BTreeMap<i64, (Duration, Option<Instant>)>,
-    /// Whether those that the group began with are among them.
+    /// Whether the leases from the imported snapshot have been listed and added to `leases`.
     is_complete: bool,
 }
 
 impl Leases {
-    /// Keeps all leases of a group alive that it has now.
+    /// Starts to renew all leases that the group has.
     pub fn keep(mut target: Target) -> Self {
         let kept = Arc::new(Mutex::new(Kept::default()));
         let keeper = Arc::clone(&kept);
@@ -37,7 +37,7 @@ impl Leases {
             kept,
             _keeper: JoinSet::from_iter([async move {
                 loop {
-                    // The one who writes to the group tells that it does not answer.
+                    // The error is ignored, because the `Follower` already reports an unreachable group.
                     keep(&target, &keeper).await.ok();
                     target.pass_over();
                     tokio::time::sleep(LOOK_PERIOD).await;
@@ -46,7 +46,7 @@ impl Leases {
         }
     }
 
-    /// The ids of those that the group has; `None`: that is not known yet.
+    /// Returns the ids of the group's leases, or `None` if they have not been listed yet.
     pub(super) fn ids(&self) -> Option<Vec<i64>> {
         let kept = self.kept.lock();
         let ids = || kept.leases.keys().copied().collect();
@@ -57,39 +57,40 @@ impl Leases {
         self.kept.lock().leases.contains_key(&id)
     }
 
-    /// The group has got one.
+    /// Starts to renew a lease that was just granted in the group.
     pub(super) fn add(&self, id: i64, seconds: i64) {
         let time = Duration::from_secs(seconds.unsigned_abs());
         self.kept.lock().leases.insert(id, (time, None));
     }
 
-    /// The group has it no longer.
+    /// Stops renewing a lease that was revoked in the group.
     pub(super) fn remove(&self, id: i64) {
         self.kept.lock().leases.remove(&id);
     }
 
-    /// All are renewed soon, so that their owners have time to come.
+    /// Makes all leases due for a renewal, so that their owners get a full TTL to switch to the group.
     pub(super) fn renew_all(&self) {
         for (_, renewed) in self.kept.lock().leases.values_mut() {
             *renewed = None;
         }
     }
 
-    /// Whether all were renewed since [`Self::renew_all`].
+    /// Whether all leases were renewed since [`Self::renew_all`].
     pub(super) fn are_renewed(&self) -> bool {
         let kept = self.kept.lock();
         kept.leases.values().all(|(_, renewed)| renewed.is_some())
     }
 }
 
-/// Renews leases until the group does not answer.
+/// Renews each lease after a third of its TTL. Returns only when a call to the group fails.
 async fn keep(target: &Target, kept: &Mutex<Kept>) -> Result<(), Error> {
     let client = target.connect().await?;
     if !kept.lock().is_complete {
         let request = client.group_request(&target.group, LeaseLeasesRequest {});
         let mut lease = client.lease();
         let answer = client.answer("import", lease.lease_leases(request)).await?;
-        // All are renewed at once, and only then is their time known: the shortest would not outlast a question for each.
+        // Renew all leases at once, and learn their TTLs from the responses. A separate lookup for each lease would take so long
+        // that the shortest ones could expire.
         let mut kept = kept.lock();
         for lease in answer.leases {
             let unknown = (Duration::ZERO, None);
@@ -117,7 +118,8 @@ async fn keep(target: &Target, kept: &Mutex<Kept>) -> Result<(), Error> {
             while let Some(answer) = client.next("import", &mut answers).await? {
                 let leases = &mut kept.lock().leases;
                 if answer.ttl <= 0 {
-                    leases.remove(&answer.id); // it was too late: it begins again if it is still there
+                    // The lease has already expired. It is granted again if the etcd still has it.
+                    leases.remove(&answer.id);
                 } else if let Some(lease) = leases.get_mut(&answer.id) {
                     *lease = (Duration::from_secs(answer.ttl.unsigned_abs()), Some(now));
                 }

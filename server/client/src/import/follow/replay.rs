@@ -1,4 +1,4 @@
-//! A revision of an etcd as one request that makes the same revision of a group.
+//! Converts the watch events of one etcd revision into a transaction that creates the same revision in a group.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use multiraft_proto::etcdserverpb::{
 use multiraft_proto::mvccpb::event::EventType;
 use multiraft_proto::mvccpb::{Event, KeyValue};
 
-/// The key of an event's change.
+/// Returns the key that an event changes.
 pub(super) fn key_of(event: &Event) -> Bytes {
     let kv = event.kv.as_ref();
     kv.map_or_else(Bytes::new, |kv| kv.key.clone())
@@ -22,10 +22,10 @@ pub(super) fn is_deletion(event: &Event) -> bool {
     event.r#type() == EventType::Delete
 }
 
-/// The changes of one revision, in their order. `None`: they are too many for one transaction.
+/// Returns a transaction with the changes of one revision in their order, or `None` if they are too many for one transaction.
 ///
-/// Sent twice, it changes nothing the second time: 1. no answer comes, and the group is still where it was; 2. the request
-/// is sent again; 3. the first one takes effect after all.
+/// The transaction has no effect when it is applied a second time. That matters in this case: 1. no response arrives, and the
+/// group is still at its old revision; 2. the request is sent again; 3. the first request takes effect after all.
 pub(super) fn transaction(revision: i64, events: &[Event]) -> Option<TxnRequest> {
     let ops = events.iter().map(|event| match &event.kv {
         Some(kv) if !is_deletion(event) => put(kv),
@@ -34,17 +34,19 @@ pub(super) fn transaction(revision: i64, events: &[Event]) -> Option<TxnRequest>
     guarded(revision, ops.collect())
 }
 
-/// As [`transaction`], but keys that follow each other are deleted as a range. `present` are the keys of the group from the
-/// first to the last that is deleted.
+/// Like [`transaction`], but deletes adjacent keys as one range. `present` must have the group's keys from the first deleted key
+/// to the last.
 pub(super) fn with_ranges(
     revision: i64,
     events: &[Event],
     mut present: BTreeSet<Bytes>,
 ) -> Option<TxnRequest> {
     let put_keys = events.iter().filter(|event| !is_deletion(event));
-    present.extend(put_keys.map(key_of)); // no range may have one in it
+    // A deleted range must not include a key that this revision puts.
+    present.extend(put_keys.map(key_of));
     let mut ops: Vec<RequestOp> = Vec::new();
-    let mut last: Option<Bytes> = None; // of the range that was begun
+    // The last key of the range that is being extended.
+    let mut last: Option<Bytes> = None;
     for event in events {
         let key = key_of(event);
         if let Some(kv) = event.kv.as_ref().filter(|_| !is_deletion(event)) {
@@ -69,7 +71,7 @@ pub(super) fn with_ranges(
     guarded(revision, ops)
 }
 
-/// The transaction, if none of what it changes was changed since.
+/// Builds a transaction that applies `ops` only if none of their keys has been modified at or after `revision`.
 fn guarded(revision: i64, ops: Vec<RequestOp>) -> Option<TxnRequest> {
     let unchanged = |(key, range_end)| Compare {
         result: CompareResult::Less.into(),
@@ -91,7 +93,7 @@ fn guarded(revision: i64, ops: Vec<RequestOp>) -> Option<TxnRequest> {
     })
 }
 
-/// The leases of the keys that a transaction puts.
+/// Returns the leases of the keys that a transaction puts.
 pub(super) fn leases_of(txn: &TxnRequest) -> Vec<i64> {
     let leases = txn
         .success
@@ -148,7 +150,7 @@ mod tests {
         }
     }
 
-    /// What a transaction does, as text.
+    /// Formats a transaction's operations as text.
     fn text(txn: &TxnRequest) -> String {
         let ops = txn.success.iter().map(|op| match op.request.as_ref() {
             Some(Request::RequestPut(put)) => format!("+{}", put.key.escape_ascii()),
@@ -180,7 +182,8 @@ mod tests {
         }
     }
 
-    /// Else: 1. a deletion is sent twice; 2. one of the two takes effect; 3. the key is put again; 4. the other one deletes it.
+    /// Otherwise: 1. a deletion is sent twice; 2. one of the two takes effect; 3. the key is put again; 4. the other one deletes
+    /// it.
     #[test]
     fn a_transaction_is_done_once_whatever_it_does() {
         let events = [event("a", true), event("b", false)];

@@ -1,4 +1,4 @@
-//! All changes of an etcd, through broken connections.
+//! Watches all keys of an etcd, and resumes the watch after a broken connection.
 
 use multiraft_proto::mvccpb::Event;
 use tokio::sync::mpsc;
@@ -7,25 +7,25 @@ use tokio::task::JoinSet;
 use super::{RETRY_PERIOD, Source, Target, refused};
 use crate::Error;
 
-/// Responses read ahead; one has 1,000 revisions at most.
+/// The number of responses that are read ahead. Each has at most 1,000 revisions.
 const RESPONSES_QUEUED: usize = 4;
 
-/// What the etcd has told at once.
+/// The content of one watch response.
 pub(super) struct Changes {
-    /// All of each of their revisions.
+    /// The events. A revision is never split between two responses.
     pub events: Vec<Event>,
     /// The newest revision of the etcd.
     pub newest: i64,
 }
 
-/// The task that listens. Dropping it ends it.
+/// A background task that runs the watch. Dropping this handle stops the task.
 pub(super) struct Watch {
     changes: mpsc::Receiver<Result<Changes, Error>>,
     _listener: JoinSet<()>,
 }
 
 impl Watch {
-    /// Listens from this revision on.
+    /// Starts to watch at this revision.
     pub fn start(source: Source, mut revision: i64, target: Target) -> Self {
         let (sender, changes) = mpsc::channel(RESPONSES_QUEUED);
         let listening = async move {
@@ -44,17 +44,18 @@ impl Watch {
         }
     }
 
-    /// What it has told next. Dropping the future loses nothing.
+    /// Returns the next changes. This method is cancel-safe.
     ///
     /// # Errors
-    /// The history that is needed is gone.
+    /// The etcd has compacted a revision that is still needed.
     pub async fn next(&mut self) -> Result<Changes, Error> {
         let next = self.changes.recv().await;
         next.unwrap_or_else(|| Err(refused("the watch has ended".to_owned())))
     }
 }
 
-/// Listens until the connection breaks, or there is nothing more to say.
+/// Forwards the changes from the revision `next` on. Returns an error if the connection breaks, and `Ok` if the watch has ended
+/// for good.
 async fn listen(
     source: &Source,
     next: &mut i64,
@@ -62,8 +63,8 @@ async fn listen(
     to: &mpsc::Sender<Result<Changes, Error>>,
 ) -> Result<(), Error> {
     let link = source.connect().await?;
-    // From the one before: older etcds (before 3.4.34 and 3.5.16) forget with a compaction at a revision also what that very
-    // revision has deleted, and tell the rest of it as if it were all. So that compaction must count.
+    // Start one revision early, so that a compaction at `next` also fails the watch. Such a compaction makes older etcds (before
+    // 3.4.34 and 3.5.16) forget that revision's deletions, and report its other events as if they were complete.
     let mut watched = link.watch((*next - 1).max(1)).await?;
     loop {
         let response = watched.next().await;
@@ -74,7 +75,8 @@ async fn listen(
                  begin anew",
                 response.compact_revision
             );
-            to.send(Err(refused(message))).await.ok(); // nobody listens any more
+            // An error only means that the receiver was dropped.
+            to.send(Err(refused(message))).await.ok();
             return Ok(());
         }
         if response.canceled {
