@@ -62,8 +62,8 @@ impl Archive {
     /// Lists the bases and slices of all timelines of a group, in order. Slices whose base was never uploaded are omitted.
     pub fn pieces(&self, group: u32) -> Result<Vec<Listed>, Error> {
         let (objects, mut pieces) = (self.list(&group_folder(group), None)?, Vec::new());
-        for (is_loose, part) in parts(&objects) {
-            match is_loose.then(|| self.header(&part[part.len() - 1])) {
+        for (is_detached, part) in parts(&objects) {
+            match is_detached.then(|| self.header(&part[part.len() - 1])) {
                 Some(Ok(header)) if header.lacks_base => {}
                 Some(Err(error)) if !error.is_unreadable() => return Err(error),
                 Some(_) | None => pieces.extend(part),
@@ -152,18 +152,18 @@ impl Archive {
     /// One flipped bit can look like an unknown key or format, so one such copy is skipped. Two in a row end the search, because
     /// they mean that this reader really lacks the key or the format.
     pub fn last_records(&self, copies: &[Listed<RecordsName>]) -> Result<(usize, Records), Error> {
-        let (mut first, mut strangers) = (None, 0);
+        let (mut first, mut unsupported) = (None, 0);
         for (at, copy) in copies.iter().enumerate().rev() {
             match self.message(copy) {
                 Ok(records) => return Ok((at, records)),
                 Err(error) if !error.is_unreadable() => return Err(error),
                 Err(error) => {
                     let is_damage = matches!(error, Error::Damaged { .. } | Error::Missing { .. });
-                    strangers = if is_damage { 0 } else { strangers + 1 };
+                    unsupported = if is_damage { 0 } else { unsupported + 1 };
                     first.get_or_insert(error);
                 }
             }
-            if strangers == RECORDS_COPIES {
+            if unsupported == RECORDS_COPIES {
                 break;
             }
         }

@@ -9,11 +9,11 @@ use crate::object::Mark;
 use crate::time::Time;
 
 /// How far the timestamps of two leaders with correct clocks may be out of order.
-pub(crate) const DISORDER: Duration = Duration::from_secs(2);
+pub(crate) const ORDER_TOLERANCE: Duration = Duration::from_secs(2);
 /// How far a correct clock may differ from the bucket's timestamp. The time covers a small upload and its retries.
 pub(crate) const TOLERANCE: Duration = Duration::from_secs(60);
 /// The assumed minimum speed of a large upload.
-const BYTES_A_SECOND: u64 = 1 << 20;
+const BYTES_PER_SECOND: u64 = 1 << 20;
 const WRONG_CLOCK: &str =
     "a clock may have been wrong, so check that the point is from the right time";
 
@@ -50,7 +50,7 @@ impl<N: Stamped> Listed<N> {
     }
 
     fn is_skewed(&self) -> bool {
-        let upload = TOLERANCE + Duration::from_secs(self.bytes / BYTES_A_SECOND);
+        let upload = TOLERANCE + Duration::from_secs(self.bytes / BYTES_PER_SECOND);
         self.name.stamp() != self.capped() || self.name.stamp() < self.stored.minus(upload)
     }
 }
@@ -64,7 +64,7 @@ pub(crate) fn ends<N: Stamped>(history: &[Listed<N>]) -> Vec<Time> {
     let mut latest = Time::default();
     let end = |object: &Listed<N>| {
         let stamp = object.name.stamp();
-        let is_backdated = stamp < latest.min(object.stored).minus(DISORDER);
+        let is_backdated = stamp < latest.min(object.stored).minus(ORDER_TOLERANCE);
         latest = latest.max(object.capped());
         if is_backdated { object.stored } else { stamp }
     };
@@ -78,7 +78,8 @@ pub(crate) fn keep_ordered(marks: &mut Vec<Mark>, before: Option<&Listed>, end: 
         let earlier = before.filter(|it| it.name.revision < mark.revision);
         latest = latest.max(earlier.map_or(latest, Listed::capped));
         let time = Time(mark.millis);
-        let is_ordered = latest.minus(DISORDER) <= time && time.minus(DISORDER) <= end;
+        let is_ordered =
+            latest.minus(ORDER_TOLERANCE) <= time && time.minus(ORDER_TOLERANCE) <= end;
         if is_ordered {
             latest = latest.max(time);
         }
@@ -90,7 +91,7 @@ pub(crate) fn keep_ordered(marks: &mut Vec<Mark>, before: Option<&Listed>, end: 
 
 /// Returns a warning if the two clocks disagree on which objects existed at `time`. The bucket's timestamps say nothing about
 /// times before `first_upload`.
-pub(crate) fn dispute<N: Stamped>(
+pub(crate) fn clock_warning<N: Stamped>(
     history: &[Listed<N>],
     time: Time,
     first_upload: Time,

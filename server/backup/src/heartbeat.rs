@@ -11,7 +11,7 @@ use prost::Message;
 
 use crate::Error;
 use crate::archive::Archive;
-use crate::dates::{DISORDER, TOLERANCE, capped};
+use crate::dates::{ORDER_TOLERANCE, TOLERANCE, capped};
 use crate::name::{HEARTBEATS, HeartbeatName, Listed};
 use crate::retention::Keep;
 use crate::time::Time;
@@ -58,7 +58,7 @@ pub struct Claim {
 impl Claim {
     /// Clears a `complete_millis` that lies in the future, because no later claim would replace it.
     pub fn retract_after(&mut self, now: Time) {
-        if Time(self.complete_millis).minus(DISORDER) > now {
+        if Time(self.complete_millis).minus(ORDER_TOLERANCE) > now {
             self.complete_millis = 0;
         }
     }

@@ -5,7 +5,7 @@ use crate::object::Mark;
 use crate::time::Time;
 
 /// The maximum number of marks of one group, which take 16 KiB. During a longer outage of the bucket, marks are thinned out.
-pub(crate) const MOST_MARKS: usize = 1024;
+pub(crate) const MAX_MARKS: usize = 1024;
 
 #[derive(Debug, Default)]
 pub struct Marks {
@@ -44,7 +44,7 @@ impl Marks {
         if self.list.is_empty() {
             // Keep the last mark of an idle period. That period can then be restored even if a gap in the backup follows.
             self.list.extend(before);
-        } else if self.list.len() >= MOST_MARKS {
+        } else if self.list.len() >= MAX_MARKS {
             self.thin();
         }
         self.list.push(mark);
@@ -55,7 +55,7 @@ impl Marks {
     fn thin(&mut self) {
         let (first, last) = (self.list[0], self.list[self.list.len() - 1]);
         let span = last.millis.abs_diff(first.millis);
-        let step = (2 * span / MOST_MARKS as u64 + 1).next_power_of_two();
+        let step = (2 * span / MAX_MARKS as u64 + 1).next_power_of_two();
         let steps = self.list[1..].chunk_by(|a, b| a.millis / step == b.millis / step);
         let kept = steps.map(|marks| marks[marks.len() - 1]);
         self.list = std::iter::once(first).chain(kept).collect();

@@ -116,12 +116,12 @@ impl Write for Encrypting<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // The encoder writes again when it is dropped after a failure. The chunk then still has its tag, and exceeds
         // `CHUNK_BYTES`.
-        let room = CHUNK_BYTES
+        let free_bytes = CHUNK_BYTES
             .checked_sub(self.chunk.len())
             .ok_or(io::ErrorKind::BrokenPipe)?;
-        let taken = bytes.len().min(room);
+        let taken = bytes.len().min(free_bytes);
         self.chunk.extend_from_slice(&bytes[..taken]);
-        if taken == room {
+        if taken == free_bytes {
             self.cipher
                 .encrypt_next_in_place(&[], &mut self.chunk)
                 .map_err(io::Error::other)?;

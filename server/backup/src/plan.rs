@@ -73,7 +73,7 @@ pub struct Plan {
     pub timeline: Timeline,
     pub moment: Moment,
     /// Whether the times of the next revisions are lost, so that the group may have had a later revision at the requested time.
-    pub is_rough: bool,
+    pub is_approximate: bool,
     pub(crate) point: Point,
     /// A base and its slices.
     pub(crate) chain: Vec<Listed>,
@@ -88,7 +88,7 @@ impl Plan {
         Self {
             timeline: last.timeline,
             moment: Moment::end_of(last),
-            is_rough: false,
+            is_approximate: false,
             point: Point::Newest,
             ended: objects.len(),
             chain: objects,
@@ -134,14 +134,14 @@ pub(crate) fn chain(objects: &[Listed]) -> impl Iterator<Item = &Listed> {
 pub(crate) fn parts(history: &[Listed]) -> impl Iterator<Item = (bool, &[Listed])> {
     lines(history).flat_map(|mut line| {
         let mut end = None;
-        let mut is_loose = move |Listed { name, .. }: &Listed| {
-            let is_loose = !name.is_base() && end.is_none_or(|end| name.from > end);
-            end = if is_loose { end } else { Some(name.revision) };
-            is_loose
+        let mut lacks_base = move |Listed { name, .. }: &Listed| {
+            let lacks_base = !name.is_base() && end.is_none_or(|end| name.from > end);
+            end = if lacks_base { end } else { Some(name.revision) };
+            lacks_base
         };
         std::iter::from_fn(move || {
-            let kind = is_loose(line.first()?);
-            let count = line.iter().take_while(|it| is_loose(it) == kind).count();
+            let kind = lacks_base(line.first()?);
+            let count = line.iter().take_while(|it| lacks_base(it) == kind).count();
             Some((kind, line.split_off(..count)?))
         })
     })
@@ -234,11 +234,11 @@ pub fn plan(
                     Some((moment, ended))
                 }
                 Resolved::Found(moment, _) => return Err(gap(line, point, moment.revision)),
-                Resolved::Rough(moment, ended) => {
+                Resolved::Approximate(moment, ended) => {
                     let plan = collect(line, point, moment, ended)
                         .ok_or_else(|| gap(line, point, moment.revision))?;
                     return Ok(Plan {
-                        is_rough: true,
+                        is_approximate: true,
                         ..plan
                     });
                 }
@@ -294,7 +294,7 @@ enum Resolved {
     /// The revision at that time, and the number of the line's objects that had ended by then.
     Found(Moment, usize),
     /// Like `Found`, but an election, an outage or a wrong clock has lost the times of the next revisions.
-    Rough(Moment, usize),
+    Approximate(Moment, usize),
     /// The group may have had this revision, which the line lacks.
     Unknown(i64),
 }
@@ -338,7 +338,7 @@ fn resolve(
         };
         let is_last = next.is_some_and(|next| next.name.revision == mark.revision);
         if is_thinned && !is_last && time.minus(PRECISION) > moment.time {
-            return Ok(Resolved::Rough(moment, ended));
+            return Ok(Resolved::Approximate(moment, ended));
         }
         return Ok(Resolved::Found(moment, ended));
     }
@@ -347,19 +347,19 @@ fn resolve(
     };
     let continues = next
         .is_none_or(|Listed { name, .. }| name.from <= before.revision + i64::from(name.is_base()));
-    let was_quiet = marks
+    let was_idle = marks
         .iter()
         .any(|mark| mark.millis >= time.0 && mark.revision <= before.revision);
     let has_changed = next.is_some_and(|next| next.name.revision > before.revision);
     if continues
         && has_changed
-        && !was_quiet
+        && !was_idle
         && (reached.is_none() || is_thinned)
         && time.minus(PRECISION) > before.time
     {
-        return Ok(Resolved::Rough(before, ended));
+        return Ok(Resolved::Approximate(before, ended));
     }
-    if continues || was_quiet {
+    if continues || was_idle {
         return Ok(Resolved::Found(before, ended));
     }
     match next.filter(|next| !next.name.is_base()) {
@@ -395,7 +395,7 @@ fn collect(line: &[Listed], point: Point, moment: Moment, ended: usize) -> Optio
             return Some(Plan {
                 timeline,
                 moment,
-                is_rough: false,
+                is_approximate: false,
                 point,
                 chain: objects,
                 ended,
@@ -408,7 +408,7 @@ fn collect(line: &[Listed], point: Point, moment: Moment, ended: usize) -> Optio
     Some(Plan {
         timeline,
         moment,
-        is_rough: false,
+        is_approximate: false,
         point,
         chain: vec![*base],
         ended: 0,

@@ -11,7 +11,7 @@ use crate::tenants::Tenants;
 use crate::time::Time;
 
 /// The maximum number of unreadable or missing objects that one search works around.
-const MOST_LOSSES: usize = 4;
+const MAX_LOSSES: usize = 4;
 
 /// The restore point that a command asks for.
 pub struct Wanted {
@@ -20,7 +20,7 @@ pub struct Wanted {
     pub point: Point,
     pub timeline: Option<u64>,
     /// Whether the last point before a loss is acceptable if the requested point is lost.
-    pub takes_older: bool,
+    pub accepts_older: bool,
 }
 
 /// The restore point that was chosen.
@@ -55,11 +55,11 @@ impl Tenants {
             .chain(claims.map(|claim| claim.revision))
             .fold(0, i64::max);
         let last_upload = history.last().map_or(Time::now(), Listed::capped);
-        let dispute = match wanted.point {
-            Point::At(time) => self.dispute(&history, time),
+        let clock_warning = match wanted.point {
+            Point::At(time) => self.clock_warning(&history, time),
             Point::Newest | Point::Revision(_) => None,
         };
-        let doubt = self.doubt(group, &history, wanted.point);
+        let completeness_warning = self.completeness_warning(group, &history, wanted.point);
         if let Some(number) = wanted.timeline {
             history.retain(|object| object.name.timeline.number == number);
             if history.is_empty() {
@@ -68,8 +68,8 @@ impl Tenants {
         }
         let (mut plan, snapshot, mut warnings) = self.search(wanted, history, progress)?;
         plan.moment = snapshot.moment;
-        warnings.extend(doubt.into_iter().chain(dispute));
-        if plan.is_rough {
+        warnings.extend(completeness_warning.into_iter().chain(clock_warning));
+        if plan.is_approximate {
             warnings.push(
                 "a wrong clock, an election or an outage has lost the times of the next revisions: --revision reaches them".to_owned(),
             );
@@ -88,14 +88,18 @@ impl Tenants {
     }
 
     /// Returns a warning if a wrong clock may make `time` select the wrong objects.
-    pub(crate) fn dispute(&self, objects: &[Listed<impl Stamped>], time: Time) -> Option<String> {
+    pub(crate) fn clock_warning(
+        &self,
+        objects: &[Listed<impl Stamped>],
+        time: Time,
+    ) -> Option<String> {
         let records = self.copies.iter().map(|it| it.stored);
         let first_upload = objects.iter().map(|it| it.stored).chain(records).min()?;
-        dates::dispute(objects, time, first_upload)
+        dates::clock_warning(objects, time, first_upload)
     }
 
     /// Returns a warning if the history may end before the requested point.
-    fn doubt(&self, group: u32, history: &[Listed], point: Point) -> Option<String> {
+    fn completeness_warning(&self, group: u32, history: &[Listed], point: Point) -> Option<String> {
         let (heartbeats, end) = (&self.heartbeats, history.last()?.capped());
         let complete = heartbeats.complete_until(group, history);
         let asked = match point {
@@ -124,7 +128,7 @@ impl Tenants {
     ) -> Result<(Plan, Snapshot, Vec<String>), Error> {
         let (archive, group) = (&self.archive, wanted.groups[wanted.groups.len() - 1]);
         let (mut losses, mut first, mut is_older) = (Vec::new(), None, false);
-        while losses.len() <= MOST_LOSSES {
+        while losses.len() <= MAX_LOSSES {
             let read = archive
                 .plan(group, &history, wanted.point)
                 .and_then(|plan| {
@@ -133,29 +137,29 @@ impl Tenants {
                     Ok((archive.fetch(&plan, progress)?, plan))
                 });
             let error = match read {
-                Ok(_) if is_older && !wanted.takes_older => break,
+                Ok(_) if is_older && !wanted.accepts_older => break,
                 Ok((snapshot, plan)) => {
                     let effect = if is_older {
                         "this point is older than the one that was asked for"
                     } else {
                         "an earlier base was used"
                     };
-                    let told = losses.iter().map(|loss| format!("{effect}: {loss}"));
-                    return Ok((plan, snapshot, told.collect()));
+                    let warnings = losses.iter().map(|loss| format!("{effect}: {loss}"));
+                    return Ok((plan, snapshot, warnings.collect()));
                 }
                 Err(error) => error,
             };
-            let place = |object: &Listed| match &error {
+            let is_culprit = |object: &Listed| match &error {
                 Error::Hole { last, .. } => Moment::end_of(object.name) == *last,
                 other => other.object() == Some(&archive.path(object.name)),
             };
-            let (at, count) = (history.iter().position(place), history.len());
+            let (at, count) = (history.iter().position(is_culprit), history.len());
             match (at, error.is_unreadable()) {
                 (Some(at), true) if history[at].name.is_base() => {
                     history.remove(at);
                     is_older |= first.is_none();
                 }
-                (Some(at), is_unreadable) if wanted.takes_older => {
+                (Some(at), is_unreadable) if wanted.accepts_older => {
                     history.truncate(at + usize::from(!is_unreadable));
                     is_older = true;
                 }

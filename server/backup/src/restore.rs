@@ -59,7 +59,7 @@ pub struct Verdict {
 
 impl Verdict {
     /// Records the outcome of [`Archive::read_through`].
-    pub fn note(&mut self, key_id: Result<u64, Error>) {
+    pub fn record(&mut self, key_id: Result<u64, Error>) {
         self.objects += 1;
         match key_id {
             Ok(id) => drop(self.key_ids.insert(id)),
@@ -109,7 +109,7 @@ impl Archive {
             ahead.extend(downloads.by_ref().take(OBJECTS_AHEAD - ahead.len()));
             let download = ahead.pop_front().expect("each object has a download");
             self.read(download, |opened| {
-                verdict.note(Ok(opened.key_id));
+                verdict.record(Ok(opened.key_id));
                 let (marks, digest) = (opened.header.marks.iter(), opened.header.digest);
                 for mark in marks.filter(|mark| mark.revision >= plan.moment.revision) {
                     moment.time = moment.time.min(Time(mark.millis));
@@ -215,7 +215,7 @@ impl Archive {
                 .binary_search_by_key(&object.name, |it| it.name)
                 .is_err()
         }) {
-            verdict.note(self.read_through(object));
+            verdict.record(self.read_through(object));
         }
         if run[run.len() - 1].name.revision > last.revision {
             verdict.errors.push(Error::Hole {

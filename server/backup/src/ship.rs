@@ -14,11 +14,11 @@ use crate::retention::Keep;
 use crate::time::Time;
 
 /// The number of slices after which a new base is due. It bounds the number of objects that a restore reads.
-pub(crate) const MOST_SLICES: u64 = 10_000;
+pub(crate) const MAX_SLICES: u64 = 10_000;
 /// The cost of the request for one slice, expressed as the bytes of a base that take as long to read.
 const SLICE_REQUEST_BYTES: u64 = 16 << 10;
 /// The total size of slices up to which their size alone never makes a new base due.
-pub(crate) const LEAST_SLICE_BYTES: u64 = 64 << 20;
+pub(crate) const MIN_SLICE_BYTES: u64 = 64 << 20;
 
 /// The end of the unbroken chain that starts at a timeline's newest base.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -68,8 +68,8 @@ impl Position {
     pub fn is_base_due(&self, Keep(keep): Keep, now: Time) -> bool {
         let is_older = |age| self.first_slice.is_some_and(|time| time <= now.minus(age));
         let cost = (self.slice_bytes).saturating_add(self.slices * SLICE_REQUEST_BYTES);
-        self.slices >= MOST_SLICES
-            || self.slice_bytes > self.base_bytes.max(LEAST_SLICE_BYTES)
+        self.slices >= MAX_SLICES
+            || self.slice_bytes > self.base_bytes.max(MIN_SLICE_BYTES)
             || (cost >= self.base_bytes && is_older(Keep(keep).period()))
             || is_older(keep)
     }

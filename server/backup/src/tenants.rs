@@ -262,9 +262,9 @@ impl Tenants {
         }
         let mut end = self.readable;
         for timeline in timelines(&self.copies[..end]).rev() {
-            let places = end - timeline.len()..end;
-            end = places.start;
-            if let Some(record) = self.before_purge(newest, places)? {
+            let indexes = end - timeline.len()..end;
+            end = indexes.start;
+            if let Some(record) = self.before_purge(newest, indexes)? {
                 return Ok(Some(record));
             }
         }
@@ -275,12 +275,12 @@ impl Tenants {
     fn before_purge(
         &self,
         newest: &GroupRecord,
-        mut places: Range<usize>,
+        mut indexes: Range<usize>,
     ) -> Result<Option<GroupRecord>, Error> {
         let mut found = None;
         let tenant = |group: &GroupRecord| tenant_of(group, self.archive.directory);
-        while !places.is_empty() {
-            let middle = places.start.midpoint(places.end);
+        while !indexes.is_empty() {
+            let middle = indexes.start.midpoint(indexes.end);
             let groups = self.groups_in(middle)?.into_iter();
             let record = groups
                 .filter(|other| tenant(other) == tenant(newest))
@@ -288,9 +288,9 @@ impl Tenants {
             if record.as_ref().is_some_and(|record| {
                 record.group_id == newest.group_id && record.state() == State::Purged
             }) {
-                places.end = middle;
+                indexes.end = middle;
             } else {
-                (places.start, found) = (middle + 1, record);
+                (indexes.start, found) = (middle + 1, record);
             }
         }
         Ok(found.filter(|record| record.state() != State::Purged))

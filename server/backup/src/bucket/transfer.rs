@@ -14,7 +14,7 @@ use super::Bucket;
 use crate::Error;
 
 /// The minimum size that S3 accepts for any part but the last. Some servers also require all parts to have the same size.
-const LEAST_PART_BYTES: usize = 5 << 20;
+const MIN_PART_BYTES: usize = 5 << 20;
 /// The number of parts for an object of the expected size. S3 accepts 10,000, so an object may grow to twice that size.
 const EXPECTED_PARTS: u64 = 5_000;
 /// The first range is small, because readers often need only the header.
@@ -35,7 +35,7 @@ impl<'a> Upload<'a> {
     pub fn new(bucket: &'a Bucket, name: &str, expected_bytes: u64) -> Self {
         let part_bytes = usize::try_from(expected_bytes / EXPECTED_PARTS)
             .unwrap_or(0)
-            .max(LEAST_PART_BYTES);
+            .max(MIN_PART_BYTES);
         Self {
             bucket,
             path: bucket.path(name),
@@ -126,10 +126,10 @@ impl Download {
         download
     }
 
-    fn request(&mut self, most_bytes: u64) {
+    fn request(&mut self, max_bytes: u64) {
         let Range { start, end } = self.unrequested;
         if self.requested.is_none() && start < end {
-            let range = start..end.min(start + most_bytes);
+            let range = start..end.min(start + max_bytes);
             self.unrequested.start = range.end;
             let (store, path) = (Arc::clone(&self.bucket.store), self.bucket.path(&self.name));
             self.requested = Some(

@@ -22,7 +22,7 @@ use crate::time::Time;
 
 pub const WHAT: &str = "cluster restore";
 /// The maximum number of groups in progress. Most of them only wait for their voters.
-const UNDER_WAY: usize = 3 * TOGETHER;
+const MAX_IN_PROGRESS: usize = 3 * TOGETHER;
 /// The number of nodes at which the import of one tenant is tried.
 const ATTEMPTS: usize = 3;
 
@@ -50,7 +50,7 @@ pub struct Restore {
     own: u64,
     present: Vec<GroupRecord>,
     /// The backups of the source cluster, and of the clusters that kept running after it had stopped.
-    heirs: Vec<Arc<Tenants>>,
+    later_clusters: Vec<Arc<Tenants>>,
     /// Limits the groups that have a scratch file at the same time.
     transfers: Semaphore,
 }
@@ -72,14 +72,16 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
     let stored = source.work(|tenants| tenants.archive.groups()).await?;
     source.warn_of_unrecorded(&stored);
     source.warn_of_dropped(&stored, &wanted);
-    if let Some(dispute) = at.and_then(|at| source.tenants.dispute(&source.tenants.copies, at)) {
-        source.warn(&format!("the list of tenants: {dispute}"));
+    if let Some(clock_warning) =
+        at.and_then(|at| source.tenants.clock_warning(&source.tenants.copies, at))
+    {
+        source.warn(&format!("the list of tenants: {clock_warning}"));
     }
-    let mut heirs = vec![Arc::clone(&source.tenants)];
+    let mut later_clusters = vec![Arc::clone(&source.tenants)];
     for other in source.work(Tenants::others).await? {
         warn_of_left_behind(&source, &other);
         if other.has_outlived(&source.tenants) {
-            heirs.push(other.into());
+            later_clusters.push(other.into());
         }
     }
     let present = all_groups(&directory).await?;
@@ -93,7 +95,7 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
         wanted,
         own,
         present,
-        heirs,
+        later_clusters,
         transfers: Semaphore::new(TOGETHER),
     })
 }
@@ -116,7 +118,7 @@ impl Restore {
     pub fn run(&self) -> impl Stream<Item = (&GroupRecord, Result<Outcome, Error>)> {
         stream::iter(self.wanted.iter().enumerate())
             .map(move |(turn, group)| async move { (group, self.one(group, turn).await) })
-            .buffer_unordered(UNDER_WAY)
+            .buffer_unordered(MAX_IN_PROGRESS)
     }
 
     async fn one(&self, group: &GroupRecord, turn: usize) -> Result<Outcome, Error> {
@@ -128,7 +130,7 @@ impl Restore {
             Some(_) => return Ok(Outcome::Exists),
             None => {}
         }
-        for other in self.heirs.iter().filter(|it| it.is_purged(tenant)) {
+        for other in self.later_clusters.iter().filter(|it| it.is_purged(tenant)) {
             let other = Arc::clone(other);
             if !source.work(move |_| other.has_objects(tenant)).await? {
                 return Ok(Outcome::Erased);
@@ -162,15 +164,17 @@ impl Restore {
         let others = source.tenants.groups().filter(|it| is_live(it));
         let others = others.filter(|it| self.request.at.is_some() && tenant(it) != tenant(group));
         for other in others {
-            let heir = || group_title(other);
+            let new_owner = || group_title(other);
             if other.name == group.name && !group.name.is_empty() {
                 wanted.name = format!("restored-{}", group.group_id);
-                let (name, heir) = (&wanted.name, heir());
-                source.warn(&format!("{title} is named {name}: its name went to {heir}"));
+                let (name, new_owner) = (&wanted.name, new_owner());
+                source.warn(&format!(
+                    "{title} is named {name}: its name went to {new_owner}"
+                ));
             }
             if port(other) == port(group) && port(group) != 0 {
                 wanted.policy.get_or_insert_default().port = 0;
-                source.warn(&format!("{title} has no port: it went to {}", heir()));
+                source.warn(&format!("{title} has no port: it went to {}", new_owner()));
             }
         }
         Ok(wanted)

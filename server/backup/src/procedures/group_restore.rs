@@ -14,7 +14,7 @@ use multiraft_server_client::text::group_title;
 use multiraft_server_client::{Error, GroupRef, Options};
 
 use super::former_ids;
-use super::source::{Fallback, Location, Note, Source, blocking, with_progress};
+use super::source::{Fallback, Location, Printer, Source, blocking, with_progress};
 use super::uploads::Uploads;
 use crate::plan::Point;
 use crate::point::Choice;
@@ -24,9 +24,9 @@ use crate::time::Time;
 
 const WHAT: &str = "restore";
 /// How long the command waits for the tenant's last writes to reach the bucket.
-const UPLOAD_PATIENCE: Duration = Duration::from_secs(20);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// An upper bound for the number of revisions that a group can create in a millisecond.
-const REVISIONS_A_MILLISECOND: u64 = 1000;
+const REVISIONS_PER_MILLISECOND: u64 = 1000;
 const PART_BYTES: usize = 256 << 10;
 
 pub struct Request {
@@ -59,15 +59,19 @@ pub(super) fn revision_gap(source: &Source, directory: &Directory, choice: &Choi
         return REVISION_GAP;
     }
     let now = Time::now().max(source.tenants.heartbeats.stored);
-    REVISION_GAP + now.0.saturating_sub(choice.last_upload.0) * REVISIONS_A_MILLISECOND
+    REVISION_GAP + now.0.saturating_sub(choice.last_upload.0) * REVISIONS_PER_MILLISECOND
 }
 
 /// Runs `backup now` for these groups, and returns their highest revision.
-async fn upload(directory: &Directory, groups: &[GroupRecord], note: Note) -> Result<i64, String> {
+async fn upload(
+    directory: &Directory,
+    groups: &[GroupRecord],
+    note: Printer,
+) -> Result<i64, String> {
     let uploads = Uploads::new(directory, false);
     let line = || "waiting for the last writes to reach the bucket".to_owned();
     let running = with_progress(note, line, uploads.run(groups));
-    let records = tokio::time::timeout(UPLOAD_PATIENCE, running).await;
+    let records = tokio::time::timeout(UPLOAD_TIMEOUT, running).await;
     let highest = groups.iter().try_fold(0, |highest: i64, group| {
         uploads.outcome(group).map(|revision| highest.max(revision))
     })?;
@@ -192,14 +196,14 @@ fn check_uploaded(
         }
         Err(cause) => cause,
     };
-    let doubt = format!(
+    let problem = format!(
         "the bucket may lack the last writes of group {} ({cause})",
         request.group
     );
     if matches!(takeover.target, Target::Live(_)) && !request.force {
-        return Err(source.refusal(format!("{doubt}: add --force to give them up")));
+        return Err(source.refusal(format!("{problem}: add --force to give them up")));
     }
-    source.warn(&doubt);
+    source.warn(&problem);
     Ok(())
 }
 

@@ -25,7 +25,7 @@ pub const TOGETHER: usize = 8;
 const PROGRESS_PERIOD: Duration = Duration::from_secs(2);
 
 /// A callback that prints a progress line or a warning.
-pub type Note = fn(&str);
+pub type Printer = fn(&str);
 
 /// Where a command finds a backup.
 pub struct Location {
@@ -33,7 +33,7 @@ pub struct Location {
     /// The directory id of the cluster.
     pub directory: Option<u64>,
     pub needs_records: bool,
-    pub note: Note,
+    pub note: Printer,
 }
 
 pub struct Source {
@@ -41,7 +41,7 @@ pub struct Source {
     pub tenants: Arc<Tenants>,
     /// The number of bytes of state that were read so far.
     pub read: Arc<AtomicU64>,
-    pub(super) note: Note,
+    pub(super) note: Printer,
     _closer: Closer,
 }
 
@@ -57,7 +57,7 @@ pub async fn blocking<T: Send + 'static, E: ToString + Send + 'static>(
 
 /// Runs `work`, and prints a progress line periodically until it is done.
 pub async fn with_progress<T>(
-    note: Note,
+    note: Printer,
     line: impl Fn() -> String,
     work: impl Future<Output = T>,
 ) -> T {
@@ -214,12 +214,12 @@ impl Source {
         }
     }
 
-    /// Reads and checks all objects of a point, and prints its warnings. [`Wanted::takes_older`] explains the last argument.
+    /// Reads and checks all objects of a point, and prints its warnings. [`Wanted::accepts_older`] explains the last argument.
     pub async fn fetch(
         &self,
         lineage: &[GroupRecord],
         (point, timeline): (Point, Option<u64>),
-        takes_older: bool,
+        accepts_older: bool,
     ) -> Result<(Choice, Snapshot), Error> {
         let tenant = tenant_of(&lineage[0], self.directory());
         let undone = match point {
@@ -231,7 +231,7 @@ impl Source {
             groups: groups.iter().map(|group| group.group_id).collect(),
             point,
             timeline,
-            takes_older,
+            accepts_older,
         };
         let read = Arc::clone(&self.read);
         let reading = self.work(move |tenants| tenants.read_point(&wanted, &read));

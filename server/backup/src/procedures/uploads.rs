@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use tonic::Code;
 
 pub const WHAT: &str = "backup now";
-const GROUPS_A_CALL: usize = 64;
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const GROUPS_PER_CALL: usize = 64;
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the command waits while none of the remaining groups finds a leader.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(15);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The revision that the bucket has, or the cause of a failure.
 type Outcome = Result<i64, String>;
@@ -83,15 +83,15 @@ impl<'a> Uploads<'a> {
     async fn ask(&self, node: u32, groups: &[GroupRecord]) {
         let client = self.directory.client().via(node).for_work();
         let (mut left, mut since) = (groups.len(), Instant::now());
-        while left > 0 && since.elapsed() < ELECTION_PATIENCE {
+        while left > 0 && since.elapsed() < ELECTION_TIMEOUT {
             // After a while, ask for all groups: a group for which no node responds may have moved.
-            let asks_for_all = since.elapsed() > ELECTION_PATIENCE / 10;
+            let asks_for_all = since.elapsed() > ELECTION_TIMEOUT / 10;
             let hosted = self
                 .pending(groups)
                 .into_iter()
                 .filter(|group| asks_for_all || group.nodes.contains(&node));
             let ids: Vec<u32> = hosted.map(|group| group.group_id).collect();
-            for ids in ids.chunks(GROUPS_A_CALL) {
+            for ids in ids.chunks(GROUPS_PER_CALL) {
                 let request = client.request(BackUpRequest {
                     group_ids: ids.to_vec(),
                     is_base: self.is_base,
@@ -131,7 +131,7 @@ impl<'a> Uploads<'a> {
             if pending < left {
                 (left, since) = (pending, Instant::now());
             } else {
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }

@@ -76,7 +76,7 @@ impl<'a> Verification<'a> {
             match read? {
                 // Retention has deleted this copy since the listing. That is harmless, because no object depends on it.
                 Err(Missing { .. }) => {}
-                read => verdict.note(read),
+                read => verdict.record(read),
             }
         }
         match source.tenants.complete_until() {

@@ -46,12 +46,12 @@ impl Bench {
     }
 
     /// The revision and the warnings.
-    pub(super) fn read(&self, point: Point, takes_older: bool) -> Result<(i64, String), Error> {
+    pub(super) fn read(&self, point: Point, accepts_older: bool) -> Result<(i64, String), Error> {
         let wanted = Wanted {
             groups: vec![GROUP.0],
             point,
             timeline: None,
-            takes_older,
+            accepts_older,
         };
         let tenants = Tenants::unknown(self.archive.clone())?;
         let (choice, _) = tenants.read_point(&wanted, &AtomicU64::new(0))?;
@@ -198,7 +198,7 @@ fn a_heartbeat_lets_retention_go_on_in_an_idle_cluster() {
 fn a_time_between_thinned_marks_is_reported() {
     let mut bench = shipped();
     let (began, mut revision) = (bench.now, bench.revision());
-    for _ in 0..2 * crate::marks::MOST_MARKS {
+    for _ in 0..2 * crate::marks::MAX_MARKS {
         (bench.now.0, revision) = (bench.now.0 + 1000, revision + 1);
         bench.marks.sample(bench.now, Some(revision));
     }
@@ -218,12 +218,12 @@ fn a_time_between_thinned_marks_is_reported() {
         let plan = crate::plan::plan(GROUP.0, &history, point, &|_| Ok(header.clone())).unwrap();
         (
             6 + second.cast_signed() - plan.moment.revision,
-            plan.is_rough,
+            plan.is_approximate,
         )
     });
-    for (missed, is_rough) in plans {
+    for (missed, is_approximate) in plans {
         assert!(
-            (0..8).contains(&missed) && is_rough == (missed > 1),
+            (0..8).contains(&missed) && is_approximate == (missed > 1),
             "{missed}"
         );
     }

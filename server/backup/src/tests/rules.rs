@@ -7,10 +7,10 @@ use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Policy, Records};
 use multiraft_proto::etcdserverpb::LeaseKeepAliveRequest;
 
 use super::*;
-use crate::marks::MOST_MARKS;
+use crate::marks::MAX_MARKS;
 use crate::name::{Kind, Piece, RecordsName};
 use crate::retention::Keep;
-use crate::ship::{LEAST_SLICE_BYTES, MOST_SLICES};
+use crate::ship::{MAX_SLICES, MIN_SLICE_BYTES};
 use crate::tenants::Tenants;
 
 const HOUR: u64 = 3_600_000;
@@ -303,12 +303,12 @@ fn slice(time: u64) -> Piece {
 
 #[test]
 fn a_base_is_due_by_the_number_the_size_or_the_age_of_its_slices() {
-    let (now, large) = (1000 * HOUR, 2 * LEAST_SLICE_BYTES);
+    let (now, large) = (1000 * HOUR, 2 * MIN_SLICE_BYTES);
     for (base_bytes, count, bytes, hours, want) in [
-        (0, MOST_SLICES - 1, 1, 0, false),
-        (0, MOST_SLICES, 1, 0, true),
-        (0, 2, LEAST_SLICE_BYTES, 0, true),
-        (large, 2, LEAST_SLICE_BYTES, 0, false),
+        (0, MAX_SLICES - 1, 1, 0, false),
+        (0, MAX_SLICES, 1, 0, true),
+        (0, 2, MIN_SLICE_BYTES, 0, true),
+        (large, 2, MIN_SLICE_BYTES, 0, false),
         (0, 1, 1, 24, true),
         (large, 1, 1, 24, false),
         (large, 1, 1, 7 * 24, true),
@@ -352,7 +352,7 @@ fn a_large_tenant_with_small_writes_keeps_at_most_ten_bases() {
 fn a_long_outage_thins_the_marks_and_keeps_its_beginning() {
     let mut marks = Marks::default();
     (1..100_000).for_each(|second| marks.sample(Time(second), Some(second.cast_signed())));
-    assert!((MOST_MARKS / 4..=MOST_MARKS).contains(&marks.up_to(i64::MAX).len()));
+    assert!((MAX_MARKS / 4..=MAX_MARKS).contains(&marks.up_to(i64::MAX).len()));
     let kept = marks.up_to(i64::MAX);
     assert!(kept.windows(2).all(|it| it[1].millis - it[0].millis <= 256));
     assert_eq!(marks.behind_since(), Some(Time(1)));
@@ -382,5 +382,5 @@ fn a_time_that_an_election_has_lost_is_reported() {
     let mut bench = bench.restart();
     bench.ship(Streams::Slice);
     let plan = bench.plan(Point::At(lost)).unwrap();
-    assert_eq!((plan.moment.revision, plan.is_rough), (2, true));
+    assert_eq!((plan.moment.revision, plan.is_approximate), (2, true));
 }
