@@ -1,7 +1,7 @@
-//! Moves that even out replicas, and then bytes.
+//! Plans moves that even out the nodes' replica counts, and then their bytes.
 //!
-//! Nothing swings: each move lowers the sum of `replicas² / weight` over the nodes. Each exchange of two groups leaves that sum
-//! as it is, and lowers the same sum over bytes.
+//! Balancing cannot oscillate, because each move lowers the sum of `replicas² / weight` over the nodes. Each exchange of two
+//! groups leaves that sum unchanged, and lowers the corresponding sum over bytes.
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
@@ -13,7 +13,7 @@ use crate::round::Round;
 use crate::shares::{Measure, Shares};
 use crate::{Move, Planner, Reason};
 
-/// Ids and sizes of groups.
+/// The ids of groups, each with its size in bytes.
 type Groups = Vec<(u32, u64)>;
 
 impl Planner {
@@ -23,7 +23,8 @@ impl Planner {
         }
     }
 
-    /// The groups of a node that need nothing else, and whose voters are all up and in its cell.
+    /// Returns the groups of a node that may be moved for balance or disk space: nothing holds them, and their voters are all up
+    /// and in the node's cell.
     pub(crate) fn movable_groups(&self, node: u32) -> Groups {
         let host = &self.hosts[&node];
         let is_sound =
@@ -42,12 +43,12 @@ impl Planner {
         movable.map(|(id, group)| (id, group.bytes)).collect()
     }
 
-    /// Returns whether the replicas are as even as they get.
+    /// Starts moves that even out the replica counts. Returns whether no further move could improve them.
     fn balance_replicas(&mut self, nodes: &[u32], round: &mut Round) -> bool {
         let shares = Shares::new(self, nodes, Measure::Replicas);
         let mut lists = FxHashMap::<u32, Groups>::default();
         let mut spent = FxHashSet::default();
-        // The nodes without a slot, and the nodes that keep their surplus for them.
+        // The receivers that are at their limit of concurrent moves, and the nodes that keep their surplus for those receivers.
         let (mut busy, mut promised) = (FxHashSet::default(), FxHashSet::default());
         let mut is_even = true;
         'moves: loop {
@@ -111,7 +112,8 @@ impl Planner {
         }
     }
 
-    /// The smallest group of `to`, and the largest group of `from` that narrows their gap and is worth both copies.
+    /// Chooses two groups to exchange: the largest group of `from` that narrows the gap between the nodes and is worth both
+    /// copies, and the smallest group of `to`.
     fn exchange(&self, from: u32, to: u32, lists: &FxHashMap<u32, Groups>) -> Option<(u32, u32)> {
         let (giver, taker) = (&self.hosts[&from], &self.hosts[&to]);
         let gap = (giver.bytes as f64 * taker.weight - taker.bytes as f64 * giver.weight)
@@ -130,7 +132,8 @@ impl Planner {
             .then_some((large, small))
     }
 
-    /// Givers and takers of which at least one is uneven. The emptiest taker comes first, with the fullest giver.
+    /// Returns the pairs of a source and a target node of which at least one is off its share. The emptiest target comes first,
+    /// paired with the fullest source.
     fn pairs(&mut self, nodes: &[u32], shares: &Shares) -> Vec<(u32, u32)> {
         let measure = shares.measure;
         let mut levels = Vec::new();
@@ -170,7 +173,8 @@ impl Planner {
         groups
     }
 
-    /// The move keeps the group's spread, and leaves its leader a slot for the other half of an exchange.
+    /// Whether the group may move from `from` to `to`. The move must keep the group's spread over zones, and leave its leader a
+    /// slot for the other half of an exchange.
     fn may_shift(&self, id: u32, from: u32, to: u32) -> bool {
         let group = &self.groups[&id].group;
         group.moving.is_none()

@@ -1,22 +1,23 @@
-//! Cells: which one a new node joins, and the guard against a mass failure.
+//! Assigns new nodes to cells, and guards each cell against a mass failure. A cell is a set of up to 30 nodes that share groups.
 //!
-//! A mass failure is the silence of many nodes of one cell at once. The guard then stops all moves in that cell except the
-//! directory's. It does not count a node that is empty, in maintenance or retired, whose failure an operator has confirmed, or
-//! whose address a successor has taken.
+//! A mass failure is when many nodes of one cell stop reporting at once. The guard then stops all moves in that cell, except
+//! those of the directory's own group. It does not count a node that is empty, in maintenance or retired, whose failure an
+//! operator has confirmed, or whose address a newer node has taken.
 
 use std::collections::BTreeMap;
 
 use crate::host::Host;
 use crate::{CELL_NODES, Health, Planner, Wish};
 
-/// A cell leaves room for at least this many zones.
+/// A cell reserves space for the nodes of at least this many zones.
 const EXPECTED_ZONES: usize = 3;
 
 impl Planner {
-    /// The cell for a new node.
+    /// Returns the cell for a new node.
     ///
-    /// A successor gets the cell of its predecessor, even a full one. A cluster has one cell until that is full. After that, a node
-    /// goes where a node is lost or leaving, or else to the first cell in which its zone has less than its part.
+    /// A node that replaces a `predecessor` gets that node's cell, even a full one. A cluster has one cell until that is full.
+    /// After that, a node goes to a cell in which a node is dead or leaving, or else to the first cell in which its zone has less
+    /// than its share.
     pub fn cell_for(&self, zone: &str, predecessor: Option<u32>) -> u32 {
         if let Some(cell) = predecessor.and_then(|node| self.hosts.get(&node)?.cell()) {
             return cell;
@@ -51,7 +52,7 @@ impl Planner {
         ranked.min().map_or_else(unused, |(_, id)| id)
     }
 
-    /// The cells in which a mass failure has stopped healing and balancing.
+    /// Returns the cells in which a mass failure has stopped healing and balancing.
     pub fn guarded_cells(&self) -> Vec<u32> {
         let guarded = self
             .cells
@@ -67,14 +68,14 @@ impl Planner {
         cell.nodes.iter().map(|node| (*node, &self.hosts[node]))
     }
 
-    /// The cell with most of these voters.
+    /// Returns the cell that has most of these voters.
     pub(crate) fn home(&self, voters: &[u32]) -> Option<&Cell> {
         let cells = || voters.iter().filter_map(|voter| self.hosts[voter].cell());
         let home = cells().max_by_key(|cell| cells().filter(|other| other == cell).count())?;
         self.cells.get(&home)
     }
 
-    /// The strictest guard among the cells of these voters.
+    /// Returns the strictest guard among the cells of these voters.
     pub(crate) fn guard(&self, voters: &[u32]) -> Guard {
         let cells = voters.iter().filter_map(|voter| self.hosts[voter].cell());
         cells
@@ -83,13 +84,13 @@ impl Planner {
             .unwrap_or_default()
     }
 
-    /// Has the next round examine the loads of a cell.
+    /// Makes the next round examine the loads of a cell.
     pub(crate) fn touch_cell(&mut self, id: u32) {
         self.is_due = true;
         self.cells.entry(id).or_default().is_touched = true;
     }
 
-    /// Recomputes what depends on the nodes of a cell, and has the next round examine all its groups.
+    /// Recomputes a cell's totals from its nodes, and makes the next round examine all its groups.
     pub(crate) fn refresh_cell(&mut self, id: u32) {
         let mut cell = self.cells.remove(&id).unwrap_or_default();
         let capacities = self
@@ -148,22 +149,22 @@ impl Planner {
     }
 }
 
-/// The nodes among which a group moves.
+/// A set of nodes among which a group's replicas move.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Cell {
-    /// Sorted.
+    /// The ids of the cell's nodes, sorted.
     pub nodes: Vec<u32>,
-    /// Its nodes that are not retired.
+    /// The number of nodes that are not retired.
     pub size: usize,
     pub replicas: usize,
-    /// The weight of the nodes that stay.
+    /// The total weight of the nodes that keep their replicas.
     pub weight: f64,
-    /// The number of receivers in each zone that has one.
+    /// For each zone, the number of nodes that may take a replica. Zones without such a node are omitted.
     pub receivers_by_zone: Vec<usize>,
     pub guard: Guard,
-    /// A load has changed since the last round.
+    /// Whether a node's load has changed since the last round.
     pub is_touched: bool,
-    /// A node has changed since the last round, so any group of the cell may need a move.
+    /// Whether a node has changed since the last round, so that any group of the cell may need a move.
     pub is_stale: bool,
 }
 
@@ -178,7 +179,7 @@ impl Cell {
 pub(crate) enum Guard {
     #[default]
     Clear,
-    /// The guard trips if the late nodes become silent. Without this state:
+    /// So many nodes are late that the guard trips if they stay silent. Moves wait meanwhile. Otherwise:
     /// 1. a zone is cut off;
     /// 2. its first node is dead a second before the others are silent;
     /// 3. healing starts.

@@ -1,4 +1,4 @@
-//! The choice of a node for a new replica, and the limits on moves.
+//! Chooses the node for a new replica, within the limits on concurrent moves.
 
 use std::cmp::Ordering;
 
@@ -11,7 +11,7 @@ use crate::index::leader;
 use crate::{Group, Planner, Reason};
 
 impl Planner {
-    /// The nodes that a group may move to.
+    /// Returns the nodes that a group may move to.
     pub(crate) fn reach(&self, group: &Group) -> Vec<u32> {
         if group.is_essential {
             self.cells
@@ -25,7 +25,7 @@ impl Planner {
         }
     }
 
-    /// The receivers among `nodes` that could take the place of `from`.
+    /// Returns an offer for each of the `nodes` that could replace the voter `from`.
     pub(crate) fn offers(
         &self,
         id: u32,
@@ -52,7 +52,7 @@ impl Planner {
         })
     }
 
-    /// The best node for a search, or why there is none.
+    /// Returns the best node for a search, or the reason why there is none.
     pub(crate) fn choose(
         &self,
         id: u32,
@@ -90,7 +90,7 @@ impl Planner {
         {
             return Choice::Busy(None);
         }
-        // A busy node never makes a group settle for a worse zone. Only an urgent move settles for a fuller node.
+        // A group waits for a busy node rather than accept a worse zone. Only an urgent move accepts a fuller node.
         let free = offers.into_iter().filter(|offer| {
             offer.class() == best.class()
                 && (is_urgent || offer.level <= best.level * (1.0 + BALANCE_END))
@@ -103,7 +103,7 @@ impl Planner {
             })
     }
 
-    /// How many more moves the group's leader may run.
+    /// Returns how many more snapshots the group's leader may send.
     pub(crate) fn sending_slots(&self, id: u32, group: &Group, lost: Option<u32>) -> usize {
         let leader = leader(id, group, lost).map(|leader| &self.hosts[&leader]);
         SENDING_MOVES.saturating_sub(
@@ -113,7 +113,7 @@ impl Planner {
         )
     }
 
-    /// The voters other than `from` that are in the zone of `node`.
+    /// Counts the voters other than `from` that are in the zone of `node`.
     pub(crate) fn peers(&self, group: &Group, from: Option<u32>, node: u32) -> usize {
         let zone = self.hosts[&node].zone;
         let others = group.voters.iter().filter(|voter| Some(**voter) != from);
@@ -127,7 +127,7 @@ impl Planner {
         others.map(|voter| self.hosts[voter].zone).collect()
     }
 
-    /// A group has no node twice, and no two voters at one address.
+    /// Whether `node` may replace `from`. A group cannot have a node twice, or two voters at one address.
     pub(crate) fn may_join(&self, group: &Group, from: Option<u32>, node: u32) -> bool {
         let predecessors = |node: u32| {
             let predecessor = |node: &u32| self.hosts.get(node)?.node.predecessor;
@@ -147,26 +147,26 @@ impl Planner {
 }
 
 impl Host {
-    /// The limits admit one more move of this size to the node.
+    /// Whether the limits on concurrent moves admit one more move of this size to the node.
     pub fn has_slot(&self, bytes: u64) -> bool {
         let fits = self.receiving_bytes + i128::from(bytes) <= i128::from(RECEIVING_BYTES);
         self.receiving == 0 || (self.receiving < RECEIVING_MOVES && fits)
     }
 }
 
-/// What a move asks of its new node.
+/// The requirements for the target node of a move.
 pub(crate) struct Search<'a> {
     pub reason: Reason,
     pub from: Option<u32>,
     pub nodes: &'a [u32],
-    /// The most other voters in the node's zone.
+    /// The maximum number of other voters in the target's zone.
     pub most_peers: usize,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Choice {
     Node(u32),
-    /// The move waits for a slot at this receiver, or else at its leader.
+    /// The move waits for a free slot at this receiver, or at the group's leader if `None`.
     Busy(Option<u32>),
     NoRoom,
     NoNode,
@@ -178,9 +178,9 @@ pub(crate) struct Offer {
     pub node: u32,
     has_failed: bool,
     pub room: Room,
-    /// The other voters in its zone.
+    /// The number of other voters in the node's zone.
     pub peers: usize,
-    /// Its replicas for each byte of capacity.
+    /// The node's replicas per byte of capacity.
     level: f64,
     tie: u64,
 }
@@ -195,7 +195,7 @@ impl Offer {
         )
     }
 
-    /// The better offer is the lesser one.
+    /// Orders offers so that the better one comes first.
     pub fn compare(&self, other: &Self) -> Ordering {
         let level = self.level.total_cmp(&other.level);
         self.class()
@@ -205,7 +205,8 @@ impl Offer {
     }
 }
 
-/// A hash that breaks ties, by the finaliser of `SplitMix64`. Ties by node id would give a few nodes all leaders.
+/// Returns a hash that breaks ties, using the finaliser of `SplitMix64`. Breaking ties by node id would put all leaders on a few
+/// nodes.
 pub(crate) fn tie(group: u32, node: u32) -> u64 {
     let mut bits = (u64::from(group) << 32 | u64::from(node)).wrapping_add(0x9e37_79b9_7f4a_7c15);
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -213,9 +214,10 @@ pub(crate) fn tie(group: u32, node: u32) -> u64 {
     bits ^ (bits >> 31)
 }
 
-/// An addition to a load, of at most 2 % and at most 7.
+/// Returns a pseudo-random addition to a load, of at most 2 % and at most 7.
 ///
-/// Unequal capacities cause few ties. Nodes would then take turns with a fixed period, and so would the group ids that they lead.
+/// Unequal capacities cause few ties. Without jitter, nodes would be chosen in a fixed cycle, which would correlate with the
+/// group ids that determine the leaders.
 pub(crate) fn jitter(load: usize, tie: u64) -> usize {
     usize::from(tie.to_le_bytes()[0]) % (load / 50 + 1).min(8)
 }

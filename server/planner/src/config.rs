@@ -1,46 +1,46 @@
-//! The planner's limits and thresholds. Fills are fractions of a disk.
+//! The planner's limits and thresholds. A fill is the used fraction of a disk, and relief means moving replicas off a full disk.
 
-/// The most moves under way to one node.
+/// The maximum number of concurrent moves to one node.
 pub const RECEIVING_MOVES: usize = 32;
-/// The most bytes under way to one node. A larger group goes alone.
+/// The maximum total size of the concurrent moves to one node. A larger group moves alone.
 pub const RECEIVING_BYTES: u64 = 256 << 20;
-/// The most moves under way whose snapshots one live node sends.
+/// The maximum number of concurrent moves whose snapshots one live node sends.
 pub const SENDING_MOVES: usize = 64;
 
-/// Balancing stays this far below [`RELIEF_FILL`], so that it never causes relief.
+/// The fill up to which balancing adds replicas. It is below [`RELIEF_FILL`], so that balancing never causes relief.
 pub(crate) const BALANCE_FILL: f64 = 0.75;
-/// A fuller disk gives replicas away.
+/// Above this fill, a disk gives replicas away.
 pub(crate) const RELIEF_FILL: f64 = 0.8;
-/// A fuller disk takes a replica only as a last resort.
+/// Above this fill, a disk takes a replica only as a last resort.
 pub(crate) const MAX_FILL: f64 = 0.9;
-/// Relief needs a disk that is emptier by this much.
+/// Relief needs a target disk whose fill is lower by at least this much.
 pub(crate) const CLEARLY_EMPTIER: f64 = 0.05;
-/// Disks that differ by this much at most are equally full.
+/// Disks whose fills differ by at most this much count as equally full.
 pub(crate) const EQUALLY_FULL: f64 = 0.02;
-/// Replicas that take less of a disk are not the reason why it is full.
+/// If a node's replicas take less than this fraction of its disk, they are not the reason why the disk is full.
 pub(crate) const NEGLIGIBLE_FILL: f64 = 0.01;
-/// No move leaves less free on a disk above [`MAX_FILL`].
+/// The minimum free space that a move leaves on a disk above [`MAX_FILL`].
 pub(crate) const RESERVE_BYTES: f64 = (1u64 << 30) as f64;
 /// A change of a disk's use is ignored up to this size, or up to a thousandth of the disk if that is less.
 pub(crate) const DISK_NOISE_BYTES: u64 = 128 << 20;
 
-/// Balancing starts at this distance from a node's share.
+/// Balancing starts when a node's load differs from its share by this fraction.
 pub(crate) const BALANCE_START: f64 = 0.1;
-/// Balancing ends at this distance from a node's share.
+/// Balancing ends when a node's load is within this fraction of its share.
 pub(crate) const BALANCE_END: f64 = 0.05;
-/// A node that is fewer replicas from its share is even. The value is one, less a margin for rounding.
+/// A node within this many replicas of its share counts as balanced. The value is one, less a margin for rounding.
 pub(crate) const UNEVEN_REPLICAS: f64 = 0.999;
-/// A node that is fewer bytes from its share is even.
+/// A node within this many bytes of its share counts as balanced.
 pub(crate) const UNEVEN_BYTES: f64 = (64u64 << 20) as f64;
-/// The most sets of voters that are tried for a new group, in search of a leader that leads few groups.
+/// The maximum number of voter sets that are tried for a new group, to find a preferred leader that leads few groups.
 pub(crate) const LEADER_DRAWS: u32 = 4;
-/// A node that leads this much more than its share is still accepted as the leader of a new group.
+/// A node that leads this fraction more than its share is still accepted as the leader of a new group.
 pub(crate) const LEADER_SLACK: f64 = 0.02;
 /// Groups with more voters do not count when the shares of zones are computed.
 pub(crate) const MAX_SHARED_VOTERS: usize = 9;
-/// The most predecessors of a node that are followed.
+/// The maximum length of the chain of a node's predecessors that is checked.
 pub(crate) const MAX_PREDECESSORS: usize = 16;
-/// The most rounds of a plan, in addition to [`PLAN_ROUNDS_PER_GROUP`].
+/// The maximum number of rounds in a plan, in addition to [`PLAN_ROUNDS_PER_GROUP`].
 pub(crate) const PLAN_ROUNDS: usize = 100;
-/// Large groups move one at a time, so a plan may take several rounds for each.
+/// The further rounds that a plan may take for each group, because large groups move one at a time.
 pub(crate) const PLAN_ROUNDS_PER_GROUP: usize = 16;

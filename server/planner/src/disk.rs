@@ -1,9 +1,10 @@
-//! Room on disks, and the relief of disks that are nearly full.
+//! Rates the free space of disks, and relieves nearly full disks by moving replicas off them.
 //!
-//! Several nodes may share one disk that other programs have filled. Moves cannot relieve such a disk, and it must not stop them.
+//! Several nodes may share one disk that other programs have filled. Moves cannot relieve such a disk, and it must not block
+//! other moves either.
 //!
 //! Balancing normally fills a disk to 75 %, and to 90 % if no disk of the cell is emptier. A disk above 80 % gives its largest
-//! groups to emptier ones. A disk above 90 % takes new groups, healing and growth only if no other disk can.
+//! groups to emptier disks. A disk above 90 % takes replicas for new groups, healing and growth only if no other disk can.
 
 use std::cmp::Reverse;
 
@@ -16,7 +17,7 @@ use crate::host::Host;
 use crate::round::Round;
 use crate::{Group, Move, Planner, Reason};
 
-/// The state of a disk after it has taken a replica, from worst to best.
+/// The free space of a disk after it has taken a replica, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Room {
     None,
@@ -28,7 +29,7 @@ pub(crate) enum Room {
 }
 
 impl Host {
-    /// `emptiest` gives the fill of the emptiest disk in the cell.
+    /// Rates the disk's free space after it has taken `bytes`. `emptiest` returns the fill of the emptiest disk in the cell.
     pub fn room(&self, bytes: u64, emptiest: impl FnOnce() -> f64) -> Room {
         let fill = self.fill(bytes.into());
         if fill <= BALANCE_FILL {
@@ -53,7 +54,8 @@ impl Host {
         }
     }
 
-    /// The used part of the disk with the arriving replicas and `more_bytes`. A disk of unknown size is empty.
+    /// Returns the used fraction of the disk, including arriving replicas and `more_bytes`. A disk of unknown size counts as
+    /// empty.
     fn fill(&self, more_bytes: i128) -> f64 {
         match self.node.capacity_bytes {
             0 => 0.0,
@@ -66,7 +68,7 @@ impl Host {
 }
 
 impl Planner {
-    /// The fill of the emptiest disk that stays, among `nodes` and the group's cell.
+    /// Returns the lowest fill among `nodes` and the group's cell. Only nodes that keep their replicas count.
     pub(crate) fn emptiest(&self, group: &Group, nodes: &[u32]) -> f64 {
         let cell = self
             .home(&group.voters)
@@ -90,7 +92,7 @@ impl Planner {
                 continue;
             }
             let mut groups = self.movable_groups(from);
-            // A group without a known size frees nothing, but its replica is of no use on a disk that refuses writes.
+            // Moving a group of unknown size frees nothing, but its replica is useless on a disk that refuses writes.
             let is_full = host.node.used_bytes >= host.node.capacity_bytes;
             groups.retain(|(_, bytes)| *bytes > 0 || is_full);
             groups.sort_unstable_by_key(|(id, bytes)| (Reverse(*bytes), tie(*id, from)));
@@ -115,7 +117,7 @@ impl Planner {
         }
     }
 
-    /// The node that should take this group, if `from` still needs relief.
+    /// Returns the node that should take this group, if `from` still needs relief.
     fn refuge(&self, id: u32, from: u32, nodes: &[u32]) -> Option<u32> {
         let (group, host) = (&self.groups[&id].group, &self.hosts[&from]);
         let bytes = i128::from(group.bytes);
@@ -123,7 +125,7 @@ impl Planner {
         if before <= RELIEF_FILL || self.sending_slots(id, group, None) == 0 {
             return None;
         }
-        // The receiver must not end up fuller than the giver, unless it needs no relief itself.
+        // The target must not end up fuller than the source, unless it stays below the threshold for relief.
         let limit = host
             .fill(-host.leaving_bytes - bytes)
             .clamp(RELIEF_FILL, MAX_FILL)

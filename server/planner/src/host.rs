@@ -1,11 +1,11 @@
-//! A node as the planner sees it: its description and its load.
+//! A node as the planner tracks it: the caller's description, and the load of its replicas.
 
 use rustc_hash::FxHashSet;
 
 use crate::config::MAX_SHARED_VOTERS;
 use crate::{Health, Node, Wish};
 
-/// The zone of a node that is not described.
+/// The zone of a node that the caller has not described.
 const NO_ZONE: usize = usize::MAX;
 
 /// A node with its load.
@@ -13,30 +13,30 @@ const NO_ZONE: usize = usize::MAX;
 pub(crate) struct Host {
     pub node: Node,
     pub zone: usize,
-    /// Its capacity, or the mean of its cell if that is unknown.
+    /// The node's disk capacity, or the mean of its cell if the capacity is unknown.
     pub weight: f64,
-    /// The groups that name it in any way.
+    /// The groups that refer to this node as a voter, in a move, or as a requested destination.
     pub groups: FxHashSet<u32>,
-    /// Its replicas now.
+    /// The number of replicas that the node has now.
     pub voters: usize,
-    /// Its replicas after the moves under way.
+    /// The number of replicas that the node will have after the current moves.
     pub replicas: usize,
-    /// The same replicas by their group's number of voters. Index 0 has those that balancing never moves.
+    /// `replicas`, split by the groups' numbers of voters. Index 0 counts the replicas that balancing never moves.
     pub replicas_by_size: [usize; MAX_SHARED_VOTERS + 1],
-    /// The size of the same replicas.
+    /// The total size of `replicas`.
     pub bytes: i128,
     pub receiving: usize,
     pub receiving_bytes: i128,
     pub leaving_bytes: i128,
     pub sending: usize,
-    /// The groups whose preferred leader it is.
+    /// The number of groups whose preferred leader is this node.
     pub leads: usize,
-    /// The hysteresis of balancing, for each [`Measure`](crate::shares::Measure).
+    /// Whether the node is being balanced, for each [`Measure`](crate::shares::Measure). This gives balancing its hysteresis.
     pub is_uneven: [bool; 2],
 }
 
 impl Host {
-    /// A node that a group names, and that is not described, is dead.
+    /// Returns the placeholder for a node that a group refers to but that is not described. Such a node counts as dead.
     pub fn unknown() -> Self {
         Self {
             node: Node {
@@ -57,17 +57,17 @@ impl Host {
         self.is_known().then_some(self.node.cell)
     }
 
-    /// It counts for a quorum.
+    /// Whether the node counts towards a quorum.
     pub fn is_live(&self) -> bool {
         self.node.health == Health::Up && self.node.wish != Wish::Retired
     }
 
-    /// It may take a replica.
+    /// Whether the node may take a new replica.
     pub fn is_receiver(&self) -> bool {
         self.node.health == Health::Up && self.node.wish == Wish::Active
     }
 
-    /// Its replicas need healing.
+    /// Whether the node's replicas must be replaced.
     pub fn is_lost(&self) -> bool {
         match self.node.wish {
             Wish::Retired => true,
@@ -76,12 +76,12 @@ impl Host {
         }
     }
 
-    /// The operator wants it to stay.
+    /// Whether the operator wants the node to stay in the cluster.
     pub fn is_wanted(&self) -> bool {
         matches!(self.node.wish, Wish::Active | Wish::Maintenance)
     }
 
-    /// It keeps its replicas, although it may be down for now.
+    /// Whether the node keeps its replicas, although it may be temporarily down.
     pub fn is_staying(&self) -> bool {
         self.is_wanted() && !self.is_lost()
     }

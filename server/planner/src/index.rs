@@ -1,4 +1,4 @@
-//! The description of the cluster, and the load that the groups put on each node.
+//! Stores the caller's description of nodes and groups, and keeps each node's load up to date.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +39,7 @@ impl Planner {
         self.count_zones();
     }
 
-    /// Whether a node keeps its replicas, although it may be down for now.
+    /// Whether a node keeps its replicas, although it may be temporarily down.
     pub fn is_staying(&self, node: u32) -> bool {
         self.hosts.get(&node).is_some_and(Host::is_staying)
     }
@@ -77,7 +77,8 @@ impl Planner {
         }
     }
 
-    /// A restore waits for this group. Neither a pause nor a mass failure holds it up, and it waits for no late node.
+    /// Sets whether a restore waits for this group. Such a group moves despite a pause or a mass failure, and its move to a late
+    /// node is undone at once.
     #[doc(hidden)]
     pub fn set_awaited(&mut self, id: u32, is_awaited: bool) {
         if !is_awaited {
@@ -87,7 +88,8 @@ impl Planner {
         }
     }
 
-    /// Sets all pairs of a group and a node on which it does not work. Such a voter is replaced, and such a receiver comes last.
+    /// Replaces the set of (group, node) pairs in which the replica does not work. Such a voter is replaced, and such a node is
+    /// the last choice as a target for that group.
     #[doc(hidden)]
     pub fn set_failed(&mut self, failed: BTreeSet<(u32, u32)>) {
         for (id, _) in &std::mem::replace(&mut self.failed, failed) ^ &self.failed {
@@ -95,26 +97,26 @@ impl Planner {
         }
     }
 
-    /// See [`Self::set_failed`].
+    /// Whether this pair of group and node was passed to [`Self::set_failed`].
     #[doc(hidden)]
     pub fn has_failed(&self, id: u32, node: u32) -> bool {
         self.failed.contains(&(id, node))
     }
 
-    /// Forgets a group.
+    /// Removes a group.
     pub fn remove_group(&mut self, id: u32) {
         self.awaited.remove(&id);
         self.replace(id, None);
     }
 
-    /// A paused planner starts no move. It still undoes moves.
+    /// Pauses or resumes the planner. A paused planner starts no move, but still undoes moves.
     pub fn set_paused(&mut self, is_paused: bool) {
         if std::mem::replace(&mut self.is_paused, is_paused) != is_paused {
             self.rescan_all();
         }
     }
 
-    /// Stores a group, and has the next round examine it and its cells.
+    /// Stores a group, and makes the next round examine it and its cells.
     pub(crate) fn replace(&mut self, id: u32, entry: Option<Entry>) {
         let mut nodes: Vec<u32> = entry.iter().flat_map(Entry::nodes).collect();
         self.parked.remove(&id);
@@ -201,7 +203,7 @@ impl Planner {
         }
     }
 
-    /// Books a finished move on both disks. The nodes' next reports replace the estimate.
+    /// Adjusts the used bytes of both disks after a finished move. The nodes' next reports replace this estimate.
     fn anticipate_reports(&mut self, old_voters: &[u32], group: &Group) {
         for node in old_voters.iter().chain(&group.voters) {
             let Some(host) = self.hosts.get_mut(node) else {
@@ -243,7 +245,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// The nodes that the group names, some of them twice.
+    /// Returns the nodes that the group refers to, possibly with duplicates.
     fn nodes(&self) -> impl Iterator<Item = u32> {
         let group = &self.group;
         let moving = group
@@ -259,7 +261,7 @@ impl Entry {
             .chain(moving)
     }
 
-    /// The voters after the move under way.
+    /// Returns the voters that the group will have after its current move.
     pub fn planned(&self) -> impl Iterator<Item = u32> {
         let voters = &self.group.voters;
         let moving = self.group.moving.filter(|_| !self.is_undoing);
@@ -272,7 +274,7 @@ impl Entry {
     }
 }
 
-/// The node that probably sends the snapshot for the group's move.
+/// Returns the node that probably sends the snapshot for the group's move.
 fn sender(id: u32, group: &Group) -> Option<u32> {
     let moving = group.moving.filter(|moving| moving.to.is_some())?;
     leader(
@@ -282,14 +284,15 @@ fn sender(id: u32, group: &Group) -> Option<u32> {
     )
 }
 
-/// The preferred leader, or the next voter if the preferred one is `lost`.
+/// Returns the group's preferred leader, or the next voter if the preferred one is `lost`.
 pub(crate) fn leader(id: u32, group: &Group, lost: Option<u32>) -> Option<u32> {
     let count = group.voters.len();
     let mut voters = (0..count).map(|step| group.voters[(id as usize % count + step) % count]);
     voters.find(|voter| Some(*voter) != lost)
 }
 
-/// Sizes of one class differ by less than a mebibyte or an eighth. A change within a class causes no round.
+/// Rounds a size down to its class. Sizes of one class differ by less than 1 MiB or an eighth, and a change within a class causes
+/// no round.
 fn size_class(bytes: u64) -> u64 {
     let shift = bytes.checked_ilog2().unwrap_or(0).saturating_sub(3).max(20);
     bytes >> shift << shift

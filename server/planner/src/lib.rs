@@ -1,4 +1,4 @@
-//! Where the voters of each group belong.
+//! The planner, which decides on which nodes the voters of each group belong.
 //!
 //! This crate is internal to the `multiraft` program. Its released items keep working, and new ones are hidden.
 //!
@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! set_node, set_group ─▶ index: loads of nodes, and the groups and cells that have changed
-//! round ─▶ verdict: each changed group, the most urgent first; needs says what it lacks, and choice finds the node
+//! round ─▶ verdict: each changed group, the most urgent first; `needs` finds the required move, and `choice` its node
 //!       ─▶ disk:    each changed cell
 //!       ─▶ balance: each changed cell in which no other move waits, towards its shares
 //! ```
@@ -15,7 +15,7 @@
 //! Invariants:
 //! - A move starts only if a majority of the old voters and a majority of the new voters are up.
 //! - A group has one move at most.
-//! - A new planner with the same description is as good as the old one. Only the hysteresis of balancing starts anew.
+//! - A new planner with the same description can replace the old one. Only the hysteresis of balancing is lost.
 
 #![forbid(unsafe_code)]
 #![expect(clippy::cast_precision_loss, reason = "loads are compared as ratios")]
@@ -47,23 +47,23 @@ pub use model::{
 /// The cluster as the caller has described it, with indexes.
 #[derive(Debug, Clone, Default)]
 pub struct Planner {
-    /// Every node that is described, or that a group names.
+    /// Every node that is described, or that a group refers to.
     hosts: FxHashMap<u32, host::Host>,
     groups: FxHashMap<u32, index::Entry>,
     cells: BTreeMap<u32, cell::Cell>,
     /// A number for each zone name.
     zones: BTreeMap<String, usize>,
-    /// The zones with a node that is not retired.
+    /// The number of zones with a node that is not retired.
     zone_count: usize,
     /// The groups that the next round examines.
     queued: FxHashSet<u32>,
-    /// The groups whose need lasts until the group, a node or the pause changes.
+    /// The blocked groups. They are examined again only when the group, a node or the pause changes.
     parked: FxHashSet<u32>,
     /// The groups that a restore waits for.
     awaited: FxHashSet<u32>,
-    /// The pairs of a group and a node on which it does not work.
+    /// The (group, node) pairs in which the replica does not work.
     failed: BTreeSet<(u32, u32)>,
-    /// A change has come since the last round.
+    /// Whether anything has changed since the last round.
     is_due: bool,
     is_paused: bool,
 }

@@ -1,97 +1,100 @@
-//! What the planner is told, and what it returns. Nodes and groups are known by their ids.
+//! The planner's input and output types. Nodes and groups are identified by their ids.
 
-/// The most nodes of a cell.
+/// The maximum number of nodes in a cell, which is a set of nodes that share groups.
 pub const CELL_NODES: usize = 30;
 
-/// A node.
+/// The description of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Node {
-    /// Its failure domain. All nodes without one share the empty zone.
+    /// The node's failure domain. All nodes without one share the empty zone.
     pub zone: String,
-    /// A group's voters are all in one cell.
+    /// The node's cell. A group's voters are all in one cell.
     pub cell: u32,
-    /// The size of its disk; 0: unknown.
+    /// The size of the node's disk, or 0 if it is unknown.
     pub capacity_bytes: u64,
     /// The used part of that disk, other programs' files included.
     pub used_bytes: u64,
-    /// What the operator wants of it.
+    /// The node's desired state.
     pub wish: Wish,
-    /// What is observed of it.
+    /// The node's observed health.
     pub health: Health,
-    /// The operator has confirmed its failure, so it does not count towards a mass failure.
+    /// Whether the operator has confirmed the node's failure, so that it does not count towards a mass failure.
     pub is_confirmed_down: bool,
-    /// A node that had its address before. A group with that voter may get this node only in its place.
+    /// A node that previously had the same address. A group with that voter may get this node only as its replacement.
     pub predecessor: Option<u32>,
 }
 
-/// What the operator wants of a node.
+/// The desired state of a node (the operator's "wish").
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Wish {
-    /// It takes replicas.
+    /// The node takes replicas.
     #[default]
     Active,
-    /// It keeps its replicas while it is down, and takes no new ones.
+    /// The node keeps its replicas while it is down, and takes no new ones.
     Maintenance,
-    /// Its replicas move away.
+    /// The node's replicas are moved away.
     Leaving,
-    /// It is gone for good: its replicas are replaced at once.
+    /// The node is permanently gone, and its replicas are replaced at once.
     Retired,
 }
 
-/// What is observed of a node, from best to worst.
+/// The observed health of a node, from best to worst. Each state after `Late` also has the effects of the ones before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Health {
-    /// It reports.
+    /// The node reports regularly.
     #[default]
     Up,
-    /// It has missed its last reports, or has not yet reported to this leader. It takes no replicas, and counts for no quorum.
+    /// The node has missed its last reports, or has not yet reported to the directory's current leader. It takes no replicas, and
+    /// counts towards no quorum.
     Late,
-    /// It also counts towards a mass failure.
+    /// The node counts towards a mass failure.
     Silent,
-    /// Moves to it are also undone.
+    /// Moves to the node are undone.
     Absent,
-    /// Its replicas are also replaced.
+    /// The node's replicas are replaced.
     Dead,
 }
 
-/// A group.
+/// The description of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Group {
-    /// The number of voters that it should have.
+    /// The number of voters that the group should have.
     pub wanted: usize,
-    /// Its voters now.
+    /// The group's current voters.
     pub voters: Vec<u32>,
-    /// The move that is under way.
+    /// The move that is in progress.
     pub moving: Option<Move>,
-    /// The voters that the operator has asked for. Balance, zones and disks do not move such a group. Empty: none in particular.
+    /// The voters that the operator has requested, or empty if there is no request. A group with a request is not moved for
+    /// balance, zones or disk space.
     pub destination: Vec<u32>,
-    /// The size of its state.
+    /// The size of the group's state.
     pub bytes: u64,
-    /// Why it must not move.
+    /// The reason why the group must not move, if there is one.
     pub hold: Option<Hold>,
-    /// It is served before all others, and no limit, cell or mass failure binds it. The directory is such a group.
+    /// Whether the group takes priority over all others, and is exempt from limits, cells and the mass failure guard. The
+    /// directory is such a group.
     pub is_essential: bool,
 }
 
 /// Why a group must not move. Its replicas still count as load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hold {
-    /// Its founders have not all started it.
+    /// Not all initial members have started the group yet.
     Creating,
-    /// The operator chooses its members.
+    /// The operator chooses the group's members.
     Pinned,
-    /// Its last move made no progress, and it waits for another try.
+    /// The group's last move made no progress, and the group waits for a retry.
     Stalled,
 }
 
-/// A change of one voter. At least one of its nodes is given.
+/// A change of one voter. At least one of `from` and `to` is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Move {
-    /// The voter that goes. `None`: the group grows.
+    /// The voter that is removed, or `None` if the group grows.
     pub from: Option<u32>,
-    /// The voter that comes. `None`: the group shrinks.
+    /// The voter that is added, or `None` if the group shrinks.
     pub to: Option<u32>,
-    /// Why.
+    /// The reason for the move.
     pub reason: Reason,
 }
 
@@ -102,9 +105,9 @@ pub enum Reason {
     Heal,
     /// The group has more or fewer voters than it should.
     Resize,
-    /// The operator has named its voters.
+    /// The operator has chosen the group's voters.
     Requested,
-    /// Its voters can be spread over more zones.
+    /// The group's voters can be spread over more zones.
     Zones,
     /// A voter's node is leaving.
     Drain,
@@ -114,28 +117,28 @@ pub enum Reason {
     Balance,
 }
 
-/// What the caller is to do.
+/// An action for the caller to carry out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
     /// Start a move of this group.
     Start(u32, Move),
-    /// Undo the move of this group. It stays under way, and gets no second `Undo`, until `set_group` ends it.
+    /// Undo the move of this group. The move counts as in progress, and gets no second `Undo`, until `set_group` ends it.
     Undo(u32),
 }
 
 /// Assumptions for [`Planner::plan`](crate::Planner::plan).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct WhatIf {
-    /// These nodes are dead.
+    /// The nodes that are assumed to be dead.
     pub without_nodes: Vec<u32>,
 }
 
-/// What the planner will do, and what it cannot.
+/// The steps that the planner will take, and the groups that stay blocked.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Plan {
-    /// In order. The moves under way are not among them.
+    /// The steps in order, without the moves that are already in progress.
     pub steps: Vec<Step>,
-    /// What remains.
+    /// The groups that are still blocked after these steps.
     pub blocked: Vec<Blocked>,
 }
 
@@ -144,15 +147,15 @@ pub struct Plan {
 pub struct Blocked {
     /// The group.
     pub group: u32,
-    /// Why it should move.
+    /// The reason why the group should move.
     pub reason: Reason,
-    /// The voter that should go, if one should.
+    /// The voter that should be removed, if there is one.
     pub from: Option<u32>,
-    /// Why it does not.
+    /// The reason why the group cannot move.
     pub obstacle: Obstacle,
 }
 
-/// What prevents a move. Its `Display` tells the operator the cause and the remedy.
+/// The reason why a move cannot start. Its `Display` text gives the operator the cause and the remedy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     /// No majority of the voters is up.
@@ -172,21 +175,21 @@ pub enum Obstacle {
     /// The group's voters share a zone, and no other zone can take one.
     #[error("no further zone has a node that is up and has room: add a node in another zone")]
     NoZone,
-    /// See [`Planner::guarded_cells`](crate::Planner::guarded_cells).
+    /// Many nodes of the group's cell are silent at once. See [`Planner::guarded_cells`](crate::Planner::guarded_cells).
     #[error("many nodes are silent at once: start them, or run `multiraft cluster confirm`")]
     MassFailure,
-    /// See [`Planner::set_paused`](crate::Planner::set_paused).
+    /// The planner is paused. See [`Planner::set_paused`](crate::Planner::set_paused).
     #[error("the planner is paused: run `multiraft cluster resume`")]
     Paused,
-    /// See [`Hold::Pinned`].
+    /// The operator chooses the group's members. See [`Hold::Pinned`].
     #[error("the group is pinned: run `multiraft group manage`")]
     Pinned,
-    /// See [`Hold::Stalled`].
+    /// The group waits to retry a stalled move. See [`Hold::Stalled`].
     #[error("the last move made no progress, and is tried again later")]
     Stalled,
 }
 
-/// Why a new group has no place.
+/// Why a new group cannot be placed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PlaceError {
     /// No cell has enough nodes.
@@ -195,9 +198,9 @@ pub enum PlaceError {
          or ask for fewer --voters"
     )]
     TooFewNodes {
-        /// The voters.
+        /// The requested number of voters.
         wanted: usize,
-        /// The most nodes that any cell offers.
+        /// The highest number of usable nodes in any cell.
         usable: usize,
     },
 }

@@ -1,4 +1,4 @@
-//! What one group needs. Disks and balance are needs of nodes, and are not decided here.
+//! Finds the moves that one group needs. Disk space and balance are needs of nodes, and are decided in `disk` and `balance`.
 
 use std::cmp::Reverse;
 
@@ -12,7 +12,7 @@ pub(crate) struct Case<'a> {
     pub planner: &'a Planner,
     pub id: u32,
     pub group: &'a Group,
-    /// The receivers that more urgent moves wait for.
+    /// The target nodes that more urgent moves are waiting for.
     pub reserved: &'a [u32],
 }
 
@@ -21,7 +21,7 @@ pub(crate) struct Case<'a> {
 pub(crate) struct Need {
     pub reason: Reason,
     pub from: Option<u32>,
-    /// `None`: the group shrinks.
+    /// The choice of the target node, or `None` if the group shrinks.
     pub to: Option<Choice>,
 }
 
@@ -32,7 +32,7 @@ impl Need {
 }
 
 impl Case<'_> {
-    /// The most urgent need comes first.
+    /// Returns the group's needs, the most urgent first.
     pub fn needs(&self) -> impl Iterator<Item = Need> {
         let finders = [
             Self::heal,
@@ -44,7 +44,8 @@ impl Case<'_> {
         finders.into_iter().filter_map(|find| find(self))
     }
 
-    /// The voters that need healing. A failed one counts only beside a working voter, because it may have the last data.
+    /// Returns the voters that must be replaced. A failed voter on a live node counts only if another voter works, because it may
+    /// hold the last copy of the data.
     pub fn lost(&self) -> impl Iterator<Item = u32> {
         let has_failed = |voter| self.planner.has_failed(self.id, voter);
         let has_source = move || !self.voters(Host::is_live).all(has_failed);
@@ -88,7 +89,8 @@ impl Case<'_> {
         }
         let nodes = self.reach();
         if group.is_essential {
-            // An even number of voters survives no more failures than one fewer, and has one more voter that can fail.
+            // Grow only to an odd size. An even number of voters tolerates no more failures than one fewer, and has one more
+            // voter that can fail.
             let next_odd = (voters + 1) | 1;
             if next_odd > size {
                 return None;
@@ -142,7 +144,7 @@ impl Case<'_> {
                 to: Some(Choice::NoNode),
             });
         }
-        // A voter that is down goes first, since no other can.
+        // A voter that is down is replaced first, because it blocks the move of any other voter.
         let down = extra().find(|voter| !self.planner.hosts[voter].is_live());
         let froms = std::iter::once(down.or(spare)).chain(extra().map(Some));
         best(froms.map(|from| self.need(reason, from, destination, usize::MAX)))
@@ -179,7 +181,7 @@ impl Case<'_> {
             .collect();
         leaving.sort_by_key(|voter| self.planner.hosts[voter].is_live());
         best(leaving.into_iter().map(|from| {
-            // The spread gets worse only if no node that stays could keep it.
+            // The spread over zones may get worse only if no remaining node could preserve it.
             let nodes = self.reach();
             let fewest = self
                 .fewest_peers(from, &nodes, Host::is_staying)
@@ -206,7 +208,7 @@ impl Case<'_> {
         }
     }
 
-    /// The fewest voters that an eligible replacement of `from` would find in its zone.
+    /// Returns the lowest number of other voters that an eligible replacement of `from` would share its zone with.
     fn fewest_peers(
         &self,
         from: u32,
@@ -222,7 +224,7 @@ impl Case<'_> {
             .min()
     }
 
-    /// The voter that the group misses least.
+    /// Returns the voter whose removal costs the group least.
     fn spare(&self, voters: impl Iterator<Item = u32>) -> Option<u32> {
         voters.min_by_key(|voter| {
             let host = &self.planner.hosts[voter];
@@ -238,7 +240,7 @@ impl Case<'_> {
         })
     }
 
-    /// The number of voters that the group should have.
+    /// Returns the number of voters that the group should have.
     fn size(&self) -> usize {
         let sizes = [self.group.destination.len(), self.group.wanted];
         sizes
@@ -260,7 +262,7 @@ impl Case<'_> {
     }
 }
 
-/// The first need that has a node, or else one that lacks only room, or else the first.
+/// Returns the first need that has a target node, or else the first that lacks only disk space, or else the first of all.
 fn best(needs: impl Iterator<Item = Need>) -> Option<Need> {
     needs.min_by_key(|need| (!need.has_node(), matches!(need.to, Some(Choice::NoNode))))
 }

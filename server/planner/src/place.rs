@@ -1,4 +1,4 @@
-//! The first voters of a new group.
+//! Chooses the initial voters of a new group.
 
 use crate::cell::Cell;
 use crate::choice::{Offer, jitter, tie};
@@ -11,7 +11,7 @@ use crate::{Group, Hold, PlaceError, Planner};
 impl Planner {
     /// Chooses the voters of a new group, and adds the group with [`Hold::Creating`].
     ///
-    /// The cell with the best spread over zones wins, and among equal ones the emptiest.
+    /// The group goes to the cell with the best spread over zones, and among equal cells to the emptiest.
     pub fn place(&mut self, id: u32, voters: usize) -> Result<Vec<u32>, PlaceError> {
         let rank = |(number, cell): (&u32, &'_ Cell)| {
             let tie = tie(id, !*number);
@@ -42,7 +42,8 @@ impl Planner {
         })
     }
 
-    /// Breaks ties anew, a few times at most, until the group's leader does not lead more than its share.
+    /// Chooses voters in a cell. Retries a few times with other tie-breaks, until the preferred leader does not lead more than
+    /// its share.
     fn draw(&self, id: u32, wanted: usize, cell: &Cell, least_room: Room) -> Group {
         let leads: usize = self.hosts_of(cell).map(|(_, host)| host.leads).sum();
         let is_fair = |group: &Group| {
@@ -58,7 +59,7 @@ impl Planner {
             .unwrap_or_else(|| found(0))
     }
 
-    /// A new group with as many of the wanted voters as the cell offers. `salt` breaks ties.
+    /// Returns a new group with as many of the wanted voters as the cell can provide. `salt` breaks ties.
     fn found(&self, salt: u32, wanted: usize, cell: &Cell, least_room: Room) -> Group {
         let mut group = Group {
             wanted,
@@ -80,7 +81,7 @@ impl Planner {
     }
 }
 
-/// The pairs of voters that share a zone when a group is spread as well as possible.
+/// Counts the pairs of voters that share a zone when a group is spread as well as possible.
 fn crowding(nodes_by_zone: &[usize], voters: usize) -> usize {
     let (level, rest) = even_level(nodes_by_zone, voters);
     let pairs = |voters: usize| voters * voters.saturating_sub(1) / 2;

@@ -1,4 +1,4 @@
-//! A round over what has changed, and the reports that are made of the same verdicts.
+//! Runs a planning round over the groups and cells that have changed. Plans and lists of blocked groups use the same decisions.
 
 use rustc_hash::FxHashSet;
 
@@ -9,11 +9,11 @@ use crate::index::Entry;
 use crate::verdict::Verdict;
 use crate::{Blocked, Group, Health, Move, Plan, Planner, Reason, Step, WhatIf, Wish};
 
-/// What a round has decided so far.
+/// The decisions of the current round so far.
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     steps: Vec<Step>,
-    /// The receivers that a move waits for. Less urgent moves leave them alone, or a large group would never get its turn.
+    /// The target nodes that a move is waiting for. Less urgent moves avoid them, because a large group would otherwise starve.
     pub reserved: Vec<u32>,
     /// The voters of the groups that wait for a slot at their leader.
     delayed: FxHashSet<u32>,
@@ -28,7 +28,7 @@ impl Round {
 }
 
 impl Planner {
-    /// The steps that are due. The planner assumes that they are taken, until `set_group` says otherwise.
+    /// Returns the steps that are due. The planner assumes that the caller takes them, until `set_group` says otherwise.
     pub fn round(&mut self) -> Vec<Step> {
         if !std::mem::take(&mut self.is_due) {
             return Vec::new();
@@ -66,7 +66,8 @@ impl Planner {
         round.steps
     }
 
-    /// All steps until the cluster is at rest, if each move succeeds, and what is left blocked then.
+    /// Simulates rounds until no move remains, assuming that each move succeeds. Returns all steps, and the groups that stay
+    /// blocked.
     pub fn plan(&self, what_if: &WhatIf) -> Plan {
         let mut planner = self.clone();
         for id in &what_if.without_nodes {
@@ -106,7 +107,7 @@ impl Planner {
         }
     }
 
-    /// The groups that need a move now and cannot get one, by id.
+    /// Returns the groups that need a move now and cannot get one, ordered by id.
     pub fn blocked(&self) -> Vec<Blocked> {
         let mut groups = self.changed_groups();
         groups.extend(&self.parked);
@@ -121,7 +122,8 @@ impl Planner {
     }
 
     pub(crate) fn start(&mut self, id: u32, moving: Move, round: &mut Round) {
-        self.failed.remove(&(id, moving.to.unwrap_or(0))); // the new replica has not failed
+        // An earlier failure on the target node does not apply to the new replica.
+        self.failed.remove(&(id, moving.to.unwrap_or(0)));
 
         let group = Group {
             moving: Some(moving),
@@ -137,7 +139,7 @@ impl Planner {
         round.steps.push(Step::Start(id, moving));
     }
 
-    /// The queued groups and those of stale cells, by id.
+    /// Returns the queued groups and the groups of stale cells, ordered by id.
     fn changed_groups(&self) -> Vec<u32> {
         let stale = self.cells.values().filter(|cell| cell.is_stale);
         let groups = stale
@@ -149,7 +151,7 @@ impl Planner {
         groups
     }
 
-    /// The most urgent group has the least key. The key ends with the id.
+    /// Returns a sort key that is lowest for the most urgent group. Its last element is the group's id.
     fn urgency(&self, id: u32, reason: Reason) -> (bool, Reason, usize, u64, u32) {
         let group = &self.groups[&id].group;
         (
@@ -163,7 +165,7 @@ impl Planner {
 
     fn apply(&mut self, id: u32, verdict: Verdict, round: &mut Round) {
         self.parked.remove(&id);
-        // An essential group depends on the nodes of all cells.
+        // An essential group is examined in every round, because it depends on the nodes of all cells.
         if self.groups[&id].group.is_essential
             || matches!(verdict, Verdict::Wait(..) | Verdict::Cramped(_))
         {
@@ -189,7 +191,7 @@ impl Planner {
         }
     }
 
-    /// Relieves a cell's disks, and balances the cell unless a more urgent move waits there.
+    /// Moves replicas off a cell's full disks, and balances the cell unless a more urgent move waits there.
     fn even_out(&mut self, id: u32, round: &mut Round) {
         let cell = &self.cells[&id];
         let nodes = cell.nodes.clone();
@@ -201,7 +203,8 @@ impl Planner {
         if self.is_paused || cell.guard != Guard::Clear {
             return;
         }
-        // A node that is down for now will either return with its load or be healed. Either changes what is even.
+        // Balancing waits while a node is temporarily down. That node will either return with its load or be replaced, and either
+        // outcome changes the shares.
         let is_in_doubt = self
             .hosts_of(cell)
             .any(|(_, host)| host.node.wish == Wish::Active && !host.is_live() && !host.is_lost());
@@ -211,7 +214,7 @@ impl Planner {
         }
     }
 
-    /// Ends a group's move as the caller would.
+    /// Completes a group's move in a simulation, as the caller would.
     fn finish(&mut self, id: u32) {
         let entry = &self.groups[&id];
         let group = Group {

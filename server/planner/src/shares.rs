@@ -1,4 +1,4 @@
-//! The part of a cell's replicas and bytes that each node should have.
+//! Calculates each node's fair share of a cell's replicas and bytes.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,10 @@ use crate::Planner;
 use crate::config::{MAX_SHARED_VOTERS, UNEVEN_BYTES, UNEVEN_REPLICAS};
 use crate::host::Host;
 
-/// Steps of the search for the level of a cell. Each halves the error.
+/// The number of steps in the binary search for a cell's load per weight. Each step halves the error.
 const BISECTIONS: usize = 50;
 
-/// What balancing evens out.
+/// The quantity that balancing evens out.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Measure {
     Replicas,
@@ -24,7 +24,7 @@ impl Measure {
         }
     }
 
-    /// The least distance from a share that is worth a move.
+    /// Returns the minimum distance from a share that is worth a move.
     pub fn grain(self) -> f64 {
         match self {
             Self::Replicas => UNEVEN_REPLICAS,
@@ -33,13 +33,13 @@ impl Measure {
     }
 }
 
-/// The nodes of one zone that stay in a cell.
+/// The totals of one zone's nodes in a cell. Only nodes that keep their replicas count.
 #[derive(Debug, Default)]
 struct Zone {
     nodes: usize,
     weight: f64,
     load: f64,
-    /// The fewest and the most replicas that it can have while every group is spread as well as possible.
+    /// The minimum and maximum number of replicas that the zone can have while every group is spread as well as possible.
     least: f64,
     most: f64,
     share: f64,
@@ -53,7 +53,8 @@ pub(crate) struct Shares {
 }
 
 impl Shares {
-    /// Bytes stay in their zone. Replicas are shared by weight, as far as the spread of groups allows.
+    /// Calculates the shares. Bytes are balanced only within each zone. Replicas are divided among the zones by weight, as far as
+    /// the spread of groups allows.
     pub fn new(planner: &Planner, nodes: &[u32], measure: Measure) -> Self {
         let hosts = || nodes.iter().map(|node| &planner.hosts[node]);
         let mut zones = BTreeMap::<usize, Zone>::new();
@@ -76,13 +77,13 @@ impl Shares {
         shares
     }
 
-    /// The share of a node that stays.
+    /// Returns the share of a node that keeps its replicas.
     pub fn of(&self, host: &Host) -> f64 {
         let zone = &self.zones[&host.zone];
         zone.share * host.weight / zone.weight
     }
 
-    /// A replica may go from one node's zone to the other's.
+    /// Whether a replica may move from one node's zone to the other's.
     pub fn may_cross(&self, from: &Host, to: &Host) -> bool {
         let (giver, taker) = (&self.zones[&from.zone], &self.zones[&to.zone]);
         giver.least < giver.most
@@ -101,7 +102,7 @@ impl Shares {
         }
     }
 
-    /// Gives all zones the same replicas for each unit of weight, within their bounds.
+    /// Gives all zones the same number of replicas per unit of weight, within their bounds.
     fn level(&mut self) {
         let total: f64 = self.zones.values().map(|zone| zone.load).sum();
         let (mut low, mut high) = (
@@ -125,7 +126,8 @@ impl Shares {
     }
 }
 
-/// The best spread of a group: the voters of each zone that has enough nodes, and the voters that remain.
+/// Spreads a group's voters evenly over zones. Returns the number of voters in each zone that has enough nodes, and the number
+/// that is left over.
 pub(crate) fn even_level(nodes_by_zone: &[usize], voters: usize) -> (usize, usize) {
     let (mut level, mut rest) = (0, voters);
     loop {

@@ -1,29 +1,29 @@
-//! Whether a group's need can be met now: the rules that bind every needed move, and the undoing of moves.
+//! Decides whether a group's needed move can start now, and whether a move in progress must be undone.
 //!
-//! A move starts only while a majority of the group's voters is live. A move other than healing also waits until all voters
-//! that stay are up.
+//! A move starts only while a majority of the group's voters is live. A move other than healing (replacing a dead voter) also
+//! waits until all remaining voters are up.
 
 use crate::cell::Guard;
 use crate::choice::Choice;
 use crate::needs::{Case, Need};
 use crate::{Blocked, Group, Health, Hold, Move, Obstacle, Planner, Reason, Wish};
 
-/// What a round does with a group.
+/// A round's decision for one group.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Verdict {
     Rest,
     Undo,
     Start(Move),
-    /// The move waits for a slot at this receiver, or else at its leader.
+    /// The move waits for a free slot at this target node, or at the group's leader if `None`.
     Wait(Reason, Option<u32>),
-    /// The obstacle lasts until the group, a node or the pause changes.
+    /// The move is blocked until the group, a node or the pause changes.
     Blocked(Blocked),
-    /// The obstacle may also end when a disk changes.
+    /// Like `Blocked`, but a change of disk use may also end the obstacle.
     Cramped(Blocked),
 }
 
 impl Planner {
-    /// `reserved` has the receivers that more urgent moves wait for.
+    /// Decides what to do with a group. `reserved` has the target nodes that more urgent moves are waiting for.
     pub(crate) fn verdict(&self, id: u32, reserved: &[u32]) -> Verdict {
         let Some(entry) = self
             .groups
@@ -49,7 +49,7 @@ impl Planner {
         case.verdict()
     }
 
-    /// The report for a group whose majority is silent or worse.
+    /// Returns the `NoQuorum` obstacle if at least half of the group's voters are silent, dead or retired.
     pub(crate) fn lack_of_quorum(&self, id: u32) -> Option<Blocked> {
         let group = &self
             .groups
@@ -76,6 +76,7 @@ impl Planner {
             .count()
     }
 
+    /// Whether a move should be undone, because its target has failed or the voter that it heals has returned.
     fn is_futile(&self, id: u32, moving: Move) -> bool {
         let host = |node: Option<u32>| node.map(|node| &self.hosts[&node]);
         let failed = if self.awaited.contains(&id) {
@@ -109,7 +110,7 @@ impl Case<'_> {
                 Verdict::Blocked(self.blocked(reason, Some(from), Obstacle::Pinned))
             });
         }
-        // A need that cannot be met does not hold up a lesser one.
+        // A need that cannot be met does not block a less urgent one.
         let mut first = Verdict::Rest;
         for need in self.needs() {
             match (self.judge(need), first) {
@@ -126,7 +127,7 @@ impl Case<'_> {
         first
     }
 
-    /// Applies the rules that bind every move.
+    /// Applies the safety rules and limits that hold for every move.
     fn judge(&self, need: Need) -> Verdict {
         let Need { reason, from, to } = need;
         let (planner, group) = (self.planner, self.group);
@@ -144,7 +145,7 @@ impl Case<'_> {
         } else {
             Obstacle::NoNode
         };
-        // A repair of zones also waits for the voter that goes, so that a passing failure causes none.
+        // A move for a better zone spread also waits for the voter that it removes, so that a brief outage causes no such move.
         let excused = from.filter(|_| reason != Reason::Zones);
         let is_voter_down = self
             .voters(|host| !host.is_live())
@@ -158,7 +159,7 @@ impl Case<'_> {
             }
             Some(Choice::NoNode) => Verdict::Blocked(blocked(lack)),
             Some(Choice::NoRoom) => Verdict::Cramped(blocked(lack)),
-            // Late nodes soon become up or silent, and either change brings the group back here.
+            // Late nodes soon become up or silent, and either change makes the planner examine the group again.
             _ if guard == Guard::Suspected || live * 2 <= group.voters.len() => Verdict::Rest,
             _ if (reason != Reason::Heal || costs_vote) && is_voter_down => {
                 Verdict::Blocked(blocked(Obstacle::VoterDown))
