@@ -7,7 +7,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::choice::tie;
 use crate::config::{BALANCE_END, BALANCE_START};
-use crate::disk::Room;
+use crate::disk::FreeSpace;
 use crate::host::Host;
 use crate::round::Round;
 use crate::shares::{Measure, Shares};
@@ -53,12 +53,12 @@ impl Planner {
         let mut is_even = true;
         'moves: loop {
             for (from, to) in self.pairs(nodes, &shares) {
-                let (giver, taker) = (&self.hosts[&from], &self.hosts[&to]);
-                let is_gain = (taker.replicas as f64 + 0.5) / taker.weight
-                    < (giver.replicas as f64 - 0.5) / giver.weight;
+                let (source, target) = (&self.hosts[&from], &self.hosts[&to]);
+                let is_gain = (target.replicas as f64 + 0.5) / target.weight
+                    < (source.replicas as f64 - 0.5) / source.weight;
                 let is_kept =
-                    promised.contains(&from) && !taker.is_uneven[Measure::Replicas as usize];
-                let is_allowed = giver.zone == taker.zone || shares.may_cross(giver, taker);
+                    promised.contains(&from) && !target.is_uneven[Measure::Replicas as usize];
+                let is_allowed = source.zone == target.zone || shares.may_cross(source, target);
                 if !is_gain || is_kept || !is_allowed || spent.contains(&(from, to)) {
                     continue;
                 }
@@ -75,7 +75,7 @@ impl Planner {
                     continue;
                 };
                 is_even = false;
-                if taker.has_slot(bytes) {
+                if target.has_slot(bytes) {
                     self.shift(id, from, to, round);
                     continue 'moves;
                 }
@@ -115,9 +115,9 @@ impl Planner {
     /// Chooses two groups to exchange: the largest group of `from` that narrows the gap between the nodes and is worth both
     /// copies, and the smallest group of `to`.
     fn exchange(&self, from: u32, to: u32, lists: &FxHashMap<u32, Groups>) -> Option<(u32, u32)> {
-        let (giver, taker) = (&self.hosts[&from], &self.hosts[&to]);
-        let gap = (giver.bytes as f64 * taker.weight - taker.bytes as f64 * giver.weight)
-            / (giver.weight + taker.weight);
+        let (source, target) = (&self.hosts[&from], &self.hosts[&to]);
+        let gap = (source.bytes as f64 * target.weight - target.bytes as f64 * source.weight)
+            / (source.weight + target.weight);
         let &(small, small_bytes) = lists[&to]
             .iter()
             .find(|(id, _)| self.may_shift(*id, to, from))?;
@@ -128,7 +128,7 @@ impl Planner {
         let mut fitting = larger.filter(|(_, bytes)| (bytes - small_bytes) as f64 <= gap * 1.5);
         let &(large, large_bytes) = fitting.find(|(id, _)| self.may_shift(*id, from, to))?;
         let is_worthwhile = (large_bytes - small_bytes) as f64 >= gap / 1000.0;
-        (is_worthwhile && taker.has_slot(large_bytes) && giver.has_slot(small_bytes))
+        (is_worthwhile && target.has_slot(large_bytes) && source.has_slot(small_bytes))
             .then_some((large, small))
     }
 
@@ -158,11 +158,11 @@ impl Planner {
         levels.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
         let mut pairs = Vec::new();
         for (position, &(_, to, lack)) in levels.iter().enumerate() {
-            let givers = levels[position + 1..]
+            let sources = levels[position + 1..]
                 .iter()
                 .rev()
                 .filter(|(.., surplus)| *surplus > 0.0 || lack < 0.0);
-            pairs.extend(givers.map(|(_, from, _)| (*from, to)));
+            pairs.extend(sources.map(|(_, from, _)| (*from, to)));
         }
         pairs
     }
@@ -178,11 +178,12 @@ impl Planner {
     fn may_shift(&self, id: u32, from: u32, to: u32) -> bool {
         let group = &self.groups[&id].group;
         group.moving.is_none()
-            && self.peers(group, Some(from), to) <= self.peers(group, Some(from), from)
+            && self.zone_peers(group, Some(from), to) <= self.zone_peers(group, Some(from), from)
             && self.may_join(group, Some(from), to)
             && !self.has_failed(id, to)
             && self.sending_slots(id, group, None) >= 2
-            && self.hosts[&to].room(group.bytes, || self.emptiest(group, &[])) == Room::Ample
+            && self.hosts[&to].free_space(group.bytes, || self.emptiest(group, &[]))
+                == FreeSpace::Ample
     }
 
     fn shift(&mut self, id: u32, from: u32, to: u32, round: &mut Round) {

@@ -32,15 +32,15 @@ impl Planner {
         let ranked = open.filter_map(|(id, cell)| {
             let hosts = || self.hosts_of(cell).map(|(_, host)| host);
             let gone = || hosts().filter(|host| !host.is_staying());
-            let peers = hosts()
+            let zone_peers = hosts()
                 .filter(|host| host.is_staying() && host.node.zone == zone)
                 .count();
             let claims = [
                 gone().any(|host| host.voters > 0 && host.node.zone == zone),
                 gone().any(|host| host.voters > 0),
                 gone().any(|host| host.node.zone == zone),
-                peers < part && gone().next().is_some(),
-                peers < part || self.cells.len() == 1,
+                zone_peers < part && gone().next().is_some(),
+                zone_peers < part || self.cells.len() == 1,
             ];
             Some((claims.iter().position(|claim| *claim)?, *id))
         });

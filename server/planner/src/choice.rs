@@ -5,14 +5,14 @@ use std::cmp::Ordering;
 use crate::config::{
     BALANCE_END, MAX_PREDECESSORS, RECEIVING_BYTES, RECEIVING_MOVES, SENDING_MOVES,
 };
-use crate::disk::Room;
+use crate::disk::FreeSpace;
 use crate::host::Host;
 use crate::index::leader;
 use crate::{Group, Planner, Reason};
 
 impl Planner {
     /// Returns the nodes that a group may move to.
-    pub(crate) fn reach(&self, group: &Group) -> Vec<u32> {
+    pub(crate) fn candidate_nodes(&self, group: &Group) -> Vec<u32> {
         if group.is_essential {
             self.cells
                 .values()
@@ -42,8 +42,8 @@ impl Planner {
                 Offer {
                     node: *node,
                     has_failed: self.has_failed(id, *node),
-                    room: host.room(group.bytes, || *emptiest),
-                    peers: zones.iter().filter(|zone| **zone == host.zone).count(),
+                    free_space: host.free_space(group.bytes, || *emptiest),
+                    zone_peers: zones.iter().filter(|zone| **zone == host.zone).count(),
                     level: ((host.replicas + jitter(host.replicas, tie)) as f64 + 0.5)
                         / host.weight,
                     tie,
@@ -61,21 +61,21 @@ impl Planner {
         reserved: &[u32],
     ) -> Choice {
         let is_urgent = search.reason <= Reason::Resize;
-        let least_room = if is_urgent {
-            Room::Reserve
+        let min_space = if is_urgent {
+            FreeSpace::Reserve
         } else {
-            Room::Tight
+            FreeSpace::Tight
         };
         let offers = self.offers(id, group, search.from, search.nodes);
         let mut offers: Vec<_> = offers
-            .filter(|offer| offer.peers <= search.most_peers)
+            .filter(|offer| offer.zone_peers <= search.max_zone_peers)
             .collect();
         let lack = if offers.is_empty() {
             Choice::NoNode
         } else {
-            Choice::NoRoom
+            Choice::NoSpace
         };
-        offers.retain(|offer| offer.room >= least_room);
+        offers.retain(|offer| offer.free_space >= min_space);
         let Some(best) = offers.iter().copied().min_by(Offer::compare) else {
             return lack;
         };
@@ -114,7 +114,7 @@ impl Planner {
     }
 
     /// Counts the voters other than `from` that are in the zone of `node`.
-    pub(crate) fn peers(&self, group: &Group, from: Option<u32>, node: u32) -> usize {
+    pub(crate) fn zone_peers(&self, group: &Group, from: Option<u32>, node: u32) -> usize {
         let zone = self.hosts[&node].zone;
         let others = group.voters.iter().filter(|voter| Some(**voter) != from);
         others
@@ -160,7 +160,7 @@ pub(crate) struct Search<'a> {
     pub from: Option<u32>,
     pub nodes: &'a [u32],
     /// The maximum number of other voters in the target's zone.
-    pub most_peers: usize,
+    pub max_zone_peers: usize,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -168,7 +168,7 @@ pub(crate) enum Choice {
     Node(u32),
     /// The move waits for a free slot at this receiver, or at the group's leader if `None`.
     Busy(Option<u32>),
-    NoRoom,
+    NoSpace,
     NoNode,
 }
 
@@ -177,9 +177,9 @@ pub(crate) enum Choice {
 pub(crate) struct Offer {
     pub node: u32,
     has_failed: bool,
-    pub room: Room,
+    pub free_space: FreeSpace,
     /// The number of other voters in the node's zone.
-    pub peers: usize,
+    pub zone_peers: usize,
     /// The node's replicas per byte of capacity.
     level: f64,
     tie: u64,
@@ -189,9 +189,9 @@ impl Offer {
     fn class(&self) -> (bool, bool, usize, bool) {
         (
             self.has_failed,
-            self.room == Room::Reserve,
-            self.peers,
-            self.room == Room::Tight,
+            self.free_space == FreeSpace::Reserve,
+            self.zone_peers,
+            self.free_space == FreeSpace::Tight,
         )
     }
 

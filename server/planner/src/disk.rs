@@ -19,7 +19,7 @@ use crate::{Group, Move, Planner, Reason};
 
 /// The free space of a disk after it has taken a replica, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Room {
+pub(crate) enum FreeSpace {
     None,
     /// Enough for a new group or a missing voter, if no other node has more.
     Reserve,
@@ -30,10 +30,10 @@ pub(crate) enum Room {
 
 impl Host {
     /// Rates the disk's free space after it has taken `bytes`. `emptiest` returns the fill of the emptiest disk in the cell.
-    pub fn room(&self, bytes: u64, emptiest: impl FnOnce() -> f64) -> Room {
+    pub fn free_space(&self, bytes: u64, emptiest: impl FnOnce() -> f64) -> FreeSpace {
         let fill = self.fill(bytes.into());
         if fill <= BALANCE_FILL {
-            return Room::Ample;
+            return FreeSpace::Ample;
         }
         let capacity = self.node.capacity_bytes as f64;
         let is_as_empty_as_any = fill <= emptiest() + EQUALLY_FULL;
@@ -41,16 +41,16 @@ impl Host {
             (self.bytes + i128::from(bytes)) as f64 <= capacity * NEGLIGIBLE_FILL;
         if fill <= MAX_FILL {
             if is_as_empty_as_any {
-                Room::Ample
+                FreeSpace::Ample
             } else {
-                Room::Tight
+                FreeSpace::Tight
             }
         } else if (1.0 - fill) * capacity < RESERVE_BYTES {
-            Room::None
+            FreeSpace::None
         } else if is_as_empty_as_any && is_filled_by_others {
-            Room::Ample
+            FreeSpace::Ample
         } else {
-            Room::Reserve
+            FreeSpace::Reserve
         }
     }
 
@@ -97,7 +97,7 @@ impl Planner {
             groups.retain(|(_, bytes)| *bytes > 0 || is_full);
             groups.sort_unstable_by_key(|(id, bytes)| (Reverse(*bytes), tie(*id, from)));
             for (id, bytes) in groups {
-                let Some(to) = self.refuge(id, from, nodes) else {
+                let Some(to) = self.relief_target(id, from, nodes) else {
                     continue;
                 };
                 if !self.hosts[&to].has_slot(bytes) || round.reserved.contains(&to) {
@@ -118,7 +118,7 @@ impl Planner {
     }
 
     /// Returns the node that should take this group, if `from` still needs relief.
-    fn refuge(&self, id: u32, from: u32, nodes: &[u32]) -> Option<u32> {
+    fn relief_target(&self, id: u32, from: u32, nodes: &[u32]) -> Option<u32> {
         let (group, host) = (&self.groups[&id].group, &self.hosts[&from]);
         let bytes = i128::from(group.bytes);
         let before = host.fill(-host.leaving_bytes);
@@ -130,10 +130,11 @@ impl Planner {
             .fill(-host.leaving_bytes - bytes)
             .clamp(RELIEF_FILL, MAX_FILL)
             .min(before - CLEARLY_EMPTIER);
-        let peers = self.peers(group, Some(from), from);
+        let zone_peers = self.zone_peers(group, Some(from), from);
         let offers = self.offers(id, group, Some(from), nodes);
-        let fitting = offers
-            .filter(|offer| offer.peers <= peers && self.hosts[&offer.node].fill(bytes) <= limit);
+        let fitting = offers.filter(|offer| {
+            offer.zone_peers <= zone_peers && self.hosts[&offer.node].fill(bytes) <= limit
+        });
         fitting.min_by(Offer::compare).map(|offer| offer.node)
     }
 }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use crate::choice::{Choice, Search, tie};
-use crate::disk::Room;
+use crate::disk::FreeSpace;
 use crate::host::Host;
 use crate::{Group, Planner, Reason, Wish};
 
@@ -27,7 +27,7 @@ pub(crate) struct Need {
 
 impl Need {
     pub fn has_node(&self) -> bool {
-        !matches!(self.to, Some(Choice::NoNode | Choice::NoRoom))
+        !matches!(self.to, Some(Choice::NoNode | Choice::NoSpace))
     }
 }
 
@@ -69,7 +69,7 @@ impl Case<'_> {
             if requested.has_node() {
                 requested
             } else {
-                self.need(reason, from, &self.reach(), usize::MAX)
+                self.need(reason, from, &self.candidate_nodes(), usize::MAX)
             }
         }))
     }
@@ -87,7 +87,7 @@ impl Case<'_> {
                 to: None,
             });
         }
-        let nodes = self.reach();
+        let nodes = self.candidate_nodes();
         if group.is_essential {
             // Grow only to an odd size. An even number of voters tolerates no more failures than one fewer, and has one more
             // voter that can fail.
@@ -96,11 +96,16 @@ impl Case<'_> {
                 return None;
             }
             let offers = self.planner.offers(self.id, group, None, &nodes);
-            if voters + offers.filter(|offer| offer.room > Room::None).count() < next_odd {
+            if voters
+                + offers
+                    .filter(|offer| offer.free_space > FreeSpace::None)
+                    .count()
+                < next_odd
+            {
                 return Some(Need {
                     reason,
                     from: None,
-                    to: Some(Choice::NoRoom),
+                    to: Some(Choice::NoSpace),
                 });
             }
         }
@@ -152,27 +157,27 @@ impl Case<'_> {
 
     fn spread(&self) -> Option<Need> {
         let (planner, group) = (self.planner, self.group);
-        let peers = |voter: u32| planner.peers(group, Some(voter), voter);
+        let zone_peers = |voter: u32| planner.zone_peers(group, Some(voter), voter);
         let crowded = || {
             group
                 .voters
                 .iter()
                 .copied()
-                .filter(|voter| peers(*voter) > 0)
+                .filter(|voter| zone_peers(*voter) > 0)
         };
         if planner.zone_count < 2 || !group.destination.is_empty() {
             return None;
         }
-        let most_peers = crowded().map(peers).max()?;
-        let from = self.spare(crowded().filter(|voter| peers(*voter) == most_peers))?;
-        let nodes = self.reach();
-        let is_majority = (most_peers + 1) * 2 > group.voters.len();
+        let max_zone_peers = crowded().map(zone_peers).max()?;
+        let from = self.spare(crowded().filter(|voter| zone_peers(*voter) == max_zone_peers))?;
+        let nodes = self.candidate_nodes();
+        let is_majority = (max_zone_peers + 1) * 2 > group.voters.len();
         let can_improve = self
-            .fewest_peers(from, &nodes, Host::is_wanted)
-            .is_some_and(|peers| peers < most_peers);
+            .min_zone_peers(from, &nodes, Host::is_wanted)
+            .is_some_and(|zone_peers| zone_peers < max_zone_peers);
         let is_movable = planner.hosts[&from].node.wish != Wish::Maintenance;
         (is_movable && (is_majority || can_improve))
-            .then(|| self.need(Reason::Zones, Some(from), &nodes, most_peers - 1))
+            .then(|| self.need(Reason::Zones, Some(from), &nodes, max_zone_peers - 1))
     }
 
     fn drain(&self) -> Option<Need> {
@@ -182,21 +187,27 @@ impl Case<'_> {
         leaving.sort_by_key(|voter| self.planner.hosts[voter].is_live());
         best(leaving.into_iter().map(|from| {
             // The spread over zones may get worse only if no remaining node could preserve it.
-            let nodes = self.reach();
+            let nodes = self.candidate_nodes();
             let fewest = self
-                .fewest_peers(from, &nodes, Host::is_staying)
+                .min_zone_peers(from, &nodes, Host::is_staying)
                 .unwrap_or(0);
-            let most_peers = fewest.max(self.planner.peers(self.group, Some(from), from));
-            self.need(Reason::Drain, Some(from), &nodes, most_peers)
+            let max_zone_peers = fewest.max(self.planner.zone_peers(self.group, Some(from), from));
+            self.need(Reason::Drain, Some(from), &nodes, max_zone_peers)
         }))
     }
 
-    fn need(&self, reason: Reason, from: Option<u32>, nodes: &[u32], most_peers: usize) -> Need {
+    fn need(
+        &self,
+        reason: Reason,
+        from: Option<u32>,
+        nodes: &[u32],
+        max_zone_peers: usize,
+    ) -> Need {
         let search = Search {
             reason,
             from,
             nodes,
-            most_peers,
+            max_zone_peers,
         };
         Need {
             reason,
@@ -209,7 +220,7 @@ impl Case<'_> {
     }
 
     /// Returns the lowest number of other voters that an eligible replacement of `from` would share its zone with.
-    fn fewest_peers(
+    fn min_zone_peers(
         &self,
         from: u32,
         nodes: &[u32],
@@ -220,7 +231,7 @@ impl Case<'_> {
             is_eligible(&planner.hosts[node]) && planner.may_join(group, Some(from), **node)
         });
         eligible
-            .map(|node| planner.peers(group, Some(from), *node))
+            .map(|node| planner.zone_peers(group, Some(from), *node))
             .min()
     }
 
@@ -228,11 +239,11 @@ impl Case<'_> {
     fn spare(&self, voters: impl Iterator<Item = u32>) -> Option<u32> {
         voters.min_by_key(|voter| {
             let host = &self.planner.hosts[voter];
-            let peers = self.planner.peers(self.group, Some(*voter), *voter);
+            let zone_peers = self.planner.zone_peers(self.group, Some(*voter), *voter);
             let level = (host.replicas as f64 / host.weight).to_bits();
             (
                 host.is_staying(),
-                Reverse(peers),
+                Reverse(zone_peers),
                 host.node.wish == Wish::Maintenance,
                 Reverse(level),
                 tie(self.id, *voter),
@@ -249,8 +260,8 @@ impl Case<'_> {
             .unwrap_or(self.group.voters.len())
     }
 
-    fn reach(&self) -> Vec<u32> {
-        self.planner.reach(self.group)
+    fn candidate_nodes(&self) -> Vec<u32> {
+        self.planner.candidate_nodes(self.group)
     }
 
     pub fn voters(&self, test: fn(&Host) -> bool) -> impl Iterator<Item = u32> {

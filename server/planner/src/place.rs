@@ -3,7 +3,7 @@
 use crate::cell::Cell;
 use crate::choice::{Offer, jitter, tie};
 use crate::config::{LEADER_DRAWS, LEADER_SLACK};
-use crate::disk::Room;
+use crate::disk::FreeSpace;
 use crate::index::leader;
 use crate::shares::even_level;
 use crate::{Group, Hold, PlaceError, Planner};
@@ -26,9 +26,9 @@ impl Planner {
         let mut cells: Vec<_> = self.cells.iter().map(rank).collect();
         cells.sort_unstable();
         let mut usable = 0;
-        for least_room in [Room::Tight, Room::Reserve] {
+        for min_space in [FreeSpace::Tight, FreeSpace::Reserve] {
             for (.., cell) in &cells {
-                let group = self.draw(id, voters, &self.cells[cell], least_room);
+                let group = self.draw(id, voters, &self.cells[cell], min_space);
                 usable = usable.max(group.voters.len());
                 if usable == voters {
                     self.set_group(id, group);
@@ -44,7 +44,7 @@ impl Planner {
 
     /// Chooses voters in a cell. Retries a few times with other tie-breaks, until the preferred leader does not lead more than
     /// its share.
-    fn draw(&self, id: u32, wanted: usize, cell: &Cell, least_room: Room) -> Group {
+    fn draw(&self, id: u32, wanted: usize, cell: &Cell, min_space: FreeSpace) -> Group {
         let leads: usize = self.hosts_of(cell).map(|(_, host)| host.leads).sum();
         let is_fair = |group: &Group| {
             let host = leader(id, group, None).map(|node| &self.hosts[&node]);
@@ -52,15 +52,16 @@ impl Planner {
                 host.leads as f64 <= leads as f64 * host.weight / cell.weight * (1.0 + LEADER_SLACK)
             })
         };
-        let found = |draw: u32| self.found(id ^ draw.reverse_bits(), wanted, cell, least_room);
+        let pick_voters =
+            |draw: u32| self.pick_voters(id ^ draw.reverse_bits(), wanted, cell, min_space);
         (1..LEADER_DRAWS)
-            .map(found)
+            .map(pick_voters)
             .find(is_fair)
-            .unwrap_or_else(|| found(0))
+            .unwrap_or_else(|| pick_voters(0))
     }
 
     /// Returns a new group with as many of the wanted voters as the cell can provide. `salt` breaks ties.
-    fn found(&self, salt: u32, wanted: usize, cell: &Cell, least_room: Room) -> Group {
+    fn pick_voters(&self, salt: u32, wanted: usize, cell: &Cell, min_space: FreeSpace) -> Group {
         let mut group = Group {
             wanted,
             hold: Some(Hold::Creating),
@@ -69,7 +70,7 @@ impl Planner {
         while group.voters.len() < wanted {
             let offers = self.offers(salt, &group, None, &cell.nodes);
             let Some(best) = offers
-                .filter(|offer| offer.room >= least_room)
+                .filter(|offer| offer.free_space >= min_space)
                 .min_by(Offer::compare)
             else {
                 break;
@@ -83,11 +84,11 @@ impl Planner {
 
 /// Counts the pairs of voters that share a zone when a group is spread as well as possible.
 fn crowding(nodes_by_zone: &[usize], voters: usize) -> usize {
-    let (level, rest) = even_level(nodes_by_zone, voters);
+    let (level, remainder) = even_level(nodes_by_zone, voters);
     let pairs = |voters: usize| voters * voters.saturating_sub(1) / 2;
     nodes_by_zone
         .iter()
         .map(|nodes| pairs(level.min(*nodes)))
         .sum::<usize>()
-        .saturating_add(rest.saturating_mul(level))
+        .saturating_add(remainder.saturating_mul(level))
 }

@@ -45,10 +45,10 @@ impl Planner {
                 Verdict::Start(Move { reason, .. }) | Verdict::Wait(reason, _) => {
                     needy.push(self.urgency(id, reason));
                 }
-                verdict @ (Verdict::Rest
+                verdict @ (Verdict::Idle
                 | Verdict::Undo
                 | Verdict::Blocked(_)
-                | Verdict::Cramped(_)) => self.apply(id, verdict, &mut round),
+                | Verdict::BlockedBySpace(_)) => self.apply(id, verdict, &mut round),
             }
         }
         needy.sort_unstable();
@@ -80,11 +80,11 @@ impl Planner {
                 planner.set_node(*id, node);
             }
         }
-        let under_way = self
+        let in_progress = self
             .groups
             .iter()
             .filter(|(_, entry)| entry.group.moving.is_some());
-        let mut moving: Vec<u32> = under_way.map(|(id, _)| *id).collect();
+        let mut moving: Vec<u32> = in_progress.map(|(id, _)| *id).collect();
         let mut steps = Vec::new();
         for _ in 0..PLAN_ROUNDS + PLAN_ROUNDS_PER_GROUP * self.groups.len() {
             let round = planner.round();
@@ -114,9 +114,9 @@ impl Planner {
         groups.sort_unstable();
         groups.dedup();
         let report = |id| match self.verdict(id, &[]) {
-            Verdict::Blocked(blocked) | Verdict::Cramped(blocked) => Some(blocked),
+            Verdict::Blocked(blocked) | Verdict::BlockedBySpace(blocked) => Some(blocked),
             Verdict::Undo => self.lack_of_quorum(id),
-            Verdict::Rest | Verdict::Start(_) | Verdict::Wait(..) => None,
+            Verdict::Idle | Verdict::Start(_) | Verdict::Wait(..) => None,
         };
         groups.into_iter().filter_map(report).collect()
     }
@@ -167,12 +167,12 @@ impl Planner {
         self.parked.remove(&id);
         // An essential group is examined in every round, because it depends on the nodes of all cells.
         if self.groups[&id].group.is_essential
-            || matches!(verdict, Verdict::Wait(..) | Verdict::Cramped(_))
+            || matches!(verdict, Verdict::Wait(..) | Verdict::BlockedBySpace(_))
         {
             self.queued.insert(id);
         }
         match verdict {
-            Verdict::Rest | Verdict::Cramped(_) => {}
+            Verdict::Idle | Verdict::BlockedBySpace(_) => {}
             Verdict::Wait(_, None) => round.delayed.extend(&self.groups[&id].group.voters),
             Verdict::Wait(_, Some(node)) => round.reserve(node),
             Verdict::Blocked(_) => _ = self.parked.insert(id),

@@ -40,8 +40,8 @@ struct Zone {
     weight: f64,
     load: f64,
     /// The minimum and maximum number of replicas that the zone can have while every group is spread as well as possible.
-    least: f64,
-    most: f64,
+    min_replicas: f64,
+    max_replicas: f64,
     share: f64,
 }
 
@@ -63,8 +63,8 @@ impl Shares {
             zone.nodes += 1;
             zone.weight += host.weight;
             zone.load += measure.of(host);
-            zone.least += host.replicas_by_size[0] as f64;
-            (zone.most, zone.share) = (zone.least, zone.load);
+            zone.min_replicas += host.replicas_by_size[0] as f64;
+            (zone.max_replicas, zone.share) = (zone.min_replicas, zone.load);
         }
         let mut shares = Self { measure, zones };
         if matches!(measure, Measure::Replicas) {
@@ -85,9 +85,9 @@ impl Shares {
 
     /// Whether a replica may move from one node's zone to the other's.
     pub fn may_cross(&self, from: &Host, to: &Host) -> bool {
-        let (giver, taker) = (&self.zones[&from.zone], &self.zones[&to.zone]);
-        giver.least < giver.most
-            && taker.least < taker.most
+        let (source, target) = (&self.zones[&from.zone], &self.zones[&to.zone]);
+        source.min_replicas < source.max_replicas
+            && target.min_replicas < target.max_replicas
             && self.measure.of(from) > self.of(from)
             && self.measure.of(to) < self.of(to)
     }
@@ -95,10 +95,10 @@ impl Shares {
     /// Adds groups of one size to the bounds of each zone.
     fn bound(&mut self, voters: usize, groups: f64) {
         let nodes: Vec<usize> = self.zones.values().map(|zone| zone.nodes).collect();
-        let (level, rest) = even_level(&nodes, voters);
+        let (level, remainder) = even_level(&nodes, voters);
         for zone in self.zones.values_mut() {
-            zone.least += groups * zone.nodes.min(level) as f64;
-            zone.most += groups * zone.nodes.min(level + usize::from(rest > 0)) as f64;
+            zone.min_replicas += groups * zone.nodes.min(level) as f64;
+            zone.max_replicas += groups * zone.nodes.min(level + usize::from(remainder > 0)) as f64;
         }
     }
 
@@ -109,13 +109,13 @@ impl Shares {
             0.0,
             self.zones
                 .values()
-                .map(|zone| zone.most / zone.weight)
+                .map(|zone| zone.max_replicas / zone.weight)
                 .fold(0.0, f64::max),
         );
         for _ in 0..BISECTIONS {
             let level = f64::midpoint(low, high);
             for zone in self.zones.values_mut() {
-                zone.share = (level * zone.weight).clamp(zone.least, zone.most);
+                zone.share = (level * zone.weight).clamp(zone.min_replicas, zone.max_replicas);
             }
             if self.zones.values().map(|zone| zone.share).sum::<f64>() < total {
                 low = level;
@@ -129,12 +129,12 @@ impl Shares {
 /// Spreads a group's voters evenly over zones. Returns the number of voters in each zone that has enough nodes, and the number
 /// that is left over.
 pub(crate) fn even_level(nodes_by_zone: &[usize], voters: usize) -> (usize, usize) {
-    let (mut level, mut rest) = (0, voters);
+    let (mut level, mut remainder) = (0, voters);
     loop {
         let zones = nodes_by_zone.iter().filter(|nodes| **nodes > level).count();
-        if zones == 0 || zones > rest {
-            return (level, rest);
+        if zones == 0 || zones > remainder {
+            return (level, remainder);
         }
-        (level, rest) = (level + 1, rest - zones);
+        (level, remainder) = (level + 1, remainder - zones);
     }
 }

@@ -11,7 +11,7 @@ use crate::{Blocked, Group, Health, Hold, Move, Obstacle, Planner, Reason, Wish}
 /// A round's decision for one group.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Verdict {
-    Rest,
+    Idle,
     Undo,
     Start(Move),
     /// The move waits for a free slot at this target node, or at the group's leader if `None`.
@@ -19,7 +19,7 @@ pub(crate) enum Verdict {
     /// The move is blocked until the group, a node or the pause changes.
     Blocked(Blocked),
     /// Like `Blocked`, but a change of disk use may also end the obstacle.
-    Cramped(Blocked),
+    BlockedBySpace(Blocked),
 }
 
 impl Planner {
@@ -30,7 +30,7 @@ impl Planner {
             .get(&id)
             .filter(|entry| entry.group.hold != Some(Hold::Creating))
         else {
-            return Verdict::Rest;
+            return Verdict::Idle;
         };
         let case = Case {
             planner: self,
@@ -42,7 +42,7 @@ impl Planner {
             && entry
                 .group
                 .moving
-                .is_some_and(|moving| self.is_futile(id, moving))
+                .is_some_and(|moving| self.should_undo(id, moving))
         {
             return Verdict::Undo;
         }
@@ -77,7 +77,7 @@ impl Planner {
     }
 
     /// Whether a move should be undone, because its target has failed or the voter that it heals has returned.
-    fn is_futile(&self, id: u32, moving: Move) -> bool {
+    fn should_undo(&self, id: u32, moving: Move) -> bool {
         let host = |node: Option<u32>| node.map(|node| &self.hosts[&node]);
         let failed = if self.awaited.contains(&id) {
             Health::Late
@@ -98,7 +98,7 @@ impl Case<'_> {
             return Verdict::Blocked(blocked);
         }
         if self.group.moving.is_some() {
-            return Verdict::Rest;
+            return Verdict::Idle;
         }
         if self.group.hold == Some(Hold::Pinned) {
             let lost = self.lost().map(|voter| (Reason::Heal, voter));
@@ -106,29 +106,29 @@ impl Case<'_> {
                 .voters(|host| !host.is_wanted())
                 .map(|voter| (Reason::Drain, voter));
             let first = lost.chain(leaving).next();
-            return first.map_or(Verdict::Rest, |(reason, from)| {
+            return first.map_or(Verdict::Idle, |(reason, from)| {
                 Verdict::Blocked(self.blocked(reason, Some(from), Obstacle::Pinned))
             });
         }
         // A need that cannot be met does not block a less urgent one.
-        let mut first = Verdict::Rest;
+        let mut first = Verdict::Idle;
         for need in self.needs() {
-            match (self.judge(need), first) {
+            match (self.check_need(need), first) {
                 (verdict @ (Verdict::Undo | Verdict::Start(_) | Verdict::Wait(..)), _) => {
                     return verdict;
                 }
-                (verdict, Verdict::Rest) => first = verdict,
-                (Verdict::Cramped(_), Verdict::Blocked(blocked)) => {
-                    first = Verdict::Cramped(blocked);
+                (verdict, Verdict::Idle) => first = verdict,
+                (Verdict::BlockedBySpace(_), Verdict::Blocked(blocked)) => {
+                    first = Verdict::BlockedBySpace(blocked);
                 }
-                (Verdict::Rest | Verdict::Blocked(_) | Verdict::Cramped(_), _) => {}
+                (Verdict::Idle | Verdict::Blocked(_) | Verdict::BlockedBySpace(_), _) => {}
             }
         }
         first
     }
 
     /// Applies the safety rules and limits that hold for every move.
-    fn judge(&self, need: Need) -> Verdict {
+    fn check_need(&self, need: Need) -> Verdict {
         let Need { reason, from, to } = need;
         let (planner, group) = (self.planner, self.group);
         let blocked = |obstacle| self.blocked(reason, from, obstacle);
@@ -158,9 +158,9 @@ impl Case<'_> {
                 Verdict::Blocked(blocked(Obstacle::MassFailure))
             }
             Some(Choice::NoNode) => Verdict::Blocked(blocked(lack)),
-            Some(Choice::NoRoom) => Verdict::Cramped(blocked(lack)),
+            Some(Choice::NoSpace) => Verdict::BlockedBySpace(blocked(lack)),
             // Late nodes soon become up or silent, and either change makes the planner examine the group again.
-            _ if guard == Guard::Suspected || live * 2 <= group.voters.len() => Verdict::Rest,
+            _ if guard == Guard::Suspected || live * 2 <= group.voters.len() => Verdict::Idle,
             _ if (reason != Reason::Heal || costs_vote) && is_voter_down => {
                 Verdict::Blocked(blocked(Obstacle::VoterDown))
             }
