@@ -35,7 +35,7 @@ pub const NODE_METADATA: &str = "multiraft-node";
 pub const NOT_ENROLLED: &str = "multiraft-not-enrolled";
 
 /// The default timeout for connecting, and for calls to which a node responds at once.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default timeout for long-running calls. It exceeds the node's own limit of a minute, so that the node's more specific
 /// error arrives first.
 const WORK_TIMEOUT: Duration = Duration::from_secs(70);
@@ -114,7 +114,7 @@ impl Client {
             target = with_tls.map_err(Error::Tls)?;
         }
         let endpoint = endpoint.to_owned();
-        let timeout = options.timeout.unwrap_or(ANSWER_TIMEOUT);
+        let timeout = options.timeout.unwrap_or(RESPONSE_TIMEOUT);
         let target = target
             .connect_timeout(timeout)
             .http2_keep_alive_interval(PING_PERIOD)
@@ -271,7 +271,7 @@ impl Client {
     }
 
     /// Describes the endpoint, and any node behind it, for error messages.
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         match self.bearer.node {
             Some(node) => format!("node {node} behind {}", self.endpoint),
             None => self.endpoint.clone(),
@@ -359,8 +359,8 @@ impl Client {
     ) -> Result<(), Error> {
         let request = self.group_request(group, AuthenticateRequest { name, password });
         let mut auth = self.auth();
-        let answer = self.answer("authenticate", auth.authenticate(request));
-        self.token = answer.await?.token.parse().ok();
+        let response = self.answer("authenticate", auth.authenticate(request));
+        self.token = response.await?.token.parse().ok();
         Ok(())
     }
 
@@ -399,8 +399,8 @@ impl Client {
 
     /// Returns the id of a group. Fails unless the node has a replica of it.
     pub(crate) async fn replica_id(&self, group: &GroupRef) -> Result<u32, Error> {
-        let answer = self.status(std::slice::from_ref(group)).await?;
-        let id = answer.groups.first().map(|group| group.group_id);
+        let response = self.status(std::slice::from_ref(group)).await?;
+        let id = response.groups.first().map(|group| group.group_id);
         id.ok_or_else(|| Error::Refused {
             what: "status",
             message: format!("{} does not say which group {group} is", self.endpoint),
@@ -444,7 +444,7 @@ impl Client {
     }
 
     fn timed_out(&self, what: &'static str) -> Error {
-        let (endpoint, timeout) = (self.place(), self.timeout);
+        let (endpoint, timeout) = (self.location(), self.timeout);
         Error::Timeout {
             what,
             endpoint,
@@ -456,7 +456,7 @@ impl Client {
     pub fn failure(&self, what: &'static str, status: Status) -> Error {
         Error::Status {
             what,
-            endpoint: self.place(),
+            endpoint: self.location(),
             status: Box::new(status),
         }
     }
@@ -494,8 +494,8 @@ mod tests {
                 Some(Code::Cancelled),
             ),
         ] {
-            let answer = client.answer::<()>("get", async { Err(status) }).await;
-            let failure = answer.expect_err("the call has failed");
+            let response = client.answer::<()>("get", async { Err(status) }).await;
+            let failure = response.expect_err("the call has failed");
             assert_eq!(failure.code(), code, "{failure}");
             assert!(failure.is_node_specific(), "{failure}");
         }

@@ -57,7 +57,7 @@ async fn open(
 ) -> Result<Streaming<SnapshotResponse>, Error> {
     let mut request = Request::new(ExportRequest { group_id });
     request.metadata_mut().insert(UNCONFIRMED, 1.into());
-    let mut doubts = vec![
+    let mut caveats = vec![
         (
             CORRUPT,
             "this replica has the alarm CORRUPT, and its data may be wrong",
@@ -69,11 +69,11 @@ async fn open(
     ];
     let export = async {
         let response = client.admin().export(request).await?;
-        doubts.retain(|(mark, _)| response.metadata().contains_key(*mark));
+        caveats.retain(|(mark, _)| response.metadata().contains_key(*mark));
         Ok(response)
     };
     let parts = client.answer("export", export).await?;
-    for (_, what) in doubts {
+    for (_, what) in caveats {
         if options.endpoints.len() > 1 {
             let advice = format!("{what}: to export it anyway, name only its node in --endpoint");
             return Err(client.failure("export", Status::unavailable(advice)));

@@ -110,8 +110,8 @@ impl Directory {
             }
         }
         let mut statuses = Vec::new();
-        for answer in calls.join_all().await {
-            match answer {
+        for response in calls.join_all().await {
+            match response {
                 Ok(status) => statuses.push(status),
                 Err(failure) => self.options.warn(Warning::NodeUnasked(failure)),
             }

@@ -15,39 +15,39 @@ use crate::import::takeover::{import_quorum, usable_nodes};
 use crate::text::{group_label, groups, nodes_phrase};
 use crate::{Error, GroupRef, Warning};
 
-const LOOK_PERIOD: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const HEALTH_PERIOD: Duration = Duration::from_secs(2);
 /// How long all remaining work may be blocked. Some obstacles end by themselves, such as a node that has not reported yet.
-const BLOCKED_PATIENCE: Duration = Duration::from_secs(5);
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an import waits for an unusable node. The import's own writes can stall a disk, and a failure discards the whole
 /// upload.
-const IMPORT_PATIENCE: Duration = Duration::from_secs(30);
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the directory may be unreachable, or the planner idle without a reported obstacle.
-const IDLE_PATIENCE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the directory may take to learn of a group that was started by hand.
-const REPORT_PATIENCE: Duration = Duration::from_secs(10);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of blocked groups that an error names for each obstacle.
-const NAMED_GROUPS: usize = 20;
+const MAX_NAMED_GROUPS: usize = 20;
 
 /// What happens to the operator's request if the wait fails.
 #[derive(Clone, Copy)]
-enum Fate {
-    Stays,
-    IsUndone,
+enum OnFailure {
+    KeepRequest,
+    UndoRequest,
 }
 
-impl Fate {
-    fn note(self) -> &'static str {
+impl OnFailure {
+    fn suffix(self) -> &'static str {
         match self {
-            Self::Stays => ", and the request stays in force",
-            Self::IsUndone => "",
+            Self::KeepRequest => ", and the request stays in force",
+            Self::UndoRequest => "",
         }
     }
 
-    fn blocked_patience(self) -> Duration {
+    fn blocked_timeout(self) -> Duration {
         match self {
-            Self::Stays => BLOCKED_PATIENCE,
-            Self::IsUndone => IMPORT_PATIENCE,
+            Self::KeepRequest => BLOCKED_TIMEOUT,
+            Self::UndoRequest => IMPORT_TIMEOUT,
         }
     }
 }
@@ -71,7 +71,7 @@ impl Directory {
         node: u32,
         on_progress: impl FnMut(&Progress),
     ) -> Result<NodeRecord, Error> {
-        let look = async |directory: &Self| {
+        let poll = async |directory: &Self| {
             let mut nodes = directory.survey.nodes.iter();
             let state = nodes.find(|state| {
                 state
@@ -94,7 +94,7 @@ impl Directory {
                 )),
             }
         };
-        self.wait(look, on_progress, Fate::Stays).await
+        self.wait(poll, on_progress, OnFailure::KeepRequest).await
     }
 
     /// Waits until a group has the voters that were requested for it.
@@ -104,7 +104,7 @@ impl Directory {
         destination: &BTreeSet<u32>,
         on_progress: impl FnMut(&Progress),
     ) -> Result<GroupRecord, Error> {
-        let look = async |directory: &Self| {
+        let poll = async |directory: &Self| {
             let (record, _) = directory.group(&group_id.into()).await?;
             let voters: BTreeSet<u32> = record.nodes.iter().copied().collect();
             let left = destination
@@ -120,7 +120,7 @@ impl Directory {
                 _ => Ok(Continue(directory.progress(left, |id, _| id == group_id))),
             }
         };
-        self.wait(look, on_progress, Fate::Stays).await
+        self.wait(poll, on_progress, OnFailure::KeepRequest).await
     }
 
     pub(crate) fn import_quorum(&self, voters: u32) -> usize {
@@ -136,7 +136,7 @@ impl Directory {
         group_id: u32,
         on_progress: impl FnMut(&Progress),
     ) -> Result<(), Error> {
-        let look = async |directory: &Self| {
+        let poll = async |directory: &Self| {
             let (record, _) = directory.group(&group_id.into()).await?;
             let left = (record.voters as usize).saturating_sub(record.nodes.len());
             let progress = directory.progress(left, |id, _| id == group_id);
@@ -154,10 +154,10 @@ impl Directory {
                 }
             }
         };
-        self.wait(look, on_progress, Fate::IsUndone).await
+        self.wait(poll, on_progress, OnFailure::UndoRequest).await
     }
 
-    /// Returns an error once a node has stayed unusable for [`IMPORT_PATIENCE`]. The caller races this against its import,
+    /// Returns an error once a node has stayed unusable for [`IMPORT_TIMEOUT`]. The caller races this against its import,
     /// because a call to a node whose disk hangs would never end.
     pub(crate) async fn wait_for_failure(&mut self, node: u32) -> Error {
         let cause = format!("node {node} has failed, has a full disk, or is no longer active");
@@ -172,11 +172,11 @@ impl Directory {
                 continue;
             }
             let since = unusable_since.get_or_insert_with(|| {
-                let text = format!("warning: {cause}: the import waits up to {IMPORT_PATIENCE:?}");
+                let text = format!("warning: {cause}: the import waits up to {IMPORT_TIMEOUT:?}");
                 self.options.warn(Warning::Import(text));
                 Instant::now()
             });
-            if since.elapsed() >= IMPORT_PATIENCE {
+            if since.elapsed() >= IMPORT_TIMEOUT {
                 return self.incomplete(cause);
             }
         }
@@ -189,10 +189,10 @@ impl Directory {
             let Err(failure) = self.group(group).await else {
                 return true;
             };
-            if failure.code() != Some(Code::NotFound) || began.elapsed() > REPORT_PATIENCE {
+            if failure.code() != Some(Code::NotFound) || began.elapsed() > REPORT_TIMEOUT {
                 return false;
             }
-            tokio::time::sleep(LOOK_PERIOD).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -209,14 +209,14 @@ impl Directory {
 
     async fn wait<T>(
         &mut self,
-        look: impl AsyncFn(&Self) -> Result<ControlFlow<T, Progress>, Error>,
+        poll: impl AsyncFn(&Self) -> Result<ControlFlow<T, Progress>, Error>,
         mut on_progress: impl FnMut(&Progress),
-        fate: Fate,
+        on_failure: OnFailure,
     ) -> Result<T, Error> {
         let (mut active_at, mut left) = (Instant::now(), None);
         loop {
             let seen = match self.refresh().await {
-                Ok(()) => look(self).await,
+                Ok(()) => poll(self).await,
                 Err(failure) => Err(failure),
             };
             match seen {
@@ -232,12 +232,12 @@ impl Directory {
                     {
                         active_at = Instant::now();
                     }
-                    self.check_alive(&progress, active_at.elapsed(), fate)?;
+                    self.check_progress(&progress, active_at.elapsed(), on_failure)?;
                 }
-                Err(failure) if is_transient(&failure) && active_at.elapsed() < IDLE_PATIENCE => {}
+                Err(failure) if is_transient(&failure) && active_at.elapsed() < IDLE_TIMEOUT => {}
                 Err(failure) => return Err(failure),
             }
-            tokio::time::sleep(LOOK_PERIOD).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -259,13 +259,18 @@ impl Directory {
         Ok(())
     }
 
-    fn check_alive(&self, progress: &Progress, idle: Duration, fate: Fate) -> Result<(), Error> {
-        let note = fate.note();
-        if !progress.blocked.is_empty() && idle > fate.blocked_patience() {
+    fn check_progress(
+        &self,
+        progress: &Progress,
+        idle: Duration,
+        on_failure: OnFailure,
+    ) -> Result<(), Error> {
+        let suffix = on_failure.suffix();
+        if !progress.blocked.is_empty() && idle > on_failure.blocked_timeout() {
             let (count, obstacles) = (groups(progress.blocked.len()), obstacles(&progress.blocked));
-            return Err(self.incomplete(format!("{count} cannot move{note}:{obstacles}")));
+            return Err(self.incomplete(format!("{count} cannot move{suffix}:{obstacles}")));
         }
-        if idle < IDLE_PATIENCE {
+        if idle < IDLE_TIMEOUT {
             return Ok(());
         }
         let cause = if self.survey.leader == 0 {
@@ -274,7 +279,7 @@ impl Directory {
             "see `multiraft cluster plan` and `multiraft group list`"
         };
         Err(self.incomplete(format!(
-            "nothing has moved for {IDLE_PATIENCE:?}{note}; {cause}"
+            "nothing has moved for {IDLE_TIMEOUT:?}{suffix}; {cause}"
         )))
     }
 
@@ -298,7 +303,7 @@ fn obstacles(blocked: &[Blocked]) -> String {
         .collect();
     let line = |cause: &str| {
         let mut all = blocked.iter().filter(|group| group.obstacle == cause);
-        let first = all.by_ref().take(NAMED_GROUPS);
+        let first = all.by_ref().take(MAX_NAMED_GROUPS);
         let mut names: Vec<String> = first
             .map(|group| group_label(group.group_id, &group.name))
             .collect();

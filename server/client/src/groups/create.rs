@@ -7,16 +7,16 @@ use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::{BootstrapRequest, GroupConfig, MemberConfig};
 use tonic::Code;
 
-use super::delete::take_back;
+use super::delete::roll_back;
 use super::members::own_member;
-use super::names::{draw, find_called, name_group, taken};
+use super::names::{draw, find_named, name_group, taken};
 use super::target::{Target, target};
 use crate::cluster::{Directory, enrol_together, reach};
 use crate::{Error, GroupRef, Options, Warning};
 
 /// The maximum number of members that are chosen automatically. More members slow down each write without making it safer in
 /// practice, so the operator must list them explicitly.
-const MOST_MEMBERS: usize = 7;
+const MAX_MEMBERS: usize = 7;
 
 /// Creates a group, or finds that it exists with the same members. Returns its id and members.
 ///
@@ -32,26 +32,26 @@ pub async fn create(
     for endpoint in &options.endpoints {
         targets.push(target(endpoint, options).await?);
     }
-    let called = match named {
+    let existing = match named {
         GroupRef::Id(_) => None,
         GroupRef::Name(name) => {
             let known: Vec<_> = targets.iter().map(|target| &target.status).collect();
-            find_called(name, &known, options).await?
+            find_named(name, &known, options).await?
         }
     };
     let is_held_nearby = match named {
         GroupRef::Id(group) => is_held(&targets, group.0),
-        GroupRef::Name(_) => has_data(called.as_ref()),
+        GroupRef::Name(_) => has_data(existing.as_ref()),
     };
     let members = if members.is_empty() {
         choose(&mut targets, nodes, options).await?
     } else {
         members.to_vec()
     };
-    let is_new = called.is_none();
+    let is_new = existing.is_none();
     let group_id = match named {
         GroupRef::Id(group) => group.0,
-        GroupRef::Name(name) => id_for(name, called, &targets, &members)?,
+        GroupRef::Name(name) => id_for(name, existing, &targets, &members)?,
     };
     let group = GroupConfig { group_id, members };
     if is_held_nearby || is_held(&targets, group_id) {
@@ -59,11 +59,11 @@ pub async fn create(
     }
     enrol(&targets, &group, options).await?;
     match named {
-        GroupRef::Name(name) if is_new => begin_new(&mut targets, &group, name, options).await?,
+        GroupRef::Name(name) if is_new => start_new(&mut targets, &group, name, options).await?,
         // No rollback is needed here, because a repeated call uses the same id.
         GroupRef::Id(_) | GroupRef::Name(_) => {
             for target in &targets {
-                begin(target, &group).await?;
+                bootstrap(target, &group).await?;
             }
         }
     }
@@ -92,7 +92,7 @@ pub async fn bootstrap_each<E: From<Error>>(
     }
     enrol(&targets, group, options).await?;
     for (target, endpoint) in targets.iter().zip(&options.endpoints) {
-        begin(target, group).await?;
+        bootstrap(target, group).await?;
         started(endpoint)?;
     }
     outcome
@@ -111,7 +111,7 @@ fn is_held(targets: &[Target], group_id: u32) -> bool {
 
 /// Refuses to bootstrap a group with data again on a majority of empty voters.
 fn check_not_founding(targets: &[Target], group: &GroupConfig) -> Result<(), Error> {
-    if !founds(targets, group) {
+    if !bootstraps_empty_majority(targets, group) {
         return Ok(());
     }
     Err(Error::Refused {
@@ -129,7 +129,7 @@ fn has_data(replica: Option<&GroupStatus>) -> bool {
 }
 
 /// Whether the call would give the group a majority of empty voters, which can elect a leader by themselves.
-fn founds(targets: &[Target], group: &GroupConfig) -> bool {
+fn bootstraps_empty_majority(targets: &[Target], group: &GroupConfig) -> bool {
     let voters = group
         .members
         .iter()
@@ -150,19 +150,19 @@ fn founds(targets: &[Target], group: &GroupConfig) -> bool {
         && 2 * voters.clone().filter(is_empty).count() > voters.count()
 }
 
-async fn begin(target: &Target, group: &GroupConfig) -> Result<(), Error> {
+async fn bootstrap(target: &Target, group: &GroupConfig) -> Result<(), Error> {
     let mut node = target.client.node();
     let request = target.client.request(BootstrapRequest {
         group: Some(group.clone()),
     });
-    let answer = target.client.answer("create", node.bootstrap(request));
-    answer.await?;
+    let response = target.client.answer("create", node.bootstrap(request));
+    response.await?;
     Ok(())
 }
 
 /// Starts a group with a newly drawn random id, and names it. A failed start is rolled back, because a repeated call would draw
 /// another id.
-async fn begin_new(
+async fn start_new(
     targets: &mut [Target],
     group: &GroupConfig,
     name: &str,
@@ -176,9 +176,9 @@ async fn begin_new(
             .any(|member| member.node_id == target.status.node_id && member.role() == Role::Member)
     };
     targets.sort_by_key(|target| !is_voter(target));
-    for (begun, target) in targets.iter().enumerate() {
-        if let Err(refusal) = begin(target, group).await {
-            return Err(take_back(&targets[..begun], group, refusal, options).await);
+    for (started, target) in targets.iter().enumerate() {
+        if let Err(refusal) = bootstrap(target, group).await {
+            return Err(roll_back(&targets[..started], group, refusal, options).await);
         }
     }
     let Err(refusal) = name_group(&targets[0].client, group.group_id, "", name).await else {
@@ -186,7 +186,7 @@ async fn begin_new(
     };
     // Another group already has the name.
     if refusal.code() == Some(Code::AlreadyExists) {
-        return Err(take_back(targets, group, refusal, options).await);
+        return Err(roll_back(targets, group, refusal, options).await);
     }
     // The outcome is unknown. The group is kept, because it may still get its name, and clients would then use it.
     options.warn(Warning::Failed(refusal));
@@ -219,9 +219,9 @@ async fn choose(
         .as_ref()
         .map_or_else(|| peers.collect(), Directory::peers)
     {
-        let is_meant =
+        let is_chosen =
             wanted(peer.node_id) && (peer.connected || directory.is_none() || !nodes.is_empty());
-        if is_meant && !peer.api_address.is_empty() && known.insert(peer.node_id) {
+        if is_chosen && !peer.api_address.is_empty() && known.insert(peer.node_id) {
             targets.push(Target::of(reach(directory.as_ref(), &peer, options).await?).await?);
         }
     }
@@ -231,7 +231,7 @@ async fn choose(
             "where node {missing} is reached is not known here: name its API address with --endpoint too"
         )));
     }
-    if targets.len() > MOST_MEMBERS && nodes.is_empty() {
+    if targets.len() > MAX_MEMBERS && nodes.is_empty() {
         return Err(refused(format!(
             "there are {} nodes: choose those that are to have the group with --nodes, three or five of them",
             targets.len()
@@ -247,14 +247,14 @@ async fn choose(
 /// Returns the id for the group with this name: a new one, or that of the `existing` group if it has the same members.
 fn id_for(
     name: &str,
-    called: Option<GroupStatus>,
+    existing: Option<GroupStatus>,
     targets: &[Target],
     members: &[MemberConfig],
 ) -> Result<u32, Error> {
     let nodes = |members: &[MemberConfig]| -> BTreeSet<u32> {
         members.iter().map(|member| member.node_id).collect()
     };
-    match called {
+    match existing {
         // This is a repetition of an earlier call.
         Some(group) if nodes(&group.members) == nodes(members) => Ok(group.group_id),
         Some(group) => Err(taken(name, &group.members)),

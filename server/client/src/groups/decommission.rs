@@ -40,9 +40,9 @@ pub async fn decommission(
         }
         let client = &asked.clients[at];
         match client.remove_member("decommission", group_id, node).await {
-            Ok(answer) => {
+            Ok(response) => {
                 removed += 1;
-                on_removed(group_id, answer);
+                on_removed(group_id, response);
             }
             Err(failure) => {
                 left += 1;

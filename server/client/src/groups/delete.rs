@@ -130,18 +130,18 @@ fn others(status: &StatusResponse, group_id: u32) -> Vec<u32> {
 /// report.
 ///
 /// This is safe only for a group that has a newly drawn id and never had a name, because no client can refer to such a group.
-pub(super) async fn take_back(
-    begun: &[Target],
+pub(super) async fn roll_back(
+    started: &[Target],
     group: &GroupConfig,
     refusal: Error,
     options: &Options,
 ) -> Error {
-    let Err(failure) = end_new(begun, group).await else {
+    let Err(failure) = delete_new(started, group).await else {
         return refusal;
     };
     options.warn(Warning::Failed(refusal));
     options.warn(Warning::Failed(failure));
-    let nodes: Vec<String> = begun
+    let nodes: Vec<String> = started
         .iter()
         .map(|target| target.status.node_id.to_string())
         .collect();
@@ -155,31 +155,31 @@ pub(super) async fn take_back(
     }
 }
 
-async fn end_new(begun: &[Target], group: &GroupConfig) -> Result<(), Error> {
-    let Some(last) = begun.first() else {
+async fn delete_new(started: &[Target], group: &GroupConfig) -> Result<(), Error> {
+    let Some(last) = started.first() else {
         return Ok(());
     };
     let group_id = group.group_id;
-    let begun: BTreeSet<u32> = begun.iter().map(|target| target.status.node_id).collect();
+    let started: BTreeSet<u32> = started.iter().map(|target| target.status.node_id).collect();
     let voters = group.members.iter();
     let voters = voters.filter(|member| member.role() != MemberRole::Observer);
     let (present, missing): (Vec<_>, Vec<_>) =
-        voters.partition(|member| begun.contains(&member.node_id));
+        voters.partition(|member| started.contains(&member.node_id));
     if present.len() <= missing.len() {
-        go_on_alone(&last.client, group_id).await?;
+        recover_alone(&last.client, group_id).await?;
     }
     let members = group.members.iter().map(|member| member.node_id);
     let mut others: Vec<u32> = members
         .filter(|node| *node != last.status.node_id)
         .collect();
     // The members without a replica are removed first.
-    others.sort_by_key(|node| begun.contains(node));
+    others.sort_by_key(|node| started.contains(node));
     dissolve("create", &last.client, group_id, others, drop).await
 }
 
 /// Makes a node the only member of a new group, by a quorum recovery. This loses no write: less than a quorum has started the
 /// group, so it never had a leader.
-async fn go_on_alone(client: &Client, group_id: u32) -> Result<(), Error> {
+async fn recover_alone(client: &Client, group_id: u32) -> Result<(), Error> {
     let status = client.status(&[group_id.into()]).await?;
     let Some(replica) = replica(&status, group_id) else {
         return Ok(());

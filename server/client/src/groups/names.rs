@@ -15,7 +15,7 @@ use crate::{Client, Error, GroupRef, Options, Survey, Warning};
 const DRAWN_IDS: std::ops::Range<u32> = 100_000_000..1_000_000_000;
 
 /// Finds the group with this name on the `known` nodes or their peers. A name must lead to the same group on every node.
-pub(super) async fn find_called(
+pub(super) async fn find_named(
     name: &str,
     known: &[&StatusResponse],
     options: &Options,
@@ -49,15 +49,15 @@ pub(super) async fn find_group(
         if !asked.insert(peer.node_id) {
             continue;
         }
-        let answer = async {
+        let response = async {
             let client = reach(directory.as_ref(), &peer, options).await?;
             client.status(&[]).await
         };
-        let answer = answer.await;
-        if peer.connected && matches!(answer, Err(Error::Refused { .. })) {
-            return answer.map(|_| None);
+        let response = response.await;
+        if peer.connected && matches!(response, Err(Error::Refused { .. })) {
+            return response.map(|_| None);
         }
-        let Ok(status) = answer else {
+        let Ok(status) = response else {
             // One unreachable node must not block the operation. Its groups usually have replicas on other nodes too.
             options.warn(unchecked(peer.node_id));
             continue;
@@ -77,7 +77,7 @@ pub async fn new_id(client: &Client, group: &GroupRef, options: &Options) -> Res
         GroupRef::Name(name) => name,
     };
     let status = client.status(&[]).await?;
-    match find_called(name, &[&status], options).await? {
+    match find_named(name, &[&status], options).await? {
         Some(group) => Err(taken(name, &group.members)),
         None => Ok(draw([&status])),
     }
@@ -129,7 +129,7 @@ pub async fn rename(group: &GroupRef, new_name: &str, options: &Options) -> Resu
     let (client, status) = (&clients[at], &statuses[at]);
     let known: Vec<_> = statuses.iter().collect();
     let group_id = client.group_id(group).await;
-    if let Some(other) = find_called(new_name, &known, options).await? {
+    if let Some(other) = find_named(new_name, &known, options).await? {
         if group_id.is_ok_and(|group_id| group_id == other.group_id) {
             return Ok(other.group_id);
         }

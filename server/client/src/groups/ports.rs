@@ -9,8 +9,8 @@ use crate::cluster::{Directory, reach};
 use crate::{Client, Error, GroupRef, Options, Survey, Warning};
 
 /// How long a member may take to open the port.
-const PATIENCE: Duration = Duration::from_secs(5);
-const LOOK_PERIOD: Duration = Duration::from_millis(20);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Fails if another group has this port, on the endpoints or on their peers.
 pub async fn check_port(group: &GroupRef, port: u16, options: &Options) -> Result<(), Error> {
@@ -71,11 +71,11 @@ pub async fn port_addresses(
         return Ok(Vec::new());
     }
     let directory = Directory::at("set", client, options).await.ok();
-    let own = opened(client, group_id, port).await?;
+    let own = wait_until_opened(client, group_id, port).await?;
     let mut members = vec![Ok(own.clone())];
     for peer in own.peers.iter().filter(|peer| peer.connected) {
         let asked = async {
-            opened(
+            wait_until_opened(
                 &reach(directory.as_ref(), peer, options).await?,
                 group_id,
                 port,
@@ -99,7 +99,11 @@ pub async fn port_addresses(
 }
 
 /// Returns a node's status of the group once the node has tried to open the port. A witness opens no port, and is not waited for.
-async fn opened(client: &Client, group_id: u32, port: u16) -> Result<StatusResponse, Error> {
+async fn wait_until_opened(
+    client: &Client,
+    group_id: u32,
+    port: u16,
+) -> Result<StatusResponse, Error> {
     let began = Instant::now();
     loop {
         let status = client.status(&[group_id.into()]).await?;
@@ -108,9 +112,9 @@ async fn opened(client: &Client, group_id: u32, port: u16) -> Result<StatusRespo
             replica.role() == multiraft_proto::admin::group_status::Role::Witness
                 || (replica.port == u32::from(port) && is_known)
         });
-        if has_tried || began.elapsed() > PATIENCE {
+        if has_tried || began.elapsed() > OPEN_TIMEOUT {
             return Ok(status);
         }
-        tokio::time::sleep(LOOK_PERIOD).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

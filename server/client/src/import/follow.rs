@@ -29,9 +29,9 @@ use super::source::{Link, Source};
 use crate::etcd_error::EtcdError;
 use crate::{Client, Error, GroupRef, Options, Warning};
 
-mod beside;
 mod leases;
 mod replay;
+mod side_state;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -39,17 +39,17 @@ mod watch;
 pub use leases::Leases;
 
 /// How often leases and compactions are synchronised, and the progress is reported.
-const TELL_PERIOD: Duration = Duration::from_secs(5);
+const REPORT_PERIOD: Duration = Duration::from_secs(5);
 /// How often the progress is reported while the group is up to date.
-const QUIET_PERIOD: Duration = Duration::from_secs(60);
+const IDLE_REPORT_PERIOD: Duration = Duration::from_secs(60);
 /// The delay before a request is retried, or a connection is reopened.
 const RETRY_PERIOD: Duration = Duration::from_millis(500);
 /// How long the final catch-up may go without progress.
-const LAST_PATIENCE: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the etcd may keep changing during the final catch-up before the operator is warned.
 const WARN_PERIOD: Duration = Duration::from_secs(10);
 /// How long the etcd must stay unchanged before its newest revision counts as the last one.
-const LAST_QUIET: Duration = Duration::from_secs(1);
+const FINAL_QUIET_TIME: Duration = Duration::from_secs(1);
 
 /// The destination group, and how to connect and log in to it.
 #[derive(Clone)]
@@ -68,7 +68,7 @@ impl Target {
 
     /// Makes the next connection go to another endpoint, after a failure. A node that accepts connections may still fail to
     /// respond.
-    fn pass_over(&mut self) {
+    fn rotate_endpoints(&mut self) {
         self.options.endpoints.rotate_left(1);
     }
 
@@ -104,7 +104,7 @@ pub struct Follower {
     /// The revision at which the group was last compacted.
     compacted: i64,
     /// The time of the last progress report, and whether the group was behind then.
-    told: Option<(Instant, bool)>,
+    last_report: Option<(Instant, bool)>,
 }
 
 impl Follower {
@@ -127,7 +127,7 @@ impl Follower {
             at: 0,
             newest: 0,
             compacted: 0,
-            told: None,
+            last_report: None,
         })
     }
 
@@ -135,13 +135,13 @@ impl Follower {
     pub async fn follow(mut self, from: i64) -> Result<i64, Error> {
         (self.at, self.newest) = (from, from);
         let mut watch = Watch::start(self.source.clone(), from + 1, self.target.clone());
-        let mut tell = tokio::time::interval(TELL_PERIOD);
+        let mut report_timer = tokio::time::interval(REPORT_PERIOD);
         loop {
             tokio::select! {
                 () = self.stop.notified() => return self.end(watch).await,
-                changes = watch.next() => self.take(changes?).await?,
-                _ = tell.tick() => {
-                    self.tell();
+                changes = watch.next() => self.replay_changes(changes?).await?,
+                _ = report_timer.tick() => {
+                    self.report_progress();
                     // The error is not reported here. If the etcd is unreachable, the watch reports that.
                     if self.compare_leases().await.and(self.compact().await).is_err() {
                         self.change_node().await;
@@ -153,11 +153,11 @@ impl Follower {
 
     /// Runs the final catch-up after the etcd's clients have stopped, and returns the last revision.
     async fn end(mut self, mut watch: Watch) -> Result<i64, Error> {
-        let mut tell = tokio::time::interval(TELL_PERIOD);
+        let mut report_timer = tokio::time::interval(REPORT_PERIOD);
         let mut is_quiet = false;
         let mut reached: Option<Instant> = None;
         loop {
-            let last = self.newest_there().await?;
+            let last = self.newest_in_source().await?;
             self.newest = self.newest.max(last);
             if self.at == last && is_quiet {
                 break;
@@ -165,7 +165,7 @@ impl Follower {
             // Wait for a quiet period, because expiring leases still change the etcd after its clients have stopped.
             is_quiet = self.at == last;
             if is_quiet {
-                tokio::time::sleep(LAST_QUIET).await;
+                tokio::time::sleep(FINAL_QUIET_TIME).await;
             } else if reached
                 .take_if(|reached| reached.elapsed() >= WARN_PERIOD)
                 .is_some()
@@ -173,16 +173,16 @@ impl Follower {
                 self.target
                     .warn("the etcd is still written to: stop its clients, or give up with Ctrl-C");
             }
-            let mut deadline = Instant::now() + LAST_PATIENCE;
+            let mut deadline = Instant::now() + CATCH_UP_TIMEOUT;
             while self.at < last {
                 let behind = format!("the etcd is at {last}");
                 tokio::select! {
                     () = self.stop.notified() => return Err(self.incomplete(&behind)),
                     () = tokio::time::sleep_until(deadline) => return Err(self.incomplete(&behind)),
-                    _ = tell.tick() => self.tell(),
+                    _ = report_timer.tick() => self.report_progress(),
                     changes = watch.next() => {
-                        self.take(changes?).await?;
-                        deadline = Instant::now() + LAST_PATIENCE;
+                        self.replay_changes(changes?).await?;
+                        deadline = Instant::now() + CATCH_UP_TIMEOUT;
                     }
                 }
             }
@@ -191,15 +191,15 @@ impl Follower {
         self.settle_leases().await?;
         let reached = self.revision().await?;
         if reached != self.at {
-            return Err(self.disturbed(reached, self.at));
+            return Err(self.foreign_write_error(reached, self.at));
         }
         self.compare_users().await;
         Ok(self.at)
     }
 
     /// Returns the etcd's newest revision, and retries for a while if the etcd does not respond.
-    async fn newest_there(&mut self) -> Result<i64, Error> {
-        let deadline = Instant::now() + LAST_PATIENCE;
+    async fn newest_in_source(&mut self) -> Result<i64, Error> {
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
             let asked = async { self.source.connect().await?.revision().await };
             if let Ok(newest) = asked.await {
@@ -215,7 +215,7 @@ impl Follower {
 
     /// Synchronises the leases a last time, and renews them all, so that their owners have time to switch to the group.
     async fn settle_leases(&mut self) -> Result<(), Error> {
-        let deadline = Instant::now() + LAST_PATIENCE;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while let Err(failure) = self.compare_leases().await {
             let unknown = format!("its leases may not be those of the etcd: {failure}");
             self.wait_until(deadline, &unknown).await?;
@@ -238,19 +238,19 @@ impl Follower {
     }
 
     /// Reports how far the group is behind, if a report is due.
-    fn tell(&mut self) {
+    fn report_progress(&mut self) {
         let is_behind = self.at < self.newest;
-        let is_due = self.told.is_none_or(|(told, was_behind)| {
-            is_behind || was_behind || told.elapsed() >= QUIET_PERIOD
+        let is_due = self.last_report.is_none_or(|(at, was_behind)| {
+            is_behind || was_behind || at.elapsed() >= IDLE_REPORT_PERIOD
         });
         if !is_due {
             return;
         }
-        self.told = Some((Instant::now(), is_behind));
+        self.last_report = Some((Instant::now(), is_behind));
         (self.on_progress)(self.at, self.newest - self.at);
     }
 
-    async fn take(&mut self, changes: Changes) -> Result<(), Error> {
+    async fn replay_changes(&mut self, changes: Changes) -> Result<(), Error> {
         self.newest = self.newest.max(changes.newest);
         for events in changes
             .events
@@ -280,16 +280,17 @@ impl Follower {
             .filter_map(|event| Some(event.kv.as_ref()?.lease))
         {
             if id != 0 && !self.leases.has(id) {
-                self.begin_lease(id).await?;
+                self.grant_from_source(id).await?;
             } else {
                 self.correct_lease(id).await?;
             }
         }
         if let Some(txn) = replay::transaction(revision, events) {
-            return self.insist(revision, Step::Txn(txn)).await;
+            return self.send_until_applied(revision, Step::Txn(txn)).await;
         }
-        if let Some(lease) = self.lease_of_all(events).await? {
-            self.insist(revision, Step::Revoke(lease)).await?;
+        if let Some(lease) = self.revoked_lease(events).await? {
+            self.send_until_applied(revision, Step::Revoke(lease))
+                .await?;
             self.leases.remove(lease);
             self.guessed.remove(&lease);
             return Ok(());
@@ -305,12 +306,12 @@ impl Follower {
                 events.len()
             ))
         })?;
-        self.insist(revision, Step::Txn(txn)).await
+        self.send_until_applied(revision, Step::Txn(txn)).await
     }
 
     /// Returns the lease whose keys are exactly those that the events delete, if there is one. Revoking it can delete more keys
     /// at once than a transaction can.
-    async fn lease_of_all(&mut self, events: &[Event]) -> Result<Option<i64>, Error> {
+    async fn revoked_lease(&mut self, events: &[Event]) -> Result<Option<i64>, Error> {
         if !events.iter().all(is_deletion) {
             return Ok(None);
         }
@@ -331,7 +332,7 @@ impl Follower {
             keys_only: true,
             ..RangeRequest::default()
         };
-        self.ask(async |client: &Client, group: &GroupRef| {
+        self.call_with_retries(async |client: &Client, group: &GroupRef| {
             let request = client.group_request(group, request.clone());
             client.kv().range(request).await
         })
@@ -339,7 +340,7 @@ impl Follower {
     }
 
     /// Sends a request, and retries it until the group is at this revision.
-    async fn insist(&mut self, revision: i64, step: Step) -> Result<(), Error> {
+    async fn send_until_applied(&mut self, revision: i64, step: Step) -> Result<(), Error> {
         loop {
             let sent = step.send(&self.client, &self.target.group).await;
             let reached = match sent {
@@ -348,13 +349,13 @@ impl Follower {
                 Err(status) if EtcdError::LeaseNotFound.matches(&status) => {
                     if let Step::Txn(txn) = &step {
                         for id in leases_of(txn) {
-                            self.begin_lease(id).await?;
+                            self.grant_from_source(id).await?;
                         }
                     }
                     self.revision().await?
                 }
                 // The group's revision shows whether the request has taken effect.
-                Err(status) if passes(&status) => {
+                Err(status) if is_transient(&status) => {
                     if status.code() == Code::ResourceExhausted {
                         // A group at its quota accepts hardly any put until it is compacted.
                         self.compact().await.ok();
@@ -371,7 +372,7 @@ impl Follower {
                 return Ok(());
             }
             if reached != revision - 1 {
-                return Err(self.disturbed(reached, revision));
+                return Err(self.foreign_write_error(reached, revision));
             }
         }
     }
@@ -381,7 +382,7 @@ impl Follower {
         Ok(nothing.header.map_or(0, |header| header.revision))
     }
 
-    fn disturbed(&self, reached: i64, revision: i64) -> Error {
+    fn foreign_write_error(&self, reached: i64, revision: i64) -> Error {
         self.refuse(&format!(
             "it is at revision {reached} and not at {revision}: somebody else writes to it. It is no copy any more; \
              delete it and begin anew"
@@ -397,14 +398,14 @@ impl Follower {
     }
 
     /// Makes a call to the group, and retries it after each transient error.
-    async fn ask<T>(
+    async fn call_with_retries<T>(
         &mut self,
-        ask: impl AsyncFn(&Client, &GroupRef) -> Result<tonic::Response<T>, Status>,
+        call: impl AsyncFn(&Client, &GroupRef) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T, Error> {
         loop {
-            match ask(&self.client, &self.target.group).await {
-                Ok(answer) => return Ok(answer.into_inner()),
-                Err(status) if passes(&status) => self.pause(&status).await?,
+            match call(&self.client, &self.target.group).await {
+                Ok(response) => return Ok(response.into_inner()),
+                Err(status) if is_transient(&status) => self.pause(&status).await?,
                 Err(status) => return Err(self.client.failure("import", status)),
             }
         }
@@ -437,7 +438,7 @@ impl Follower {
 
     /// Connects to another node of the group. Returns whether one was reachable.
     async fn change_node(&mut self) -> bool {
-        self.target.pass_over();
+        self.target.rotate_endpoints();
         let connected = self.target.connect().await;
         connected.map(|client| self.client = client).is_ok()
     }
@@ -479,7 +480,7 @@ fn revision_of(event: &Event) -> i64 {
 }
 
 /// Whether a retry may succeed soon, on the same node or on another one.
-fn passes(status: &Status) -> bool {
+fn is_transient(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unavailable

@@ -80,8 +80,8 @@ impl Importer {
         let mut admin = client.admin();
         let importing = admin.import(Request::new(ReceiverStream::new(receiver)));
         tokio::pin!(importing);
-        let answer = tokio::select! {
-            answer = &mut importing => answer,
+        let response = tokio::select! {
+            response = &mut importing => response,
             result = send(sender) => {
                 if let Err(failure) = result {
                     // A regular end of the stream would make the data look complete. Sending the group a second time aborts the
@@ -94,7 +94,7 @@ impl Importer {
                 importing.await
             }
         };
-        answer.map(Response::into_inner).map_err(|status| {
+        response.map(Response::into_inner).map_err(|status| {
             if status.message().contains("first part of an import") {
                 let message = "the node is too old for --bump-revision: upgrade it first";
                 return refused(message.to_owned()).into();

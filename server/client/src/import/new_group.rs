@@ -69,13 +69,15 @@ impl NewGroup {
             )));
             return Err(error.into());
         }
-        let told = on_started(&response);
-        self.spread(group_id, on_joined, following).await.and(told)
+        let reported = on_started(&response);
+        self.join_others(group_id, on_joined, following)
+            .await
+            .and(reported)
     }
 
     /// Makes the other endpoints join. With `following`, the joins run concurrently with that replay, and are cancelled when it
     /// ends.
-    async fn spread<E: From<Error>>(
+    async fn join_others<E: From<Error>>(
         &self,
         group_id: u32,
         mut on_joined: impl FnMut(u32),

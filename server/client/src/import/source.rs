@@ -30,7 +30,7 @@ use crate::tls::ClientTls;
 use crate::{Error, dial};
 
 /// The timeout for connecting, and for calls to which a member responds at once.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between keep-alive pings. etcd accepts at most one in 5 s.
 const PING_PERIOD: Duration = Duration::from_secs(10);
 /// As both the key and the end of a range, this selects all keys.
@@ -39,19 +39,19 @@ const ALL: &[u8] = b"\0";
 /// A shared round-robin counter that selects the member for the next connection. It advances after each failure, because a member
 /// that accepts connections may still fail to respond.
 #[derive(Clone, Default)]
-struct Turn(Arc<AtomicUsize>);
+struct Rotation(Arc<AtomicUsize>);
 
-impl Turn {
-    fn now(&self) -> usize {
+impl Rotation {
+    fn position(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 
     /// Moves on to the next member, after the member at `position` has failed.
-    fn end(&self, turn: usize) {
-        let next = turn.wrapping_add(1);
+    fn advance(&self, position: usize) {
+        let next = position.wrapping_add(1);
         let order = Ordering::Relaxed;
         // An error means that another connection to that member has already advanced the counter.
-        self.0.compare_exchange(turn, next, order, order).ok();
+        self.0.compare_exchange(position, next, order, order).ok();
     }
 }
 
@@ -60,7 +60,7 @@ impl Turn {
 pub struct Source {
     /// Each member's endpoint, and its URL as the operator has given it.
     members: Vec<(Endpoint, String)>,
-    turn: Turn,
+    rotation: Rotation,
     user: Option<(String, String)>,
 }
 
@@ -90,15 +90,15 @@ impl Source {
                 member = secured.map_err(|error| usage(format!("--from {name}: {error}")))?;
             }
             let member = member
-                .connect_timeout(PATIENCE)
+                .connect_timeout(CALL_TIMEOUT)
                 .http2_keep_alive_interval(PING_PERIOD)
-                .keep_alive_timeout(PATIENCE)
+                .keep_alive_timeout(CALL_TIMEOUT)
                 .keep_alive_while_idle(true);
             members.push((member, name.clone()));
         }
         Ok(Self {
             members,
-            turn: Turn::default(),
+            rotation: Rotation::default(),
             user,
         })
     }
@@ -130,20 +130,20 @@ impl Source {
     }
 
     async fn connect_next(&self) -> Result<Link, Error> {
-        let turn = self.turn.now();
-        let (member, name) = &self.members[turn % self.members.len()];
+        let position = self.rotation.position();
+        let (member, name) = &self.members[position % self.members.len()];
         match dial(member).await {
             Ok(channel) => {
                 let link = Link {
                     channel,
                     member: name.clone(),
-                    turn: (self.turn.clone(), turn),
+                    rotation: (self.rotation.clone(), position),
                     token: None,
                 };
                 link.log_in(self.user.as_ref()).await
             }
             Err(source) => {
-                self.turn.end(turn);
+                self.rotation.advance(position);
                 let endpoint = name.clone();
                 Err(refused(Error::Connect { endpoint, source }.to_string()))
             }
@@ -172,20 +172,20 @@ pub(super) struct Link {
     channel: Channel,
     member: String,
     /// The shared counter, and its value when this member was selected.
-    turn: (Turn, usize),
+    rotation: (Rotation, usize),
     token: Option<MetadataValue<Ascii>>,
 }
 
 impl Link {
     async fn log_in(mut self, user: Option<&(String, String)>) -> Result<Self, Error> {
         if let Some((name, password)) = user {
-            let request = self.quick(AuthenticateRequest {
+            let request = self.request_with_timeout(AuthenticateRequest {
                 name: name.clone(),
                 password: password.clone(),
             });
             let mut auth = AuthClient::new(self.channel.clone());
-            let answer = self.message(auth.authenticate(request).await)?;
-            self.token = answer.token.parse().ok();
+            let response = self.message(auth.authenticate(request).await)?;
+            self.token = response.token.parse().ok();
         }
         Ok(self)
     }
@@ -202,69 +202,69 @@ impl Link {
         self.refusal(status.message())
     }
 
-    fn message<T>(&self, answer: Result<Response<T>, Status>) -> Result<T, Error> {
-        let answer = answer.map_err(|status| self.failure(&status))?;
-        Ok(answer.into_inner())
+    fn message<T>(&self, response: Result<Response<T>, Status>) -> Result<T, Error> {
+        let response = response.map_err(|status| self.failure(&status))?;
+        Ok(response.into_inner())
     }
 
     /// Returns an error with this reason, and makes the next connection go to another member.
     pub(super) fn refusal(&self, why: &str) -> Error {
-        let (all, turn) = &self.turn;
-        all.end(*turn);
+        let (rotation, position) = &self.rotation;
+        rotation.advance(*position);
         refused(format!("the etcd at {}: {why}", self.member))
     }
 
-    fn quick<T>(&self, message: T) -> Request<T> {
+    fn request_with_timeout<T>(&self, message: T) -> Request<T> {
         let mut request = self.request(message);
-        request.set_timeout(PATIENCE);
+        request.set_timeout(CALL_TIMEOUT);
         request
     }
 
     /// Returns the etcd's newest revision, by a linearizable read.
     pub(super) async fn revision(&self) -> Result<i64, Error> {
-        let header = self.look_at(0).await;
+        let header = self.header_at(0).await;
         let header = header.map_err(|status| self.failure(&status))?;
         Ok(header.map_or(0, |header| header.revision))
     }
 
     /// Reads only the response header at this revision, where 0 means the newest.
-    async fn look_at(&self, revision: i64) -> Result<Option<ResponseHeader>, Status> {
-        let request = self.quick(RangeRequest {
+    async fn header_at(&self, revision: i64) -> Result<Option<ResponseHeader>, Status> {
+        let request = self.request_with_timeout(RangeRequest {
             key: Bytes::from_static(ALL),
             revision,
             count_only: true,
             ..RangeRequest::default()
         });
-        let answer = KvClient::new(self.channel.clone()).range(request).await?;
-        Ok(answer.into_inner().header)
+        let response = KvClient::new(self.channel.clone()).range(request).await?;
+        Ok(response.into_inner().header)
     }
 
     /// Returns the auth revision, which rises with each change of users and roles.
     pub(super) async fn auth_revision(&self) -> Result<u64, Error> {
-        let request = self.quick(AuthStatusRequest {});
+        let request = self.request_with_timeout(AuthStatusRequest {});
         let mut auth = AuthClient::new(self.channel.clone());
-        let answer = self.message(auth.auth_status(request).await)?;
-        Ok(answer.auth_revision)
+        let response = self.message(auth.auth_status(request).await)?;
+        Ok(response.auth_revision)
     }
 
     /// Returns the ids of all leases that this member knows. The link should come from [`Source::connect_current`].
     pub(super) async fn leases(&self) -> Result<Vec<i64>, Error> {
-        let request = self.quick(LeaseLeasesRequest {});
+        let request = self.request_with_timeout(LeaseLeasesRequest {});
         let mut lease = LeaseClient::new(self.channel.clone());
-        let answer = self.message(lease.lease_leases(request).await)?;
-        Ok(answer.leases.into_iter().map(|lease| lease.id).collect())
+        let response = self.message(lease.lease_leases(request).await)?;
+        Ok(response.leases.into_iter().map(|lease| lease.id).collect())
     }
 
     /// Returns a lease's granted TTL in seconds, or `None` if the lease no longer exists.
     pub(super) async fn lease_seconds(&self, id: i64) -> Result<Option<i64>, Error> {
-        let request = self.quick(LeaseTimeToLiveRequest { id, keys: false });
+        let request = self.request_with_timeout(LeaseTimeToLiveRequest { id, keys: false });
         let mut lease = LeaseClient::new(self.channel.clone());
-        let answer = self.message(lease.lease_time_to_live(request).await)?;
-        Ok(granted_seconds(&answer))
+        let response = self.message(lease.lease_time_to_live(request).await)?;
+        Ok(granted_seconds(&response))
     }
 
     /// Watches all keys from a revision on.
-    pub(super) async fn watch(&self, start_revision: i64) -> Result<Watched, Error> {
+    pub(super) async fn watch(&self, start_revision: i64) -> Result<WatchStream, Error> {
         let create = WatchCreateRequest {
             key: Bytes::from_static(ALL),
             range_end: Bytes::from_static(ALL),
@@ -282,7 +282,7 @@ impl Link {
         metadata.insert("hasleader", MetadataValue::from_static("true"));
         let mut client =
             WatchClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
-        Ok(Watched {
+        Ok(WatchStream {
             responses: self.message(client.watch(request).await)?,
             _requests: sender,
         })
@@ -294,15 +294,15 @@ impl Link {
     /// whole history, and block writes meanwhile. A cheap read at `known` therefore first checks whether there is a new
     /// compaction.
     pub(super) async fn compacted(&self, known: i64) -> Result<Option<i64>, Error> {
-        match self.look_at(known.max(1)).await {
+        match self.header_at(known.max(1)).await {
             Ok(_) => return Ok(None),
             Err(status) if EtcdError::Compacted.matches(&status) => {}
             Err(status) => return Err(self.failure(&status)),
         }
-        let mut watched = self.watch(1).await?;
-        let asked = tokio::time::timeout(PATIENCE, async {
+        let mut stream = self.watch(1).await?;
+        let asked = tokio::time::timeout(CALL_TIMEOUT, async {
             loop {
-                match watched.next().await {
+                match stream.next().await {
                     Ok(response) if response.created && !response.canceled => {}
                     Ok(response) => return Ok(Some(response.compact_revision)),
                     Err(status) => return Err(self.failure(&status)),
@@ -320,13 +320,13 @@ fn granted_seconds(lease: &LeaseTimeToLiveResponse) -> Option<i64> {
 }
 
 /// The response stream of an open watch.
-pub(super) struct Watched {
+pub(super) struct WatchStream {
     responses: Streaming<WatchResponse>,
     /// Dropping this sender ends the request stream, which would otherwise keep the call open.
     _requests: mpsc::Sender<WatchRequest>,
 }
 
-impl Watched {
+impl WatchStream {
     /// Returns the next response. A revision is never split between two responses.
     pub(super) async fn next(&mut self) -> Result<WatchResponse, Status> {
         let next = self.responses.message().await?;

@@ -12,16 +12,16 @@ use super::Target;
 use crate::Error;
 
 /// The interval between two checks for leases that need a renewal.
-const LOOK_PERIOD: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A background task that keeps a group's leases alive. Dropping this handle stops the renewals.
 pub struct Leases {
-    kept: Arc<Mutex<Kept>>,
-    _keeper: JoinSet<()>,
+    renewals: Arc<Mutex<Renewals>>,
+    _task: JoinSet<()>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct Renewals {
     /// The TTL and the time of the last renewal, by lease id. Each renewal's response updates the TTL.
     leases: BTreeMap<i64, (Duration, Option<Instant>)>,
     /// Whether the leases from the imported snapshot have been listed and added to `leases`.
@@ -31,16 +31,16 @@ struct Kept {
 impl Leases {
     /// Starts to renew all leases that the group has.
     pub fn keep(mut target: Target) -> Self {
-        let kept = Arc::new(Mutex::new(Kept::default()));
-        let keeper = Arc::clone(&kept);
+        let renewals = Arc::new(Mutex::new(Renewals::default()));
+        let shared = Arc::clone(&renewals);
         Self {
-            kept,
-            _keeper: JoinSet::from_iter([async move {
+            renewals,
+            _task: JoinSet::from_iter([async move {
                 loop {
                     // The error is ignored, because the `Follower` already reports an unreachable group.
-                    keep(&target, &keeper).await.ok();
-                    target.pass_over();
-                    tokio::time::sleep(LOOK_PERIOD).await;
+                    renew_until_failure(&target, &shared).await.ok();
+                    target.rotate_endpoints();
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             }]),
         }
@@ -48,55 +48,58 @@ impl Leases {
 
     /// Returns the ids of the group's leases, or `None` if they have not been listed yet.
     pub(super) fn ids(&self) -> Option<Vec<i64>> {
-        let kept = self.kept.lock();
-        let ids = || kept.leases.keys().copied().collect();
-        kept.is_complete.then(ids)
+        let renewals = self.renewals.lock();
+        let ids = || renewals.leases.keys().copied().collect();
+        renewals.is_complete.then(ids)
     }
 
     pub(super) fn has(&self, id: i64) -> bool {
-        self.kept.lock().leases.contains_key(&id)
+        self.renewals.lock().leases.contains_key(&id)
     }
 
     /// Starts to renew a lease that was just granted in the group.
     pub(super) fn add(&self, id: i64, seconds: i64) {
         let time = Duration::from_secs(seconds.unsigned_abs());
-        self.kept.lock().leases.insert(id, (time, None));
+        self.renewals.lock().leases.insert(id, (time, None));
     }
 
     /// Stops renewing a lease that was revoked in the group.
     pub(super) fn remove(&self, id: i64) {
-        self.kept.lock().leases.remove(&id);
+        self.renewals.lock().leases.remove(&id);
     }
 
     /// Makes all leases due for a renewal, so that their owners get a full TTL to switch to the group.
     pub(super) fn renew_all(&self) {
-        for (_, renewed) in self.kept.lock().leases.values_mut() {
+        for (_, renewed) in self.renewals.lock().leases.values_mut() {
             *renewed = None;
         }
     }
 
     /// Whether all leases were renewed since [`Self::renew_all`].
     pub(super) fn are_renewed(&self) -> bool {
-        let kept = self.kept.lock();
-        kept.leases.values().all(|(_, renewed)| renewed.is_some())
+        let renewals = self.renewals.lock();
+        renewals
+            .leases
+            .values()
+            .all(|(_, renewed)| renewed.is_some())
     }
 }
 
 /// Renews each lease after a third of its TTL. Returns only when a call to the group fails.
-async fn keep(target: &Target, kept: &Mutex<Kept>) -> Result<(), Error> {
+async fn renew_until_failure(target: &Target, renewals: &Mutex<Renewals>) -> Result<(), Error> {
     let client = target.connect().await?;
-    if !kept.lock().is_complete {
+    if !renewals.lock().is_complete {
         let request = client.group_request(&target.group, LeaseLeasesRequest {});
         let mut lease = client.lease();
-        let answer = client.answer("import", lease.lease_leases(request)).await?;
+        let response = client.answer("import", lease.lease_leases(request)).await?;
         // Renew all leases at once, and learn their TTLs from the responses. A separate lookup for each lease would take so long
         // that the shortest ones could expire.
-        let mut kept = kept.lock();
-        for lease in answer.leases {
+        let mut renewals = renewals.lock();
+        for lease in response.leases {
             let unknown = (Duration::ZERO, None);
-            kept.leases.entry(lease.id).or_insert(unknown);
+            renewals.leases.entry(lease.id).or_insert(unknown);
         }
-        kept.is_complete = true;
+        renewals.is_complete = true;
     }
     loop {
         let now = Instant::now();
@@ -104,8 +107,8 @@ async fn keep(target: &Target, kept: &Mutex<Kept>) -> Result<(), Error> {
             renewed.is_none_or(|renewed| now >= renewed + *time / 3)
         };
         let due: Vec<i64> = {
-            let kept = kept.lock();
-            let due = kept.leases.iter().filter(|(_, lease)| is_due(lease));
+            let renewals = renewals.lock();
+            let due = renewals.leases.iter().filter(|(_, lease)| is_due(lease));
             due.map(|(id, _)| *id).collect()
         };
         if !due.is_empty() {
@@ -113,18 +116,18 @@ async fn keep(target: &Target, kept: &Mutex<Kept>) -> Result<(), Error> {
             let requests = tokio_stream::iter(requests.collect::<Vec<_>>());
             let request = client.group_request(&target.group, requests);
             let mut lease = client.lease();
-            let answers = lease.lease_keep_alive(request);
-            let mut answers = client.answer("import", answers).await?;
-            while let Some(answer) = client.next("import", &mut answers).await? {
-                let leases = &mut kept.lock().leases;
-                if answer.ttl <= 0 {
+            let responses = lease.lease_keep_alive(request);
+            let mut responses = client.answer("import", responses).await?;
+            while let Some(response) = client.next("import", &mut responses).await? {
+                let leases = &mut renewals.lock().leases;
+                if response.ttl <= 0 {
                     // The lease has already expired. It is granted again if the etcd still has it.
-                    leases.remove(&answer.id);
-                } else if let Some(lease) = leases.get_mut(&answer.id) {
-                    *lease = (Duration::from_secs(answer.ttl.unsigned_abs()), Some(now));
+                    leases.remove(&response.id);
+                } else if let Some(lease) = leases.get_mut(&response.id) {
+                    *lease = (Duration::from_secs(response.ttl.unsigned_abs()), Some(now));
                 }
             }
         }
-        tokio::time::sleep(LOOK_PERIOD).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

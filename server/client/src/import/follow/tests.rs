@@ -47,10 +47,10 @@ impl Served {
         let backend = GroupOfOne::new();
         let gate = Gate::new(Arc::clone(&backend));
         let calls: Arc<Mutex<Vec<String>>> = Arc::default();
-        let told = Arc::clone(&calls);
+        let last_report = Arc::clone(&calls);
         let count = move |request: Request, next: Next| {
             let path = request.uri().path();
-            told.lock().push(path.replace("/etcdserverpb.", ""));
+            last_report.lock().push(path.replace("/etcdserverpb.", ""));
             next.run(request)
         };
         let services = Routes::new(KvServer::new(KvService::new(gate.clone())))
@@ -142,7 +142,7 @@ async fn reach(follower: &mut Follower, watch: &mut Watch, revision: i64) {
     let reaching = async {
         while follower.at < revision {
             let changes = watch.next().await.unwrap();
-            follower.take(changes).await.unwrap();
+            follower.replay_changes(changes).await.unwrap();
         }
     };
     let reached = tokio::time::timeout(PATIENCE, reaching).await;
@@ -259,7 +259,7 @@ async fn a_compaction_at_the_next_revision_may_hide_a_part_of_it() {
         etcd.put("key", 0).await;
     }
     etcd.compact(4).await;
-    let told = async |revision| {
+    let last_report = async |revision| {
         let mut watch = Watch::start(source(&[&etcd]), revision, target(&[]));
         loop {
             match watch.next().await {
@@ -269,9 +269,9 @@ async fn a_compaction_at_the_next_revision_may_hide_a_part_of_it() {
             }
         }
     };
-    let hidden = told(4).await.unwrap_err();
+    let hidden = last_report(4).await.unwrap_err();
     assert!(hidden.contains("forgotten"), "{hidden}");
-    assert_eq!(told(5).await, Ok(4), "the group has it");
+    assert_eq!(last_report(5).await, Ok(4), "the group has it");
 }
 
 #[tokio::test]
@@ -298,7 +298,7 @@ async fn an_etcd_without_a_leader_for_a_moment_does_not_spoil_the_end() {
 async fn a_lease_whose_id_is_granted_again_gets_its_new_time() {
     let (etcd, node) = (Served::start().await, Served::start().await);
     let (mut follower, mut watch) = follower(&etcd, &[&node]).await;
-    follower.begin_lease(LEASE).await.unwrap();
+    follower.grant_from_source(LEASE).await.unwrap();
     etcd.grant(GROUPS[0]).await;
     etcd.put("key", LEASE).await;
     reach(&mut follower, &mut watch, 2).await;

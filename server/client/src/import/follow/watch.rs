@@ -29,11 +29,12 @@ impl Watch {
     pub fn start(source: Source, mut revision: i64, target: Target) -> Self {
         let (sender, changes) = mpsc::channel(RESPONSES_QUEUED);
         let listening = async move {
-            let mut is_told = false;
-            while let Err(failure) = listen(&source, &mut revision, &mut is_told, &sender).await {
-                if !is_told {
+            let mut has_warned = false;
+            while let Err(failure) = listen(&source, &mut revision, &mut has_warned, &sender).await
+            {
+                if !has_warned {
                     target.warn(&format!("{failure}; trying again"));
-                    is_told = true;
+                    has_warned = true;
                 }
                 tokio::time::sleep(RETRY_PERIOD).await;
             }
@@ -59,7 +60,7 @@ impl Watch {
 async fn listen(
     source: &Source,
     next: &mut i64,
-    is_told: &mut bool,
+    has_warned: &mut bool,
     to: &mpsc::Sender<Result<Changes, Error>>,
 ) -> Result<(), Error> {
     let link = source.connect().await?;
@@ -82,7 +83,7 @@ async fn listen(
         if response.canceled {
             return Err(link.refusal(&response.cancel_reason));
         }
-        *is_told = false;
+        *has_warned = false;
         let newest = response.header.map_or(0, |header| header.revision);
         let events = response.events;
         if let Some(last) = events.last().and_then(|event| event.kv.as_ref()) {

@@ -20,7 +20,7 @@ const ENDED_LEASE_SECONDS: i64 = 60;
 
 impl Follower {
     /// Grants a lease in the group, because an event of the etcd uses it.
-    pub(super) async fn begin_lease(&mut self, id: i64) -> Result<(), Error> {
+    pub(super) async fn grant_from_source(&mut self, id: i64) -> Result<(), Error> {
         let seconds = self.source_lease_seconds(id).await?;
         let ttl = seconds.unwrap_or(ENDED_LEASE_SECONDS);
         self.grant(id, ttl).await?;
@@ -38,7 +38,7 @@ impl Follower {
             return Ok(());
         };
         if self.keys_of_lease(id).await?.is_empty() {
-            self.ask(async |client: &Client, group: &GroupRef| {
+            self.call_with_retries(async |client: &Client, group: &GroupRef| {
                 let request = client.group_request(group, LeaseRevokeRequest { id });
                 match client.lease().lease_revoke(request).await {
                     Err(status) if !EtcdError::LeaseNotFound.matches(&status) => Err(status),
@@ -53,7 +53,7 @@ impl Follower {
 
     /// Returns the keys of a lease in the group.
     pub(super) async fn keys_of_lease(&mut self, id: i64) -> Result<Vec<Bytes>, Error> {
-        let lease = self.ask(async |client: &Client, group: &GroupRef| {
+        let lease = self.call_with_retries(async |client: &Client, group: &GroupRef| {
             let request = LeaseTimeToLiveRequest { id, keys: true };
             let request = client.group_request(group, request);
             client.lease().lease_time_to_live(request).await
@@ -63,7 +63,7 @@ impl Follower {
 
     /// Grants a lease in the group, and starts to keep it alive. An existing lease is not an error.
     async fn grant(&mut self, id: i64, ttl: i64) -> Result<(), Error> {
-        self.ask(async |client: &Client, group: &GroupRef| {
+        self.call_with_retries(async |client: &Client, group: &GroupRef| {
             let request = client.group_request(group, LeaseGrantRequest { id, ttl });
             match client.lease().lease_grant(request).await {
                 Err(status) if !EtcdError::LeaseExists.matches(&status) => Err(status),
@@ -100,14 +100,14 @@ impl Follower {
     /// Warns if the etcd's users or roles have changed, which a watch does not report. The check is skipped if either side does
     /// not return its auth revision.
     pub(super) async fn compare_users(&self) {
-        let there = async { self.source.connect().await?.auth_revision().await };
+        let in_source = async { self.source.connect().await?.auth_revision().await };
         let request = self
             .client
             .group_request(&self.target.group, AuthStatusRequest {});
         let mut auth = self.client.auth();
-        let here = self.client.answer("import", auth.auth_status(request));
-        if let (Ok(there), Ok(here)) = (there.await, here.await)
-            && there != here.auth_revision
+        let in_group = self.client.answer("import", auth.auth_status(request));
+        if let (Ok(in_source), Ok(in_group)) = (in_source.await, in_group.await)
+            && in_source != in_group.auth_revision
         {
             self.target.warn(
                 "users or roles of the etcd were changed since the beginning: change them in the group too",
@@ -118,21 +118,27 @@ impl Follower {
     /// Grants and revokes leases in the group until it has the same ones as the etcd. The watch does not report leases without
     /// keys, because they create no revision.
     pub(super) async fn compare_leases(&mut self) -> Result<(), Error> {
-        let Some(here) = self.leases.ids() else {
+        let Some(in_group) = self.leases.ids() else {
             return Ok(());
         };
         let link = self.source.connect_current().await?;
-        let there: BTreeSet<i64> = link.leases().await?.into_iter().collect();
-        for id in here.iter().filter(|id| !there.contains(id)) {
+        let in_source: BTreeSet<i64> = link.leases().await?.into_iter().collect();
+        for id in in_group.iter().filter(|id| !in_source.contains(id)) {
             let request = LeaseTimeToLiveRequest {
                 id: *id,
                 keys: true,
             };
             let request = self.client.group_request(&self.target.group, request);
             let mut lease = self.client.lease();
-            let answer = lease.lease_time_to_live(request);
+            let response = lease.lease_time_to_live(request);
             // A lease that still has keys is kept, because a later revision deletes them.
-            if self.client.answer("import", answer).await?.keys.is_empty() {
+            if self
+                .client
+                .answer("import", response)
+                .await?
+                .keys
+                .is_empty()
+            {
                 let request = LeaseRevokeRequest { id: *id };
                 let request = self.client.group_request(&self.target.group, request);
                 match lease.lease_revoke(request).await {
@@ -146,7 +152,7 @@ impl Follower {
                 }
             }
         }
-        for id in there {
+        for id in in_source {
             self.correct_lease(id).await?;
             if !self.leases.has(id)
                 && let Some(seconds) = link.lease_seconds(id).await?
