@@ -18,9 +18,10 @@ use multiraft_proto::node::node_client::NodeClient;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::{Endpoint, Uri};
-use tonic::{Code, Request, Response, Status, Streaming, TimeoutExpired};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::cluster::replica_behind;
+use crate::status_message::is_timer_expired;
 use crate::text::escape;
 use crate::tls::ClientTls;
 use crate::{Error, Failover, GROUP_METADATA, GroupRef, Options, Warning, dial};
@@ -426,7 +427,7 @@ impl Client {
     ) -> Result<T, Error> {
         match tokio::time::timeout(self.timeout, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) if !is_expired(&status) => Err(self.failure(what, status)),
+            Ok(Err(status)) if !is_timer_expired(&status) => Err(self.failure(what, status)),
             Ok(Err(_)) | Err(_) => Err(self.timed_out(what)),
         }
     }
@@ -462,14 +463,6 @@ impl Client {
     }
 }
 
-/// Whether tonic's timer has ended the call, here or at the node. It runs in parallel to that of [`Client::answer`].
-///
-/// A connection that closes cancels its calls with the same code, for example when the node refuses the client's
-/// certificate. Only the message tells them apart, because a status from the node has no source.
-fn is_expired(status: &Status) -> bool {
-    status.code() == Code::Cancelled && status.message() == TimeoutExpired(()).to_string()
-}
-
 /// Returns the id that a node attaches to its error when it is asked by name for a group that it has left.
 fn group_of(refusal: &Status) -> Option<u32> {
     let id = refusal.metadata().get(GROUP_METADATA)?;
@@ -478,6 +471,8 @@ fn group_of(refusal: &Status) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
+    use tonic::TimeoutExpired;
+
     use super::*;
 
     #[tokio::test]

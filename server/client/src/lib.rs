@@ -24,6 +24,7 @@ pub mod groups;
 #[doc(hidden)]
 pub mod import;
 mod options;
+mod status_message;
 mod survey;
 pub mod text;
 pub mod tls;

@@ -11,6 +11,7 @@ use tonic::{Request, Response};
 
 use super::refused;
 use crate::groups::own_member;
+use crate::status_message::is_import_without_group;
 use crate::{Client, Error};
 
 /// The number of snapshot parts that are read ahead.
@@ -95,7 +96,7 @@ impl Importer {
             }
         };
         response.map(Response::into_inner).map_err(|status| {
-            if status.message().contains("first part of an import") {
+            if is_import_without_group(&status) {
                 let message = "the node is too old for --bump-revision: upgrade it first";
                 return refused(message.to_owned()).into();
             }
