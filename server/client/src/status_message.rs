@@ -1,8 +1,8 @@
 //! Recognises the gRPC statuses that only their message identifies.
 //!
-//! Each of them shares its code with unrelated errors, and has no metadata. Tonic and released nodes send nothing else, so a typed
-//! marker cannot be added. [`crate::etcd_error`] decodes the errors of etcd's API for the same reason. No other code of this crate
-//! decides by the text of a status.
+//! Each of them shares its code with unrelated errors, and has no metadata. Tonic and released nodes send nothing else, so a
+//! typed marker cannot be added. [`crate::etcd_error`] decodes the errors of etcd's API for the same reason. No other code of
+//! this crate decides by the text of a status.
 
 use tonic::{Code, Status, TimeoutExpired};
 

@@ -4,8 +4,8 @@
 //! its only voter, and fills the log from that catalog. The group starts like any other new group, so a directory cannot be
 //! created twice under one identity.
 //!
-//! An operator may recover the directory in both halves of a partition. The new generation and the next group ids therefore depend
-//! on the founder's id. Each half has 100,000 group ids of its own, and the higher generation wins when the halves meet.
+//! An operator may recover the directory in both halves of a partition. The new generation and the next group ids therefore
+//! depend on the founder's id. Each half has 100,000 group ids of its own, and the higher generation wins when the halves meet.
 
 use std::num::NonZeroU64;
 

@@ -1,7 +1,7 @@
 //! Chooses the replica that serves a client's call.
 //!
 //! ```text
-//! serves_here? ─ no ─▶ each member, by rank: takes(First)? ─ none ─▶ last_resorts: takes(LastResort)? ─ none ─▶ here, or an error
+//! serves_here? ─ no ─▶ each member by rank: takes(First)? ─ none ─▶ last_resorts: takes(LastResort)? ─ none ─▶ here, or error
 //! ```
 //! A group without a fit replica is thus served by the best one that it has.
 //!

@@ -1,6 +1,6 @@
 //! The steward is each node's reconciliation loop, which makes the local replicas agree with the directory's records.
 //!
-//! It bootstraps, joins, reports and deletes replicas. It also proposes fences: log entries after which a group refuses its
+//! The steward bootstraps, joins, reports and deletes replicas, and proposes fences: log entries after which a group refuses its
 //! former name or all clients. An outcast is a replica that a quorum recovery has left out.
 //!
 //! A group has a [`Task`] while its replica and its record differ. Invariants:

@@ -132,7 +132,7 @@ impl World {
         let is_hung = node.ailment == Some(Ailment::Hung);
         Disk {
             has_failed: false,
-            room: node.volume.room(),
+            room: node.volume.free_space(),
             pace: if is_hung { Pace::Stuck } else { Pace::Normal },
         }
     }

@@ -161,7 +161,7 @@ impl World {
         let mut replicas = node.replicas.values();
         let is_in_service =
             replicas.all(|it| it.standing == Standing::Current && it.leader.is_some());
-        let is_troubled = node.volume.room() != Room::Puts
+        let is_troubled = node.volume.free_space() != Room::Puts
             || node.replicas.values().any(|it| it.leader.is_none());
         [
             (USELESS, !(is_useless && is_ready)),
@@ -245,7 +245,7 @@ impl World {
             .values()
             .partition(|it| it.standing == Standing::Current);
         let can_catch_up =
-            node.volume.room() == Room::Puts && behind.iter().any(|it| it.leader.is_some());
+            node.volume.free_space() == Room::Puts && behind.iter().any(|it| it.leader.is_some());
         assert!(
             !current.is_empty() && !can_catch_up,
             "a node is not ready before it has caught up: node {id}"

@@ -67,7 +67,7 @@ impl Volume {
         self.account.measure();
     }
 
-    pub fn room(&self) -> Room {
+    pub fn free_space(&self) -> Room {
         let levels = [
             (Priority::Puts, Room::Puts),
             (Priority::SharedEntries, Room::Deletions),

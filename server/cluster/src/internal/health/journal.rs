@@ -180,7 +180,7 @@ impl Change {
             Self::Condition(condition) => *condition != Condition::Well,
             Self::Readiness(unready) => matches!(
                 unready,
-                Some(Unready::Useless(_) | Unready::Withdrawn(..) | Unready::ConflictingRecords)
+                Some(Unready::Unusable(_) | Unready::Withdrawn(..) | Unready::ConflictingRecords)
             ),
             Self::Peer(_, state) => *state != PeerState::Reached,
             Self::Groups(_, groups) => !groups.is_empty(),

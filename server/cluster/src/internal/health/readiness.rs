@@ -27,7 +27,7 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unready {
     /// The node is failed, stuck or isolated. The text comes from [`Verdicts::uselessness`].
-    Useless(&'static str),
+    Unusable(&'static str),
     Unhealed(Unhealed),
     /// Replicas have their data but must not serve. Holds the most serious reason, its first group, and its number of groups.
     Withdrawn(Withdrawal, GroupId, usize),
@@ -62,7 +62,7 @@ impl Readiness {
         let is_behind = self.started_at.is_none() || !self.behind.is_empty();
         verdicts
             .uselessness()
-            .map(Unready::Useless)
+            .map(Unready::Unusable)
             .or(unhealed.map(Unready::Unhealed))
             .or_else(|| worst_withdrawal(at))
             .or(at
@@ -198,7 +198,7 @@ impl Unready {
 impl fmt::Display for Unready {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         match *self {
-            Self::Useless(reason) => f.write_str(reason),
+            Self::Unusable(reason) => f.write_str(reason),
             Self::Unhealed(unhealed) => f.write_str(&explain(unhealed)),
             Self::Withdrawn(withdrawal, group, count) => {
                 let word = match withdrawal {
