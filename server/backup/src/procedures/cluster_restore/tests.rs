@@ -28,7 +28,7 @@ async fn restore(clusters: &Clusters, at: Option<Time>) -> Restore {
         wanted: Vec::new(),
         own: 3,
         present: Vec::new(),
-        heirs: Vec::new(),
+        later_clusters: Vec::new(),
         transfers: Semaphore::new(TOGETHER),
     }
 }
@@ -99,7 +99,7 @@ fn a_tenant_is_read_unless_it_is_present_or_erased() {
                 .zip(present)
                 .map(|(id, it)| group(id, 7, *it))
                 .collect(),
-            heirs: vec![clusters.tenants(2).into()],
+            later_clusters: vec![clusters.tenants(2).into()],
             ..runtime.block_on(restore(&clusters, None))
         };
         let running = restore.run().collect::<Vec<_>>();
