@@ -1,4 +1,4 @@
-//! One running node: log, state, transport, host and services, wired together.
+//! Starts and stops a node: it wires the log, the state machine, the transport, the engine and the services together.
 
 mod doors;
 mod enrolment;
@@ -61,11 +61,11 @@ use crate::telemetry::process;
 use crate::telemetry::traces::otlp;
 use crate::{backup, peers};
 
-/// How long a node that stops waits for the next leaders of what it leads.
+/// How long a stopping node waits for the transfer of its leaderships.
 const HAND_OVER: Duration = Duration::from_secs(5);
-/// How long open calls may take to end when the node stops; watches never end by themselves.
+/// How long open calls may take to end when the node stops. Watches never end by themselves.
 const DRAIN: Duration = Duration::from_millis(500);
-/// How long a start waits for its groups to apply their logs again.
+/// How long a start waits for its groups to replay their logs.
 const REPLAY_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Why a node did not start, or did not stop cleanly.
@@ -109,7 +109,7 @@ pub enum NodeError {
          that you trust"
     )]
     OpenApi { address: SocketAddr },
-    /// The certificates of the API or of the Raft port cannot be used, or the secret.
+    /// The certificates of the API or of the Raft port, or the cluster's secret, cannot be used.
     #[error(transparent)]
     Certificates(#[from] CertificateError),
     #[error("--otlp-endpoint: {0}")]
@@ -123,15 +123,15 @@ pub enum NodeError {
     #[doc(hidden)]
     #[error("{0}")]
     Backup(String),
-    /// The reflection service could not be made.
+    /// The reflection service could not be built.
     #[error("the reflection service: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
-    /// A task of the node ended before its time.
+    /// A task of the node has panicked or was cancelled.
     #[error("a task of the node failed: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
 
-/// What to change when a port cannot be opened.
+/// Returns the advice for a port that cannot be opened.
 fn listen_advice(error: &std::io::Error, host_flag: &str, port_flag: &str) -> String {
     match error.kind() {
         ErrorKind::AddrInUse => {
@@ -151,7 +151,7 @@ fn raft_advice(error: &multiraft_transport::Error) -> String {
     }
 }
 
-/// A node that serves.
+/// A running node.
 pub struct Node {
     parts: NodeParts,
     operations: Arc<Operations>,
@@ -159,9 +159,9 @@ pub struct Node {
     stop: oneshot::Sender<()>,
     server: JoinHandle<()>,
     metrics: Vec<JoinHandle<()>>,
-    /// Wakes watchers, and declines the calls of peers during the start; it ends when this is dropped.
+    /// The tasks that wake watchers, and that decline forwarded calls during the start. Dropping the set ends them.
     _waking: JoinSet<()>,
-    /// Watches the node's condition.
+    /// The background tasks, such as the health checks. They are stopped first.
     watching: JoinSet<()>,
     shipping: backup::Shipping,
 }
@@ -174,7 +174,7 @@ impl Node {
         Self::start_tuned(config, Tuning::default()).await
     }
 
-    /// The same with further settings.
+    /// As [`Self::start`], with the further settings in `tuning`.
     pub async fn start_tuned(config: &Config, tuning: Tuning) -> Result<Self, NodeError> {
         let disk = FsDisk::new(&config.log_dir(), multiraft_logdb::Access::ReadWrite);
         Self::assemble_here(Arc::new(disk), NodeSettings::new(config, tuning)).await
@@ -185,8 +185,10 @@ impl Node {
         Self::assemble_here(disk, config.into()).await
     }
 
+    /// Boxes the future of [`Self::assemble`], so that an edit of the command-line crate compiles quickly.
+    ///
     /// A bare future is compiled in the crate that awaits it, together with all generic code that it reaches: here, the whole
-    /// request path. The box keeps that code in this crate and at its optimisation level, so an edit of the command line is cheap.
+    /// request path. The box keeps that code in this crate and at its optimisation level.
     #[inline(never)]
     fn assemble_here(
         disk: Arc<dyn Disk>,
@@ -297,12 +299,12 @@ impl Node {
         })
     }
 
-    /// Who this node is and where it serves.
+    /// Returns the node's identity and addresses.
     pub fn about(&self) -> &NodeInfo {
         &self.parts.about
     }
 
-    /// Takes the settings that can change while the node runs: all of them, or none.
+    /// Applies the settings that can change while the node runs. It applies all of them, or none.
     pub fn reload(&self, config: &Config) -> Result<(), NodeError> {
         match (self.parts.gate.backend().access(), Access::load(config)?) {
             (Some(access), Some(new)) if access.borrow().needs_identity == new.needs_identity => {
@@ -315,7 +317,7 @@ impl Node {
         Ok(())
     }
 
-    /// Returns when each shard has had a turn.
+    /// Returns when each shard (a thread of the engine) has run one loop iteration.
     pub async fn ping(&self) {
         self.parts.host.survey(&[]).await;
     }
@@ -326,8 +328,8 @@ impl Node {
         self.parts.host.metrics().fenced.get() != 0
     }
 
-    /// Hands over what the node leads, so that its groups need not wait for an election; then ends calls, groups and
-    /// connections, makes the state durable and closes the log.
+    /// Stops the node. It first transfers its leaderships, so that its groups need not wait for an election.
+    /// It then ends calls, groups and connections, makes the state durable, and closes the log.
     pub async fn shut_down(mut self) -> Result<(), NodeError> {
         self.watching.shutdown().await;
         condition::tell(&self.health, ServingStatus::NotServing).await;
@@ -340,7 +342,7 @@ impl Node {
         match tokio::time::timeout(DRAIN, self.server).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "the API's task failed"),
-            Err(_) => server.abort(), // watchers that do not leave
+            Err(_) => server.abort(), // some watches are still open
         }
         self.shipping.finish().await;
         self.metrics.iter().for_each(JoinHandle::abort);
@@ -374,7 +376,7 @@ fn set_limits(node: &NodeParts, config: &Config) {
         .set_threshold(config.slow_request);
 }
 
-/// The tasks beside the services.
+/// Spawns the background tasks that maintain the node's groups.
 fn watch(node: &NodeParts, config: &Config, collector: Option<Channel>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     if let Some(certificates) = node.certificates.clone() {
@@ -428,7 +430,7 @@ fn certificates(
         .transpose()
 }
 
-/// An API that asks for no certificates is for this machine alone, unless a flag says otherwise.
+/// Refuses an API that other machines can reach without certificates, unless `--insecure-clients` is set.
 fn check_exposure(config: &Config, api: &Bound) -> Result<(), NodeError> {
     let asks = config
         .tls
@@ -444,11 +446,11 @@ fn check_exposure(config: &Config, api: &Bound) -> Result<(), NodeError> {
     }
 }
 
-/// The groups that this node has left, and others have not.
+/// Returns the groups that this node has left, and that continue on other nodes.
 fn left_groups(log: &LogDb, node: NodeId) -> Vec<(GroupId, Membership)> {
     let groups = log.descriptions().into_iter();
     let left = groups.filter_map(|(group, meta)| {
-        let description = Description::decode(&meta).ok()?; // else the engine says what is wrong
+        let description = Description::decode(&meta).ok()?; // the engine reports a malformed one
         let mut members = description.membership.members.keys();
         let is_elsewhere = members.any(|member| *member != node);
         (description.standing == Standing::Left && is_elsewhere)
@@ -518,7 +520,7 @@ fn advertised(told: Option<&(String, Option<u16>)>, listens_on: u16) -> Option<P
     Some(PeerAddress { host, port })
 }
 
-/// Where clients reach the API. An empty host: at every address of this machine.
+/// Returns the address at which clients reach the API. An empty host stands for every address of this machine.
 fn client_address(config: &Config, api: &Bound) -> PeerAddress {
     let listens_on = api.local_addr();
     let port = listens_on
@@ -533,7 +535,7 @@ fn client_address(config: &Config, api: &Bound) -> PeerAddress {
     advertised(config.api_advertise.as_ref(), port).unwrap_or(listens_on)
 }
 
-/// With brackets around an IPv6 address.
+/// Formats an address, with brackets around an IPv6 host.
 fn host_and_port(host: &str, port: u16) -> String {
     let host = host.to_owned();
     PeerAddress { host, port }.to_string()
@@ -565,7 +567,7 @@ fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares) -> EngineC
     let mut engine = EngineConfig::new(config.node);
     engine.incarnation = log.incarnation();
     engine.command_format = FORMAT;
-    engine.limits.proposal_bytes = MAX_LARGE_REQUEST_BYTES; // the node that a client asks has the limit
+    engine.limits.proposal_bytes = MAX_LARGE_REQUEST_BYTES; // the receiving node applies its own limit
     engine.snapshot_entries = config.snapshot_entry_threshold;
     engine.snapshot_bytes = log_size::threshold(config.snapshot_bytes, log);
     engine.retain_entries = config.compaction_retain_entries;
@@ -578,21 +580,24 @@ fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares) -> EngineC
         .as_nanos()
         .div_ceil(config.heartbeat_period.as_nanos());
     engine.limits.election_ticks = u32::try_from(ticks).unwrap_or(u32::MAX / 4);
-    // The node hands over earlier if a member is fitter. Members that are all slow could elect no successor.
+    // This limit is generous, because members that are all slow could elect no successor.
+    // The health checks transfer leadership earlier if another member is healthier.
     engine.limits.stuck_disk_ticks = engine.limits.election_ticks.saturating_mul(4);
     engine.limits.commit_notice = CommitNotice::AtOnce; // clients watch keys at followers
     engine
 }
 
-/// Until the events have told of each group that is here.
+/// Waits until the event hub knows each local group, and the groups have replayed their logs.
 ///
-/// Clients wait at the port already, and to etcd's it is final that a group is not here: their watches would end. The
-/// events of a shard's turn follow its answers, so that the second question is answered behind those of the first turn.
+/// Clients may already wait at the port. etcd's clients treat an unknown group as a final error, which would end their watches.
+///
+/// The status is requested twice, because a shard publishes the events of a loop iteration after its responses.
+/// The second response therefore follows the events of the first iteration.
 async fn wait_for_groups(host: &Host<KvMachine>) {
     for _ in 0..2 {
         host.status(&[]).await;
     }
-    // After a crash a checkpoint may be minutes old. Nobody is to read it before the log is applied again.
+    // After a crash, a checkpoint may be minutes old. No client should read it before the log is replayed.
     let (began, mut behind) = (Instant::now(), None::<BTreeSet<GroupId>>);
     while behind.as_ref().is_none_or(|behind| !behind.is_empty())
         && began.elapsed() < REPLAY_PATIENCE

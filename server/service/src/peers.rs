@@ -1,6 +1,7 @@
 //! Serves the inquiries of peers. A new request between enrolled nodes belongs in the gRPC service `Peer` instead.
 //!
-//! An inquiry is a request on the Raft port, with the messages of `inquiry.proto`. A node has no client certificate for its peers'
+//! An inquiry is a request on the Raft port, with the messages of `inquiry.proto`.
+//! A node has no client certificate for its peers'
 //! API ports, so its console queries them in this way.
 //!
 //! A member of a group may ask for that group's watches and leases, for a snapshot, or for a leadership transfer. A node that
@@ -23,7 +24,7 @@ use tokio::task::JoinSet;
 use crate::console::{Reporter, usage};
 use crate::tasks::{clocks, memory};
 
-/// A request, by the part of the node that responds.
+/// A decoded request. Each variant goes to another part of the node.
 #[derive(Debug, PartialEq)]
 enum Request {
     Groups(PeerRequest),
@@ -31,7 +32,7 @@ enum Request {
     Usage,
     Clock,
     Memory(MemoryNotice),
-    /// `None`: the request is malformed, or unknown to this version.
+    /// A request of a console. `None` if the request is malformed, or unknown to this version.
     Report(Option<About>),
 }
 
@@ -53,7 +54,7 @@ fn decode(bytes: &[u8]) -> Request {
     }
 }
 
-/// Serves until it is dropped. The transport bounds the number of open inquiries.
+/// Serves inquiries until the future is dropped. The transport bounds the number of open ones.
 pub(crate) async fn serve(reporter: Arc<Reporter>) {
     let (mut inquiries, mut tasks) = (reporter.node().transport.inquiries(), JoinSet::new());
     while let Some(inquiry) = inquiries.recv().await {

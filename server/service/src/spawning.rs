@@ -1,4 +1,4 @@
-//! Tasks off the path of a request.
+//! Spawns background tasks as boxed futures, which reduces the generated code. Tasks on a request's path do not use it.
 
 use futures_util::FutureExt;
 use tokio::task::{AbortHandle, JoinSet};

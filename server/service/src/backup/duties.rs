@@ -1,8 +1,9 @@
-//! The groups that a node ships while it stops.
+//! Chooses the groups that a stopping node still uploads to the backup bucket.
 //!
-//! A stopping node keeps the groups that it hands over, and takes on a further group only if that group changes.
-//! Otherwise: 1. all nodes stop together; 2. they hand all groups to each other; 3. each new leader lists each group in the
-//! bucket; 4. the time for the last uploads ends before they begin.
+//! The node stays responsible for the groups that it led when its stop began, even after it has transferred their leadership.
+//! It uploads a group that it receives later only if that group changes.
+//! Otherwise: 1. all nodes stop together; 2. they transfer all groups to each other; 3. each new leader lists each group in the
+//! bucket; 4. the time for the final uploads runs out before they begin.
 
 use std::collections::BTreeMap;
 
@@ -11,15 +12,15 @@ use multiraft_engine::types::{GroupId, Term};
 /// Groups, each with the term in which this node has led it.
 pub(super) type Led = BTreeMap<GroupId, Term>;
 
-/// A node's groups at the beginning of its stop.
+/// The state of a node's groups when its stop began.
 pub(super) struct Duties<V> {
     pub led: Led,
-    /// A group whose version is unknown counts as changed.
+    /// The version of each group's state. A group that is missing here counts as changed.
     pub versions: BTreeMap<GroupId, V>,
 }
 
 impl<V: PartialEq> Duties<V> {
-    /// The groups to ship, given those that the node leads now.
+    /// Returns the groups to upload. `led` has the groups that the node leads at present.
     pub fn shipped(&self, mut led: Led, version: impl Fn(GroupId) -> Option<V>) -> Led {
         led.retain(|group, _| {
             version(*group).is_none_or(|now| self.versions.get(group) != Some(&now))

@@ -1,10 +1,14 @@
-//! The backup of one group during one term: its slices, its bases and its retention.
+//! A feed: the task that uploads ("ships") one group to the backup bucket during one term of leadership.
 //!
-//! A node ships a group once it leads it, has applied an entry of its term, and has decrypted the newest records. It first lists the
-//! bases, and the slices after the newest one. The end of their unbroken chain is its position, if the group has that chain's content.
+//! A base is a whole copy of the group, and a slice holds later changes. A chain is a base and the slices that follow it.
+//! Each upload reads from a cut, which is a consistent view of the group between two entries.
 //!
-//! Each interval then adds a slice from that position. `docs/internals/backup.md#shipping` lists the cases in which the node
-//! uploads a base instead, or nothing.
+//! A node ships a group once it leads it, has applied an entry of its term, and has decrypted the directory's newest records. It
+//! first lists the bases, and the slices after the newest one. The end of that chain becomes the feed's position, if the group's
+//! history contains the chain.
+//!
+//! One round in each interval then adds a slice from that position.
+//! `docs/internals/backup.md#shipping` lists the cases in which the node uploads a base instead, or nothing.
 
 mod listing;
 
@@ -28,13 +32,13 @@ use tokio::time::{Instant, sleep};
 use super::Occasion::{self, Interval};
 use super::{SECOND, Shipper, sleep_until_turn};
 
-/// The base of a larger group is a large transfer.
+/// The base of a group above this size needs a permit for large transfers.
 const LARGE_BYTES: u64 = 8 << 20;
-/// A group rests for so many times the duration of a base before the next one.
+/// The pause after a base, as a multiple of the time that its upload took.
 const BASE_REST: u32 = 10;
-/// The base after a gap waits for at most so many intervals of that rest.
+/// Upper bound for that pause if the chain has a gap, in backup intervals.
 const GAP_REST: u32 = 8;
-/// The groups are spread over so many turns of a period, so that their timers fire together.
+/// The number of time slots in a period. The timers of the groups in one slot fire together.
 const TURNS: u32 = 256;
 
 pub(super) struct Feed {
@@ -42,20 +46,20 @@ pub(super) struct Feed {
     pub term: Term,
     /// The version of the group when this feed began.
     first_version: Option<Version>,
-    /// The timeline of the last listing. It changes only while `progress` is held.
+    /// The timeline (the branch of the group's history) that the last listing chose. It changes only while `progress` is locked.
     timeline: Mutex<Timeline>,
     pub marks: Mutex<Marks>,
-    /// Held from a cut until the position has followed it.
+    /// Locked from taking a cut until the position has advanced to that cut.
     progress: Arc<tokio::sync::Mutex<Progress>>,
-    /// Held during a round that may upload a base.
+    /// Locked during a round that may upload a base.
     base_turn: Arc<tokio::sync::Mutex<()>>,
-    /// No slice can continue the bucket.
+    /// Whether a base is required, because no slice can continue the chain in the bucket.
     has_gap: AtomicBool,
-    /// The position follows a base that is still uploading.
+    /// Whether the position follows a base that is still uploading.
     lacks_base: AtomicBool,
-    /// The next round takes the position from the bucket.
+    /// Whether the next round must list the bucket to find the position.
     needs_listing: AtomicBool,
-    /// A base is due, whatever the position says.
+    /// Whether a base is due, regardless of the position.
     needs_base: AtomicBool,
     base_is_due: Notify,
     error: Mutex<Option<String>>,
@@ -64,7 +68,7 @@ pub(super) struct Feed {
 #[derive(Default)]
 struct Progress {
     position: Option<Position>,
-    /// The last revision of a chain that no slice may continue, for lack of evidence.
+    /// The last revision of a chain that could not be shown to belong to the group's history. No slice may continue that chain.
     unproven: Option<i64>,
     /// The version of the group that the bucket has.
     version: Option<Version>,
@@ -80,11 +84,11 @@ impl Progress {
 enum Outcome {
     /// The leader has applied no entry of its term, so its state may be older than the bucket's, or of another timeline.
     Early,
-    /// The bucket needs a base, or a round that may transfer as much, before any later point can be restored.
+    /// No later point can be restored until a round has run that may upload a base, or transfer as much data.
     AwaitsBase,
     /// The bucket has the group up to this revision.
     Shipped(i64),
-    /// The same by a base, which has taken this time.
+    /// A base with this revision was uploaded, which took this time.
     Rebased(i64, Duration),
 }
 
@@ -116,7 +120,7 @@ impl Feed {
         })
     }
 
-    /// The lag, and the present failure.
+    /// Returns the age of the oldest change that the bucket lacks, and the error of the last round if it failed.
     pub(super) fn trouble(&self) -> (Duration, Option<String>) {
         let lag = self
             .marks
@@ -135,7 +139,8 @@ impl Feed {
         *self.timeline.lock()
     }
 
-    /// Applied changes are the same on all members, so a deposed leader may go on until a quorum recovery.
+    /// Whether this feed may upload the cut.
+    /// All members apply the same changes, so a deposed leader may continue until a quorum recovery.
     fn may_ship(&self, cut: &Cut) -> bool {
         let lowest = |term| Timeline::of_term(self.group.0, term);
         cut.term() >= self.term.0 && lowest(cut.term()) == lowest(self.term.0)
@@ -203,7 +208,7 @@ impl Feed {
             let thinned = thinning.await;
             let is_unreadable = thinned.as_ref().is_err_and(Error::is_unreadable);
             self.needs_base.fetch_or(is_unreadable, SeqCst);
-            // The listing finds a hole, and a base that is due by its age.
+            // The next listing detects missing objects, and a base that is due because of its age.
             self.needs_listing.store(true, SeqCst);
             thinned
         };
@@ -211,7 +216,7 @@ impl Feed {
         shipper.thin_forever(turn, thin).await;
     }
 
-    /// Uploads what is left. Only a node that stops adds a missing base. A failure is counted and logged.
+    /// Uploads the remaining changes, and a missing base only if the node is stopping. A failure is counted and logged.
     pub(super) async fn end(
         self: Arc<Self>,
         shipper: Arc<Shipper>,
@@ -226,7 +231,7 @@ impl Feed {
         }
     }
 
-    /// Returns the revision that the bucket has then. `None`: the caller has to ask again.
+    /// Uploads the group at once, and returns the revision that the bucket then has. `None` means that the caller must retry.
     pub(super) async fn ship_now(
         self: &Arc<Self>,
         shipper: &Arc<Shipper>,
@@ -250,7 +255,7 @@ impl Feed {
         }
     }
 
-    /// Waits for its permits before it takes a cut, so a group that waits holds no memory.
+    /// Runs one round. It acquires its permits before it takes a cut, so a waiting group holds no memory.
     async fn ship(
         self: &Arc<Self>,
         shipper: &Arc<Shipper>,
@@ -302,7 +307,7 @@ impl Feed {
             Ok(Outcome::Early | Outcome::AwaitsBase) => {}
             Ok(Outcome::Shipped(_) | Outcome::Rebased(..)) => *self.error.lock() = None,
             Err(error) => {
-                // A failed upload may have arrived, and a bucket that comes back may have lost objects.
+                // A failed upload may still have been stored, and the bucket may have lost objects during an outage.
                 self.needs_listing.store(true, SeqCst);
                 *self.error.lock() = Some(format!("group {}: {error}", self.group));
                 if matches!(error, Error::Source(cause) if cause.kind() == ErrorKind::InvalidData) {
@@ -315,7 +320,7 @@ impl Feed {
         }
     }
 
-    /// Uploads the next slice. With [`Streams::Both`], a base that is due follows from the same cut.
+    /// Uploads the next slice. With [`Streams::Both`], it also uploads a base from the same cut if one is due.
     fn round(
         &self,
         shipper: &Shipper,
@@ -364,7 +369,7 @@ impl Feed {
             return Ok(Outcome::AwaitsBase);
         }
         self.on_shipped(shipper, position, &shipment);
-        // Slices go on while the base uploads.
+        // Unlocking lets other rounds upload slices during the upload of the base.
         drop(progress);
         if takes_base {
             return self.put_base(shipper, archive, &shipment);
@@ -372,10 +377,11 @@ impl Feed {
         Ok(Outcome::Shipped(position.revision))
     }
 
-    /// Uploads a base that no slice reaches.
+    /// Begins a new chain with a base, because no slice can continue the previous chain.
     ///
-    /// Slices follow its cut at once. Otherwise: 1. the base takes longer than the group's history lasts; 2. its end is compacted
-    /// when it arrives; 3. another base is needed, for ever.
+    /// Slices continue from the base's cut at once. Otherwise: 1. the upload takes longer than the group keeps its
+    /// history; 2. the base's last revision is compacted before the upload ends; 3. another base is needed, and this
+    /// repeats for ever.
     fn begin_chain(
         &self,
         shipper: &Shipper,
@@ -421,7 +427,7 @@ impl Feed {
             return Ok(None);
         }
         let (time, (revision, _)) = (Time::now(), cut.end());
-        // A change since the last sample has ended a quiet time, which the object has to tell.
+        // The revision may have changed since the last sample. The object must record that the idle period has ended.
         let (marks, is_thinned) = {
             let mut marks = self.marks.lock();
             marks.sample(time, Some(revision));
@@ -451,7 +457,7 @@ impl Feed {
         put.map(|()| Outcome::Rebased(shipment.cut.end().0, began.elapsed()))
     }
 
-    /// The bucket can restore the end of this shipment.
+    /// Records that the group can be restored from the bucket up to the end of this shipment.
     fn on_shipped(&self, shipper: &Shipper, position: Position, shipment: &Shipment) {
         shipper.claim(position.claim(shipment.timeline, shipment.time));
         self.marks

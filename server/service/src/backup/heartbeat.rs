@@ -1,4 +1,7 @@
-//! This node's heartbeats in the bucket.
+//! Writes this node's backup heartbeats, which show that the backups of its idle groups are current.
+//!
+//! A heartbeat is an object in the bucket, and is unrelated to Raft's heartbeats.
+//! It holds one claim for each group: where the group's backup ends, and the time until which that backup is complete.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +16,7 @@ use multiraft_server_cluster::is_directory;
 use super::{Shipper, sleep_until_turn};
 use crate::groups::{Backend, records};
 
-/// The last heartbeat that has arrived.
+/// The last heartbeat that was uploaded.
 #[derive(Default)]
 pub(super) struct Sent {
     slot: bool,
@@ -21,7 +24,7 @@ pub(super) struct Sent {
     ends: Vec<(u32, (u64, i64, u64))>,
 }
 
-/// Converts a past time of the monotonic clock.
+/// Converts a past reading of the monotonic clock to wall-clock time.
 ///
 /// The wall clock is read first, so that a pause between the readings makes the result early instead of late.
 fn wall_time(at: Duration, wall: impl Fn() -> Time, monotonic: impl Fn() -> Duration) -> Time {
@@ -30,9 +33,10 @@ fn wall_time(at: Duration, wall: impl Fn() -> Time, monotonic: impl Fn() -> Dura
 }
 
 impl Shipper {
-    /// A claim reaches no further than this node's last contact with the directory's leader.
+    /// Records a claim for the next heartbeat. Its time is capped at this node's last contact with the directory's leader.
     ///
-    /// Otherwise: 1. a leader is frozen or cut off; 2. its successor takes writes; 3. it confirms that the group was idle.
+    /// Otherwise: 1. a group's leader is frozen or cut off; 2. its successor accepts writes; 3. the old
+    /// leader claims that the group was idle.
     pub(super) fn claim(&self, mut claim: Claim) {
         let contact = self.node.gate.backend().records().contact();
         let contact = contact.map_or(Time(0), |it| wall_time(it.at, Time::now, records::now));
@@ -53,7 +57,7 @@ impl Shipper {
         }
     }
 
-    /// Uploads a heartbeat, unless one after `since` has the same ends.
+    /// Uploads a heartbeat, unless one was uploaded after `since` and no group's backup has advanced.
     pub(super) async fn beat(self: &Arc<Self>, since: Time) {
         if self.records.newest.borrow().is_none() {
             return;

@@ -1,4 +1,4 @@
-//! The group ids that the bucket has, which the directory must not give out again.
+//! Finds the group ids that occur in the backup bucket. The directory must not assign them again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,20 +15,20 @@ use super::Shipper;
 use crate::cluster::used_ids::{UsedIds, skip_blindly};
 use crate::groups::{Backend, NodeParts};
 
-/// How long the first new group waits for the bucket.
+/// How long the creation of the first group waits for a listing of the bucket.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 pub(super) struct Ids {
-    /// The node has started with records, so an empty bucket may be a folder that is not mounted yet.
+    /// Whether the node was enrolled at its start. An empty bucket may then be a folder that is not mounted yet.
     expects_records: bool,
     known: Mutex<Known>,
 }
 
 #[derive(Default)]
 struct Known {
-    /// `None`: the node has neither listed the bucket nor skipped any ids since its start.
+    /// The first unused id. `None` if the node has neither listed the bucket nor skipped any ids since its start.
     unused: Option<u32>,
-    /// A listing has found no records, and no ids have been skipped since.
+    /// Whether a listing has unexpectedly found no records, and no ids have been skipped since.
     is_doubted: bool,
 }
 
@@ -40,7 +40,7 @@ impl Ids {
         }
     }
 
-    /// Takes a whole listing of the records.
+    /// Updates the first unused id from a complete listing of the directory's records in the bucket.
     pub fn learn(
         &self,
         archive: &Archive,

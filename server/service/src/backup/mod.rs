@@ -1,5 +1,6 @@
-//! This node's part in the continuous backup: it ships the groups that it leads.
+//! The continuous backup on one node: it uploads ("ships") the groups that the node leads to a bucket.
 //!
+//! Each such group has a [`feed`], which uploads whole copies (bases) and later changes (slices).
 //! No write waits for this module, and nothing is queued for it. An upload reads the group's own history.
 
 mod duties;
@@ -43,72 +44,72 @@ use crate::config::{BackupSettings, NodeSettings};
 use crate::groups::{Backend, NodeParts};
 use crate::spawning::SpawnBoxed;
 
-/// Uploads at a time. Each holds one part of its object in memory.
+/// The maximum number of concurrent uploads. Each holds one part of its object in memory.
 const UPLOADS: usize = 16;
-/// Those of them that may take long.
+/// The maximum number of concurrent long operations: bases of large groups, and deletions of old objects.
 const LARGE_TRANSFERS: usize = 2;
-/// Overdue slices of large groups at a time. After an outage, more of them could all time out on a slow link.
+/// The maximum number of concurrent overdue slices of large groups. After an outage, more could all time out on a slow link.
 const BACKLOGS: usize = 2;
 const SECOND: Duration = Duration::from_secs(1);
 /// How long a leader waits for a quorum to confirm it.
 const QUORUM_PATIENCE: Duration = Duration::from_secs(2);
-/// Revisions are sampled so long before each full second, because that is the time that people ask for.
+/// Revisions are sampled this long before each full second, because operators ask to restore to full seconds.
 const SAMPLE_LEAD: Duration = Duration::from_millis(50);
-/// A node that stops uploads what is left for at most this time.
+/// How long a stopping node may take for its final uploads.
 const LAST_UPLOADS: Duration = Duration::from_secs(10);
-/// The pause after a failed base or deletion doubles so many times.
+/// How often the backoff after a failed base or deletion can double.
 const MOST_DOUBLINGS: u32 = 8;
-/// An outage fails all groups alike, and is logged once in this time.
+/// The minimum time between two logged failures. An outage of the bucket fails all groups with the same error.
 const LOG_PAUSE: Duration = Duration::from_secs(10);
 
-/// The reason for a round.
+/// The reason for a round of uploads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Occasion {
     Interval,
-    /// `backup now`, which trusts no earlier listing.
+    /// `backup now`, which lists the bucket again.
     Request,
     /// `backup now --base`
     RequestForBase,
-    /// The node stops.
+    /// The node is stopping.
     Stop,
 }
 
-/// See the module's documentation.
+/// Runs the uploads of this node: the groups that it leads, the directory's records, and its backup heartbeats.
 pub(crate) struct Shipper {
     node: NodeParts,
     settings: BackupSettings,
     bucket: Arc<Bucket>,
     feeds: Mutex<BTreeMap<GroupId, (Arc<Feed>, AbortHandle)>>,
-    /// Set when the node begins to stop.
+    /// The state of the groups when the node began to stop. It is unset until then.
     duties: OnceLock<Duties<Version>>,
     records: RecordsFeed,
     ids: ids::Ids,
     hold: Mutex<Hold>,
-    /// The claims of its next heartbeat.
+    /// The contents of the next backup heartbeat.
     known: Mutex<Heartbeats>,
     sent: Arc<tokio::sync::Mutex<heartbeat::Sent>>,
-    /// The jobs whose last attempt has failed. Those of the node itself have group 0.
+    /// The error of each maintenance job whose last attempt has failed. Jobs that concern the whole node have group 0.
     upkeep: Mutex<BTreeMap<(GroupId, &'static str), String>>,
-    /// Asks for a look at the leaderships before the next second.
+    /// Wakes the main loop, so that it checks the node's leaderships before the next full second.
     look: Notify,
     uploads: Arc<Semaphore>,
     large_transfers: Arc<Semaphore>,
     backlogs: Arc<Semaphore>,
-    /// The console lists one tenant at a time.
+    /// Limits the console to listing one tenant at a time.
     listings: Arc<Semaphore>,
     gaps: Counter,
     failures: Counter,
     logged: Mutex<Option<Instant>>,
 }
 
-/// The node's bucket, if it has one. No request is made, so an outage does not keep a node from starting.
+/// Opens the node's bucket, if it has one. No request is sent, so an outage does not prevent the node's start.
 pub(crate) fn open(settings: &NodeSettings) -> Result<Option<(Arc<Bucket>, Closer)>, String> {
     let open = |it: &BackupSettings| Bucket::open(&it.access, Retries::Node);
     let opened = settings.backup.as_ref().map(open).transpose();
     opened.map_err(|error| error.to_string())
 }
 
-/// The shipper's task. A drop ends all uploads at once.
+/// The handle of the shipper's task. Dropping it aborts all uploads.
 pub(crate) struct Shipping {
     task: JoinSet<()>,
     stop: oneshot::Sender<()>,
@@ -116,7 +117,8 @@ pub(crate) struct Shipping {
 }
 
 impl Shipping {
-    /// The task waits until `clocks_compared` closes, because a machine's clock is most often wrong just after its boot.
+    /// Starts the task.
+    /// It waits until `clocks_compared` closes, because a machine's clock is most often wrong just after its boot.
     pub fn start(
         shipper: Option<(Arc<Shipper>, Closer)>,
         clocks_compared: oneshot::Receiver<()>,
@@ -134,7 +136,7 @@ impl Shipping {
         }
     }
 
-    /// Fixes the node's [`duties`]. Call it before the node hands its groups over.
+    /// Records the groups that the node must still upload ([`duties`]). Call it before the node transfers its leaderships.
     pub fn begin_stop(&self) {
         let Some(shipper) = self.shipper.as_ref().and_then(Weak::upgrade) else {
             return;
@@ -147,17 +149,17 @@ impl Shipping {
         });
     }
 
-    /// Uploads what is left, within a bounded time. The node must acknowledge no more writes.
+    /// Uploads the remaining changes, within a bounded time. The node must acknowledge no more writes.
     pub async fn finish(mut self) {
         drop(self.stop);
         self.task.join_next().await;
     }
 }
 
-/// The last uploads of the feeds that have ended.
+/// The final uploads of the feeds that have ended.
 type Farewells = JoinSet<Result<(), Error>>;
 
-/// Sleeps until the wall clock is `lead` before a multiple of the period. Restarts and elections thus postpone no daily work.
+/// Sleeps until the wall clock is `lead` before a multiple of the period. Restarts and elections thus do not postpone daily work.
 async fn sleep_until_turn(period: Duration, lead: Duration) {
     let period = millis(period).max(1);
     sleep(Duration::from_millis(
@@ -218,14 +220,14 @@ impl Shipper {
         }
     }
 
-    /// Returns whether each group's last upload has succeeded.
+    /// Runs the final uploads of a stopping node. Returns whether all of them have succeeded.
     async fn finish(self: &Arc<Self>, mut farewells: Farewells) -> bool {
         let is_synced =
             self.own_position().is_some() && self.sync_records(Occasion::Stop).await.is_ok();
         if !is_synced && self.records.newest.borrow().is_none() {
             return self.feeds.lock().is_empty();
         }
-        // Peers that have stopped a moment earlier can leave this node more groups than it can list in time.
+        // Changed groups go first: peers that have just stopped can leave this node more groups than it can list in time.
         let feeds = self.feeds.lock().clone().into_iter();
         let (checks, own): (Vec<_>, Vec<_>) =
             feeds.partition(|(group, (feed, _))| feed.only_checks(self.version(*group)));
@@ -242,20 +244,20 @@ impl Shipper {
         is_complete
     }
 
-    /// The pause after so many failures in a row.
+    /// Returns the pause after this number of consecutive failures.
     fn backoff(&self, failures: u32) -> Duration {
         let factor = 1 << failures.saturating_sub(1).min(MOST_DOUBLINGS);
         (self.settings.interval * factor).min(self.settings.keep.period())
     }
 
-    /// Looks for a step of the clock, and returns how long deletions still have to wait.
+    /// Checks whether the wall clock has jumped, and returns how long deletions must still wait.
     fn remaining_hold(&self) -> Option<Duration> {
         self.hold
             .lock()
             .look(Time::now(), crate::groups::records::now())
     }
 
-    /// Calls `thin` once a period, `lead` before its end, and again after a failure that may pass.
+    /// Calls `thin` once a period, `lead` before the period ends. A transient failure is retried with backoff.
     async fn thin_forever<F: Future<Output = Result<(), Error>>>(
         &self,
         (group, lead): (GroupId, Duration),
@@ -299,9 +301,9 @@ impl Shipper {
         events.led().into_iter().filter_map(with_term).collect()
     }
 
-    /// Keeps one feed for each group and term that this node leads, or for its [`duties`] while it stops.
+    /// Keeps one feed for each group and term that this node leads. While the node stops, [`duties`] chooses the groups.
     ///
-    /// A feed that ends uploads a last slice. The group may never get another leader, as when its nodes stop one by one.
+    /// A feed that ends uploads a final slice, because the group may never get another leader, as when its nodes stop one by one.
     fn follow_leadership(self: &Arc<Self>, tasks: &mut JoinSet<()>, farewells: &mut Farewells) {
         let me = self.node.about.node.get();
         let is_shipped = |group: &GroupId| {
@@ -338,7 +340,7 @@ impl Shipper {
         }
     }
 
-    /// Works on the bucket, on a thread that may block. The node must be enrolled.
+    /// Runs `work` with the bucket, on a thread that may block. The node must be enrolled.
     async fn work<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self, &Archive) -> Result<T, Error> + Send + 'static,
@@ -353,7 +355,7 @@ impl Shipper {
         done.await.unwrap_or(Err(Error::Closed))
     }
 
-    /// An upload that ends after its group's purge would undo `backup forget`.
+    /// Deletes an upload whose group was purged meanwhile. Such an upload would otherwise undo `backup forget`.
     fn retract_if_purged(&self, archive: &Archive, shipment: &Shipment) -> Result<(), Error> {
         let (backend, group) = (self.node.gate.backend(), shipment.timeline.group);
         if backend.catalog().group(group).is_none_or(is_backed_up) {
@@ -402,7 +404,7 @@ impl Shipper {
                     return None;
                 }
             };
-            // The read index has shown that no other leader had taken a write.
+            // The read index has shown that no other leader had accepted a write.
             if let (Ok(_), Some(claim)) = (&shipped, self.known.lock().claims.get_mut(&group_id)) {
                 claim.complete_millis = claim.complete_millis.max(began.0);
             }
@@ -421,7 +423,7 @@ impl Shipper {
         BackUpResponse { groups }
     }
 
-    /// The age of the oldest write that the bucket lacks, of a group that this node ships.
+    /// Returns the age of the oldest write that the bucket lacks. `None` if this node does not upload the group.
     pub fn lag(&self, group: GroupId) -> Option<Duration> {
         Some(self.feeds.lock().get(&group)?.0.trouble().0)
     }
@@ -444,7 +446,7 @@ impl Shipper {
     }
 }
 
-/// Adds the series of the backup. A node without a bucket has them too.
+/// Registers the backup's metrics. A node without a bucket exports them too.
 pub(crate) fn register(shipper: Option<&Shipper>, registry: &mut Registry) {
     let status = shipper.map(Shipper::status).unwrap_or_default();
     let mut flag = |name: &str, help: &str, is_set: bool| {

@@ -1,9 +1,12 @@
-//! The directory's records in the bucket. Its leader uploads them, and every other node checks that they arrive.
+//! Backs up the records of the directory, the group that lists the cluster's nodes and groups.
 //!
-//! A node ships no group before it has decrypted them. Otherwise: 1. one node has another URL or key; 2. its uploads succeed;
-//! 3. a restore finds the groups of that node missing.
+//! The directory's leader uploads the records, and every other node checks that they appear in the bucket.
 //!
-//! A node uploads only records that descend from the bucket's newest ones. A leader with any others begins a new timeline.
+//! A node uploads no group before it has decrypted the records.
+//! Otherwise: 1. one node has another URL or key; 2. its uploads succeed; 3. a restore finds the groups of that node missing.
+//!
+//! A node uploads only records that descend from the bucket's newest ones.
+//! A leader whose records do not, as after a rollback of its disk, begins a new timeline (a branch of the backup's history).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,11 +30,11 @@ use crate::groups::Backend;
 const LOOK_PERIOD: Duration = Duration::from_millis(20);
 
 pub(super) struct RecordsFeed {
-    /// The newest records in the bucket. `None`: this node has not read any.
+    /// The name of the newest records in the bucket. `None` if this node has not read any.
     pub newest: watch::Sender<Option<RecordsName>>,
-    /// The newest of them that this node's records are known to descend from.
+    /// The newest records in the bucket that this node's records are known to descend from.
     proven: Mutex<Option<RecordsName>>,
-    /// The position that the bucket has yet to reach, and the time from which that counts as lag.
+    /// The position that the bucket has yet to reach, and the time from which the delay counts as lag.
     awaited: Mutex<Option<(RecordsPosition, Instant)>>,
     error: Mutex<Option<String>>,
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -58,7 +61,7 @@ impl RecordsFeed {
         *self.proven.lock() == self.newest()
     }
 
-    /// The lag, and the present failure.
+    /// Returns how long the bucket has been behind, and the error of the last attempt if it failed.
     pub fn trouble(&self) -> (Duration, Option<String>) {
         let lag = self
             .awaited
@@ -74,10 +77,12 @@ impl Shipper {
         group.and_then(|group| self.node.events.leader(group)) == Some(self.node.about.node)
     }
 
-    /// The position of this node's copy. A node that has just joined has revision 0, and lacks the groups.
+    /// Returns the position of this node's copy of the records.
+    /// `None` if the node has just joined, and so has revision 0 and lacks the groups.
     ///
-    /// The term makes each leader upload. Otherwise: 1. a node with a wrong URL is elected; 2. it puts the records into its empty
-    /// bucket, and ships its groups there; 3. the records do not change, so no other node misses anything.
+    /// The position includes the leader's term, so that each new leader uploads. Otherwise: 1. a node with a wrong URL is
+    /// elected; 2. it uploads the records and its groups to its own empty bucket; 3. the records do not change, so no other node
+    /// notices a missing upload.
     pub(super) fn own_position(&self) -> Option<RecordsPosition> {
         let records = self.node.gate.backend().records();
         let cluster = records.cluster().filter(|cluster| cluster.revision != 0)?;
@@ -98,7 +103,7 @@ impl Shipper {
                 .own_position()
                 .filter(|own| is_unsure || stored.is_none_or(|it| it < *own || it.0 > own.0))
             {
-                // Another node sees the leader's upload up to an interval later.
+                // A node that does not lead sees the leader's upload up to an interval later.
                 let delay = if self.leads_directory() {
                     Duration::ZERO
                 } else {
@@ -136,7 +141,7 @@ impl Shipper {
         self.thin_forever((GroupId(0), Duration::ZERO), thin).await;
     }
 
-    /// The directory's leader knows whether the bucket has its newest records.
+    /// States in the next backup heartbeat that the bucket has the newest records. Only the directory's leader can know that.
     pub(super) fn claim_records(&self) {
         let (now, own) = (Time::now(), self.own_position());
         let is_current = |it: &RecordsName| own.is_some_and(|own| own.0 <= it.in_directory().0);
@@ -156,7 +161,7 @@ impl Shipper {
         }
     }
 
-    /// Reads the records now, unless this node has done so.
+    /// Reads the records from the bucket, unless this node has done so already.
     pub(super) async fn open(self: &Arc<Self>) -> Result<(), Error> {
         if self.records.newest().is_some() {
             return Ok(());
@@ -168,7 +173,7 @@ impl Shipper {
         let turn = Arc::clone(&self.records.turn).lock_owned().await;
         let synced = self.work(move |this, archive| {
             let (_turn, directory) = (turn, archive.directory);
-            // A new cluster has no records for a moment, which is not worth a warning.
+            // A new cluster has no records for a moment. The inner result keeps that error out of the log.
             let newest = this
                 .compare_records(archive, occasion)?
                 .ok_or(Error::NoRecords { directory });
@@ -185,7 +190,8 @@ impl Shipper {
         synced
     }
 
-    /// Finds the newest records in the bucket. The leader uploads its own if they are newer, and so does a node that stops.
+    /// Returns the name of the newest records in the bucket.
+    /// The leader, or a stopping node, first uploads its own if they are newer.
     fn compare_records(
         &self,
         archive: &Archive,
@@ -212,7 +218,7 @@ impl Shipper {
             Ok((at, records)) => (Some(listed[at].name.timeline())
                 == newest.map(RecordsName::timeline))
             .then_some(records),
-            // Damage says nothing against this node's settings, and must not end all backups.
+            // A damaged object does not show that this node's settings are wrong, and must not stop all backups.
             Err(Error::Damaged { .. } | Error::NoRecords { .. }) => None,
             Err(error) => return Err(error),
         };
@@ -244,7 +250,9 @@ impl Shipper {
         self.node.gate.backend().catalog().since(0)
     }
 
-    /// The timeline for this node's records, after the `newest` ones with the content `stored`. `None`: the leader decides.
+    /// Returns the timeline to which this node's records belong. `None` if only the directory's leader can decide that.
+    ///
+    /// `newest` names the newest records in the bucket, and `stored` is their content.
     fn records_timeline(
         &self,
         archive: &Archive,
@@ -269,8 +277,8 @@ impl Shipper {
             let group = directory_group(generation);
             return Err(Error::Ahead { group, index });
         }
-        // Else: 1. the nodes that a recovery has declared lost start again; 2. they elect a leader of their old directory; 3. its
-        // records hide those of the cluster that serves.
+        // A retired node must not begin a timeline. Otherwise: 1. the nodes that a recovery has declared lost start
+        // again; 2. they elect a leader of their old directory; 3. its records hide those of the cluster that serves.
         let node = self.node.about.node.get();
         if stored.is_some_and(|it| is_left_out(node, &self.own_records(), it))
             && occasion != Occasion::RequestForBase
@@ -309,7 +317,8 @@ impl Shipper {
             && has_loaded()
     }
 
-    /// Whether the directory whose records the bucket has counts this node's replica as a member of its group.
+    /// Whether the current directory counts this node's replica as a member of its group.
+    /// A directory that is older than the one in the bucket does not count.
     pub(super) fn is_vouched_for(&self, group: GroupId) -> bool {
         let records = self.node.gate.backend().records();
         let stored = self.records.newest().map(|it| it.in_directory().0.0);

@@ -1,6 +1,7 @@
-//! How running nodes get a directory: its founding, and the adoption of further nodes.
+//! Brings running nodes under a directory, the group that lists the cluster's nodes and groups.
 //!
-//! An enrolled node refuses peers that are not. So nodes that share groups are always enrolled together.
+//! `cluster init` creates ("founds") the directory. An adoption enrols nodes that already have groups.
+//! An enrolled node refuses peers that are not enrolled, so nodes that share groups are always enrolled together.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,12 +23,12 @@ use tonic::Status;
 use super::{Agent, specific};
 use crate::config::NO_GROUP;
 
-/// How long a node stays claimed by an adoption that has not enrolled it.
+/// How long an adoption reserves ("claims") a node that it has not enrolled yet.
 const CLAIM_TIME: Duration = Duration::from_secs(15);
-/// How long an adoption waits for the leaders of its groups to report them.
+/// How long an adoption waits for the leaders of the adopted groups to report them.
 const REGISTRATION_PATIENCE: Duration = Duration::from_secs(5);
 
-/// A node's record with the Raft address under which it was reached, where it advertises none.
+/// Fills in the addresses that a node does not advertise, from the Raft address at which it was reached.
 pub(super) fn reached_at(mut node: NodeRecord, raft: &PeerAddress) -> NodeRecord {
     if node.raft_address.is_empty() {
         node.raft_address = raft.to_string();
@@ -42,7 +43,8 @@ pub(super) fn reached_at(mut node: NodeRecord, raft: &PeerAddress) -> NodeRecord
 }
 
 impl Agent {
-    /// Makes the incarnation final. A log without any batch draws a new one at each start, since it may have lost its files.
+    /// Makes the incarnation durable by writing to an empty log.
+    /// An empty log draws a new incarnation at each start, since it may have lost its files.
     pub(super) async fn fix_incarnation(&self) -> Result<(), Status> {
         let log = Arc::clone(&self.node.log);
         let nothing = GroupWrite {
@@ -59,7 +61,7 @@ impl Agent {
         written.map_err(|error| Status::unavailable(format!("node {}: {error}", self.id())))
     }
 
-    /// Takes records that list this node, and stores them first. The caller holds `enrolling`.
+    /// Enrols this node with records that list it. They are stored before they take effect. The caller holds `enrolling`.
     pub(super) async fn enrol(&self, records: Records) -> Result<(), Status> {
         let own = (self.id(), self.node.about.incarnation);
         if !records
@@ -161,7 +163,8 @@ impl Agent {
         Ok(description)
     }
 
-    /// Describes these nodes, those at the request's addresses, and all that groups link to them. Enrolled ones are not followed.
+    /// Describes the nodes in `next`, those at the request's addresses, and all nodes that share groups with them, transitively.
+    /// The search does not continue through enrolled nodes.
     pub(super) async fn find_nodes(
         &self,
         mut next: Vec<(NodeId, PeerAddress)>,
@@ -201,12 +204,12 @@ impl Agent {
         Ok(found)
     }
 
-    /// Whether an address at which this node's id listens can be this node's.
+    /// Whether an address that has responded with this node's id can be this node's own.
     pub(super) fn is_own_address(&self, other: &PeerAddress) -> bool {
         address(&self.node.about.raft_address).is_some_and(|own| own.port == other.port)
     }
 
-    /// Fails on an obstacle, unless this is a dry run.
+    /// Checks whether the nodes can be adopted. Fails on an obstacle, unless this is a dry run.
     pub(super) fn examine(
         &self,
         found: &[Description],
@@ -219,7 +222,7 @@ impl Agent {
         Err(refused(adoption.obstacles.join("; ")))
     }
 
-    /// Waits a little for the records of adopted groups. One without a leader gets its record later.
+    /// Waits briefly for the records of adopted groups. A group without a leader gets its record later.
     pub(super) async fn await_records(&self, found: &[Description]) {
         let has_all = || {
             let catalog = self.records().read();
@@ -229,7 +232,7 @@ impl Agent {
         drop(timeout(REGISTRATION_PATIENCE, self.until(has_all)).await);
     }
 
-    /// Founds the directory on this node. On an enrolled node it only adopts.
+    /// Creates the directory on this node. If the node is enrolled already, only the adoption is run.
     pub async fn init(&self, request: InitRequest) -> Result<AdoptResponse, Status> {
         let mut adopt = AdoptRequest {
             raft_addresses: request.raft_addresses.clone(),
@@ -239,7 +242,7 @@ impl Agent {
             let outcome = self.submit(Order::Adopt(adopt)).await?;
             return Ok(outcome.adoption.unwrap_or_default());
         }
-        // A node that was told to join must not found a second directory beside that of these nodes.
+        // The nodes of `--join` are examined too, so that this node creates no second directory beside theirs.
         let join = self.node.gate.settings().join.iter();
         adopt.raft_addresses.extend(join.map(ToString::to_string));
         let own = (self.node.about.node, self.own_address(&request.host)?);
@@ -252,13 +255,13 @@ impl Agent {
             return Ok(adoption);
         }
         self.enrol_as_founder(records).await?;
-        // The leader tells the nodes, and the order returns when they have reported.
+        // The leader notifies the adopted nodes. The request returns when they have reported to it.
         self.submit(Order::Adopt(AdoptRequest::default())).await?;
         self.await_records(&found).await;
         Ok(adoption)
     }
 
-    /// Founds a directory that has only this node, unless the node is enrolled.
+    /// Creates a directory that has only this node, unless the node is enrolled.
     pub async fn found_alone(&self, request: &InitRequest) -> Result<(), Status> {
         self.fix_incarnation().await?;
         let own = reached_at(self.own_record(), &self.own_address(&request.host)?);
@@ -274,7 +277,8 @@ impl Agent {
         self.enrol(records).await
     }
 
-    /// Where peers reach this node: as it advertises, as its groups know it, or at the host that its client has used.
+    /// Returns this node's Raft address: the advertised one, else the one in its groups' memberships, else one on `host`, which
+    /// is the host that the client has dialled.
     pub(super) fn own_address(&self, host: &str) -> Result<PeerAddress, Status> {
         let (about, events) = (&self.node.about, &self.node.events);
         let in_groups = || {

@@ -1,4 +1,6 @@
-//! The directory's part in the calls by which an operator starts and changes groups by hand. Without a directory it has none.
+//! Keeps the directory's records in step when an operator starts or changes groups manually, without the planner.
+//!
+//! A node without a directory has no records to check or update.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +17,7 @@ use tonic::{Code, Status};
 use super::{Agent, no_leader};
 use crate::groups::convert::role_of;
 
-/// How long a call waits for the directory if it succeeds without it too.
+/// How long a call waits for the directory if the call can also succeed without it.
 const COURTESY: Duration = Duration::from_secs(1);
 
 impl Agent {
@@ -28,7 +30,7 @@ impl Agent {
         Ok(())
     }
 
-    /// Whether a group may be bootstrapped or imported here. Only the copy is asked.
+    /// Checks that a group may be bootstrapped or imported here. It consults only the local copy of the records.
     pub fn check_new(&self, group: GroupId) -> Result<(), Status> {
         if self.node.events.term(group).is_some() {
             return Ok(()); // a repeated call
@@ -53,14 +55,14 @@ impl Agent {
         }
     }
 
-    /// Has groups that were started by hand registered soon.
+    /// Wakes the steward (the task that reconciles replicas with the records), so that it registers manually started groups.
     pub fn note_new_groups(&self) {
         self.new_replicas.notify_one();
     }
 
-    /// Gives a group that was just bootstrapped its record at once, if the directory is there, so that every node routes it.
+    /// Registers a group that was just bootstrapped, if the directory has a leader, so that every node routes it at once.
     ///
-    /// Fails if other nodes were first with the id.
+    /// Fails if other nodes have registered the same id first.
     pub async fn note_new(&self, group: GroupId, membership: &Membership) -> Result<(), Status> {
         let sighting = self.sighting(group, membership);
         let is_recorded = (self.records().read().group(group.0))
@@ -76,7 +78,7 @@ impl Agent {
         Ok(())
     }
 
-    /// Whether a record has this node import the replacement of a tenant's group.
+    /// Whether the group's record expects this node to import it, as the replacement of a tenant's group.
     pub fn awaits_import(&self, group: GroupId) -> bool {
         (self.records().read().group(group.0)).is_some_and(|record| {
             record.state() == State::Creating
@@ -100,7 +102,7 @@ impl Agent {
         self.submit(Order::UpdateGroup(request)).await.map(drop)
     }
 
-    /// Takes a group from the planner before its members are changed by hand, so that the two never work against each other.
+    /// Pins a group, so that the planner stops choosing its members. A manual change would otherwise work against the planner.
     pub async fn pin(&self, group: GroupId) -> Result<(), Status> {
         let is_managed =
             (self.records().read().group(group.0)).is_some_and(|record| !record.is_pinned);
@@ -115,7 +117,7 @@ impl Agent {
         Ok(())
     }
 
-    /// The same before this node joins a group, unless it has that role already.
+    /// Pins a group before this node joins it, unless the node already has the wanted role.
     pub async fn pin_to_join(&self, group: GroupId, wanted: &Membership) -> Result<(), Status> {
         if (self.records().read().group(group.0))
             .is_some_and(|record| record.outcasts.contains(&self.id()))
@@ -135,7 +137,8 @@ impl Agent {
         self.pin(group).await
     }
 
-    /// Whether the record too has this node as a group's only member. It may be a moment behind the last removal.
+    /// Whether the group's record lists this node as its only member.
+    /// It waits briefly, because the record may lag behind the last removal.
     pub async fn is_last_member(&self, group: GroupId) -> bool {
         let is_alone = || {
             let catalog = self.records().read();
@@ -148,7 +151,7 @@ impl Agent {
         is_alone() == Some(true)
     }
 
-    /// Waits a little until the record of a recovered group has only its survivors.
+    /// Waits briefly until the record of a recovered group lists only its survivors.
     pub async fn await_members(&self, group: GroupId, survivors: &BTreeSet<NodeId>) {
         let is_recorded = || {
             let catalog = self.records().read();
@@ -162,7 +165,8 @@ impl Agent {
         drop(timeout(COURTESY, self.until(is_recorded)).await);
     }
 
-    /// Ends the record of a group whose last member has left it. Without the directory, `group delete` does that later.
+    /// Marks a group as deleted after its last member has left.
+    /// If the directory is unavailable, `group delete` must do that later.
     pub async fn note_end(&self, group: GroupId) {
         let request = DeleteGroupRequest {
             group: group.to_string(),

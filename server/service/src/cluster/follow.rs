@@ -1,4 +1,4 @@
-//! The reports to the directory's leader, and the records that come back.
+//! Sends this node's reports to the directory's leader, and updates the local copy of the records from the responses.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use super::Agent;
 use super::adoption::reached_at;
 use crate::groups::records::now;
 
-/// The pause between two searches for a leader grows from the first to the second.
+/// The minimum and the maximum pause between two searches for a leader. The pause doubles after each failure.
 const SEARCH_PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
-/// The least time between two reports of groups, which makes them share a write of the directory.
+/// The minimum time between two reports of groups. Changes within it share one write of the directory.
 const TELL_PAUSE: Duration = Duration::from_millis(20);
-/// A smaller change of a group's size is not reported, nor is one of less than a tenth.
+/// The smallest change of a group's size that is reported. The change must also exceed a tenth of that size.
 const SIZE_STEP: u64 = 64 << 10;
 
 impl Agent {
-    /// Has the leader told of a group soon.
+    /// Queues an update about a group for the next report to the directory's leader.
     pub(super) fn publish(&self, group: GroupId, news: News) {
         self.outbox.0.lock().insert(group, news);
         self.outbox.1.notify_one();
@@ -47,9 +47,9 @@ impl Agent {
         follow::with_condition(report, condition.into())
     }
 
-    /// Sends a report, and takes the records of the response.
+    /// Sends a report, and applies the records in the response.
     async fn exchange(&self, peer: NodeId, report: ReportRequest) -> Option<ReportResponse> {
-        // A copy that is far behind takes a while. The tunnel's pings notice a peer that has gone.
+        // Updating a copy that is far behind takes long. The tunnel's pings detect a dead peer.
         let patience = if report.is_urgent {
             8 * CURRENT
         } else {
@@ -77,7 +77,8 @@ impl Agent {
         Some(response)
     }
 
-    /// Asks the directory's members and a few other nodes, and then each node that one of them names as the leader.
+    /// Finds the directory's leader.
+    /// It asks the directory's members and a few other nodes, and then each node that they name as the leader.
     pub(crate) async fn search(&self) -> Option<NodeId> {
         self.records().directory()?;
         let draw = rand::random::<u16>().into();
@@ -98,8 +99,9 @@ impl Agent {
         None
     }
 
-    /// Hands groups to a `peer` that reaches their voter `named`, the directory's leader. This node can neither reach that
-    /// voter, nor have it replaced.
+    /// Transfers leaderships to `peer` if this node is cut off from `named`, the directory's leader, which `peer` still reaches.
+    ///
+    /// This concerns the groups in which both are voters. This node can neither replicate to `named`, nor have it replaced.
     fn give_way(&self, peer: NodeId, named: NodeId) {
         let (events, me) = (&self.node.events, self.node.about.node);
         let is_cut_off = self.contact_age().is_none_or(|age| age > 2 * CURRENT)
@@ -115,7 +117,8 @@ impl Agent {
         }
     }
 
-    /// Keeps the copy current. The leader holds each report for up to a second, so the next one also shows that the node is up.
+    /// Keeps the local copy of the records current by long polling.
+    /// The leader holds each report for up to a second, so the reports also show that this node is up.
     pub(super) async fn follow(self: Arc<Self>) {
         let mut pause = SEARCH_PAUSES[0];
         // A peer that hangs must not hide a leader that is elected meanwhile, so searches overlap.
@@ -145,7 +148,8 @@ impl Agent {
         }
     }
 
-    /// Sends what is published. Once in a period it adds the unfit voters, and the sizes of the groups that this node leads.
+    /// Sends the queued updates to the directory's leader.
+    /// Once in a period it adds the voters that do not work ("unfit"), and the sizes of the groups that this node leads.
     pub(super) async fn tell(self: Arc<Self>) {
         let (mut told, mut told_to, mut due) = (HashMap::new(), None, Instant::now());
         loop {
@@ -159,7 +163,8 @@ impl Agent {
             let Some(Contact { leader, term, .. }) = self.records().current_leader() else {
                 continue;
             };
-            // A recovery has lost this node's enrolment, and the leader ignores its reports.
+            // If a recovery of the directory has lost this node's enrolment, the leader ignores its reports.
+            // The node enrols again.
             if is_due
                 && self.records().read().node(self.id()).is_none()
                 && let Ok(address) = self.own_address("")

@@ -1,4 +1,7 @@
-//! How a node with `--join` gets enrolled: its questions, and the answers of the nodes that it names.
+//! The enrolment of a node that was started with `--join`: its requests, and the responses of the nodes that it names.
+//!
+//! Enrolment binds a node id to one data directory for ever.
+//! A seat is a machine's fixed number, under which each new disk gets a new node id.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -21,19 +24,19 @@ use super::Agent;
 use super::adoption::reached_at;
 use crate::config::NodeSettings;
 
-/// How long the nodes may take to answer. They may wait for the directory's leader themselves.
+/// How long the nodes may take to respond. They may themselves have to wait for the directory's leader.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
 const LOOKUP_PATIENCE: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// Every so many failed attempts are logged.
+/// One in this many failed attempts is logged.
 pub(crate) const ATTEMPTS_PER_WARNING: usize = 60;
 
-/// Whether a refusal stays the same however often the node asks.
+/// Whether a refusal is permanent, so that a retry is useless.
 pub(crate) fn is_final(status: &Status) -> bool {
     matches!(status.code(), Code::AlreadyExists | Code::InvalidArgument)
 }
 
-/// The addresses of `--join`, followed by those that `--join-any` has now.
+/// Returns the addresses of `--join`, followed by those to which `--join-any` currently resolves.
 pub(crate) async fn contacts(settings: &NodeSettings) -> Vec<PeerAddress> {
     let mut addresses = settings.join.clone();
     if let Some(PeerAddress { host, port }) = &settings.join_any
@@ -47,7 +50,8 @@ pub(crate) async fn contacts(settings: &NodeSettings) -> Vec<PeerAddress> {
     addresses
 }
 
-/// Asks the nodes at these addresses. Returns the first answer, or else a final refusal before any other.
+/// Sends a request to all these addresses, and returns the first successful response.
+/// Among failures, a permanent refusal takes precedence.
 async fn ask(
     own: &Config,
     addresses: &[PeerAddress],
@@ -64,7 +68,8 @@ async fn ask(
                 Error::Cluster { .. } | Error::Secret(_) | Error::Banned(_) => {
                     (Code::InvalidArgument, error.to_string())
                 }
-                // The address may be this node's own, and a node that has lost power counts as connected for some seconds.
+                // This refusal is not permanent: a node that has lost power counts as connected for some seconds.
+                // An address with the same port may be this node's own.
                 Error::Duplicate(node) if address.port != own.port => (
                     Code::Aborted,
                     format!(
@@ -98,7 +103,7 @@ async fn ask(
     Err(failure.unwrap_or_else(|| Status::invalid_argument("--join names no node")))
 }
 
-/// The id that a blank disk in a seat gets. `own` has the seat as its node.
+/// Asks the cluster for the node id of an empty disk in a seat. The node id in `own` is the seat's number.
 pub(crate) async fn id_for_seat(own: &Config, settings: &NodeSettings) -> Result<u32, Status> {
     let answer = ask(
         own,
@@ -109,7 +114,7 @@ pub(crate) async fn id_for_seat(own: &Config, settings: &NodeSettings) -> Result
     Ok(answer.node_id)
 }
 
-/// The address of this machine from which packets to a peer leave. Nothing is sent.
+/// Returns the local IP address that routes to a peer. No packet is sent.
 fn own_host(peer: &PeerAddress) -> Option<String> {
     ["0.0.0.0:0", "[::]:0"].into_iter().find_map(|any| {
         let socket = UdpSocket::bind(any).ok()?;
@@ -119,12 +124,12 @@ fn own_host(peer: &PeerAddress) -> Option<String> {
 }
 
 impl Agent {
-    /// Whether the node is to be enrolled before it takes groups.
+    /// Whether the node has `--join` and is not enrolled yet. It accepts no new groups until then.
     pub fn is_joining(&self) -> bool {
         !self.node.gate.settings().join.is_empty() && !self.is_enrolled()
     }
 
-    /// One attempt. A node with groups has to be adopted, together with the other members of these.
+    /// Makes one attempt to enrol. A node that has groups asks to be adopted, together with the other members of those groups.
     pub async fn try_to_join(&self) -> Result<(), Status> {
         let (own, addresses) = (
             self.node.transport.config(),
@@ -145,7 +150,7 @@ impl Agent {
         self.enrol(answer.records.unwrap_or_default()).await
     }
 
-    /// Until the node is enrolled, by its own request or by an adoption.
+    /// Retries until the node is enrolled, by its own request or by an adoption.
     pub(super) async fn join(&self) {
         let asking = async {
             for attempt in 0.. {
@@ -167,7 +172,7 @@ impl Agent {
         }
     }
 
-    /// The response to a joining node.
+    /// Serves the request of a joining node.
     pub async fn answer_joiner(&self, question: Question) -> Result<JoinAnswer, Status> {
         if !self.is_enrolled() {
             return Err(Status::failed_precondition(
@@ -177,7 +182,7 @@ impl Agent {
         let mut answer = JoinAnswer::default();
         match question {
             Question::Enrol(node) => {
-                // A binding never changes, so the copy suffices to refuse an id.
+                // The incarnation of an id never changes, so the local copy of the records suffices to refuse the id.
                 let known = self
                     .records()
                     .read()

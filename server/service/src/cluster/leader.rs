@@ -1,4 +1,7 @@
-//! The clocks, calls and writes of the directory's leader, whose steps are those of [`leader::Leader`].
+//! Runs the leader of the directory, the group that lists the cluster's nodes and groups.
+//!
+//! The state machine [`leader::Leader`] makes the decisions. This file supplies its clocks, calls and writes.
+//! An order is an operator's request to the directory.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -25,28 +28,28 @@ use tonic::{Code, Status};
 use super::storage::Storage;
 use super::{Agent, READ_PATIENCE, no_leader, now};
 
-/// How long a report is held if there is no news.
+/// How long the leader holds a node's report if it has no newer records for that node.
 const HOLD: Duration = Duration::from_secs(1);
-/// How long a change waits for the nodes that are up to have it.
+/// How long a change waits to reach all nodes that are up.
 const SPREAD_PATIENCE: Duration = Duration::from_secs(3);
-/// How long a creation waits without any group becoming active.
+/// How long a creation waits for the next of its groups to become active.
 const CREATION_PATIENCE: Duration = Duration::from_secs(20);
-/// How long a change waits for the log of its group.
+/// How long a change waits until its group has logged it.
 const FENCE_PATIENCE: Duration = Duration::from_secs(15);
 const LOOK_PERIOD: Duration = Duration::from_millis(5);
 
-/// One term of leadership.
+/// The directory's leader during one term.
 pub(super) struct Leader {
     agent: Arc<Agent>,
     group: GroupId,
     core: Mutex<leader::Leader>,
-    /// Held from the decision on a change until the change is applied.
+    /// Locked from the decision on a change until the change is applied.
     storage: tokio::sync::Mutex<Storage>,
-    /// Asks for a round.
+    /// Starts the next planning round early.
     news: Notify,
 }
 
-/// Takes the leader away when its task ends in any way. The two refer to each other.
+/// Removes the leader from the agent however its task ends. That breaks the reference cycle between the two.
 struct Office<'a>(&'a Agent);
 
 impl Drop for Office<'_> {
@@ -56,7 +59,7 @@ impl Drop for Office<'_> {
 }
 
 impl Agent {
-    /// The directory's group and term, if Raft has this node as its leader.
+    /// Returns the directory's group and term, if this node is its Raft leader.
     fn led_directory(&self) -> Option<(GroupId, Term)> {
         let (events, group) = (&self.node.events, self.records().directory()?);
         let term = events.term(group)?;
@@ -105,7 +108,8 @@ impl Leader {
         Ok(leader)
     }
 
-    /// Callers take the view before they lock the core. A later copy could seem to be ahead of the log.
+    /// Returns the inputs of a step.
+    /// Callers take the view before they lock `core`, because a later copy of the records could seem to be ahead of the log.
     fn view(&self) -> Result<View, Status> {
         let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         Ok(View {
@@ -134,7 +138,7 @@ impl Leader {
         self.check()
     }
 
-    /// Returns the cause of the term's end.
+    /// Runs planning rounds until the leadership ends, and returns the cause.
     async fn run_rounds(self: &Arc<Self>) -> Result<Infallible, Status> {
         loop {
             let round = Input::Round(now());
@@ -144,7 +148,7 @@ impl Leader {
         }
     }
 
-    /// Decides on a change and makes it. A caller that leaves does not interrupt that.
+    /// Decides on a change and writes it. The work continues if the caller is cancelled.
     async fn write(self: &Arc<Self>, input: Input) -> Result<Changed, Status> {
         let this = Arc::clone(self);
         let writing = tokio::spawn(async move { this.run_steps(input).await });
@@ -166,7 +170,8 @@ impl Leader {
         }
     }
 
-    /// Returns the term, or 0 if it is over, once there are records for the node or it has waited long enough.
+    /// Handles a node's report, and waits until there are newer records for the node or [`HOLD`] has passed.
+    /// Returns the leader's term, or 0 if the leadership has ended.
     pub async fn take_report(&self, report: ReportRequest) -> u64 {
         let (copy, is_urgent) = (position(&report.copy.unwrap_or_default()), report.is_urgent);
         if self.core.lock().on_report(report) {
@@ -188,7 +193,8 @@ impl Leader {
         join_all(nodes.into_iter().map(compare)).await;
     }
 
-    /// Takes a node's records if they are newer, and else sends all. An adopted node learns so that it is enrolled.
+    /// Compares a node's copy of the records with the local one. Newer records are applied here, and a node that is behind gets
+    /// all records. That is also how an adopted node learns that it is enrolled.
     async fn compare(&self, node: NodeId) -> Result<(), Status> {
         let agent = &self.agent;
         let response = match agent.report_to(node, agent.report(true).await).await {
@@ -213,7 +219,7 @@ impl Leader {
     }
 
     pub async fn carry_out(self: Arc<Self>, order: Order) -> Result<Outcome, Status> {
-        // Else a deposed leader would answer from records that are out of date.
+        // Without this read index, a deposed leader would respond from stale records.
         self.confirm().await?;
         if leading::needs_reports(&order) {
             self.await_reports().await;
@@ -253,7 +259,7 @@ impl Leader {
         Ok(outcome)
     }
 
-    /// Waits for the first reports of nodes that are new, or of all if this leader is.
+    /// Waits for the first reports of new nodes. A new leader waits for those of all nodes.
     async fn await_reports(&self) {
         while self.check().is_ok() && self.core.lock().directory().awaits_reports() {
             sleep(LOOK_PERIOD).await;
@@ -264,7 +270,9 @@ impl Leader {
         self.write(Input::Order(order.clone().into())).await
     }
 
-    /// Waits until the log of each changed group has its fence. The copy also shows what a later leader writes.
+    /// Waits until each changed group has logged its fence, the entry after which it refuses its former name or all clients.
+    ///
+    /// The wait watches the local copy of the records, which also shows the writes of a later leader.
     async fn await_fences(&self, order: &Order, changed: &mut Changed) -> Result<(), Status> {
         let records = self.agent.records();
         for group in &mut changed.groups {
@@ -291,7 +299,7 @@ impl Leader {
         Ok(())
     }
 
-    /// Makes a change that tenants notice, and waits until the group's log and the nodes have it.
+    /// Makes a change that is visible to tenants, and waits until the group's log and the nodes have it.
     async fn change(self: &Arc<Self>, order: &Order) -> Result<Changed, Status> {
         let mut changed = self.decide(order).await?;
         self.news.notify_one();

@@ -1,4 +1,6 @@
-//! The HTTP/2 connections on tunnels to peers: one for each peer and lane, opened on first use.
+//! HTTP/2 connections to peers, which run through tunnels on the Raft port.
+//!
+//! Each peer has one connection for each kind of traffic ([`Lane`]). A connection is opened on first use.
 
 mod silence;
 
@@ -26,33 +28,34 @@ use self::silence::Monitored;
 const DIAL_TIME: Duration = Duration::from_secs(2);
 /// How long a peer is skipped after a failed dial.
 const DIAL_PAUSE: Duration = Duration::from_secs(1);
-/// The control lane pings a peer with open calls after so much silence. The other lanes ping twice in an election timeout.
+/// The silence after which the control lane pings a peer with open calls. The other lanes ping twice in an election timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// A connection ends if a ping is not acknowledged within so many election timeouts.
+/// The number of election timeouts within which a ping must be acknowledged. The connection ends otherwise.
 const PING_ELECTIONS: u32 = 5;
 /// The receive window of [`Lane::Control`]. `h2` derives from it how many small responses may be unread: one for each 512 bytes.
 const WINDOW_BYTES: u32 = 32 << 20;
 
 /// The receive window of one stream on [`Lane::Streams`]. That connection's own window is the largest that HTTP/2 has.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
-/// The same on [`Lane::Calls`].
+/// The receive window of one stream on [`Lane::Calls`].
 pub(crate) const CALL_WINDOW_BYTES: u32 = 256 << 10;
 
-/// The largest head of a call that each release takes from a tunnel.
+/// The largest request head that peers of all releases accept from a tunnel.
 pub(crate) const USUAL_HEAD_BYTES: usize = 16 << 10;
 /// The largest head on [`Lane::LargeHeads`]. It holds a client's own headers, and the 64 KiB of certificates that TLS admits.
 pub(crate) const LARGE_HEAD_BYTES: u32 = 128 << 10;
 
-/// What a connection carries. No lane waits behind another.
+/// The kind of traffic on a connection. Each lane has its own connection, so none blocks another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
     /// Forwarded unary calls.
     Calls,
     /// Forwarded streams.
     Streams,
-    /// Forwarded calls and streams beyond [`USUAL_HEAD_BYTES`]. A peer of an earlier release may end the connection for one.
+    /// Forwarded calls and streams whose head exceeds [`USUAL_HEAD_BYTES`].
+    /// A peer of an earlier release may close the connection on such a head.
     LargeHeads,
-    /// The nodes' own calls.
+    /// Calls of the nodes themselves, such as reports to the directory's leader.
     Control,
 }
 
@@ -60,9 +63,9 @@ type Key = (NodeId, Lane);
 
 /// Why a forwarded call has no response.
 pub(crate) enum Unanswered {
-    /// The peer has not received it.
+    /// The peer has not received the call.
     NotSent,
-    /// The same, but the peer may only be slow: a dial or a ping is overdue.
+    /// As `NotSent`, but the peer may only be slow: a dial or a ping is overdue.
     Overdue,
     /// The call may have taken effect.
     Lost,
@@ -79,7 +82,7 @@ pub(crate) struct Links {
 struct SharedLink {
     /// Locked during a dial.
     link: Arc<tokio::sync::Mutex<Link>>,
-    /// The last dial has failed, or a dial or a ping is overdue.
+    /// Whether the last dial has failed, or a dial or a ping is overdue.
     is_down: watch::Sender<bool>,
 }
 
@@ -99,7 +102,8 @@ impl Connection {
         }
     }
 
-    /// The same for a call that another member may get as well. It is given up as soon as the peer counts as down.
+    /// As [`Self::call`], for a call that is safe to repeat at another member.
+    /// It is abandoned as soon as the peer counts as down.
     pub async fn try_call(self, request: Request<Body>) -> Result<Response<Body>, Unanswered> {
         let mut is_down = self.is_down.subscribe();
         tokio::select! {
@@ -159,7 +163,8 @@ impl Links {
         Channel(self.clone(), peer, address)
     }
 
-    /// A peer that is down is dialled again in the background. Calls avoid it, so it would never be found to be back.
+    /// Whether a peer counts as down.
+    /// Such a peer is redialled in the background: calls avoid it, so they would never detect its return.
     pub fn is_down(&self, peer: NodeId, address: &PeerAddress) -> bool {
         let (links, mut is_down) = (self.by_peer.lock(), false);
         let lanes = links.range((peer, Lane::Calls)..=(peer, Lane::Streams));
@@ -178,7 +183,7 @@ impl Links {
         is_down
     }
 
-    /// A tunnel for a forwarded call. The call does not wait for a peer that counts as down.
+    /// Returns a tunnel for a forwarded call. It does not wait for a peer that counts as down.
     pub async fn connect(&self, key: Key, address: &PeerAddress) -> Result<Connection, Unanswered> {
         let shared = self.link(key);
         let mut is_down = shared.is_down.subscribe();
@@ -220,7 +225,7 @@ impl Links {
             Link::Unused | Link::Open(_) | Link::Failed(_) => {}
         }
         let (links, address) = (self.clone(), address.clone());
-        // A task of its own: the dial is shared, and must outlive a call that is cancelled.
+        // The dial runs in its own task, because calls share it and it must outlive a cancelled call.
         let dialling = tokio::spawn(async move {
             let mut dial = Box::pin(links.dial(key, &address, is_down.clone()));
             let in_time = tokio::time::timeout(links.election_time / 2, &mut dial).await;
@@ -256,9 +261,9 @@ impl Links {
         builder
             .timer(TokioTimer::new())
             .keep_alive_timeout(self.election_time * PING_ELECTIONS)
-            // An error may quote its request, and a head beyond the limit would end the calls of all clients.
+            // An error may quote its request. A response head beyond a limit would end the calls of all clients.
             .max_header_list_size(u32::MAX)
-            // A late response to a cancelled call counts as such a reset, and the count never falls.
+            // A late response to a cancelled call counts as a local error reset, and that count never decreases.
             .max_local_error_reset_streams(None);
         let stream_window = match lane {
             Lane::Calls => CALL_WINDOW_BYTES,

@@ -1,11 +1,15 @@
-//! This node's part in a cluster with a directory.
+//! This node's part in a cluster with a directory: a Raft group that holds a record of each node and each group.
+//!
+//! A node is enrolled once the directory has bound its id to its data directory. It then keeps a copy of all records.
 //!
 //! ```text
 //!            ┌─ reports ──▶ leader: observes, plans, writes the directory's log ─┐
 //! every node ┤                                                                   │
 //!            └─ steward ◀── its copy of the records ◀── the leader, or any peer ◀┘
 //! ```
-//! The leader commands nobody. It writes records, and each node's [`steward`] makes its replicas agree with them.
+//! The leader sends no commands. It writes records, and a task on each node, the [`steward`], makes the node's replicas agree
+//! with them. An order is a request to the leader, such as an operator's request to create a group.
+//!
 //! This module has the clocks and the calls. The decisions are in [`multiraft_server_cluster::internal`].
 
 mod adoption;
@@ -51,30 +55,31 @@ use crate::spawning::SpawnBoxed;
 
 /// How long an order waits for a leader.
 const LEADER_PATIENCE: Duration = Duration::from_secs(8);
-/// How long a read waits for the leader's answer, and a copy for the records that the leader has named.
+/// How long a read waits for the leader's response, and how long the local copy may take to reach the revision in a response.
 const READ_PATIENCE: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// See the module's documentation.
+/// The node's client of the directory, which also runs the directory's leader and the steward.
 pub(crate) struct Agent {
     node: NodeParts,
     pub links: Links,
     used_ids: Option<Arc<dyn used_ids::UsedIds>>,
     /// Set while this node leads the directory.
     leading: Mutex<Option<Arc<Leader>>>,
-    /// What the leader is to be told of groups, and the signal that there is something.
+    /// The updates about groups that are queued for the directory's leader, and the signal that one was added.
     outbox: (Mutex<BTreeMap<GroupId, News>>, Notify),
-    /// Wakes the steward for replicas that were started by hand.
+    /// Wakes the steward for replicas that were started manually.
     new_replicas: Notify,
-    /// When the last confirmation of the copy began, and its result.
+    /// The start time and the result of the last read barrier in [`Self::confirm`].
     confirmed: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
-    /// Held during an outcast's export, so that each one finds the free space that it has checked.
+    /// Locked while a replica is exported to a file, so that no other export takes the free space that it has checked.
     exporting: tokio::sync::Mutex<()>,
-    /// Held while the node enrols, founds or recovers. It has who last claimed the node for an adoption, and when.
+    /// Locked while the node enrols, or creates or recovers the directory.
+    /// It holds the id and the time of the last claim, by which an adoption or a recovery reserves this node.
     enrolling: tokio::sync::Mutex<Option<(u64, Instant)>>,
 }
 
-/// The refusal of a node without a directory.
+/// Returns the error of a node without a directory.
 fn not_enrolled() -> Status {
     let mut status = Status::failed_precondition(
         "this node is not enrolled in a directory: run `multiraft cluster init`, or start the node with --join",
@@ -84,7 +89,7 @@ fn not_enrolled() -> Status {
     status
 }
 
-/// An address that others can dial, or else nothing.
+/// Returns the address if other machines can dial it. A wildcard or a malformed address gives an empty string.
 fn specific(text: &str) -> String {
     let address = address(text).filter(|address| !is_wildcard(&address.host));
     address
@@ -110,7 +115,7 @@ impl Agent {
         })
     }
 
-    /// Adds the node's tasks. Those of the directory sleep until it is enrolled.
+    /// Spawns the agent's tasks. The tasks that need the directory start once the node is enrolled.
     pub fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
         tasks.spawn_boxed(Arc::clone(self.records()).keep_saved());
         tasks.spawn_boxed(Arc::clone(self).export_kept());
@@ -137,7 +142,7 @@ impl Agent {
         self.records().is_enrolled()
     }
 
-    /// The cluster's record, or the refusal of a node that is not enrolled.
+    /// Returns the cluster's record. Fails if the node is not enrolled.
     pub fn cluster(&self) -> Result<ClusterRecord, Status> {
         self.records().cluster().ok_or_else(not_enrolled)
     }
@@ -146,7 +151,7 @@ impl Agent {
         self.node.about.node.get()
     }
 
-    /// What this node says of itself.
+    /// Returns the record by which this node describes itself.
     fn own_record(&self) -> NodeRecord {
         let about = &self.node.about;
         NodeRecord {
@@ -160,7 +165,7 @@ impl Agent {
         }
     }
 
-    /// Takes records into the copy of an enrolled node.
+    /// Applies records to the local copy of an enrolled node, unless they come from another history.
     fn absorb(&self, records: Records) {
         if self.records().read().contradicts(&records) {
             return self.log_two_histories();
@@ -180,20 +185,20 @@ impl Agent {
         }
     }
 
-    /// Waits until a change of the copy makes something true.
+    /// Waits until the condition holds. It is checked after each change of the local copy.
     async fn until(&self, is_so: impl Fn() -> bool) {
         let mut changes = self.records().changes();
         while !is_so() && changes.changed().await.is_ok() {}
     }
 
-    /// The time since the directory's leader last answered.
+    /// Returns the time since the last response of the directory's leader.
     pub fn contact_age(&self) -> Option<Duration> {
         self.records()
             .contact()
             .map(|contact| now().saturating_sub(contact.at))
     }
 
-    /// Has the directory's leader carry out an order. Returns when the copy here has the result.
+    /// Sends an order to the directory's leader. Returns when the local copy contains the result.
     pub async fn submit(&self, order: Order) -> Result<Outcome, Status> {
         self.cluster()?;
         let (order, began) = (SubmitRequest { order: Some(order) }, Instant::now());
@@ -221,7 +226,7 @@ impl Agent {
         Ok(outcome)
     }
 
-    /// As [`Self::submit`] for an order that changes nothing. It does not wait for a directory that has long been silent.
+    /// As [`Self::submit`], for a read-only order. It fails at once if the directory's leader has long been silent.
     async fn read(&self, order: Order) -> Result<Outcome, Status> {
         self.cluster()?;
         if self.contact_age().is_some_and(|age| age > 2 * CURRENT) {
@@ -231,7 +236,8 @@ impl Agent {
         read.unwrap_or_else(|_| Err(no_leader()))
     }
 
-    /// Returns when the copy has every change that was acknowledged before the call. Callers that wait together share one read.
+    /// Waits until the local copy has every change that was acknowledged before the call.
+    /// Concurrent callers share one read barrier.
     pub async fn confirm(&self) -> Result<(), Status> {
         let asked = Instant::now();
         let mut last = self.confirmed.lock().await;
@@ -244,7 +250,7 @@ impl Agent {
         result
     }
 
-    /// The cluster as the directory's leader sees it, or else as the copy has it.
+    /// Returns the cluster's state from the directory's leader, or from the local copy if the leader does not respond.
     pub async fn survey(&self) -> Result<SurveyResponse, Status> {
         self.cluster()?;
         let outcome = self.read(Order::Survey(SurveyRequest {})).await;
@@ -252,7 +258,7 @@ impl Agent {
         Ok(survey.unwrap_or_else(|| self.records().read().survey()))
     }
 
-    /// The same without a call, if this node is the leader.
+    /// Returns the cluster's state without a call, if this node is the directory's leader.
     pub fn leader_survey(&self) -> Option<SurveyResponse> {
         Some(self.leader()?.survey())
     }

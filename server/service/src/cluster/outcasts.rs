@@ -1,9 +1,11 @@
-//! The exports of replicas that may hold the last copy of a write, in `outcasts` in the data directory.
+//! Exports a replica that may hold the last copy of a write, before the node deletes it.
+//!
+//! An outcast is a replica that a quorum recovery has left out. The files are in `outcasts` in the data directory.
 //!
 //! | File | Replica | Deleted |
 //! |---|---|---|
-//! | `GROUP-MILLISECONDS.db` | An operator's recovery has cast it out, on an enrolled node. | When the node has run with it for a day |
-//! | `GROUP-MILLISECONDS-kept.db` | Any other | By an operator |
+//! | `GROUP-MILLISECONDS.db` | An outcast on an enrolled node | When the process has run with the file for a day |
+//! | `GROUP-MILLISECONDS-kept.db` | Any other replica | By an operator |
 //!
 //! The purge of a tenant deletes both kinds.
 
@@ -29,7 +31,7 @@ const EXPIRY_PERIOD: Duration = Duration::from_secs(60);
 const EXPORT_PERIOD: Duration = Duration::from_millis(500);
 const KEPT_SUFFIX: &str = "-kept.db";
 
-/// When this process first saw each export. A file's own time is only as good as the wall clock.
+/// The time at which this process first saw each export. A file's timestamp is not used, because the wall clock may be wrong.
 type Sightings = BTreeMap<PathBuf, Instant>;
 
 impl Agent {
@@ -37,7 +39,7 @@ impl Agent {
         Path::new(&self.node.about.data_dir).join("outcasts")
     }
 
-    /// Returns when the replica's data, if it has any, is durable in a file.
+    /// Exports a replica. Returns when its data, if it has any, is durable in a file.
     pub(super) async fn export_outcast(&self, group: GroupId) -> Result<(), StdError> {
         let (_turn, host) = (self.exporting.lock().await, &self.node.host);
         let status = host.status(&[group]).await.pop().ok_or("no replica")?;
@@ -62,7 +64,7 @@ impl Agent {
             // etcd's format takes up to twice the size of the keys.
             let bytes = 2 * machine.bytes_now(group) + 1;
             let Ok(_claim) = machine.account().claim(Priority::Optional, bytes) else {
-                // `store salvage` reads only the last checkpoint.
+                // The operator may use `store salvage` instead, which reads only the last checkpoint.
                 StateMachine::flush_group(&*machine, group)?;
                 return Err("the disk has no room for the export".into());
             };
@@ -76,7 +78,8 @@ impl Agent {
         spawn_blocking(export).await?
     }
 
-    /// Exports and discards the replicas that the engine keeps. A replica stays for as long as its export fails.
+    /// Exports and then discards the replicas that the engine has stopped and kept.
+    /// A replica stays for as long as its export fails.
     pub(super) async fn export_kept(self: Arc<Self>) {
         let host = &self.node.host;
         let (mut exported, mut failed) = (BTreeSet::new(), BTreeSet::new());

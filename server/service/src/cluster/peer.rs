@@ -1,4 +1,6 @@
-//! Both ends of the service `Peer`. A call to this node itself takes no tunnel.
+//! The client and the server of the gRPC service `Peer`, by which enrolled nodes call each other.
+//!
+//! The calls run through tunnels on the Raft port. A call to this node itself is made directly.
 
 use std::sync::Arc;
 
@@ -21,7 +23,7 @@ use super::links::Channel;
 use super::{Agent, no_leader};
 
 impl Agent {
-    /// The service, for tunnels.
+    /// Returns the service, for incoming tunnels.
     pub fn peer_service(self: &Arc<Self>) -> Router {
         let service = PeerServer::from_arc(Arc::clone(self));
         Routes::new(service.max_decoding_message_size(ANSWER_BYTES)).into_axum_router()
@@ -31,7 +33,7 @@ impl Agent {
         PeerClient::new(self.links.channel(peer, address)).max_decoding_message_size(ANSWER_BYTES)
     }
 
-    /// The Raft address in a node's record.
+    /// Returns the Raft address in a node's record.
     pub fn address_of(&self, node: u32) -> Option<PeerAddress> {
         address(&self.records().read().node(node)?.raft_address)
     }
@@ -66,7 +68,7 @@ impl Agent {
         };
         match outcome {
             Ok(outcome) => Ok(outcome.into_inner()),
-            // The tunnel has failed, and not the order.
+            // An error with a source comes from the tunnel, and not from the leader.
             Err(status) if std::error::Error::source(&status).is_some() => Err(no_leader()),
             Err(status) => Err(Status::new(status.code(), status.message())),
         }

@@ -1,4 +1,4 @@
-//! The calls of the two recoveries: of a group's quorum, and of the directory.
+//! The calls for two recoveries after a lost quorum: that of an ordinary group, and that of the directory.
 
 use std::time::Duration;
 
@@ -17,9 +17,9 @@ use tonic::{Code, Status};
 
 use super::{Agent, RETRY_PAUSE};
 
-/// How long a refusal must last. A node that has just failed counts as up for 3 s.
+/// How long the directory must keep refusing before the recovery fails. A node that has just failed counts as up for 3 s.
 const REFUSAL_TIME: Duration = Duration::from_secs(4);
-/// How long the other nodes have to say whether they hear a leader.
+/// How long the other nodes may take to report whether they reach the directory's leader.
 const PROBE_TIME: Duration = Duration::from_secs(2);
 
 impl Agent {
@@ -38,7 +38,10 @@ impl Agent {
         Ok(())
     }
 
-    /// The directory's refusal. A node that only lacks the link to its leader may lack that to the majority too.
+    /// Returns the directory's reason against a quorum recovery, if it has one.
+    ///
+    /// The recovery is also refused if only this node cannot reach the directory's leader.
+    /// It may then merely be cut off from the group's majority too.
     async fn objection(&self, asked: &Sighting) -> Option<Status> {
         let status = self.read(Order::CheckRecovery(asked.clone())).await.err()?;
         if status.code() != Code::Unavailable {
@@ -53,13 +56,13 @@ impl Agent {
         })
     }
 
-    /// Founds the next generation of the directory on this node.
+    /// Recovers the directory: creates it again on this node, with a higher generation number.
     pub async fn recover(&self, request: RecoverRequest) -> Result<Changed, Status> {
         self.cluster()?;
         if self.submit(Order::Barrier(SurveyRequest {})).await.is_ok() {
             return Err(refused("the directory has a leader, and needs no recovery"));
         }
-        // Each survivor grants one claim at a time, so two recoveries cannot found the same generation.
+        // Each survivor grants one claim at a time, so two recoveries cannot create the same generation.
         let claim = self.node.about.incarnation;
         let wants_records = true;
         let own = self

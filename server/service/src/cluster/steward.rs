@@ -1,4 +1,6 @@
-//! Carries out what the [steward](multiraft_server_cluster::internal::steward) decides for this node's replicas.
+//! Runs the steward, the task that makes this node's replicas agree with the directory's records.
+//!
+//! The [decisions](multiraft_server_cluster::internal::steward) are made elsewhere. This file carries out their actions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +21,8 @@ use super::{Agent, READ_PATIENCE};
 use crate::groups::convert;
 use crate::groups::records::now;
 
-/// All replicas are compared with their records this often, and less often where that takes over 0.2 % of a core.
+/// The minimum time between two comparisons of all replicas with their records.
+/// It grows if a scan would take over 0.2 % of a core.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
 const SCAN_SHARE: u32 = 500;
 
@@ -70,13 +73,13 @@ impl Replicas for Agent {
 }
 
 impl Agent {
-    /// A replica as the directory is told of it.
+    /// Returns the description of a replica that is reported to the directory.
     pub(super) fn sighting(&self, group: GroupId, membership: &Membership) -> Sighting {
         steward::sighting(group, membership, self.logged(group))
     }
 
     pub(super) fn decide<T>(&self, decide: impl FnOnce(&Steward) -> T) -> T {
-        // In this order, the catalog is at least as new as the leader has confirmed.
+        // The leader is checked first, so the records are at least as new as that leader has confirmed.
         let is_current = self.records().current_leader().is_some();
         decide(&Steward {
             node: self.node.about.node,
@@ -95,7 +98,7 @@ impl Agent {
             let mut is_scan = false;
             let groups = tokio::select! {
                 Some(ended) = tasks.join_next() => {
-                    // Its record may have changed after its last look.
+                    // The group's record may have changed since the task last read it.
                     Vec::from_iter(ended.ok().filter(|group| busy.remove(group)))
                 }
                 _ = news.changed() => steward::changed_groups(&self.records().read(), &mut seen),
@@ -124,7 +127,7 @@ impl Agent {
         }
     }
 
-    /// Takes steps until the group needs none.
+    /// Runs the steward's actions for one group, until the group agrees with its record.
     async fn tend(self: Arc<Self>, group: GroupId, mut task: Task) -> GroupId {
         while let Some(action) = self.decide(|steward| task.next(steward, now())) {
             if let Err(error) = self.act(group, &mut task, action).await {
@@ -143,7 +146,7 @@ impl Agent {
     ) -> Result<(), StdError> {
         let host = &self.node.host;
         if matches!(action, Action::Confirm) {
-            // The name is that of the log only when all is applied, and a deposed leader must report nothing.
+            // The read index ensures that the group's name is up to date, and that a deposed leader reports nothing.
             host.read_index_within(group, READ_PATIENCE).await?;
             let status = host
                 .status(&[group])
@@ -172,7 +175,7 @@ impl Agent {
             Action::Stop => host.cast_out(group),
             Action::SetAside => {
                 self.export_outcast(group).await?;
-                // An export takes time, in which the group may have come to count on this replica again.
+                // The group may have come to need this replica again during the export.
                 let next = self.decide(|steward| task.next(steward, now()));
                 if matches!(next, Some(Action::SetAside)) {
                     host.discard(group);

@@ -1,4 +1,4 @@
-//! The directory's records as keys of its group.
+//! Stores the directory's records as keys of the directory's own Raft group.
 //!
 //! ```text
 //! fence      written by each leader before it reads; all its writes are conditional on this key's revision
@@ -25,7 +25,7 @@ use tonic::Status;
 const FENCE: &str = "fence";
 const CLUSTER: &str = "cluster";
 const PATIENCE: Duration = Duration::from_secs(5);
-/// History is compacted at every so many revisions. Nobody reads it.
+/// The number of revisions between two compactions. The directory's history is never read.
 const COMPACTION_STEP: i64 = 256;
 
 fn failed(error: impl std::fmt::Display) -> Status {
@@ -56,12 +56,12 @@ pub(super) struct Storage {
     host: Arc<Host<KvMachine>>,
     group: GroupId,
     fence: i64,
-    /// An entry for an unloaded group may have no outcome.
+    /// Keeps the group's index in memory. An entry for an unloaded group may have no outcome.
     _pin: IndexPin,
 }
 
 impl Storage {
-    /// Makes the writes of all earlier leaders fail.
+    /// Opens the storage for a new leader, and makes the writes of all earlier leaders fail.
     pub async fn fence(host: Arc<Host<KvMachine>>, group: GroupId) -> Result<Self, Status> {
         let mut storage = Self {
             _pin: host.machine().pin(group),
@@ -86,7 +86,7 @@ impl Storage {
         outcome.map_err(failed)?.result.map_err(failed)
     }
 
-    /// All records. A new directory has no cluster's record.
+    /// Reads all records. A new directory has no record of the cluster yet.
     pub async fn read(&self) -> Result<Records, Status> {
         let (host, group) = (Arc::clone(&self.host), self.group);
         let all = RangeRequest {
@@ -112,7 +112,7 @@ impl Storage {
         Ok(records)
     }
 
-    /// Writes one batch, unless there has been another leader.
+    /// Writes one batch of records. Fails if a later leader has written its fence.
     pub async fn write(&self, batch: &Records) -> Result<(), Status> {
         let operation = |put| RequestOp {
             request: Some(request_op::Request::RequestPut(put)),
@@ -134,7 +134,7 @@ impl Storage {
         if revision % COMPACTION_STEP == 0 {
             let physical = false;
             let compaction = Request::Compact(CompactionRequest { revision, physical });
-            drop(self.propose(compaction).await); // the next one makes up for it
+            drop(self.propose(compaction).await); // the next compaction covers a failed one
         }
         Ok(())
     }

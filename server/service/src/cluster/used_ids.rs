@@ -1,7 +1,7 @@
-//! The directory skips the group ids that it may have given out before a rollback.
+//! Makes the directory skip the group ids that it may have assigned before a rollback of its disks.
 //!
-//! Otherwise: 1. all volumes are set back to earlier copies; 2. a new tenant gets the id of one that the rollback has dropped;
-//! 3. the two share a folder in the bucket, and each one's certificates open the other's data.
+//! Otherwise: 1. all volumes are set back to earlier copies; 2. a new tenant gets the id of one that the rollback has
+//! dropped; 3. the two share a folder in the backup bucket, and each one's certificates open the other's data.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -13,21 +13,22 @@ use multiraft_proto::cluster::submit_request::Order;
 use super::Agent;
 use crate::groups::{Backend, NodeParts};
 
-/// The ids that are skipped without a bucket's word. The number is random, because a dropped history may have skipped too.
+/// How many ids are skipped if no bucket shows which are in use.
+/// The number is random, because the history that a rollback has dropped may have skipped ids too.
 const BLIND_SKIP: Range<u32> = 100_000..1_100_000;
 
-/// A witness of the ids that the directory has given out.
+/// A source, independent of the node's disk, of the ids that the directory has assigned.
 pub(crate) trait UsedIds: Send + Sync {
-    /// The id from which on all are unused. `next` is that id by the directory's own records.
+    /// Returns the id from which on all ids are unused. `next` is the next id according to the directory's own records.
     fn first_unused(self: Arc<Self>, next: u32) -> BoxFuture<'static, u32>;
 }
 
-/// An id that a dropped history is unlikely to have reached from `next`.
+/// Returns an id that a dropped history is unlikely to have reached from `next`.
 pub(crate) fn skip_blindly(next: u32) -> u32 {
     next.saturating_add(rand::random_range(BLIND_SKIP))
 }
 
-/// Stands in for a bucket. Any start may be one on an earlier copy, so each process skips once.
+/// Skips ids once in each process, for a node without a bucket. Any start may be a start on an earlier copy of the disk.
 #[derive(Default)]
 struct Unwitnessed(OnceLock<u32>);
 
@@ -37,7 +38,8 @@ impl UsedIds for Unwitnessed {
     }
 }
 
-/// The witness of a node without a bucket. Only certificates outlive a rollback there.
+/// Returns the source for a node without a bucket.
+/// It needs one only with TLS, because only certificates outlive a rollback there.
 pub(super) fn without_bucket(node: &NodeParts) -> Option<Arc<dyn UsedIds>> {
     if node.about.has_tls && node.gate.backend().records().is_enrolled() {
         Some(Arc::new(Unwitnessed::default()))
@@ -47,7 +49,7 @@ pub(super) fn without_bucket(node: &NodeParts) -> Option<Arc<dyn UsedIds>> {
 }
 
 impl Agent {
-    /// The order that has to precede one that may give out an id.
+    /// Returns a request that raises the next group id, if `order` may assign an id and ids must be skipped first.
     pub(super) async fn skip_before(&self, order: &Order) -> Option<Order> {
         let takes_id = matches!(
             order,

@@ -237,7 +237,7 @@ pub enum CompactionMode {
 }
 
 impl HistoryArgs {
-    /// `Ok(None)`: all history is kept. An error says what to write instead.
+    /// Returns the retention, or `None` if all history is kept. An error tells the user what to write instead.
     pub fn retention(&self) -> Result<Option<Retention>, String> {
         let text = self.auto_compaction_retention.trim();
         let number = text.parse::<u32>();

@@ -26,7 +26,7 @@ pub struct BackupSettings {
 }
 
 impl BackupSettings {
-    /// The defaults, for this bucket.
+    /// Returns the default settings for this bucket.
     pub fn new(access: Access) -> Self {
         let [interval, keep] =
             [INTERVAL, KEEP].map(|text| parse_duration(text).expect("the defaults are durations"));
@@ -57,7 +57,7 @@ pub struct AccessArgs {
 }
 
 impl AccessArgs {
-    /// Fills in what the flags lack from a configuration file of `serve`.
+    /// Fills in the settings that the flags lack from a configuration file of `serve`.
     pub fn or_from(self, path: &Path) -> Result<Self, ConfigError> {
         let table = with_all_flags(Command::new("multiraft serve"));
         let mut fields = file::read(path, &table.get_arguments().collect::<Vec<_>>())?;
@@ -75,7 +75,7 @@ impl AccessArgs {
         })
     }
 
-    /// `None`: no bucket is named.
+    /// Returns the location and the key file of the bucket, or `None` if no bucket is configured.
     pub fn access(self) -> Result<Option<Access>, ConfigError> {
         let wrong = |problem: &str| ConfigError::Flags(problem.to_owned());
         match (self.url.filter(|url| !url.is_empty()), self.backup_key_file) {

@@ -1,4 +1,4 @@
-//! The arguments of `serve` about the node's place in a cluster with a directory, and about the upkeep of its replicas.
+//! The flags of `serve` for joining a cluster with a directory, and for scrubbing the store.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::RAFT_PORT;
 use super::args::heading;
 use super::values::parse_period;
 
-/// The longest name of a zone, as that of a label in Kubernetes.
+/// The maximum length of a zone's name. It equals that of a label in Kubernetes.
 const ZONE_BYTES: usize = 63;
 
 #[derive(Debug, Clone, Args)]

@@ -1,7 +1,7 @@
-//! The configuration file, JSON or TOML: a field for each flag, as `data-dir`, `data_dir` or `dataDir`.
+//! Reads the configuration file, which is JSON or TOML. It has a field for each flag, spelt `data-dir`, `data_dir` or `dataDir`.
 //!
-//! The message `MultiRaftConfig` in proto3 JSON is such a file. In the two spellings of that message its five fields keep
-//! their meaning in proto3: a number that is 0 is not given.
+//! The message `MultiRaftConfig` in proto3 JSON is a valid file.
+//! Its five fields, in their two proto3 spellings, keep their proto3 meaning: the number 0 means that the field is not set.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +18,7 @@ use serde_json::{Map, Value};
 use super::ConfigError;
 use super::spelling::accepts;
 
-/// The values that the file gives for these flags, by their long names.
+/// Returns the file's values for these flags, keyed by their long names.
 pub(super) fn read<'a>(
     path: &Path,
     flags: &[&'a Arg],
@@ -74,7 +74,7 @@ fn word(value: Value) -> Option<String> {
     }
 }
 
-/// The text of a file as editors and shells save it: UTF-8 with or without a byte order mark, or UTF-16 with one.
+/// Decodes a text file as editors and shells save it: UTF-8 with or without a byte order mark, or UTF-16 with one.
 #[doc(hidden)]
 pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
@@ -91,7 +91,7 @@ pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
     text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, problem))
 }
 
-/// A file is JSON if it starts with a brace, which TOML never does, or is named `*.json`. Any other file is TOML.
+/// Parses the file. It is JSON if it starts with a brace, which TOML never does, or is named `*.json`. Any other file is TOML.
 fn parse_object(path: &Path, text: &str) -> Result<Map<String, Value>, ConfigError> {
     let path_buf = || path.to_owned();
     let is_named = |format| {
@@ -122,7 +122,7 @@ fn parse_object(path: &Path, text: &str) -> Result<Map<String, Value>, ConfigErr
     }
 }
 
-/// A field of `MultiRaftConfig`, as its flag takes it.
+/// Converts a field of `MultiRaftConfig` to the value of its flag. Returns `None` if the field is not set.
 fn of_message(
     path: &Path,
     field: &FieldDescriptor,
@@ -164,7 +164,7 @@ fn of_message(
     )
 }
 
-/// What to write instead of a value of the wrong type.
+/// Returns the advice for a value of the wrong type.
 fn expected(field: &FieldDescriptor) -> &'static str {
     match field.kind() {
         Kind::Message(_) => "write a duration as text with its unit, as in \"0.1s\"",

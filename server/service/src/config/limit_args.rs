@@ -1,4 +1,4 @@
-//! The arguments of `serve` about what clients and groups may take.
+//! The flags of `serve` that limit the resources of clients and groups.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -166,7 +166,7 @@ fn parse_request_size(text: &str) -> Result<usize, String> {
 }
 
 impl LimitArgs {
-    /// Those of groups.
+    /// Returns the limits for groups.
     pub fn quotas(&self) -> Quotas {
         let own = self
             .group_quota_of
@@ -186,7 +186,7 @@ impl LimitArgs {
         }
     }
 
-    /// Those of clients.
+    /// Returns the limits for clients.
     pub fn clients(&self) -> ClientLimits {
         let bytes = |size: ByteSize| usize::try_from(size.as_u64()).unwrap_or(usize::MAX);
         ClientLimits {

@@ -1,4 +1,4 @@
-//! What clients and groups may take of a node.
+//! Limits on the resources that clients and groups may use on a node.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ use multiraft_server_client::GroupRef;
 /// The budgets that all clients share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientLimits {
-    /// Calls that one connection may have open; default as in etcd, no limit of its own.
+    /// The maximum number of open calls on one connection. As in etcd, the default is no limit.
     pub concurrent_streams: u32,
-    /// Open calls.
+    /// The maximum number of open calls.
     pub calls: usize,
-    /// Bytes of requests.
+    /// The memory budget for requests, in bytes.
     pub request_bytes: usize,
-    /// Bytes of answers.
+    /// The memory budget for responses, in bytes.
     pub answer_bytes: usize,
-    /// How long an answer may wait for its client.
+    /// How long a client may leave a response unread.
     pub timeout: Duration,
 }
 
@@ -32,14 +32,14 @@ impl Default for ClientLimits {
     }
 }
 
-/// What each group may take; 0 is no limit.
+/// The storage quota and the rate limit of each group. 0 means no limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quotas {
-    /// Bytes of keys with their history.
+    /// The storage quota for keys and their history, in bytes.
     pub bytes: Quota<u64>,
-    /// Request units a second.
+    /// The rate limit, in request units per second. One unit is about one small put.
     pub rate: Quota<u32>,
-    /// The rate below which no group is slowed for the sake of the others.
+    /// The lowest rate to which a saturated node throttles a busy group.
     pub guaranteed_rate: u32,
 }
 
@@ -56,17 +56,17 @@ impl Default for Quotas {
     }
 }
 
-/// One quota.
+/// A limit for all groups, with overrides for individual groups.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Quota<T> {
-    /// Of all groups but those below.
+    /// The limit for each group without an override.
     pub all: T,
-    /// Of single groups; the last one counts.
+    /// The overrides. If several match a group, the last one applies.
     pub own: Vec<(GroupRef, T)>,
 }
 
 impl<T: Copy> Quota<T> {
-    /// That of a group with this name.
+    /// Returns the limit of a group. `name` is called only if an override selects its group by name.
     pub fn of(&self, group: GroupId, name: impl FnOnce() -> Option<String>) -> T {
         let name = std::cell::LazyCell::new(name);
         let own = self.own.iter().rfind(|(named, _)| match named {
@@ -77,7 +77,7 @@ impl<T: Copy> Quota<T> {
     }
 }
 
-/// Whether a group takes four fifths of its quota or more.
+/// Whether a group uses four fifths of its quota or more.
 pub fn is_near_quota(bytes: u64, quota: u64) -> bool {
     quota > 0 && bytes >= quota - quota / 5
 }

@@ -1,4 +1,4 @@
-//! The value of `--log-level`.
+//! Parses `--log-level` into a filter for log messages.
 
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::EnvFilter;
@@ -6,22 +6,22 @@ use tracing_subscriber::EnvFilter;
 use super::args::LoggingArgs;
 
 impl LoggingArgs {
-    /// Whether the level exists.
+    /// Checks that `--log-level` is valid.
     pub fn check(&self) -> Result<(), String> {
         self.filter(LevelFilter::OFF).map(drop)
     }
 
-    /// The filter, with this default level for the audit log.
+    /// Returns the filter. `audit` is the default level of the audit log.
     pub fn filter(&self, audit: LevelFilter) -> Result<EnvFilter, String> {
         let refusal = |error: String| format!("--log-level {}: {error}", self.log_level);
         let given = directives(&self.log_level).map_err(refusal)?;
-        // The store's own log is for its developers; a level given for it comes later and wins.
+        // The storage libraries log only warnings by default. A level that the user gives comes later, and takes precedence.
         EnvFilter::try_new(format!("fjall=warn,lsm_tree=warn,audit={audit},{given}"))
             .map_err(|error| refusal(error.to_string()))
     }
 }
 
-/// The crates that log: this program's and its libraries'.
+/// The known log targets: this program's crates and its libraries.
 const TARGETS: [&str; 23] = [
     "multiraft",
     "multiraft_engine",
@@ -48,7 +48,7 @@ const TARGETS: [&str; 23] = [
     "tower_http",
 ];
 
-/// A level, also by the names that etcd and syslog use.
+/// Parses a level. The names that etcd and syslog use are accepted too.
 fn level(name: &str) -> Option<LevelFilter> {
     match &*name.trim().to_ascii_lowercase() {
         "" => None,
@@ -60,7 +60,7 @@ fn level(name: &str) -> Option<LevelFilter> {
     }
 }
 
-/// The value of `--log-level` in the syntax of [`EnvFilter`].
+/// Translates the value of `--log-level` to the syntax of [`EnvFilter`], and rejects a value that matches no target.
 ///
 /// That filter takes any unknown word for a target and logs nothing else, so a misspelt level would turn the log off.
 fn directives(text: &str) -> Result<String, String> {

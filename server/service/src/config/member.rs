@@ -1,4 +1,4 @@
-//! The settings of a node that stands in for one etcd member, beyond those of any node.
+//! The additional settings of a node that replaces one member of an etcd cluster.
 
 use std::time::Duration;
 
@@ -6,51 +6,51 @@ use multiraft_engine::types::GroupId;
 use multiraft_transport::ports::PeerPorts;
 use multiraft_transport::{HostCheck, PeerCheck};
 
-/// See the module's documentation.
+/// The settings of a node that acts as one etcd member.
 ///
-/// Each request means [`Self::GROUP`]. The node's own services are open to all while that group asks for no users, and
-/// afterwards to a certificate for `root`.
+/// Every request goes to [`Self::GROUP`]. The node's administration services are open to all clients while authentication is
+/// disabled in that group. Afterwards they require a certificate for `root`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EtcdMember {
-    /// Its name in the list of members.
+    /// The member's name in the member list.
     pub name: String,
-    /// Its client URLs in that list.
+    /// The member's client URLs in the member list.
     pub client_urls: Vec<String>,
-    /// Where the API listens, beside the address of its [`Config`](super::Config). An entry for that address sets its scheme.
+    /// Further addresses of the API, beside the one in [`Config`](super::Config). An entry for that address sets its scheme.
     pub listeners: Vec<Listen>,
-    /// Where metrics and health are served.
+    /// The addresses that serve metrics and health checks.
     pub metrics: Vec<Listen>,
-    /// What the certificates of peers must say.
+    /// The requirements for the certificates of peers.
     pub peer_check: PeerCheck,
-    /// Whether the common name of a client's certificate is its user.
+    /// Whether the common name of a client's certificate is taken as the user name.
     pub trusts_common_names: bool,
     /// The TLS versions and cipher suites of the API.
     pub tls: TlsPolicy,
-    /// The lifetime of a token, if not the default.
+    /// The lifetime of an authentication token. `None` selects the default.
     pub token_life: Option<Duration>,
-    /// It neither issues nor accepts tokens.
+    /// Whether the member neither issues nor accepts tokens.
     #[doc(hidden)]
     pub refuses_passwords: bool,
     /// The cost of new password hashes, if it is above the default.
     #[doc(hidden)]
     pub password_cost: u32,
-    /// It serves no JSON gateway.
+    /// Whether the JSON gateway is disabled.
     #[doc(hidden)]
     pub lacks_gateway: bool,
     /// The addresses of the API that serve neither gRPC nor the console's calls.
     #[doc(hidden)]
     pub http_only: Vec<Listen>,
-    /// The peer listeners, in place of the one of its `Config`.
+    /// The peer listeners, which replace the one in `Config`.
     #[doc(hidden)]
     pub peer_ports: PeerPorts,
-    /// Its advertised peer URLs. Empty: the address in the stored membership counts.
+    /// The advertised peer URLs. If there are none, the address in the stored membership is used.
     #[doc(hidden)]
     pub peer_urls: Vec<String>,
 }
 
 impl EtcdMember {
-    /// The one group of such a node.
+    /// The only group of such a node.
     pub const GROUP: GroupId = GroupId(1);
 }
 
@@ -61,7 +61,7 @@ pub struct Listen {
     pub host: String,
     /// The port.
     pub port: u16,
-    /// Whether it has the API's certificates.
+    /// Whether the listener uses TLS, with the API's certificates.
     pub has_tls: bool,
 }
 
@@ -69,11 +69,11 @@ pub struct Listen {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TlsPolicy {
-    /// No TLS 1.2.
+    /// Whether TLS 1.2 is disabled.
     pub refuses_tls12: bool,
-    /// No TLS 1.3.
+    /// Whether TLS 1.3 is disabled.
     pub refuses_tls13: bool,
-    /// If not empty: the cipher suites of TLS 1.2, by their IANA names.
+    /// The allowed cipher suites of TLS 1.2, by their IANA names. An empty list is no restriction.
     pub cipher_suites: Vec<String>,
     /// The names of the admitted clients.
     #[doc(hidden)]

@@ -1,8 +1,8 @@
-//! How `--memory` is divided.
+//! Divides `--memory` among the node's indexes, caches and buffers.
 
 use super::{ClientLimits, NodeSettings};
 
-/// The least value of `--memory`.
+/// The minimum of `--memory`.
 pub(super) const LEAST_BYTES: u64 = 128 << 20;
 /// The memory of a busy node without indexes: its code, threads, log and smallest buffers.
 pub(crate) const BASE_BYTES: u64 = 80 << 20;
@@ -12,26 +12,26 @@ const MEMORY_PER_CALL: u64 = 32 << 10;
 const LEAST_BUFFER_BYTES: u64 = 16 << 20;
 /// The default of each buffer that has a flag of its own.
 const DEFAULT_BUFFER_BYTES: u64 = 256 << 20;
-/// The largest message that gRPC's libraries take.
+/// The largest message that gRPC libraries accept.
 const MOST_RESPONSE_BYTES: u64 = (2 << 30) - 1;
 
 /// The flags whose defaults follow the memory limit.
 pub(super) const BUDGET_FLAGS: [&str; 4] =
     ["queue-size", "request-memory", "answer-memory", "max-calls"];
 
-/// Bytes for each consumer.
+/// The memory budget of each consumer, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MemoryShares {
-    /// Indexes, cached values and unstored changes.
+    /// The state machine's indexes, cached values and unflushed changes.
     pub machine: u64,
     pub entry_cache: usize,
-    /// Committed entries on their way to the state machine.
+    /// Committed entries that wait to be applied.
     pub applying: usize,
     pub proposals: usize,
     pub clients: ClientLimits,
-    /// One response that is too large for the budget in `clients`. It takes twice its size while it is encoded.
+    /// The limit for a single response that exceeds the budget in `clients`. A response takes twice its size while it is encoded.
     pub large_response: usize,
-    /// The part of the budget in `clients` that such a response blocks, because the memory does not suffice for both.
+    /// The part of the budget in `clients` that such a response reserves, because the memory does not suffice for both.
     pub large_deposit: usize,
 }
 
@@ -40,7 +40,7 @@ impl MemoryShares {
         Self::beside(settings, machine_bytes, 0)
     }
 
-    /// The shares while indexes take so many bytes.
+    /// Returns the budgets that remain while the indexes take `index_bytes`.
     pub fn beside(settings: &NodeSettings, machine_bytes: Option<u64>, index_bytes: u64) -> Self {
         let config = &settings.config;
         let of_machine = || machine_bytes.map_or(4 << 30, |limit| limit / 2);
@@ -65,7 +65,7 @@ impl MemoryShares {
         } else {
             limits.calls
         };
-        // Up to 2 GiB the other buffers leave slightly less than an eighth.
+        // With up to 2 GiB in total, the other buffers leave slightly less than an eighth unused.
         let spare = total / 8 - (4 << 20);
         let has_spare = limits.answer_bytes as u64 == DEFAULT_BUFFER_BYTES
             && spare > DEFAULT_BUFFER_BYTES * 3 / 4;
@@ -73,7 +73,7 @@ impl MemoryShares {
         let is_lowered = settings.memory.is_none() && answer_bytes < limits.answer_bytes;
         let (large_response, large_deposit) = if is_lowered {
             let most = DEFAULT_BUFFER_BYTES * 3 / 4;
-            // The search for many small keys takes memory in proportion to their index.
+            // A range over many small keys takes memory in proportion to their index.
             let left = unused.saturating_sub(index_bytes);
             (size(most.min(left / 5 * 2)), answer_bytes / 2)
         } else if has_spare {

@@ -1,4 +1,5 @@
-//! One checked [`Config`] for a node: defaults < configuration file < environment < flags.
+//! A node's validated [`Config`].
+//! Its sources, by rising precedence, are the defaults, the configuration file, the environment and the flags.
 //!
 //! [`Given::load`] gathers the settings. Its `Config` has passed [`Config::validate`].
 //!
@@ -51,39 +52,37 @@ pub use self::roles::{Role, Roles};
 pub use self::settings::{Given, Settings};
 pub use self::tuning::{DefaultGroup, Tuning};
 
-/// Where a node listens unless told otherwise: only its own machine can reach it there, which is
-/// safe as long as the ports ask nobody who they are.
+/// The default address to listen on. Only the local machine reaches it, so it is safe without authentication.
 pub const HOST: &str = "127.0.0.1";
-/// The port of the API unless told otherwise.
+/// The default port of the API.
 pub const API_PORT: u16 = 8080;
-/// The port of the Raft transport unless told otherwise.
+/// The default port of the Raft transport.
 pub const RAFT_PORT: u16 = 5000;
-/// The cluster id unless told otherwise.
+/// The default cluster id.
 pub const CLUSTER_ID: u64 = 1;
-/// The group of a key-value request that names none, unless told otherwise.
+/// The default group for a key-value request that selects none.
 pub const DEFAULT_GROUP: u32 = 1;
 /// The id that stands for no group, where a public type or a format needs an id.
 pub(crate) const NO_GROUP: GroupId = GroupId(u32::MAX - 1);
-/// The domain below which a host name is that of a group, unless told otherwise.
+/// The default domain whose host names select groups, as in `orders.localhost`.
 pub const GROUP_DOMAIN: &str = "localhost";
-/// The common name of operators' certificates, unless told otherwise.
+/// The default common name of operators' certificates.
 pub const OPERATOR: &str = "multiraft-operator";
-/// Heartbeat periods that must fit into an election timeout: one lost heartbeat must not start an
-/// election (Raft §5.6).
+/// The minimum number of heartbeat periods in an election timeout. One lost heartbeat must not start an election (Raft §5.6).
 pub const HEARTBEATS_PER_ELECTION: u32 = 3;
 
-/// The interval at which the replicas of a group are compared, unless told otherwise.
+/// The default interval between consistency checks of a group's replicas.
 pub const CORRUPT_CHECK_TIME: Duration = Duration::from_secs(20);
 
-/// The least that a node must be able to hold: some of the largest requests.
+/// The minimum of each memory budget, in bytes. A budget must hold several requests of the largest size.
 pub const MIN_QUEUE_BYTES: u64 = 16 << 20;
 
-/// How one node is set up.
+/// The configuration of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// The node's id.
     pub node: NodeId,
-    /// Nodes of different clusters refuse each other.
+    /// The cluster's id. Nodes of different clusters refuse each other.
     pub cluster_id: u64,
     /// The address or host name that the API listens on.
     pub api_host: String,
@@ -93,122 +92,123 @@ pub struct Config {
     pub raft_host: String,
     /// The port that the Raft transport listens on; 0: any free one.
     pub raft_port: u16,
-    /// Where peers reach this node, if not where it listens: host, and port; without one that of
-    /// `raft_port`.
+    /// The host and port at which peers reach this node, if they differ from the listen address.
+    /// The port defaults to `raft_port`.
     pub raft_advertise: Option<(String, Option<u16>)>,
-    /// Where clients reach this node, if not where it listens, as `raft_advertise`.
+    /// The host and port at which clients reach this node, if they differ from the listen address.
+    /// The port defaults to `api_port`.
     pub api_advertise: Option<(String, Option<u16>)>,
-    /// The certificates of the API; `None`: it is spoken to in the clear.
+    /// The certificates of the API. With `None`, the API is unencrypted.
     pub tls: Option<CertificateFiles>,
-    /// How the other nodes show who they are.
+    /// How peers authenticate each other.
     pub peers: PeerIdentity,
-    /// Whether other machines may reach the Raft port though it asks for no certificates.
+    /// Whether other machines may reach the Raft port although it requires no certificates.
     pub insecure_peers: bool,
-    /// Whether other machines may reach the API though it asks for no certificates.
+    /// Whether other machines may reach the API although it requires no certificates.
     pub insecure_clients: bool,
-    /// Nodes that are not let in, whatever they show.
+    /// The nodes whose connections are refused, even with valid credentials.
     pub refused_nodes: Vec<NodeId>,
-    /// With certificates or tokens: who may do what with the node.
+    /// The role of each client name. Roles apply only with certificates or tokens.
     pub roles: Roles,
-    /// The names that reach the keys of all groups; `*` stands for all without a role.
+    /// The client names that may access the keys of all groups. `*` matches every name without a role.
     pub clients: Vec<String>,
-    /// The file of tokens and their names.
+    /// The file of bearer tokens and their client names.
     pub token_file: Option<PathBuf>,
-    /// Whether a connection needs a certificate even where there are tokens.
+    /// Whether a connection needs a certificate even if tokens are configured.
     pub client_cert_auth: bool,
-    /// What clients may take.
+    /// The budgets that all clients share.
     pub limits: ClientLimits,
-    /// A request that takes so long is traced; zero: none is.
+    /// The latency from which a request's trace is kept. Zero disables tracing.
     pub slow_request: Duration,
-    /// The URL of a collector for those traces.
+    /// The URL of an OpenTelemetry collector for the traces of slow requests.
     pub otlp_endpoint: Option<String>,
-    /// The directory of all that the node stores.
+    /// The directory for all of the node's data.
     pub data_dir: PathBuf,
     /// The time between two heartbeats of a leader; default 100 ms.
     pub heartbeat_period: Duration,
-    /// The time without word from a leader after which a follower starts an election; default 1 s,
-    /// at least [`HEARTBEATS_PER_ELECTION`] heartbeat periods.
+    /// The time without a leader's messages after which a follower starts an election; default 1 s, at least
+    /// [`HEARTBEATS_PER_ELECTION`] heartbeat periods.
     pub election_timeout: Duration,
-    /// Bytes of writes that wait for their results, in all groups together; default 256 MiB.
+    /// The budget for writes that await their results, in bytes, for all groups together; default 256 MiB.
     pub queue_bytes: u64,
-    /// What each group may take.
+    /// The storage quota and the rate limit of each group.
     pub quotas: Quotas,
-    /// The interval at which the replicas of a group are compared, if it was written to; default [`CORRUPT_CHECK_TIME`], zero: never.
+    /// The interval between consistency checks of a group with new writes; default [`CORRUPT_CHECK_TIME`]. Zero disables them.
     pub corrupt_check_time: Duration,
-    /// How much history is kept where no client compacts it; default all.
+    /// How much history automatic compaction keeps. The default, `None`, keeps all history until a client compacts it.
     pub retention: Option<Retention>,
-    /// Entries applied after which a group's log is compacted again; default 100,000.
+    /// The number of applied entries that triggers compaction of a group's log; default 100,000.
     pub snapshot_entry_threshold: u64,
-    /// Bytes of entries applied after which a group's log is compacted again; default 64 MiB.
+    /// The size of applied entries that triggers compaction of a group's log, in bytes; default 64 MiB.
     pub snapshot_bytes: u64,
-    /// Bytes a second of all snapshots that this node sends, together; default 0, no limit.
+    /// The rate limit for all snapshots that this node sends, in bytes per second; default 0, no limit.
     pub snapshot_rate: u64,
-    /// Entries kept at each compaction for peers slightly behind; default 1,000.
+    /// The number of entries that log compaction keeps for lagging peers; default 1,000.
     pub compaction_retain_entries: u64,
-    /// Bytes of a segment of the log; default 32 MiB.
+    /// The size of a log segment, in bytes; default 32 MiB.
     pub segment_bytes: u64,
-    /// Used-up segments that are kept to be written to again; default 8.
+    /// The number of obsolete segments that are kept for reuse; default 8.
     pub spare_segments: u32,
-    /// Segments made ahead of need; default 0.
+    /// The number of segments that are created in advance; default 0.
     pub preallocated_segments: u32,
-    /// How entries are stored in the log; default as they are.
+    /// The compression of log entries; default none.
     pub entry_compression: Compression,
     /// The port of the metrics page; `None`: no page.
     pub metrics_port: Option<u16>,
-    /// The group of a key-value request that names none.
+    /// The group for a key-value request that selects none.
     pub default_group: GroupId,
-    /// The domains below which a host name is that of a group, in lowercase. [`GROUP_DOMAIN`] is always one.
+    /// The domains whose host names select groups, in lowercase. [`GROUP_DOMAIN`] is always among them.
     pub group_domains: Vec<String>,
 }
 
-/// How nodes show each other who they are.
+/// How peers authenticate each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerIdentity {
-    /// Not at all.
+    /// No authentication.
     None,
-    /// By the secret in this file.
+    /// A shared secret, which is in this file.
     Secret(PathBuf),
-    /// By certificates.
+    /// Mutual TLS with these certificates.
     Certificates(CertificateFiles),
 }
 
-/// Why there is no usable configuration. The texts say what to change.
+/// An invalid configuration. Each message says what to change.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum ConfigError {
-    /// The file is not there, or not ours to read.
+    /// The file is missing or unreadable.
     #[error("cannot read the configuration file {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error("--group-domain {0:?} is no domain: it has to be one like groups.example.com")]
     Domain(String),
-    /// The file is no JSON.
+    /// The file is not valid JSON.
     #[error("{}: not valid JSON: {source}", path.display())]
     Json {
         path: PathBuf,
         source: serde_json::Error,
     },
-    /// The file is no TOML.
+    /// The file is not valid TOML.
     #[error("{}: not valid TOML (the file must be TOML or JSON): {source}", path.display())]
     Toml {
         path: PathBuf,
         source: Box<toml::de::Error>,
     },
-    /// The file is valid JSON, but a list, a number or the like.
+    /// The file is valid JSON, but not an object.
     #[error("{}: must be one object, {{\"dataDir\": …}}", path.display())]
     NoObject { path: PathBuf },
-    /// The file has a field that means nothing.
+    /// The file has an unknown field.
     #[error("{}: there is no field `{field}`; the fields are the flags of `serve`, as `multiraft config print --node 1` lists them", path.display())]
     UnknownField { path: PathBuf, field: String },
     #[error("{}: field `{field}`: write text, a number, true or false, or a list of these", path.display())]
     Nested { path: PathBuf, field: String },
-    /// What the parser of the flags says.
+    /// The flags are invalid, with the parser's message.
     #[error("{0}")]
     Flags(String),
-    /// The same field twice, as `dataDir` and `data_dir`.
+    /// The file has a field twice, such as `dataDir` and `data_dir`.
     #[error("{}: field `{field}` is there twice; leave one out", path.display())]
     DuplicateField { path: PathBuf, field: String },
-    /// A field holds what it cannot hold.
+    /// A field has a value of the wrong type.
     #[error("{}: field `{field}`: {source}; {expected}", path.display())]
     Field {
         path: PathBuf,
@@ -216,7 +216,7 @@ pub enum ConfigError {
         source: serde_json::Error,
         expected: &'static str,
     },
-    /// A duration below zero, or beyond any clock.
+    /// A duration is negative or out of range.
     #[error("{}: field `{field}`: {seconds} s is no span of time; give a positive one", path.display())]
     Duration {
         path: PathBuf,
@@ -284,7 +284,7 @@ pub enum ConfigError {
     },
 }
 
-/// What the log says of its options, in the words of the flags.
+/// Rewrites an error about the log's options, so that it names the flag.
 fn log_error(error: multiraft_logdb::Error) -> ConfigError {
     let multiraft_logdb::Error::Options {
         option,
@@ -308,7 +308,7 @@ fn log_error(error: multiraft_logdb::Error) -> ConfigError {
 }
 
 impl Config {
-    /// The defaults for a node.
+    /// Returns the default configuration for a node.
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
@@ -424,15 +424,15 @@ impl Config {
         self.compaction_retain_entries = compaction_retain_entries;
     }
 
-    /// The directory of the log.
+    /// Returns the directory of the log.
     pub fn log_dir(&self) -> PathBuf {
         self.data_dir.join("log")
     }
 
-    /// Checks what the types cannot.
+    /// Checks the ranges of the settings, and the rules between them.
     ///
     /// # Errors
-    /// The first thing that is wrong, with what to do about it.
+    /// Returns the first invalid setting, with advice on how to correct it.
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.check_times()?;
         for (field, value) in [
@@ -506,7 +506,7 @@ impl Config {
         }
     }
 
-    /// How the log in this directory is opened.
+    /// Returns the options for opening the log in this directory.
     pub fn log_options(&self, dir: PathBuf) -> Options {
         let identity = multiraft_logdb::Identity {
             cluster_id: self.cluster_id,
@@ -546,7 +546,7 @@ impl Config {
         Ok(())
     }
 
-    /// Hosts may differ, but then equal ports are still more often a slip than a plan.
+    /// Rejects equal ports. They would work on different hosts, but are more often a mistake.
     fn check_ports(&self) -> Result<(), ConfigError> {
         let api = ("--api-port", self.api_port);
         let raft = ("--raft-port", self.raft_port);

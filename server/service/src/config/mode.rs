@@ -1,10 +1,10 @@
-//! What a node serves, and the rules of routing and access that follow from it.
+//! The node's mode of operation, and the rules for routing and access that follow from it.
 
 use multiraft_engine::types::GroupId;
 
 use super::EtcdMember;
 
-/// See the module's documentation.
+/// Whether a node serves many groups, or acts as one etcd member.
 #[derive(Debug)]
 pub(crate) enum Mode {
     /// Any number of groups. A request selects one, and the node's roles guard the node's own services.
@@ -21,12 +21,12 @@ impl Mode {
         }
     }
 
-    /// The group of every request. `None`: a port, metadata, a host name or a certificate selects the group.
+    /// Returns the group that serves every request. `None` if a port, metadata, a host name or a certificate selects the group.
     pub fn sole_group(&self) -> Option<GroupId> {
         self.member().map(|_| EtcdMember::GROUP)
     }
 
-    /// The group whose access rules guard the node's own services too. `None`: the node's roles guard them.
+    /// Returns the group whose access rules also guard the node's own services. `None` if the node's roles guard them.
     pub fn guarding_group(&self) -> Option<GroupId> {
         self.sole_group()
     }

@@ -8,12 +8,12 @@ use multiraft_server_client::GroupRef;
 
 use super::{BackupSettings, Config, Mode};
 
-/// The largest gRPC message that a node takes at least.
+/// The lower bound for the size limit of gRPC messages.
 const MESSAGE_BYTES: usize = 4 << 20;
-/// A request that is larger than the limit by up to so much gets etcd's error, and not that of gRPC.
+/// A request that exceeds `max_request_bytes` by up to this margin gets etcd's error, and not that of gRPC.
 const MESSAGE_MARGIN_BYTES: usize = 512 << 10;
 
-/// See the module's documentation. A reload changes the node's parts, and not this value.
+/// All settings of a node at its start. A reload changes the running parts, and not this value.
 #[derive(Debug)]
 pub(crate) struct NodeSettings {
     /// Ports, files, roles, quotas and Raft. The start sets its `node` from `identity`.
@@ -21,11 +21,11 @@ pub(crate) struct NodeSettings {
     pub identity: Identity,
     /// The node's failure domain; empty: none was given.
     pub zone: String,
-    /// The Raft addresses of the nodes through which it asks to be enrolled.
+    /// The Raft addresses of the nodes through which this node joins the cluster.
     pub join: Vec<PeerAddress>,
-    /// A name with the addresses of further nodes.
+    /// A host name that resolves to further nodes to join through.
     pub join_any: Option<PeerAddress>,
-    /// A blank seat waits for its id, or for an order to found the cluster.
+    /// Whether a node with `--seat` and an empty disk waits for its id, or for a request to create the cluster.
     pub waits_for_cluster: bool,
 
     pub mode: Mode,
@@ -34,17 +34,17 @@ pub(crate) struct NodeSettings {
     /// Added to the port of each group.
     pub group_port_offset: u16,
 
-    /// `None`: half of the machine's or cgroup's memory.
+    /// The memory budget, in bytes. `None`: half of the machine's or cgroup's memory.
     pub memory: Option<u64>,
-    /// The flags of the budgets that the operator has set, if only to the default value.
+    /// The budget flags that the operator has set explicitly, even to the default value.
     pub given_budgets: Vec<&'static str>,
-    /// `None`: a number that follows from the memory.
+    /// The maximum number of open streams. `None`: it is derived from the memory.
     pub max_streams: Option<usize>,
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
 
     pub watch_progress_interval: Duration,
-    /// Zero: the store is not scrubbed.
+    /// The time between two scrubs of the store. Zero disables scrubbing.
     pub scrub_interval: Duration,
     pub backup: Option<BackupSettings>,
 }
@@ -54,12 +54,12 @@ pub(crate) struct NodeSettings {
 pub(crate) enum Identity {
     /// The operator has chosen the id.
     Node(NodeId),
-    /// The data directory or the cluster chooses among the ids of a seat, which begin with this one.
+    /// The node has a seat: a fixed number, under which each new disk gets a new id. This is the seat's first id.
     Seat(NodeId),
 }
 
 impl NodeSettings {
-    /// The largest gRPC message that a service takes.
+    /// Returns the size of the largest gRPC message that a service accepts.
     pub fn message_bytes(&self) -> usize {
         MESSAGE_BYTES.max(self.max_request_bytes + MESSAGE_MARGIN_BYTES)
     }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-/// How much history of each group is kept, whether somebody compacts it or not.
+/// How much history of each group automatic compaction keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retention {
-    /// What has happened within this time.
+    /// The revisions that were written within this time.
     Time(Duration),
-    /// So many revisions.
+    /// This number of the newest revisions.
     Revisions(i64),
 }

@@ -2,22 +2,22 @@
 
 use std::collections::BTreeMap;
 
-/// What a client may do with the node. Each role includes those before it.
+/// A client's rights on the node. Each role includes the preceding ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// Status, events and metrics.
     Read,
-    /// Upkeep that loses nothing and shows no data: transfers, drains, snapshots, compactions of the log.
+    /// Maintenance that neither loses nor reveals data: leadership transfers, drains, snapshots and log compactions.
     Write,
-    /// Everything: members, groups, their data.
+    /// Full control of members, groups and their data.
     Operate,
 }
 
-/// The roles, by the names that certificates and tokens give.
+/// The role of each client name. A client gets its name from its certificate or token.
 pub type Roles = BTreeMap<String, Role>;
 
 impl Role {
-    /// The flag of `serve` that gives it.
+    /// Returns the flag of `serve` that assigns this role.
     pub fn flag(self) -> &'static str {
         match self {
             Self::Read => "--reader",

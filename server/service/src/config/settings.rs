@@ -1,6 +1,7 @@
-//! One table of settings: the flags of `serve`. Each has an environment variable, and a field of its name in the file.
+//! Merges the three sources of `serve`'s settings: flags, environment variables and the configuration file.
 //!
-//! The file's values become flags, so that the same parser checks all three.
+//! Each flag has a variable, and a field of the same name in the file.
+//! The file's values become flags, so that one parser checks all three sources.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -17,7 +18,7 @@ use super::memory::BUDGET_FLAGS;
 use super::spelling::{parse_switch, with_usual_spellings};
 use super::{Config, ConfigError, PeerIdentity, Tuning, file};
 
-/// The settings that SIGHUP changes.
+/// The settings that SIGHUP reloads.
 const RELOADED: [&str; 12] = [
     "log-level",
     "operator",
@@ -33,18 +34,18 @@ const RELOADED: [&str; 12] = [
     "slow-request",
 ];
 
-/// What flags and environment give. The file may have what they lack.
+/// The settings from flags and the environment. [`Self::load`] adds those of the file.
 #[derive(Debug, Clone)]
 pub struct Given(ArgMatches);
 
-/// All settings, checked.
+/// All settings, validated.
 #[derive(Debug)]
 pub struct Settings {
-    /// For the node.
+    /// The node's configuration.
     pub config: Config,
-    /// Also for the node: `Node::start_tuned` takes both.
+    /// The node's further settings. `Node::start_tuned` takes them together with `config`.
     pub tuning: Tuning,
-    /// For its process.
+    /// The logging settings of the process.
     pub logging: LoggingArgs,
     /// Fields of the file that a flag or the environment overrides.
     pub overridden: Vec<String>,
@@ -66,7 +67,7 @@ enum Source {
     Default,
 }
 
-/// [`ServeArgs`] is public and exhaustive, so further flags stand beside it.
+/// Adds all flags of `serve` to a command. [`ServeArgs`] is public and exhaustive, so newer flags are in separate structs.
 pub(super) fn with_all_flags(command: Command) -> Command {
     let cluster = BackupArgs::augment_args(ClusterArgs::augment_args(Command::new("cluster")));
     let cluster = cluster
@@ -75,7 +76,7 @@ pub(super) fn with_all_flags(command: Command) -> Command {
     ServeArgs::augment_args(command).args(cluster)
 }
 
-/// The flag that makes a seat the node's id for now. The node finds its real one when it starts.
+/// Returns a `--node` flag with the value of `--seat`, as a provisional id. The node finds its real id when it starts.
 fn node_of_seat(rows: &[Row]) -> Result<Option<OsString>, ConfigError> {
     let value = |name| rows.iter().find(|row| row.name() == name)?.values.last();
     match (value("seat"), value("node")) {
@@ -113,7 +114,7 @@ impl FromArgMatches for Given {
 }
 
 impl Given {
-    /// Reads the file as it is now. An error names the first thing that is wrong.
+    /// Reads the file, and merges and validates all settings. An error names the first invalid one.
     pub fn load(&self) -> Result<Settings, ConfigError> {
         let table = with_all_flags(Command::new("multiraft serve").no_binary_name(true));
         let table = with_usual_spellings(table);
@@ -186,7 +187,7 @@ impl Given {
         })
     }
 
-    /// A setting from the first source that has it.
+    /// Returns a setting from the first source that has it.
     fn row(&self, flag: &Arg, in_file: Option<Vec<String>>) -> Row {
         let id = flag.get_id().as_str();
         let given = self.0.get_raw(id).into_iter().flatten();
@@ -214,7 +215,7 @@ fn is_switch(flag: &Arg) -> bool {
     matches!(flag.get_action(), ArgAction::SetTrue)
 }
 
-/// A value as it is printed and compared: `true` or `false` for a switch, no spaces around an item of a list.
+/// Normalises a value for printing and comparing: `true` or `false` for a switch, and no spaces around an item of a list.
 fn canonical(flag: &Arg, value: OsString) -> OsString {
     match value.to_str() {
         Some(text) if is_switch(flag) => {
@@ -225,7 +226,7 @@ fn canonical(flag: &Arg, value: OsString) -> OsString {
     }
 }
 
-/// A node advertises the scheme that its port speaks, so a URL with the other scheme would be misread.
+/// Rejects an advertised URL whose scheme contradicts the port's TLS settings. The node would advertise the other scheme.
 fn check_schemes(rows: &[Row], config: &Config) -> Result<(), ConfigError> {
     let has_peer_tls = matches!(config.peers, PeerIdentity::Certificates(_));
     for (flag, has_tls) in [
@@ -258,7 +259,7 @@ impl Row {
         self.flag.get_long().expect("all settings are flags")
     }
 
-    /// The same on a command line.
+    /// Returns the setting as command-line arguments.
     fn words(&self) -> Vec<OsString> {
         let word = |value: &OsString| match value.to_str().filter(|_| is_switch(&self.flag)) {
             Some("false") => None,
@@ -271,7 +272,7 @@ impl Row {
         };
         match self.source {
             Source::Default => Vec::new(),
-            // An empty list of operators must not bring the default one back: it is refused.
+            // An empty list of operators must not restore the default. It becomes an empty value, which validation rejects.
             _ if self.values.is_empty() && !self.flag.get_default_values().is_empty() => {
                 word(&OsString::new()).into_iter().collect()
             }
@@ -299,7 +300,7 @@ impl Row {
 }
 
 impl Settings {
-    /// The files that a node reads at its start, each with the name of its setting.
+    /// Returns the files that a node reads at its start, each with the name of its setting.
     #[doc(hidden)]
     pub fn files(&self) -> impl Iterator<Item = (&str, &Path)> {
         let is_file =
@@ -308,7 +309,7 @@ impl Settings {
         rows.flat_map(|row| row.values.iter().map(|path| (row.name(), Path::new(path))))
     }
 
-    /// The settings that differ in `new`, and count only from the next start on.
+    /// Returns the settings that differ in `new`, and take effect only after a restart.
     pub fn needing_restart(&self, new: &Self) -> Vec<&str> {
         let changed = self
             .rows
@@ -322,7 +323,7 @@ impl Settings {
     }
 }
 
-/// A configuration file with these settings. No setting is a secret: secrets are in files of their own.
+/// Prints the settings as a configuration file. No setting is a secret: secrets are in files of their own.
 impl fmt::Display for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(

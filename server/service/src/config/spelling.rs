@@ -12,7 +12,7 @@ use std::marker::PhantomData;
 use clap::builder::{PossibleValue, Resettable, TypedValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-/// The command and its subcommands with these spellings.
+/// Makes a command and its subcommands accept these spellings.
 pub fn with_usual_spellings(command: Command) -> Command {
     command
         .mut_args(relax)
@@ -48,7 +48,7 @@ fn relax(flag: Arg) -> Arg {
     }
 }
 
-/// A boolean in the spellings of Go, systemd and YAML. An empty value is false.
+/// Parses a boolean in the spellings of Go, systemd and YAML. An empty value is false.
 pub fn parse_switch(text: &str) -> Result<bool, &'static str> {
     match &*text.trim().to_ascii_lowercase() {
         "true" | "t" | "1" | "yes" | "y" | "on" => Ok(true),
@@ -57,12 +57,12 @@ pub fn parse_switch(text: &str) -> Result<bool, &'static str> {
     }
 }
 
-/// Whether the parser of this flag takes the value.
+/// Whether the parser of this flag accepts the value.
 pub(crate) fn accepts(flag: &Arg, value: &str) -> bool {
     parse_alone(flag, value.as_ref()).is_ok()
 }
 
-/// Clap runs the parser of a flag only as part of a command.
+/// Parses a value of one flag. Clap runs a flag's parser only as part of a command, so this builds one.
 fn parse_alone(flag: &Arg, value: &OsStr) -> Result<ArgMatches, clap::Error> {
     let alone = flag
         .clone()
@@ -88,7 +88,7 @@ fn trimmed<T: Clone + Send + Sync + 'static>(flag: Arg) -> Arg {
     flag.value_parser(parser)
 }
 
-/// The parser of a flag, for values with spaces around them.
+/// Wraps the parser of a flag, and trims the spaces around each value.
 #[derive(Clone)]
 struct Trimmed<T>(Arg, PhantomData<T>);
 

@@ -1,4 +1,4 @@
-//! The arguments of `serve` about certificates: of the API, and of the nodes among each other.
+//! The flags of `serve` for TLS and authentication, of clients and of peers.
 
 use std::path::PathBuf;
 
@@ -128,7 +128,7 @@ pub struct TlsArgs {
 }
 
 impl TlsArgs {
-    /// A name with several roles has the highest.
+    /// Returns the role of each client name. A name with several roles gets the highest.
     pub fn roles(&self) -> Roles {
         let given = [
             (&self.reader, Role::Read),
@@ -141,7 +141,7 @@ impl TlsArgs {
             .collect()
     }
 
-    /// `None`: no certificates.
+    /// Returns the API's certificate files, or `None` if it has no certificate.
     pub fn files(&self) -> Option<CertificateFiles> {
         let authority = self.trusted_ca_file.clone();
         Some(CertificateFiles {
@@ -242,7 +242,7 @@ pub struct PeerArgs {
 }
 
 impl PeerArgs {
-    /// What they say.
+    /// Returns the method of peer authentication that the flags select.
     pub fn identity(&self) -> PeerIdentity {
         let certificates = || {
             Some(CertificateFiles {

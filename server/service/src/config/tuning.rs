@@ -20,18 +20,18 @@ const SHORTEST_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tuning {
-    /// The open streams of all clients. `None`: a number that follows from the machine's memory.
+    /// The maximum number of open streams of all clients. `None`: it is derived from the machine's memory.
     pub max_streams: Option<usize>,
     /// Bytes for indexes, caches and buffers together. `None`: half of the machine's or cgroup's memory.
     pub memory: Option<u64>,
     /// The time without events after which a watcher gets a progress notification, if it asked for them.
     pub watch_progress_interval: Duration,
-    /// The least time between the starts of two scrubs of the store. Zero: there is none.
+    /// The minimum time between the starts of two scrubs of the store. Zero disables scrubbing.
     pub scrub_interval: Duration,
-    /// `None`: the node has no bucket.
+    /// The settings of the continuous backup. `None`: the node has no bucket.
     #[doc(hidden)]
     pub backup: Option<BackupSettings>,
-    /// The most comparisons, and the most operations of each branch, of a transaction.
+    /// The maximum number of comparisons, and of operations in each branch, of a transaction.
     pub max_txn_ops: usize,
     /// The largest write, in bytes.
     pub max_request_bytes: usize,
@@ -39,24 +39,24 @@ pub struct Tuning {
     pub default_group: Option<DefaultGroup>,
     /// Added to the port of each group.
     pub group_port_offset: u16,
-    /// `Some`: the node stands in for one etcd member.
+    /// The settings of a node that acts as one etcd member. `None` for an ordinary node.
     pub etcd: Option<EtcdMember>,
     /// The node's failure domain; empty: none was given.
     pub zone: String,
-    /// The Raft addresses of the nodes through which it asks to be enrolled.
+    /// The Raft addresses of the nodes through which this node joins the cluster.
     pub join: Vec<PeerAddress>,
-    /// [`Config::node`] is a seat, and the node's id one of that seat's.
+    /// Whether [`Config::node`] is a seat: a machine's fixed number, under which each new disk gets a new node id.
     pub is_seat: bool,
-    /// A name with the addresses of further nodes to join through.
+    /// A host name that resolves to further nodes to join through.
     #[doc(hidden)]
     pub join_any: Option<PeerAddress>,
-    /// A blank seat waits for its id without a time limit.
+    /// Whether a seat with an empty disk waits for its id without a time limit.
     #[doc(hidden)]
     pub waits_for_cluster: bool,
     pub(crate) given_budgets: Vec<&'static str>,
 }
 
-/// A default group that has no id.
+/// A value of `--default-group` that is not an id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DefaultGroup {
@@ -67,7 +67,7 @@ pub enum DefaultGroup {
 }
 
 impl DefaultGroup {
-    /// `None`: the text is an id.
+    /// Parses a name or `none`. Returns `None` if the text is an id.
     fn parse(text: &str) -> Result<Option<Self>, String> {
         if text.eq_ignore_ascii_case("none") {
             return Ok(Some(Self::None));
@@ -81,7 +81,7 @@ impl DefaultGroup {
         })
     }
 
-    /// The value of `--default-group` as an id.
+    /// Parses `--default-group` as an id. A name or `none` gives the placeholder `NO_GROUP`.
     pub(super) fn parse_id(text: &str) -> Result<u32, String> {
         match Self::parse(text.trim())? {
             Some(_) => Ok(super::NO_GROUP.0),
@@ -117,7 +117,7 @@ impl Default for Tuning {
 }
 
 impl Tuning {
-    /// `default_group` is the text of that flag.
+    /// Builds the settings from the flags. `default_group` is the text of `--default-group`.
     pub(super) fn of(args: &ServeArgs, cluster: ClusterArgs, default_group: &str) -> Self {
         Self {
             max_streams: args.limits.max_streams.map(Into::into),
@@ -183,7 +183,7 @@ impl From<&Config> for NodeSettings {
     }
 }
 
-/// For services that run without a node.
+/// The settings for services that run without a node.
 impl Default for NodeSettings {
     fn default() -> Self {
         Self::from(&Config::new(NodeId::new(1).expect("1 is an id")))

@@ -1,4 +1,4 @@
-//! Values of flags that have a form of their own: durations, hosts, URLs and groups.
+//! Parsers for the values of flags: durations, hosts, URLs and groups.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const UNITS: [(&str, f64); 9] = [
     ("d", 86_400.0),
 ];
 
-/// An interval that can be turned off: a duration, or `0`, `0s` or `off` for zero.
+/// Parses an interval that can be turned off: a duration, or `0`, `0s` or `off` for zero.
 pub fn parse_period(text: &str) -> Result<Duration, String> {
     let text = text.trim();
     if text == "0" || text.eq_ignore_ascii_case("off") {
@@ -39,18 +39,18 @@ pub fn parse_period(text: &str) -> Result<Duration, String> {
         seconds += number * factor;
         rest = tail;
         if rest.is_empty() {
-            return Ok(Duration::from_secs_f64(seconds.min(u32::MAX.into()))); // no clock overflows
+            return Ok(Duration::from_secs_f64(seconds.min(u32::MAX.into()))); // capped, so no clock overflows
         }
     }
 }
 
-/// The leading characters that match, and the rest without its leading spaces.
+/// Splits off the leading characters that match. The remainder is returned without its leading spaces.
 fn split_while(text: &str, matches: impl Fn(char) -> bool) -> (&str, &str) {
     let (head, rest) = text.split_at(text.find(|c| !matches(c)).unwrap_or(text.len()));
     (head, rest.trim_start())
 }
 
-/// A duration in Go's syntax, such as `500ms`, `0.5s` or `1h30m`; more than zero.
+/// Parses a positive duration in Go's syntax, such as `500ms`, `0.5s` or `1h30m`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = parse_period(text)?;
     if duration.is_zero() {
@@ -59,7 +59,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     Ok(duration)
 }
 
-/// A duration, or a number of milliseconds as in etcd's flag.
+/// Parses a duration, or a number of milliseconds as in etcd's flag.
 pub(super) fn parse_election_timeout(text: &str) -> Result<Duration, String> {
     match text.trim().parse::<u32>() {
         Ok(millis) => parse_duration(&format!("{millis}ms")),
@@ -67,13 +67,13 @@ pub(super) fn parse_election_timeout(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// A group's name or id.
+/// Parses a group's name or id.
 pub fn parse_group(text: &str) -> Result<GroupRef, String> {
     text.parse()
         .map_err(|error: Status| error.message().to_owned())
 }
 
-/// A value for one group, as in `orders=500`.
+/// Parses a value for one group, as in `orders=500`.
 pub(super) fn parse_of_group<T: FromStr<Err: ToString>>(
     text: &str,
 ) -> Result<(GroupRef, T), String> {
@@ -84,7 +84,7 @@ pub(super) fn parse_of_group<T: FromStr<Err: ToString>>(
     ))
 }
 
-/// A URL of HTTP.
+/// Parses an HTTP or HTTPS URL.
 pub(super) fn parse_url(text: &str) -> Result<String, &'static str> {
     let text = text.trim();
     let is_url = text
@@ -95,7 +95,7 @@ pub(super) fn parse_url(text: &str) -> Result<String, &'static str> {
         .ok_or("write http://HOST:PORT or https://HOST:PORT")
 }
 
-/// A host to listen on. Its port is a setting of its own.
+/// Parses a host to listen on. A port is rejected, because it has a flag of its own.
 pub(super) fn parse_listen_host(text: &str) -> Result<String, String> {
     match parse_host(text)? {
         (host, None) => Ok(host),

@@ -1,4 +1,4 @@
-//! What is wrong, why, and which command mends it.
+//! Turns the nodes' reports into a list of problems, each with its cause and the commands that fix it.
 
 mod clock;
 mod conflict;
@@ -22,13 +22,13 @@ pub(super) use self::serving::{broken_links, retired_but_running};
 use super::directory::Directory;
 use crate::groups::route::host_of;
 
-/// A member that lacks so many entries lags.
+/// A member that is this many entries behind counts as lagging.
 pub(super) const LAG_ENTRIES: u64 = 1000;
-/// Groups with the same trouble that the overview lists.
+/// The maximum number of groups that the overview lists for one kind of problem.
 const MOST_LISTED: usize = 3;
-/// A certificate is a problem for so many days before it expires.
+/// A certificate is reported this many days before it expires.
 const CERTIFICATE_DAYS: i64 = 21;
-/// A disk is a problem below so many free bytes.
+/// A disk with fewer free bytes is reported.
 const LOW_DISK_BYTES: u64 = 1 << 30;
 
 fn problem(
@@ -75,14 +75,14 @@ pub(super) fn is_up(id: u32, nodes: &[Node]) -> bool {
         .any(|node| node.node_id == id && !is_down(node))
 }
 
-/// A command that any enrolled node takes.
+/// Returns a command line that any enrolled node can serve, with the endpoint of a node that responds.
 fn command(verb: &str, nodes: &[Node]) -> String {
     let first = nodes.iter().find(|node| node.silence.is_empty());
     let reach = endpoints(nodes, |id| first.is_some_and(|first| first.node_id == id));
     format!("multiraft {verb} {reach}")
 }
 
-/// The flag that reaches some of the nodes.
+/// Returns the `--endpoint` flag for the wanted nodes that are up.
 fn endpoints(nodes: &[Node], is_wanted: impl Fn(u32) -> bool) -> String {
     let wanted = nodes
         .iter()
@@ -124,7 +124,7 @@ fn title(id: u32, name: &str, health: Health) -> String {
     format!("{} {state}", label(id, name))
 }
 
-/// A group at its quota ranks with one that has no leader: neither takes writes.
+/// Returns the problem of a group at its quota. It is as severe as a missing leader, because neither group accepts writes.
 fn at_quota(group_id: u32, name: &str) -> Problem {
     let title = format!("{} has reached its quota", label(group_id, name));
     let cause = "Its clients can read and delete, but cannot write new data.";
@@ -157,8 +157,9 @@ fn label(id: u32, name: &str) -> String {
     }
 }
 
-/// A console on the small side of a partition sees the same as one whose peers are down.
-/// A node that the directory's leader answers is not on that side.
+/// Warns that this node may be on the minority side of a partition, which looks the same as peers that are down.
+///
+/// A node that reaches the directory's leader is not on that side.
 fn partition(nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
     if directory.is_some_and(|directory| directory.survey.leader != 0) {
         return None;
@@ -180,7 +181,8 @@ fn partition(nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
     })
 }
 
-/// A node that is down stands for all groups that merely miss it.
+/// Returns the cluster's problems, the worst first.
+/// A node that is down is reported once, and not for each group that it degrades.
 pub(super) fn of_cluster(
     nodes: &[Node],
     groups: &[(u32, Health)],
@@ -198,7 +200,7 @@ pub(super) fn of_cluster(
     problems.extend(live.clone().filter_map(clock::of_node));
     problems.extend(live.clone().filter_map(memory::of_node));
     problems.extend(live.flat_map(|node| serving::of_node(node, nodes)));
-    // The states are newer than `full`.
+    // The groups' states are newer than `full`, so both must agree.
     let is_full = |(id, health): &&(u32, Health)| *health == Health::Quota && full.contains_key(id);
     for (health, effect) in [
         (Health::NoLeader, "Its clients cannot write."),
@@ -244,7 +246,7 @@ pub(super) fn of_cluster(
         problems.extend(planner::of_survey(directory, nodes));
     }
     problems.extend(serving::without_progress(nodes));
-    // A grave problem explains the failures.
+    // Failing calls are listed only if no severe problem explains them.
     if problems
         .iter()
         .all(|problem| problem.health() < Health::Damaged)
@@ -258,7 +260,7 @@ pub(super) fn of_cluster(
         .filter(|(id, _)| alarmed.contains(id))
         .take(MOST_LISTED);
     problems.extend(listed.map(|(id, _)| with_alarm(*id, &name(*id).unwrap_or_default())));
-    // A full disk is the cause of its groups' warnings.
+    // A full disk is listed before the warnings that it causes in its groups.
     let full_disks = nodes
         .iter()
         .filter(|node| node.condition() == NodeCondition::DiskFull);
@@ -397,7 +399,7 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
     }
 }
 
-/// A small volume is low when half of it is used.
+/// Whether the disk is short of space. At least half must be used, so that a small volume is not always reported.
 fn is_disk_low(log: &multiraft_proto::admin::LogStatus) -> bool {
     let is_half_used = log.capacity_bytes == 0 || log.free_bytes < log.capacity_bytes / 2;
     is_half_used && (1..LOW_DISK_BYTES).contains(&log.free_bytes)

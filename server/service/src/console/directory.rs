@@ -1,4 +1,6 @@
-//! What the directory knows, for one round of reports on an enrolled node.
+//! The directory's view of the cluster, which the console of an enrolled node combines with the nodes' reports.
+//!
+//! The directory is the group that holds a record of each node and each group.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +12,7 @@ use multiraft_server_cluster::{Catalog, is_directory, is_live};
 use super::diagnosis::is_up;
 use crate::groups::NodeParts;
 
-/// This node's copy of the records, and the leader's observations.
+/// This node's copy of the records, and the observations of the directory's leader (its survey).
 #[derive(Default)]
 pub(super) struct Directory {
     pub catalog: Catalog,
@@ -18,7 +20,7 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// The copy of an enrolled node, with the survey that it gives alone.
+    /// Returns the local copy of the records, with a survey that is derived from them alone. `None` if the node is not enrolled.
     pub fn copy(node: &NodeParts) -> Option<Self> {
         let catalog = node.gate.backend().catalog();
         catalog.cluster()?;
@@ -38,7 +40,7 @@ impl Directory {
         })
     }
 
-    /// A deleted group is gone, and so is a directory that a recovery has replaced.
+    /// Whether a group was deleted, or is a former directory that a recovery has replaced.
     pub fn is_gone(&self, group: u32) -> bool {
         if is_directory(group) {
             return self
@@ -55,7 +57,7 @@ impl Directory {
     ///
     /// - A group that is gone is left out.
     /// - A group whose voters are all down has no leader, although no node reports it.
-    /// - A group whose voters are all up is well while a move fills its new replica.
+    /// - A group whose voters are all up is healthy while a move fills its new replica.
     /// - The survey, not the reports, tells whether the directory has a leader.
     pub fn correct(&self, reported: Vec<(u32, Health)>, nodes: &[Node]) -> Vec<(u32, Health)> {
         let mut groups: BTreeMap<_, _> = reported.into_iter().collect();

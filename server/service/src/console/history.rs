@@ -1,4 +1,4 @@
-//! The rates and latencies of this node's last five minutes.
+//! Samples this node's rates and latencies, and keeps those of the last five minutes.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ pub(super) const SAMPLES: usize = 150;
 pub(super) struct History(pub Mutex<(Series, f64)>);
 
 impl History {
-    /// Never ends.
+    /// Takes a sample in each period, until the future is dropped.
     #[expect(clippy::cast_precision_loss, reason = "figures for the eye")]
     pub async fn keep(&self, node: &NodeParts) {
         let read = || {

@@ -1,6 +1,6 @@
-//! Conflicts that no single node can see: members that disagree about a group's identity, and groups that share a name.
+//! Finds conflicts that no single node can see: members that disagree about a group's identity, and groups that share a name.
 //!
-//! A group has no identifier beyond its id, so a second founding under that id is recognised by its membership.
+//! A group has no identifier beyond its id, so a second group that was created under that id is recognised by its membership.
 //! Each rule compares replicas only as far as they have applied the log. A lagging replica is therefore no conflict.
 
 use std::collections::BTreeMap;
@@ -10,10 +10,10 @@ use multiraft_proto::console::{Identities, ReplicaIdentity, Roster};
 
 use crate::groups::NodeParts;
 
-/// What the operator has to resolve.
+/// A conflict that the operator has to resolve.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Conflict {
-    /// The replicas on these two nodes do not have one history.
+    /// The replicas on these two nodes have different histories.
     Histories {
         group: u32,
         name: String,
@@ -36,7 +36,7 @@ impl Conflict {
     }
 }
 
-/// The replicas of this node. One that is joining or has failed knows no membership from its own log.
+/// Describes this node's replicas. A joining or failed replica is left out, because it has no membership from its own log.
 pub(super) async fn report(node: &NodeParts) -> Identities {
     let mut rosters = BTreeMap::<Vec<(u32, u64)>, Vec<ReplicaIdentity>>::new();
     for status in node.host.status(&[]).await {
@@ -70,7 +70,7 @@ pub(super) async fn report(node: &NodeParts) -> Identities {
     }
 }
 
-/// One replica, with what its node says of itself.
+/// One replica, with the id and the incarnation that its node has reported.
 struct Replica<'a> {
     node: u32,
     incarnation: u64,
@@ -113,14 +113,14 @@ impl Replica<'_> {
     }
 }
 
-/// The conflicts among the reports of these nodes.
+/// Returns the conflicts among the reports of these nodes.
 pub(super) fn conflicts(reports: &BTreeMap<u32, Identities>) -> Vec<Conflict> {
     let mut groups = BTreeMap::<u32, Vec<Replica>>::new();
     for (&node, report) in reports {
         for roster in &report.rosters {
             for identity in &roster.replicas {
                 let replicas = groups.entry(identity.group_id).or_default();
-                // A peer's report may repeat a group, and the comparison is quadratic.
+                // Only one replica per node is kept: a peer's report may repeat a group, and the comparison is quadratic.
                 if replicas.last().is_none_or(|last| last.node != node) {
                     replicas.push(Replica {
                         node,
@@ -163,7 +163,7 @@ pub(super) fn conflicts(reports: &BTreeMap<u32, Identities>) -> Vec<Conflict> {
     found
 }
 
-/// A lagging replica may have a former name, and a witness has none.
+/// Returns the name at the replica that has applied the most. A lagging replica may have a former name, and a witness has none.
 fn newest_name<'a>(replicas: &[Replica<'a>]) -> &'a str {
     let identities = replicas.iter().map(|replica| replica.identity);
     let named = identities.filter(|identity| !identity.name.is_empty());

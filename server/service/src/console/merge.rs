@@ -1,4 +1,4 @@
-//! The reports of all nodes become one overview. A peer's report may say anything.
+//! Merges the reports of all nodes into one overview. The contents of a peer's report are not trusted.
 
 mod stopped;
 
@@ -21,7 +21,7 @@ pub(super) const MOST_BUSIEST: usize = 8;
 pub(super) const MOST_EVENTS: usize = 60;
 pub(super) const MOST_SLOW: usize = 20;
 
-/// Groups in the order of their ids.
+/// Encodes groups as runs of consecutive ids, with one digit for each state. The groups must be sorted by id.
 pub(super) fn pack(groups: &[(u32, Health)]) -> GroupMap {
     let runs = groups.chunk_by(|(one, _), (next, _)| one.checked_add(1) == Some(*next));
     GroupMap {
@@ -35,7 +35,7 @@ pub(super) fn pack(groups: &[(u32, Health)]) -> GroupMap {
     }
 }
 
-/// A state of a newer version counts as degraded.
+/// Decodes the groups and their states. A state that only a newer version knows counts as degraded.
 pub fn unpack(map: &GroupMap) -> impl Iterator<Item = (u32, Health)> {
     let ids = map
         .runs
@@ -48,7 +48,7 @@ pub fn unpack(map: &GroupMap) -> impl Iterator<Item = (u32, Health)> {
     }))
 }
 
-/// The rates of entries that became durable. An older node counts only committed entries, which come close.
+/// Returns the rates of entries that became durable. An older node reports only committed entries, which are a close estimate.
 #[doc(hidden)]
 pub fn durable_entries(series: &Series) -> &[f32] {
     if series.durable_entries.is_empty() {
@@ -58,7 +58,7 @@ pub fn durable_entries(series: &Series) -> &[f32] {
     }
 }
 
-/// `full` has the names of the groups that have reached their quota.
+/// Builds the overview. `full` has the names of the groups that have reached their quota.
 pub(super) fn overview(
     node_id: u32,
     reports: &BTreeMap<u32, Report>,
@@ -73,7 +73,7 @@ pub(super) fn overview(
         let mut peers = reports.values().flat_map(|report| &report.peers);
         let seen = peers.find(|peer| peer.node_id == node.node_id && peer.connected);
         node.is_connected = seen.is_some();
-        // A node that listens at all its addresses does not know by which it is reached.
+        // A node that listens on a wildcard address does not know its reachable address, but its peers do.
         if let Some(peer) = seen.filter(|peer| !peer.api_address.is_empty()) {
             node.api_address.clone_from(&peer.api_address);
         }
@@ -136,7 +136,8 @@ pub(super) fn add_conflicts(overview: &mut OverviewResponse, conflicts: &[Confli
     overview.groups = Some(pack(&groups));
 }
 
-/// A group has a leader if any replica knows one. A replica that knows none is cut off then, like one on a node that is down.
+/// Returns each group's health. A group has a leader if any replica knows one.
+/// A replica that knows none then counts as cut off, and degrades the group.
 fn groups(reports: &BTreeMap<u32, Report>, nodes: &[Node]) -> Vec<(u32, Health)> {
     let mut replicas = Vec::new();
     for node in nodes {

@@ -1,10 +1,10 @@
-//! The console: whether the cluster is well, and if not, where.
+//! The console's backend: it gathers reports from all nodes, and diagnoses the cluster's problems.
 //!
 //! ```text
 //! page ─ JSON ─▶ http ─▶ the node's gRPC services, behind their roles and audit ◀─ `multiraft top`
 //!                        Console ─▶ this node's report, and by the Raft port those of its peers ─▶ merge ─▶ diagnosis
 //! ```
-//! Nothing is gathered while nobody looks. Many viewers cost no more than one round of reports a second.
+//! Reports are gathered only on demand. Any number of viewers causes at most one round of reports a second.
 
 mod diagnosis;
 mod directory;
@@ -48,34 +48,34 @@ pub(crate) use self::tenants::usage;
 use crate::config::Role;
 use crate::groups::NodeParts;
 
-/// How long an overview is shown again.
+/// How long an overview is cached.
 const FRESH: Duration = Duration::from_secs(1);
-/// How long conflicts are shown again. Finding them takes the membership and the name of every replica.
+/// How long conflicts are cached. Finding them takes the membership and the name of every replica.
 const CONFLICTS_FRESH: Duration = Duration::from_secs(5);
 /// How long a node may take for a report.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// The same of a retired node. Most are gone for good.
+/// How long a retired node may take for a report. Most retired nodes no longer exist.
 const RETIRED_PATIENCE: Duration = Duration::from_millis(500);
-/// Nodes that are asked, whatever their peers tell. Enrolled nodes are asked in any case.
+/// The maximum number of nodes that are asked, however many their peers list. Enrolled nodes are always asked.
 const MOST_NODES: usize = 256;
 
 /// Gathers and merges the nodes' reports.
 pub(crate) struct Console {
     reporter: Arc<Reporter>,
     seen: Mutex<CachedOverview>,
-    /// A peer serves only a few inquiries at a time.
+    /// Limits concurrent requests for single groups, because a peer serves only a few inquiries at a time.
     group_turns: Semaphore,
 }
 
 #[derive(Default)]
 struct CachedOverview {
     at: Option<Instant>,
-    /// The last one of each node, also of a node that is silent now.
+    /// The last report of each node, including nodes that have stopped responding.
     reports: BTreeMap<u32, Report>,
     view: Arc<View>,
     conflicts_at: Option<Instant>,
     conflicts: Vec<Conflict>,
-    /// The retired nodes that run. They are looked for with the conflicts.
+    /// The problems of retired nodes that still run. They are refreshed together with `conflicts`.
     retired: Vec<Problem>,
 }
 
@@ -100,7 +100,7 @@ impl Console {
         self.reporter.node()
     }
 
-    /// Samples the node's rates, until it is dropped.
+    /// Samples the node's rates, until the future is dropped.
     pub async fn keep_history(self: Arc<Self>) {
         self.reporter.history.keep(self.node()).await;
     }
@@ -109,12 +109,12 @@ impl Console {
         self.look().await.overview.clone()
     }
 
-    /// The table of tenants, as JSON.
+    /// Returns the table of tenants, as JSON.
     pub async fn tenants(&self) -> Bytes {
         self.look().await.tenants.json.clone()
     }
 
-    /// The restore points of a group's tenant, the newest first, as JSON for `page/backup.js`.
+    /// Returns the restore points of a group's tenant, the newest first, as JSON for `page/backup.js`.
     pub async fn restore_points(&self, group: u32) -> Result<Bytes, Status> {
         let shipper = self.reporter.operations.shipper.as_ref();
         let shipper =
@@ -129,7 +129,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         Ok(rows.collect::<Value>().to_string().into())
     }
 
-    /// A group's replicas and problems. Only an operator sees its watches and leases.
+    /// Returns a group's replicas and problems. Only an operator sees its watches and leases.
     pub async fn group(&self, named: GroupRef, role: Role) -> Result<GroupResponse, Status> {
         let view = self.look().await;
         let (nodes, directory) = (&mut view.overview.nodes.clone(), view.directory.as_ref());
@@ -160,7 +160,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         Ok(GroupResponse { replicas, problems })
     }
 
-    /// Runs an action on any node, and returns its outcome.
+    /// Runs a maintenance action on any node, and returns its outcome.
     pub async fn upkeep(&self, request: UpkeepRequest) -> Result<String, Status> {
         let view = self.look().await;
         let id = request.node_id;
@@ -171,7 +171,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         Ok(report.await.map_err(failed)?.outcome)
     }
 
-    /// The report of any node, or why there is none.
+    /// Requests a report from this node or a peer. An error says why there is none.
     fn ask(
         &self,
         id: u32,
@@ -207,7 +207,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         }
     }
 
-    /// Asks this node, the enrolled nodes, their peers, and theirs. A retired node is not asked.
+    /// Collects the reports of this node, the enrolled nodes, and all their peers, transitively. A retired node is not asked.
     async fn gather(
         &self,
         before: &BTreeMap<u32, Report>,
@@ -267,7 +267,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         }
     }
 
-    /// The usage of the nodes that answer.
+    /// Collects the tenants' usage from the nodes that respond.
     async fn usages(&self, reports: &BTreeMap<u32, Report>) -> Vec<Usage> {
         let nodes = reports.values().flat_map(|report| &report.node);
         let asking = nodes.filter(|node| node.silence.is_empty()).map(|node| {
@@ -331,7 +331,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         Arc::clone(&seen.view)
     }
 
-    /// The conflicts among the nodes that answer. A node of an older version does not know the question.
+    /// Returns the conflicts among the nodes that respond. A node of an older version does not know the request.
     ///
     /// The names in a directory's records take precedence over those in the logs, and its survey has their conflicts.
     async fn conflicts(&self, nodes: &[Node], directory: Option<&Directory>) -> Vec<Conflict> {
@@ -353,7 +353,8 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         conflicts
     }
 
-    /// The retired nodes that answer, and still have replicas. An address that a successor has taken is not dialled.
+    /// Returns a problem for each retired node that responds and still has replicas.
+    /// An address that another node has taken over is not dialled.
     async fn running_retired(&self, directory: Option<&Directory>) -> Vec<Problem> {
         let nodes = directory
             .into_iter()
@@ -380,7 +381,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         problems
     }
 
-    /// The worst group is shown with its cause at once.
+    /// Replaces the summary of the worst group's problem with its detailed diagnosis.
     async fn explain_worst(&self, overview: &mut OverviewResponse, directory: Option<&Directory>) {
         let Some(worst) = overview
             .problems
@@ -399,7 +400,8 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         }
     }
 
-    /// The replicas of a group. A node that fails to answer is marked as silent: it may well have one.
+    /// Returns the replicas of a group, the most up to date first.
+    /// A node that does not respond is marked as silent, because it may have a replica.
     async fn replicas(&self, nodes: &mut [Node], group: String) -> Vec<Replica> {
         let _turn = self.group_turns.acquire().await;
         let about = About::Group(GroupRequest { group });
@@ -432,7 +434,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
     }
 }
 
-/// A peer's answer, or why there is none.
+/// Sends a request to a peer's Raft port. Returns the response, or why there is none.
 async fn inquire<A: Message + Default>(
     own: &NodeParts,
     (peer, address): (NodeId, &str),

@@ -1,4 +1,4 @@
-//! What this node tells a console of itself.
+//! Builds this node's reports for a console, which may run on this node or on a peer.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,11 +31,11 @@ use crate::groups::{Backend, NodeParts, convert};
 use crate::operations::Operations;
 use crate::telemetry::process;
 
-/// Watches, leases and failing groups that are told of.
+/// The maximum number of watches, of leases and of failing groups in a report.
 const MOST_LISTED: usize = 8;
-/// Bad groups whose names are told.
+/// The maximum number of unhealthy groups whose names are in a report.
 const MOST_NAMES: usize = 64;
-/// How long a report is given again, and how long what it says of the log: that look holds up the log's writer.
+/// How long a report is cached. The log's figures are cached for longer, because reading them blocks the log's writer.
 const FRESH: Duration = Duration::from_millis(500);
 const LOG_FRESH: Duration = Duration::from_secs(10);
 const DAY_SECONDS: i64 = 24 * 60 * 60;
@@ -218,7 +218,8 @@ impl Reporter {
         witnessed.collect()
     }
 
-    /// The overview counts neither the directory, nor a deleted or replaced group whose data is still kept.
+    /// Whether the overview counts this group.
+    /// It counts neither the directory, nor a deleted or replaced group whose data is still kept.
     fn is_tenant(&self, GroupId(id): GroupId) -> bool {
         if is_directory(id) {
             return !self.operations.agent.is_enrolled();
@@ -282,7 +283,8 @@ impl Reporter {
         }
     }
 
-    /// An enrolled node speaks for any client, so it may ask for all that a member may.
+    /// Whether a peer is enrolled and not retired.
+    /// Such a peer forwards the calls of any client, so it has the rights of a member.
     fn is_enrolled(&self, peer: NodeId) -> bool {
         let catalog = self.node().gate.backend().catalog();
         catalog
@@ -290,7 +292,8 @@ impl Reporter {
             .is_some_and(|node| node.wish() != Wish::Retired)
     }
 
-    /// Watches and leases tell of a group's data, so only its members and enrolled nodes learn of them.
+    /// Describes the local replica of a group.
+    /// Watches and leases reveal the group's data, so only its members and enrolled nodes get them.
     async fn replica(&self, from: NodeId, group: &str) -> Result<Option<Replica>, Status> {
         let NodeParts {
             about,
@@ -341,7 +344,7 @@ impl Reporter {
         if gate.backend().check_local(group).is_err() {
             return Ok(Some(replica));
         }
-        // A group that is busy or being loaded is still told of.
+        // The timeout ensures that a group that is busy or being loaded is still reported.
         let asked = gate.ask(group, move |machine| {
             Ok((
                 machine.size(group)?,

@@ -16,10 +16,10 @@ use crate::config::is_at_quota;
 use crate::groups::Backend;
 use crate::operations::Operations;
 
-/// A table is shown again for this time per row, so that its cost per second does not grow with the cluster.
+/// The time for which a table is cached, per row. Its cost per second therefore does not grow with the cluster.
 const FRESH_PER_ROW: Duration = Duration::from_millis(1);
 
-/// The usage of this node's replicas.
+/// Returns the usage of this node's replicas.
 pub(crate) fn usage(Operations { node, shipper, .. }: &Operations) -> Usage {
     let (backend, machine) = (node.gate.backend(), node.host.machine());
     let loads = node.gate.tenants().busiest(usize::MAX).into_iter();
@@ -88,7 +88,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// A group's record takes precedence over the reports for its name and its nodes.
+    /// Merges the nodes' usage. A group's record takes precedence over the reports for its name and its nodes.
     pub fn merge(
         reports: &BTreeMap<u32, Report>,
         usages: Vec<Usage>,

@@ -1,4 +1,4 @@
-//! What the key-value service asks of the node it runs on.
+//! The interface between the key-value services and the node that runs their groups.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -16,18 +16,18 @@ use super::records::LocalRecords;
 use super::route::Routes;
 pub use crate::error::BackendError;
 
-/// Who answers, for response headers.
+/// The ids of the responding node, for response headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeaderInfo {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster_id: u64,
-    /// This node.
+    /// This node's id.
     pub member_id: u64,
 }
 
-/// The node below the service: its groups, their logs, and the machine they apply to.
+/// The node below the services: its groups, their logs, and their state machine.
 pub trait Backend: Send + Sync + 'static {
-    /// Puts a command into the group's log, and waits until this node applied it.
+    /// Appends a command to the group's log, and waits until this node has applied it.
     fn propose(
         &self,
         group: GroupId,
@@ -35,55 +35,59 @@ pub trait Backend: Send + Sync + 'static {
         timeline: Option<&Arc<Timeline>>,
     ) -> impl Future<Output = Result<ApplyOutcome, BackendError>> + Send;
 
-    /// Waits until the machine here has all that was committed when this was called (thesis §6.4).
-    /// Gives the index that a view must have applied to answer the read.
+    /// Waits until the local state machine has applied all entries that were committed before the call (thesis §6.4).
+    ///
+    /// Returns the index that a view of the state must have applied to serve the read.
     fn read_barrier(
         &self,
         group: GroupId,
     ) -> impl Future<Output = Result<Index, BackendError>> + Send;
 
-    /// Whether the group has a replica here whose state may be read, however old it is. Gives the
-    /// index that a view must have applied to answer the read.
+    /// Checks that the group has a local replica whose state may be read, however stale it is.
+    ///
+    /// Returns the index that a view of the state must have applied to serve the read.
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError>;
 
-    /// The same for a client that waits for news: whether what is written to the group comes here.
+    /// Checks that the local replica receives the group's new writes ("news"). Watches and waits for locks depend on that.
     fn check_news(&self, group: GroupId) -> Result<(), BackendError> {
         self.check_local(group).map(drop)
     }
 
-    /// Whether the replica has applied a commit index that a leader has confirmed since its start or refill.
+    /// Whether the replica has applied a commit index that a leader has confirmed since the replica started
+    /// or its state was replaced.
     #[doc(hidden)]
     fn is_current(&self, group: GroupId) -> bool {
         self.check_local(group).is_ok()
     }
 
-    /// Waits until a replica that has a state is current.
+    /// Waits until [`Self::is_current`] holds, if the replica has a state.
     #[doc(hidden)]
     fn catch_up(&self, group: GroupId) -> impl Future<Output = Result<(), BackendError>> + Send {
         let _ = group;
         std::future::ready(Ok(()))
     }
 
-    /// Whether the node can do its work.
+    /// Returns whether the node is serving, or has a full, hanging or failed disk.
     #[doc(hidden)]
     fn condition(&self) -> NodeCondition {
         NodeCondition::Serving
     }
 
-    /// Fails with the reason for which a load balancer is to prefer other nodes.
+    /// Fails, with the reason, if a load balancer should prefer other nodes.
     #[doc(hidden)]
     fn check_useful(&self) -> Result<(), &'static str> {
         Ok(())
     }
 
-    /// Whether the node has just fallen sick or been cut off, so that its streams are to move to other members.
+    /// Whether the node has just become unhealthy or been cut off, so that its streams should move to other members.
     #[doc(hidden)]
     fn is_evicting(&self) -> bool {
         false
     }
 
-    /// The remaining time of a lease by the clock of the group's leader, once that has applied entry `needed`. `None`: this
-    /// node's machine has the only clock.
+    /// Returns the remaining time of a lease by the clock of the group's leader, once that leader has applied entry `needed`.
+    ///
+    /// `None` means that the local state machine has the only clock.
     fn lease_remaining(
         &self,
         group: GroupId,
@@ -94,79 +98,80 @@ pub trait Backend: Send + Sync + 'static {
         std::future::ready(Ok(None))
     }
 
-    /// A read has met damage in the group's state here: the node replaces it.
+    /// Reports that a read has found corruption in the group's local state. The node then replaces that state.
     fn report_damage(&self, group: GroupId, what: String);
 
-    /// Asks for the group's log here to be compacted as far as it can be.
+    /// Requests that the group's local log is compacted as far as possible.
     fn empty_log(&self, group: GroupId) {
         let _ = group;
     }
 
-    /// Asks for the leadership of a group to go to a connected voter that is none of these members, if there is one.
+    /// Requests a leadership transfer ("hand-over") to a connected voter outside `not_to`, if there is one.
     fn hand_over(&self, group: GroupId, not_to: &BTreeSet<u64>) {
         let _ = (group, not_to);
     }
 
-    /// Who this is.
+    /// Returns the ids of the cluster and of this node.
     fn header_info(&self) -> HeaderInfo;
 
-    /// The cluster id in a group's response headers.
+    /// Returns the cluster id for a group's response headers.
     fn cluster_id(&self, group: GroupId) -> u64 {
         let _ = group;
         self.header_info().cluster_id
     }
 
-    /// The newest format of commands that may be proposed to a group.
+    /// Returns the newest command format that may be proposed to a group.
     fn command_format(&self, group: GroupId) -> u32 {
         let _ = group;
         multiraft_kv::command::FORMAT
     }
 
-    /// Where this node's groups apply.
+    /// Returns the state machine of this node's groups.
     fn machine(&self) -> &KvMachine;
 
-    /// The group's term as known here.
+    /// Returns the group's term, as known on this node.
     fn term(&self, group: GroupId) -> u64;
 
-    /// Whether the disk has no room for anything new. What brings nothing new may still be taken: it makes room.
+    /// Whether the disk lacks free space ("room") for new data. Deletions may still be accepted, because they free space.
     fn lacks_room(&self) -> bool;
 
-    /// Whether the group cannot commit without a voter whose disk has no room for anything new.
+    /// Whether every quorum of the group needs a voter whose disk lacks free space for new data.
     #[doc(hidden)]
     fn quorum_lacks_room(&self, _group: GroupId) -> bool {
         false
     }
 
-    /// Bytes that the history of a group may take; 0: as many as there are.
+    /// Returns the group's storage quota for keys and history, in bytes. 0 means no limit.
     fn group_quota(&self, group: GroupId) -> u64;
 
-    /// Request units a second that a group may use here; 0: any number.
+    /// Returns the group's rate limit on this node, in request units per second. 0 means no limit.
     fn group_rate(&self, group: GroupId) -> u32;
 
-    /// The groups that this node leads, as it knows.
+    /// Returns the groups that this node believes it leads.
     fn led(&self) -> Vec<GroupId>;
 
-    /// Who can compare a group's history now; `None`: the group is not here.
+    /// Counts the voters and the connected members that can take part in a consistency check.
+    /// `None` if the group has no local replica.
     fn attendance(&self, group: GroupId) -> Option<Attendance>;
 
-    /// The voters with data of a group, as known here.
+    /// Returns the group's voters that store data, as known on this node.
     fn voters(&self, group: GroupId) -> BTreeSet<u64>;
 
-    /// Whether a node is a member of the group, as known here.
+    /// Whether a node is a member of the group, as known on this node.
     fn is_member(&self, group: GroupId, member: u64) -> bool;
 
-    /// Whether the group has a leader, as known here.
+    /// Whether the group has a leader, as known on this node.
     fn has_leader(&self, group: GroupId) -> bool;
 
-    /// The node's copy of the directory's records.
+    /// Returns the node's copy of the cluster directory's records.
     fn records(&self) -> &Arc<LocalRecords> {
         static NONE: LazyLock<Arc<LocalRecords>> = LazyLock::new(Arc::default);
         &NONE
     }
 
-    /// How a request names its group.
+    /// Returns the rules by which a request selects its group.
     fn routes(&self) -> &Routes;
 
-    /// Who may do what with the node; `None`: no client is asked who it is.
+    /// Returns the node's access rules. `None` if clients are not authenticated.
     fn access(&self) -> Option<&crate::access::SharedAccess>;
 }

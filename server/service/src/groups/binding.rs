@@ -1,7 +1,8 @@
 //! The binding of a long-running call to its group.
 //!
 //! A call chooses its group once, but a group can be renamed or deleted while the call runs. The call then ends. Otherwise: 1. a
-//! client watches `orders`; 2. a restored group takes over the name; 3. the client writes to the new group and watches the old one.
+//! client watches `orders`; 2. a restored group takes over the name; 3. the client writes to the new group
+//! and watches the old one.
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::Credentials;
@@ -14,7 +15,7 @@ use crate::error::BackendError;
 
 /// A call's group, and the name by which the client chose it.
 pub(crate) struct Binding<B> {
-    /// The gate of this call.
+    /// The gate of this call, which holds the chosen name.
     pub gate: Gate<B>,
     pub group: GroupId,
 }
@@ -30,7 +31,7 @@ impl<B: Backend> Binding<B> {
         Ok((Self { gate, group }, from))
     }
 
-    /// Fails with UNAVAILABLE if the client's choice no longer leads to the group. etcd's clients open a new stream then.
+    /// Fails with UNAVAILABLE if the client's name or id no longer leads to the group. etcd's clients open a new stream then.
     ///
     /// A group that has only moved to other nodes passes: its revisions and leases stay valid.
     pub fn check(&self) -> Result<(), Status> {
@@ -68,7 +69,7 @@ impl<B: Backend> Binding<B> {
         }
     }
 
-    /// Runs `call` while the binding holds, and the replica here gets its news.
+    /// Runs `call` for as long as the binding holds and the local replica receives the group's writes.
     ///
     /// A result that arrives after the binding broke is discarded.
     pub async fn guard<T>(

@@ -1,4 +1,4 @@
-//! A small file of the data directory: one protobuf message, then its CRC-32.
+//! Reads and writes small files in the data directory. Each holds one protobuf message, followed by its CRC-32.
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -1,4 +1,4 @@
-//! The condition of a host's disk, for programs that assemble a node from its parts.
+//! Monitors the condition of a host's disk, for programs that assemble a node from its parts.
 //!
 //! A whole node runs all rules of [health](multiraft_server_cluster::internal::health), in `local/health.rs`.
 
@@ -19,19 +19,19 @@ use tonic_health::server::HealthReporter;
 use super::local::health::host::{HostDriver, observe_disk};
 use super::records::now;
 
-/// The condition of a node now, as its operator sees it: a disk that refuses puts is full.
+/// Returns the node's current condition. A disk counts as full as soon as it refuses puts.
 pub fn condition(host: &Host<KvMachine>, log: &LogDb) -> NodeCondition {
     observe_disk(host, || log.has_room()).condition().into()
 }
 
-/// Tells the health service, for the whole server and for each service that clients ask for.
+/// Sets the status in the gRPC health service, for the whole server and for each service that clients query.
 pub async fn tell(health: &HealthReporter, status: ServingStatus) {
     for service in ["", KV, NODE] {
         health.set_service_status(service, status).await;
     }
 }
 
-/// Keeps the health service up to date, and hands over leadership while the disk is full or hangs. Never ends.
+/// Keeps the health service up to date, and transfers leaderships away while the disk is full or hangs. Never returns.
 pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthReporter) {
     let mut driver = HostDriver::new(Arc::clone(&host), health);
     let (mut leadership, mut last) = (Leadership::default(), Condition::Well);

@@ -1,4 +1,4 @@
-//! API types to engine types and back: the only file that knows both.
+//! Converts between the types of the gRPC API and those of the engine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::error::{BackendError, caused_by};
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 
-/// A checked group: its id and members.
+/// Validates a group's configuration, and returns its id and members.
 pub fn group(config: Option<GroupConfig>) -> Result<(GroupId, Membership), Status> {
     let Some(config) = config else {
         return Err(invalid(
@@ -51,18 +51,19 @@ pub fn group(config: Option<GroupConfig>) -> Result<(GroupId, Membership), Statu
     Ok((group, membership))
 }
 
-/// The same for a group that begins.
+/// As [`group`], for a group that is being created.
 pub(crate) fn new_group(config: Option<GroupConfig>) -> Result<(GroupId, Membership), Status> {
     group(config).map(|(group, membership)| (group, founding(membership)))
 }
 
-/// The first membership of a group. It records that the group is new to this version, which gives it a cluster id of its own.
+/// Returns the initial membership of a new group.
+/// It records the group's first command format, which gives the group a cluster id of its own.
 pub(crate) fn founding(mut membership: Membership) -> Membership {
     membership.formats = Formats::founding(multiraft_kv::command::FORMAT);
     membership
 }
 
-/// A checked group id.
+/// Validates a group id.
 pub fn group_id(id: u32) -> Result<GroupId, Status> {
     if id == 0 {
         return Err(invalid(
@@ -72,12 +73,12 @@ pub fn group_id(id: u32) -> Result<GroupId, Status> {
     Ok(GroupId(id))
 }
 
-/// A checked node id.
+/// Validates a node id.
 pub fn node_id(id: u32) -> Result<NodeId, Status> {
     NodeId::new(id).ok_or_else(|| invalid("node_id must not be 0: nodes are numbered from 1"))
 }
 
-/// What a node is in a group, as this replica knows it.
+/// Returns a node's role in a group, as this replica knows it.
 pub fn role_in(status: &GroupStatus, node: NodeId) -> Option<MemberRole> {
     role_of(&status.membership, node)
 }
@@ -132,7 +133,7 @@ fn member(config: MemberConfig) -> Result<(NodeId, Member), Status> {
     Ok((node, Member { role, address }))
 }
 
-/// A group's members as the API shows them.
+/// Converts a group's members for the API.
 pub fn member_configs(membership: &Membership) -> Vec<MemberConfig> {
     let to_config = |(node, member): (&NodeId, &Member)| MemberConfig {
         node_id: node.get(),
@@ -148,7 +149,7 @@ pub fn member_configs(membership: &Membership) -> Vec<MemberConfig> {
     membership.members.iter().map(to_config).collect()
 }
 
-/// A group's state as the API shows it; `log_bytes` is what it needs of the node's log.
+/// Converts a group's status for the API. `log_bytes` is the group's share of the node's log.
 pub fn group_status(status: &GroupStatus, log_bytes: u64, name: String) -> admin::GroupStatus {
     use admin::group_status::Role as Shown;
     let role = match (status.member_role, status.role) {
@@ -199,7 +200,7 @@ fn follower_status(follower: &FollowerStatus, last: Index) -> admin::FollowerSta
     }
 }
 
-/// Why a bootstrap was refused, as the API says it.
+/// Converts the error of a bootstrap to a gRPC status.
 pub fn bootstrap_status(error: &BootstrapError) -> Status {
     let text = error.to_string();
     match error {
@@ -219,7 +220,7 @@ fn disk_full(text: &str) -> Status {
     caused_by(Status::resource_exhausted(message), BackendError::DiskFull)
 }
 
-/// Why a node did not join, as the API says it.
+/// Converts the error of a join to a gRPC status.
 pub fn join_status(error: &JoinError) -> Status {
     let text = error.to_string();
     match error {
@@ -236,7 +237,7 @@ pub fn join_status(error: &JoinError) -> Status {
     }
 }
 
-/// Why a node did not leave, as the API says it.
+/// Converts the error of leaving a group to a gRPC status.
 pub fn leave_status(error: &LeaveError) -> Status {
     let text = error.to_string();
     match error {
@@ -248,7 +249,7 @@ pub fn leave_status(error: &LeaveError) -> Status {
     }
 }
 
-/// Why a group does not go on without its quorum, as the API says it.
+/// Converts the error of a quorum recovery to a gRPC status.
 pub fn recover_status(error: &RecoverError) -> Status {
     let text = error.to_string();
     match error {
@@ -259,7 +260,7 @@ pub fn recover_status(error: &RecoverError) -> Status {
     }
 }
 
-/// Why a group was not started from a copy, as the API says it.
+/// Converts the error of an import to a gRPC status.
 pub fn import_status(error: &ImportError) -> Status {
     let text = error.to_string();
     match error {
@@ -270,7 +271,7 @@ pub fn import_status(error: &ImportError) -> Status {
         {
             Status::resource_exhausted(text)
         }
-        // More than a group may have here.
+        // The data exceeds the group's quota on this node.
         ImportError::Snapshot(SnapshotError::Io(source))
             if source.kind() == std::io::ErrorKind::FileTooLarge =>
         {
@@ -284,14 +285,14 @@ fn invalid(text: impl Into<String>) -> Status {
     Status::invalid_argument(text)
 }
 
-/// How long to wait for others in a call: a little less than its caller gives it, so that the answer says why
-/// it took too long.
+/// Returns the timeout ("patience") for the waits within a call.
+/// It is 95 % of the client's timeout, so that the response can still give the cause of the delay.
 pub fn patience(metadata: &MetadataMap) -> Option<Duration> {
     timeout(metadata.as_ref()).map(|given| given / 20 * 19)
 }
 
-/// How long the caller of a method waits: `grpc-timeout`, at most eight digits and a unit, as gRPC over HTTP/2 has it.
-/// `None` if it sets no limit.
+/// Parses the client's `grpc-timeout` header: at most eight digits and a unit, as gRPC over HTTP/2 defines it.
+/// Returns `None` if the client sets no limit.
 pub fn timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

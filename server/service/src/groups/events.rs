@@ -1,8 +1,12 @@
-//! Watch: present state first, then what happens, in order, to any number of watchers.
+//! Tracks the state of this node's groups and connections, and streams it to the watchers of `Node.Watch`.
 //!
-//! Invariants: a watcher sees each event once, none twice and none before the state it changes,
-//! since subscribing and publishing hold one lock; a watcher that cannot keep up loses its place
-//! in a bounded ring ([`feed`]) and is told how much it lost; it slows nobody, and many do not either.
+//! A watcher first gets the current state, and then each later event in order.
+//!
+//! Invariants:
+//! - A watcher sees each event exactly once, and never before the state that it changes. Subscribing and
+//!   publishing hold one lock.
+//! - A watcher that falls out of the bounded ring buffer ([`feed`]) is told how many events it has lost.
+//! - Neither a slow watcher nor a large number of watchers delays the publisher.
 
 mod admission;
 mod directory;
@@ -33,13 +37,13 @@ use multiraft_server_cluster::internal::health::Admission;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Leaders that are remembered of a group.
+/// The maximum length of a group's leader history.
 const MOST_LEADERS: usize = 16;
 
-/// See the module's documentation.
+/// Receives the engine's events, keeps the state that they describe, and publishes them to watchers.
 pub struct EventHub {
     node: NodeId,
-    /// The incarnation of the node's data. A hub without one withholds no event.
+    /// The incarnation of the node's data directory. A hub without one withholds no event.
     incarnation: Option<u64>,
     present: Mutex<NodeState>,
     feed: Arc<Feed>,
@@ -49,24 +53,24 @@ pub struct EventHub {
     replaying: Notify,
 }
 
-/// What a new watcher is told first; each event as it was sent when it happened.
+/// The state that a new watcher gets first. It keeps each event as it was originally published.
 #[derive(Default)]
 struct NodeState {
     groups: BTreeMap<GroupId, GroupState>,
-    /// Groups that this node has left, and others have not, with their last known members.
+    /// The groups that this node has left and that continue on other nodes, with their last known members.
     left: BTreeMap<GroupId, Arc<Membership>>,
-    /// Those that are up; there may be several for snapshots to one node. None of them: no entry.
+    /// The open connections. One node may have several for snapshots. No list is empty.
     connections: BTreeMap<(NodeId, ConnectionKind), Vec<(PeerAddress, Event)>>,
     /// See [`EventHub::take_newly_connected`].
     newly_connected: BTreeMap<NodeId, PeerAddress>,
-    /// The replicas that have a state, and have not caught up since they got it.
+    /// The replicas that have loaded a state, and have not caught up with their leader since.
     replays: BTreeMap<GroupId, replays::Replay>,
     /// The replicas that have lost their leader.
     leaderless: BTreeSet<GroupId>,
     /// The number of the newest replay.
     last_replay: u64,
     unadmitted: BTreeMap<GroupId, Admission>,
-    /// The replicas that have their data, and serve nothing.
+    /// The replicas that have stopped serving but keep their data, with the reason.
     withdrawn: BTreeMap<GroupId, Withdrawal>,
 }
 
@@ -76,7 +80,7 @@ impl NodeState {
         self.unadmitted.remove(&group);
     }
 
-    /// A connection that was up is so no more.
+    /// Removes a connection that has closed.
     fn end_connection(&mut self, node: NodeId, kind: ConnectionKind, address: &PeerAddress) {
         let Entry::Occupied(mut entry) = self.connections.entry((node, kind)) else {
             return;
@@ -96,9 +100,9 @@ struct GroupState {
     members: Vec<Event>,
     membership: Arc<Membership>,
     leader: Option<(Term, Option<NodeId>, Event)>,
-    /// The newest first.
+    /// The recent leaders, the newest first.
     leaders: Vec<Leadership>,
-    /// The leaders that were seen since the start.
+    /// The number of leaders that were seen since the node's start.
     leader_changes: u64,
 }
 
@@ -108,7 +112,7 @@ impl GroupState {
         self.members.iter().any(is_ready)
     }
 
-    /// Elections in a row that bring no leader are one entry.
+    /// Adds an entry to the leader history. Consecutive terms without a leader share one entry.
     fn note_leader(&mut self, term: Term, leader: Option<NodeId>, now: SystemTime) {
         if leader.is_none() && self.leaders.first().is_none_or(|last| last.node_id == 0) {
             return;
@@ -130,7 +134,7 @@ impl GroupState {
 }
 
 impl EventHub {
-    /// A hub without watchers, of the node with this id.
+    /// Returns an empty hub for this node.
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
@@ -142,7 +146,7 @@ impl EventHub {
         }
     }
 
-    /// The node had left these groups before it was started, and others have them.
+    /// Records groups that the node left before this start, and that continue on other nodes.
     pub fn left_before(&self, groups: impl IntoIterator<Item = GroupId>) {
         self.left_to(
             groups
@@ -151,7 +155,7 @@ impl EventHub {
         );
     }
 
-    /// The same, with the last known members of each group.
+    /// As [`Self::left_before`], with the last known members of each group.
     pub(crate) fn left_to(&self, groups: impl IntoIterator<Item = (GroupId, Membership)>) {
         let groups = groups
             .into_iter()
@@ -159,13 +163,13 @@ impl EventHub {
         self.present.lock().left.extend(groups);
     }
 
-    /// What has to run for watchers to be woken; it never ends.
+    /// Returns the task that wakes watchers. The caller must run it, and it never ends.
     pub fn waking(&self) -> impl Future<Output = ()> + Send + 'static {
         let feed = Arc::clone(&self.feed);
         async move { feed.wake_watchers().await }
     }
 
-    /// The present state, and all that happens from then on.
+    /// Returns the current state as events, and a stream of all later events.
     pub fn subscribe(&self) -> (Vec<Event>, Watcher) {
         let present = self.present.lock();
         let groups = present
@@ -185,12 +189,12 @@ impl EventHub {
         )
     }
 
-    /// So many of the events, the newest first.
+    /// Returns up to `most` recent events, the newest first.
     pub fn newest(&self, most: usize) -> Vec<Event> {
         self.feed.newest(most)
     }
 
-    /// The peers that this node's connections reach now.
+    /// Returns the peers to which this node has an open connection for Raft messages.
     pub fn connected(&self) -> Vec<NodeId> {
         let present = self.present.lock();
         let connections = present.connections.keys();
@@ -198,7 +202,7 @@ impl EventHub {
         for_messages.map(|(node, _)| *node).collect()
     }
 
-    /// Waits for new connections for messages. Returns the peers that have connected since the last call.
+    /// Waits for a new connection for Raft messages. Returns the peers that have connected since the last call.
     pub(crate) async fn take_newly_connected(&self) -> BTreeMap<NodeId, PeerAddress> {
         self.connecting.notified().await;
         std::mem::take(&mut self.present.lock().newly_connected)
@@ -326,7 +330,7 @@ impl EventSink for EventHub {
                     if members.any(|&node| node != self.node) {
                         present.left.insert(group, known.membership);
                     } else {
-                        present.left.remove(&group); // nobody has it
+                        present.left.remove(&group); // this node was the last member
                     }
                 }
                 GroupEvent::Halted { group, error } => {
@@ -335,7 +339,7 @@ impl EventSink for EventHub {
                     }
                     let members = &mut present.groups.entry(group).or_default().members;
                     members.retain(|e| !matches!(e.event, Some(Kind::MemberReady(_))));
-                    // A withheld leader would never be sent: its next event counts as a repetition.
+                    // A withheld leader event would otherwise never be sent, because the next one is dropped as a duplicate.
                     self.release(&mut present, group, now);
                     present.end_service(group);
                 }
@@ -388,7 +392,7 @@ impl ConnectionSink for EventHub {
             }
             ConnectionState::Closed => {
                 present.end_connection(node, kind, address);
-                return; // as it was meant to be: there is no event for that
+                return; // an orderly close has no event
             }
         };
         self.feed.publish(event);

@@ -1,4 +1,6 @@
-//! The way of every request of the etcd API: its group, the log or a confirmed read, and who answers.
+//! The gate, through which every request of the etcd API reaches its group.
+//!
+//! It finds the group, applies the admission checks, proposes the write or runs the read, and fills in the response header.
 
 pub(crate) mod call;
 mod counting;
@@ -42,17 +44,17 @@ use crate::error::BackendError;
 use crate::telemetry::counts::GroupCounts;
 use crate::telemetry::traces::Kind;
 
-/// What may go a little beyond a group's quota.
+/// The size up to which a request may slightly exceed its group's quota.
 const SMALL_REQUEST_BYTES: usize = 1 << 10;
 
-/// Shared by all services.
+/// The entry point from request handlers to groups. All services share one.
 #[derive(Debug)]
 pub struct Gate<B> {
     backend: Arc<B>,
-    /// In the gate of one call: the name by which it has chosen its group.
+    /// The name by which a call has chosen its group. It is set only in the clone of the gate that serves that call.
     chosen: Option<Arc<str>>,
     pub(crate) admission: Arc<Admission>,
-    /// One call at a time takes or leaves a place in a lock's line; by the hash of its key.
+    /// Lets one call at a time enter or leave a lock's wait queue. It is keyed by the group and the hash of the lock's key.
     pub(crate) lock_queues: Arc<ConcurrencyLimit<(GroupId, u64)>>,
     lookout: Arc<OutageMonitor>,
     /// Set when an etcd member has caught up with its group for the first time since its start.
@@ -73,12 +75,12 @@ impl<B> Clone for Gate<B> {
 }
 
 impl<B: Backend> Gate<B> {
-    /// In front of `backend`.
+    /// Returns a gate in front of `backend`, with the default limits.
     pub fn new(backend: Arc<B>) -> Self {
         Self::with_limits(backend, &ClientLimits::default())
     }
 
-    /// The same with these limits.
+    /// Returns a gate in front of `backend`, with these limits.
     pub fn with_limits(backend: Arc<B>, limits: &ClientLimits) -> Self {
         let settings = NodeSettings {
             default_group: Some(GroupRef::Id(backend.routes().default)),
@@ -110,7 +112,7 @@ impl<B: Backend> Gate<B> {
         &self.settings().mode
     }
 
-    /// The counters of a group that is here.
+    /// Returns the counters of a group that has a local replica.
     pub(crate) fn counts(&self, group: GroupId) -> Option<Arc<GroupCounts>> {
         self.admission.counts.of(group, |group| self.is_here(group))
     }
@@ -119,19 +121,19 @@ impl<B: Backend> Gate<B> {
         !(self.backend.check_local(group)).is_err_and(|error| error.is_absence())
     }
 
-    /// What the groups' clients ask of this node.
+    /// Returns the admission state of all groups: their rate limits and their load.
     pub fn tenants(&self) -> &Arc<Tenants> {
         &self.admission.tenants
     }
 
-    /// The same of one group.
+    /// Returns the admission state of one group.
     pub fn tenant(&self, group: GroupId) -> Arc<Tenant> {
         let tenant = self.admission.tenants.of(group, || self.is_here(group));
         tenant.bucket.set_quota(self.backend.group_rate(group));
         tenant
     }
 
-    /// Waits until a request of so many bytes may begin.
+    /// Waits until the group's rate limit admits a request of this size, and returns its permit ("ticket").
     pub async fn ticket(
         &self,
         group: GroupId,
@@ -152,7 +154,7 @@ impl<B: Backend> Gate<B> {
             .await
     }
 
-    /// Waits until the group has paid for requests that were read from a stream of renewals.
+    /// Charges lease keep-alives that were read from a stream, and waits until the group's rate limit allows them.
     pub async fn pay_for_keep_alives(&self, group: GroupId, from: &Credentials, cost: Cost) {
         let tenant = self.tenant(group);
         let lane = if self.is_stranger(&tenant, group, from) {
@@ -163,29 +165,30 @@ impl<B: Backend> Gate<B> {
         tenant.bucket.pay(lane, cost).await;
     }
 
-    /// Whether a sender without a user must be kept from using up the rate of the group's users.
+    /// Whether a sender is no known user of a rate-limited group. Such a sender must not use up the rate of the group's users.
     fn is_stranger(&self, tenant: &Tenant, group: GroupId, from: &Credentials) -> bool {
         tenant.bucket.is_limited() && !self.backend.machine().seems_known(group, from)
     }
 
-    /// The answers on their way to clients.
+    /// Returns the memory budget for responses ("answers") that clients have not read yet.
     pub fn answers(&self) -> &ResponseBudget {
         &self.admission.responses
     }
 
-    /// Wakes those who wait for news of a group, each second while it is out of service here.
+    /// Returns a signal for streams that wait for a group's writes.
+    /// It fires each second while the group is out of service on this node.
     pub fn alarm(&self, group: GroupId) -> Arc<Notify> {
         OutageMonitor::alarm(&self.lookout, group, &self.backend)
     }
 
-    /// The node behind it.
+    /// Returns the backend.
     pub fn backend(&self) -> &Arc<B> {
         &self.backend
     }
 
-    /// Which group a request means, and who sends it.
+    /// Returns the group that a request selects, and the sender's credentials.
     ///
-    /// Some clients want no answer where the group has no leader, not even an old one.
+    /// Fails if the client [requires a leader](needs_leader) and the group has none, even for a serializable read.
     pub fn sender<T>(&self, request: &Request<T>) -> Result<(GroupId, Credentials), Status> {
         let call = self.call(request)?;
         self.check_served(call.group, request.metadata())?;
@@ -205,8 +208,8 @@ impl<B: Backend> Gate<B> {
         Ok(())
     }
 
-    /// Puts a request into the group's log, and waits until it is applied here. Whether who sends it may have that is
-    /// looked at there.
+    /// Appends a request to the group's log, and waits until this node has applied it.
+    /// The sender's permissions are checked when the entry is applied.
     pub async fn propose<A: Answer>(
         &self,
         group: GroupId,
@@ -217,7 +220,7 @@ impl<B: Backend> Gate<B> {
             .await
     }
 
-    /// The same, but a request that still waits for its group's rate is dropped when it is `cancelled`.
+    /// As [`Self::propose`], but drops the request if `cancelled` completes while it waits for the group's rate limit.
     pub async fn propose_unless<A: Answer>(
         &self,
         cancelled: impl Future<Output = ()>,
@@ -240,7 +243,7 @@ impl<B: Backend> Gate<B> {
         let heavy = match self.backend.machine().reach(group, &request) {
             Some(reach) => {
                 Box::pin(self.check_rights(group, from, &request)).await?;
-                let pending = PendingWrite::begin(self, group); // the count of its work needs a quorum
+                let pending = PendingWrite::begin(self, group); // estimating the work needs a quorum
                 let paid = Box::pin(self.pay_for(group, &ticket, &reach)).await;
                 pending.end(
                     paid.as_ref()
@@ -252,7 +255,7 @@ impl<B: Backend> Gate<B> {
             None => None,
         };
         if heavy.is_some() {
-            self.check_room(group, &request)?; // those before it may have filled the group
+            self.check_room(group, &request)?; // earlier requests may have filled the group
         }
         if let format @ 2.. = format_of(&request) {
             Box::pin(self.await_format(group, format)).await?;
@@ -273,7 +276,8 @@ impl<B: Backend> Gate<B> {
             outcome.result
             && !matches!(from, Credentials::None)
         {
-            // This node was behind the rules when it looked who asks; now it has applied them, and nothing of the request.
+            // The sender was identified by stale access rules.
+            // This node has applied the new rules since, and the request has had no effect, so it is proposed again.
             let caller = self.caller(group, from).await?;
             let command = by_caller(command, caller).map_err(refused)?;
             outcome = propose(command).await?;
@@ -286,7 +290,7 @@ impl<B: Backend> Gate<B> {
         Ok(answer)
     }
 
-    /// Who sends a request. Without credentials nothing is looked up.
+    /// Identifies the sender of a request. A request without credentials needs no lookup.
     async fn caller(&self, group: GroupId, from: &Credentials) -> Result<Caller, Status> {
         if matches!(from, Credentials::None) {
             return Ok(Caller::default());
@@ -305,7 +309,8 @@ impl<B: Backend> Gate<B> {
         self.again_if_unknown(group, ask).await
     }
 
-    /// Asks the machine about the sender of a write, which has paid already. Behind an export, a renewal would come too late.
+    /// Runs a lookup about the sender of a write that is already charged.
+    /// Such lookups have their own threads, because a lease renewal that waited behind an export would come too late.
     async fn identify<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -315,13 +320,13 @@ impl<B: Backend> Gate<B> {
         self.ask_in(turn, None, group, ask).await
     }
 
-    /// Loads a group, and tells whether this member has the alarm CORRUPT in it.
+    /// Loads a group, and returns whether this member has the alarm CORRUPT in it.
     pub(crate) async fn is_corrupt(&self, group: GroupId) -> bool {
         drop(self.load(group).await);
         self.backend.machine().is_corrupt(group)
     }
 
-    /// Waits until a group whose state is here is in memory: what becomes of entries that come before that, nobody is told.
+    /// Loads a local group into memory, and pins it there. An entry that is applied to an unloaded group returns no outcome.
     async fn load(&self, group: GroupId) -> IndexPin {
         let pin = self.backend.machine().pin(group);
         if pin.is_loaded() || self.backend.check_local(group).is_err() {
@@ -334,7 +339,7 @@ impl<B: Backend> Gate<B> {
         pin
     }
 
-    /// Asks the machine about who sends a request.
+    /// Runs a query on the state machine with the sender's credentials. An unknown token causes one retry after a read barrier.
     pub async fn ask_about<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -358,8 +363,8 @@ impl<B: Backend> Gate<B> {
         self.again_if_unknown(group, ask).await
     }
 
-    /// If the machine does not know a token it is asked again, once all is applied that was committed before: another node
-    /// may have given the token, and this one be behind.
+    /// Runs a query, and repeats it after a read barrier if the token is unknown.
+    /// Another node may have issued the token, and this one may be behind.
     async fn again_if_unknown<T, F: Future<Output = Result<T, Status>>>(
         &self,
         group: GroupId,
@@ -374,9 +379,10 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// Which group a request means that does not go through its log, if who sends it may have that.
+    /// Checks the sender's permission for a request that does not go through the log, and returns the request's group.
     ///
-    /// What is for root is refused where the group's users are not known: on a witness, or while its state is on its way.
+    /// A request that needs `root` is refused if the replica does not know the group's users: on a witness,
+    /// or while it awaits its state.
     pub async fn admit<T: Sync>(
         &self,
         request: &Request<T>,
@@ -392,7 +398,7 @@ impl<B: Backend> Gate<B> {
         Ok(group)
     }
 
-    /// Whether who sends a request may have what changes nothing.
+    /// Checks the sender's permission for a read-only request, once the replica has caught up.
     pub async fn check(
         &self,
         group: GroupId,
@@ -403,7 +409,7 @@ impl<B: Backend> Gate<B> {
         self.check_applied(group, from, need).await
     }
 
-    /// The same by the rules that are applied here, however old they are.
+    /// Checks the sender's permission by the locally applied rules, however stale they are.
     async fn check_applied(
         &self,
         group: GroupId,
@@ -419,7 +425,8 @@ impl<B: Backend> Gate<B> {
         .await
     }
 
-    /// Whether the group has come to its quota, or to the end of a disk or of memory that it needs: told to clients as etcd does it.
+    /// Whether the group has reached its quota, or lacks disk space or memory.
+    /// Clients see all three as etcd's "database space exceeded".
     pub fn is_full(&self, group: GroupId) -> bool {
         let quota = self.backend.group_quota(group);
         let is_over = is_at_quota(self.backend.machine().bytes_now(group), quota);
@@ -437,9 +444,10 @@ impl<B: Backend> Gate<B> {
         Ok(())
     }
 
-    /// Whether a request that brings something new is taken. A small one is, a little beyond the quota: who forgets history,
-    /// as a Kubernetes API server does, may have to write down first how far. Else a group that has come to its quota would
-    /// stay there until somebody compacts it by hand.
+    /// Whether a request that adds data is accepted.
+    ///
+    /// A small request may slightly exceed the quota. A client such as a Kubernetes API server writes a key before it compacts,
+    /// so a full group would otherwise stay full until an operator compacts it.
     fn has_room_for(&self, group: GroupId, request: &command::Request) -> bool {
         if !self.is_full(group) {
             return true;
@@ -452,8 +460,10 @@ impl<B: Backend> Gate<B> {
         is_near && request.encoded_len() <= SMALL_REQUEST_BYTES && !self.lacks_disk(group)
     }
 
-    /// Waits until the machine here has all that was committed before, or, if the client is content with what is here,
-    /// until it is current. Gives the entry that a reader must find applied.
+    /// Waits for a read barrier, and returns the index that the read must find applied.
+    ///
+    /// A linearizable read waits for all entries that were committed before the call.
+    /// A serializable read usually waits only until the replica has caught up once since its start.
     pub async fn barrier(&self, group: GroupId, is_serializable: bool) -> Result<Index, Status> {
         self.backend.catch_up(group).await?;
         if is_serializable {
@@ -465,7 +475,7 @@ impl<B: Backend> Gate<B> {
         self.fenced_barrier(group).await
     }
 
-    /// Asks the machine something that may wait for the disk, or takes long.
+    /// Runs a query on the state machine, on a thread that may block. The query may wait for the disk, or take long.
     pub async fn ask<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -474,7 +484,8 @@ impl<B: Backend> Gate<B> {
         self.ask_on(Lane::Background, group, ask).await
     }
 
-    /// As [`Self::ask`], with the threads and at the cost of one lane. A list thus delays no get and no watch of its group.
+    /// As [`Self::ask`], with the threads and the rate limit of one lane (kind of work).
+    /// A large range thus delays no get and no watch of its group.
     pub(crate) async fn ask_on<T: Send + 'static>(
         &self,
         lane: Lane,
@@ -482,14 +493,16 @@ impl<B: Backend> Gate<B> {
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
         let turn = self.admission.store_reads.take((group, lane)).await;
-        // A request of any other lane has waited for its permit, which may hold that lane's queue.
+        // A request of any other lane has already waited for its permit, which may still hold that lane's queue.
         if matches!(lane, Lane::Background | Lane::Watches) {
             self.tenant(group).bucket.wait(lane).await;
         }
         self.ask_in(turn, Some(lane), group, ask).await
     }
 
-    /// Reads on a thread of its own, for as long as the client waits. A read without room for its answer waits for that.
+    /// Runs a read on a blocking thread, and charges its result to the response budget.
+    ///
+    /// The read stops if the client leaves. If the budget is exhausted, it waits for memory and starts again.
     pub async fn read_counted<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -539,7 +552,8 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// As [`Self::ask`], for a caller with turns of its own. The thread's time is charged to the lane, whose debt is not waited for.
+    /// As [`Self::ask`], for a caller that brings its own concurrency permit.
+    /// The thread's time is charged to the lane, but the call does not wait for the lane's rate limit.
     pub async fn ask_in<T: Send + 'static>(
         &self,
         turn: OwnedSemaphorePermit,
@@ -554,7 +568,7 @@ impl<B: Backend> Gate<B> {
             if let Some(lane) = lane {
                 tenant.bucket.charge(lane, Cost::of_time(begin.elapsed()));
             }
-            drop(turn); // also where the client has gone meanwhile
+            drop(turn); // held until here even if the client has left
             answer
         });
         let answer = asked
@@ -568,7 +582,7 @@ impl<B: Backend> Gate<B> {
         })
     }
 
-    /// Adds to a header of the machine who answers.
+    /// Adds the ids of the cluster and of this node to a response header.
     pub fn sign(&self, header: &mut Option<ResponseHeader>) {
         let info = self.backend.header_info();
         let header = header.get_or_insert_default();
@@ -576,13 +590,13 @@ impl<B: Backend> Gate<B> {
         header.member_id = info.member_id;
     }
 
-    /// The same with the cluster id of a group.
+    /// As [`Self::sign`], with the group's own cluster id.
     pub fn sign_for(&self, group: GroupId, header: &mut Option<ResponseHeader>) {
         self.sign(header);
         header.get_or_insert_default().cluster_id = self.backend.cluster_id(group);
     }
 
-    /// A header for what is not of a revision.
+    /// Builds the header for a response that does not come from the state machine.
     pub fn header(&self, group: GroupId, revision: i64) -> Option<ResponseHeader> {
         let mut header = Some(ResponseHeader {
             revision,
@@ -594,16 +608,16 @@ impl<B: Backend> Gate<B> {
     }
 }
 
-/// The metadata of [`needs_leader`].
+/// The metadata key that [`needs_leader`] reads.
 pub(crate) const NEEDS_LEADER: &str = "hasleader";
 
-/// Whether a client wants no answer from where the group has no leader.
+/// Whether the client asks for an error if the group has no leader, as with etcd's `WithRequireLeader`.
 pub fn needs_leader(metadata: &MetadataMap) -> bool {
     let wanted = metadata.get(NEEDS_LEADER);
     wanted.is_some_and(|value| value == "true")
 }
 
-/// What kind a request is of, and about how many bytes it takes.
+/// Returns a request's kind, and its approximate size in bytes.
 fn weigh(request: &command::Request) -> (Kind, usize) {
     let call = match request {
         command::Request::Txn(txn) => return (Kind::Write("Txn"), txn_bytes(txn)),
@@ -621,7 +635,7 @@ fn weigh(request: &command::Request) -> (Kind, usize) {
     (Kind::Write(call), request.encoded_len())
 }
 
-/// About how many bytes a transaction takes. Each of its parts is far larger in memory than on the wire.
+/// Returns the approximate size of a transaction in memory. Each of its parts is far larger there than on the wire.
 pub(crate) fn txn_bytes(txn: &TxnRequest) -> usize {
     fn parts(txn: &TxnRequest) -> usize {
         let ops = txn
@@ -637,14 +651,14 @@ pub(crate) fn txn_bytes(txn: &TxnRequest) -> usize {
     txn.encoded_len() + 2 * size_of::<request_op::Request>() * parts(txn)
 }
 
-/// A write whose answer finds no room.
+/// Returns the error for a write that has taken effect, but whose response is too large.
 pub(crate) fn unanswered() -> Status {
     Status::resource_exhausted(
         "multiraft: the request has taken effect, but what it has read is too large to be answered",
     )
 }
 
-/// Whether a request may bring new data.
+/// Whether a request may add data.
 fn grows(request: &command::Request) -> bool {
     match request {
         command::Request::Put(_) | command::Request::LeaseGrant(_) => true,
@@ -670,7 +684,7 @@ fn grows(request: &command::Request) -> bool {
     }
 }
 
-/// Whether a member refuses a request while its data is known to be wrong, as in etcd.
+/// Whether a member refuses this request while it has the alarm CORRUPT, as in etcd.
 fn needs_sound_data(request: &command::Request) -> bool {
     match request {
         command::Request::Put(_)
@@ -689,8 +703,10 @@ fn needs_sound_data(request: &command::Request) -> bool {
     }
 }
 
-/// The backend answered with another entry's outcome: a fault of ours, not of the client. Or the entry's own was
-/// lost, where a snapshot has brought its effect.
+/// Returns the error for an outcome that does not match its request.
+///
+/// The entry's outcome is lost if a snapshot has brought its effect, and it is omitted if it is too large.
+/// Any other mismatch is a bug in the backend.
 fn mismatched(group: GroupId, response: &Response) -> Status {
     match response {
         Response::Skipped => return BackendError::Timeout.into(),

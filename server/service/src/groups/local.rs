@@ -1,4 +1,4 @@
-//! The key-value service's way to the groups of this node.
+//! The [`Backend`] of a running node, which connects the key-value services to the engine's [`Host`].
 
 pub(crate) mod addresses;
 pub(crate) mod health;
@@ -42,14 +42,14 @@ use crate::access::SharedAccess;
 use crate::config::{Config, NodeSettings, Quotas};
 use crate::error::BackendError;
 
-/// How many election timeouts a request waits for a leader, and for its result.
+/// The number of election timeouts for which a request waits for a leader, and for its result.
 const PATIENCE_ELECTIONS: u32 = 5;
 
-/// What a replica must have applied to be read at all: a group of which nothing is here, because it was
-/// just taken off this node, is no empty store.
+/// The index that a replica must have applied for any read.
+/// A group that was just removed from this node must not be read as an empty store.
 const FIRST_ENTRY: Index = Index(1);
 
-/// See the module's documentation.
+/// The [`Backend`] that serves the groups of a [`Host`].
 pub struct HostBackend {
     host: Arc<Host<KvMachine>>,
     events: Arc<EventHub>,
@@ -70,7 +70,7 @@ pub struct HostBackend {
 }
 
 impl HostBackend {
-    /// Serves the groups of `host`.
+    /// Returns a backend for the groups of `host`.
     pub fn new(
         host: Arc<Host<KvMachine>>,
         events: Arc<EventHub>,
@@ -113,8 +113,8 @@ impl HostBackend {
         }
     }
 
-    /// Adds what only a running node has: the transport, to ask other nodes for their addresses and for the time of leases;
-    /// the copy of the directory's records in the data directory; and the settings that say where clients find a group.
+    /// Adds the parts that only a running node has: the transport, the copy of the directory's records, and the settings by which
+    /// clients find a group. The transport is used to ask peers for their addresses and for the remaining time of leases.
     pub(crate) fn on_node(
         mut self,
         transport: Arc<TcpTransport>,
@@ -132,17 +132,17 @@ impl HostBackend {
         self
     }
 
-    /// The directory's records, as far as this node has them.
+    /// Returns this node's copy of the directory's records.
     pub(crate) fn catalog(&self) -> RwLockReadGuard<'_, Catalog> {
         self.records.read()
     }
 
-    /// These quotas hold from now on.
+    /// Replaces the quotas and rate limits.
     pub fn set_quotas(&self, quotas: Quotas) {
         *self.quotas.write() = quotas;
     }
 
-    /// The byte quota of a group that will have this name.
+    /// Returns the byte quota of a group that will have this name.
     pub fn quota_of(&self, group: GroupId, name: Option<String>) -> u64 {
         self.quotas.read().bytes.of(group, || name)
     }
@@ -155,7 +155,7 @@ impl HostBackend {
         recorded.unwrap_or_else(|| self.events.is_elsewhere(group))
     }
 
-    /// Another node may have a group that is not here.
+    /// Turns `UnknownGroup` into `Elsewhere` if the group is known to exist on other nodes.
     fn placed(&self, error: BackendError) -> BackendError {
         match error {
             BackendError::UnknownGroup(group) if self.is_elsewhere(group) => {
@@ -212,7 +212,7 @@ impl Backend for HostBackend {
                 })
             }
             Standing::Replaying | Standing::Current => {
-                let is_fenced = self.host.metrics().fenced.get() != 0; // nothing is applied here any more
+                let is_fenced = self.host.metrics().fenced.get() != 0; // the log or the store has failed
                 (!is_fenced)
                     .then_some(FIRST_ENTRY)
                     .ok_or(BackendError::Fenced)
@@ -228,7 +228,7 @@ impl Backend for HostBackend {
         self.events.standing(group) == Standing::Current
     }
 
-    /// Waits while a replica replays, for as long as a read would.
+    /// Waits until the replica has applied a read index, with the timeout of a read.
     async fn catch_up(&self, group: GroupId) -> Result<(), BackendError> {
         while let Some(replay) = self.events.replay(group) {
             Box::pin(self.end_replay(group, replay)).await?;
@@ -272,7 +272,7 @@ impl Backend for HostBackend {
             let member = u64::from(node.get());
             voters.contains(&member) && !not_to.contains(&member)
         });
-        // At random: the same one might refuse each time.
+        // The choice is random, because a fixed successor might refuse each time.
         if let Some(heir) = heirs.choose(&mut rand::rng()) {
             self.host.transfer_leadership(group, heir);
         }
@@ -286,7 +286,8 @@ impl Backend for HostBackend {
         }
     }
 
-    /// A group of an earlier version has the cluster's id. The id of a newer one never changes, and needs no storage.
+    /// A group that an earlier version has created uses the cluster's id.
+    /// A newer group derives its own id, which therefore never changes and needs no storage.
     fn cluster_id(&self, group: GroupId) -> u64 {
         let cluster = self.about.cluster_id;
         if self
@@ -398,7 +399,7 @@ impl Backend for HostBackend {
     }
 }
 
-/// The refusal of a replica that has no usable state.
+/// Returns the error of a replica that has no usable state.
 fn without_state(group: GroupId) -> BackendError {
     BackendError::Unavailable(format!(
         "group {group} has no usable state on this node: it is damaged, missing or still being restored; ask another \

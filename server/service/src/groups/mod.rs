@@ -32,7 +32,7 @@ pub mod auto_compaction {
     pub use crate::tasks::auto_compaction::compact;
 }
 
-/// The comparison of replicas.
+/// Consistency checks between the replicas of a group.
 pub mod corruption {
     pub use crate::tasks::corruption::watch;
 }

@@ -1,8 +1,8 @@
-//! How long clients who wait for news stay with a node that has none.
+//! Ends the streams of waiting clients when the local replica stops receiving its group's writes.
 //!
-//! Where the log of a node has failed, or the state of a group there, nothing is applied any more, while other nodes go on.
-//! A client who watches a key or waits for a lock there would hear nothing for ever, and hold the lock without knowing. So
-//! it is sent away, and etcd's clients go on with another node.
+//! After a failure of the node's log or of a group's local state, this node applies nothing while other nodes continue. A client
+//! that watches a key would wait for ever, and one that waits for a lock could hold it without knowing. The stream therefore ends
+//! with an error, and etcd's clients continue at another node.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -18,39 +18,39 @@ use super::backend::Backend;
 use super::records::now;
 use crate::error::BackendError;
 
-/// How often clients who wait have their node looked at.
+/// The time between two checks of the groups that have waiting clients.
 pub const LOOK_PERIOD: Duration = Duration::from_secs(1);
 
-/// How often in a [`LOOK_PERIOD`] the node is asked whether it has fallen sick.
+/// How often in a [`LOOK_PERIOD`] the task checks whether the whole node has become unhealthy.
 const CHECKS_PER_LOOK: u32 = 5;
 
-/// The error that ends a stream at once, because this node has just fallen sick or been cut off.
+/// Returns the error that ends a stream at once, because this node has just become unhealthy or been cut off.
 pub(crate) fn eviction() -> BackendError {
     BackendError::Unavailable(
         "this node is cut off, or its disk is full or hangs: ask another node".to_owned(),
     )
 }
 
-/// Who waits for news of which group.
+/// Checks the groups that have waiting clients, and wakes those clients during an outage.
 ///
-/// One look for all who wait for a group: a Kubernetes cluster alone has some sixty watches, and a node thousands of such
-/// clusters, which sleep as long as nothing is wrong.
+/// One check serves all streams of a group, so they sleep while the group is healthy.
+/// A Kubernetes cluster alone has about sixty watches, and a node can serve thousands of such clusters.
 #[derive(Debug, Default)]
 pub struct OutageMonitor(Mutex<Watched>);
 
 #[derive(Debug, Default)]
 struct Watched {
     groups: BTreeMap<GroupId, Alarm>,
-    /// A task looks.
+    /// Whether the checking task runs.
     is_looking: bool,
 }
 
 #[derive(Debug, Default)]
 struct Alarm {
     bell: Weak<Notify>,
-    /// The next look rings even if the group is in service.
+    /// Whether the next check wakes the streams even if the group is in service.
     is_due: bool,
-    /// The group's name at the last look.
+    /// The group's name at the last check.
     name: Option<String>,
 }
 
@@ -63,7 +63,8 @@ impl Alarm {
 }
 
 impl OutageMonitor {
-    /// Rings each [`LOOK_PERIOD`] while the group is out of service, and once when it is back or its name has changed.
+    /// Returns a signal that fires in each [`LOOK_PERIOD`] while the group is out of service.
+    /// It also fires once when the group is back, or its name has changed.
     pub fn alarm<B: Backend>(this: &Arc<Self>, group: GroupId, backend: &Arc<B>) -> Arc<Notify> {
         let mut watched = this.0.lock();
         let alarm = watched.groups.entry(group).or_default();
@@ -76,7 +77,7 @@ impl OutageMonitor {
         bell
     }
 
-    /// Until nobody waits, or the node has ended.
+    /// Checks the groups until no stream waits, or the node has stopped.
     async fn watch<B: Backend>(this: Arc<Self>, backend: Weak<B>) {
         for check in (1..=CHECKS_PER_LOOK).cycle() {
             sleep(LOOK_PERIOD / CHECKS_PER_LOOK).await;
@@ -111,8 +112,8 @@ impl OutageMonitor {
 pub struct Outage(StreamPatience);
 
 impl Outage {
-    /// Takes what a look has shown. Gives the error back once there was one for too long, and at once if the group is gone
-    /// from here or the error is an [`eviction`].
+    /// Records the result of a check. Returns its error if the stream must end: when the outage has lasted too long, the group
+    /// has left this node, or the error is an [`eviction`].
     pub fn look(&mut self, seen: Result<(), BackendError>) -> Result<(), BackendError> {
         match seen {
             Ok(()) => *self = Self::default(),

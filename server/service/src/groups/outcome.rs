@@ -1,4 +1,4 @@
-//! Which of the machine's answers belongs to which request.
+//! Converts the state machine's [`Response`] to the response type of each request.
 
 use multiraft_kv::Response;
 use multiraft_proto::etcdserverpb::{
@@ -10,16 +10,16 @@ use multiraft_proto::etcdserverpb::{
     TxnResponse,
 };
 
-/// An answer of the machine that goes to the client, once it says who answers.
+/// A response ("answer") that the state machine produces, and that goes to the client once its header is filled in.
 pub trait Answer: prost::Message + Sized {
-    /// What the machine has answered, if it is of this kind.
+    /// Extracts the response if it has this type. Any other response is returned as the error.
     fn take(response: Response) -> Result<Self, Box<Response>>;
 
-    /// Where it says who answers.
+    /// Returns the response's header.
     fn header(&mut self) -> &mut Option<ResponseHeader>;
 }
 
-/// Implements [`Answer`] for each type, with the response that it comes from and its value.
+/// Implements [`Answer`] for each type, given the pattern of its [`Response`] and the value to extract.
 macro_rules! answers {
     ($($answer:ty: $response:pat => $value:expr,)*) => {$(
         impl Answer for $answer {
@@ -48,7 +48,7 @@ answers! {
     AlarmResponse: Response::Alarm(answer) => answer,
 }
 
-/// Of changes of users and roles nothing is told but when they were.
+/// Implements [`Answer`] for the responses to changes of users and roles, which consist only of a header.
 macro_rules! auth_answers {
     ($($answer:ty,)*) => {
         answers! { $($answer: Response::Auth(header) => Self { header: Some(header) },)* }

@@ -14,46 +14,46 @@ use super::local::HostBackend;
 use crate::access::certificate::expiry;
 use crate::access::tls::Certificates;
 
-/// What does not change while a node runs.
+/// The identity and the addresses of a node. They do not change while it runs.
 #[derive(Debug, Clone)]
 pub struct NodeInfo {
-    /// The node.
+    /// The node's id.
     pub node: NodeId,
-    /// Its cluster.
+    /// The cluster's id.
     pub cluster_id: u64,
-    /// Drawn when its data directory was made.
+    /// The random id of the data directory, drawn when that was created.
     pub incarnation: u64,
-    /// Where clients reach its gRPC services.
+    /// The address at which clients reach the gRPC services.
     pub api_address: String,
-    /// Where its peers reach it.
+    /// The address at which peers reach the node.
     pub raft_address: String,
-    /// Where its data is.
+    /// The path of the data directory.
     pub data_dir: String,
-    /// Whether its gRPC services have a certificate.
+    /// Whether the gRPC services use TLS.
     pub has_tls: bool,
 }
 
-/// The parts of a running node that its services stand on.
+/// The parts of a running node that its services use.
 #[derive(Clone)]
 pub struct NodeParts {
-    /// Who it is.
+    /// The node's identity and addresses.
     pub about: NodeInfo,
-    /// Its groups.
+    /// The engine that runs the node's groups.
     pub host: Arc<Host<KvMachine>>,
-    /// Their log.
+    /// The write-ahead log that all groups share.
     pub log: Arc<LogDb>,
-    /// What is known of them.
+    /// The current leaders, members and connections, and the stream of their changes.
     pub events: Arc<EventHub>,
-    /// The way to its peers.
+    /// The Raft transport.
     pub transport: Arc<TcpTransport>,
-    /// The way of requests to its groups.
+    /// The entry point from request handlers to groups.
     pub gate: Gate<HostBackend>,
-    /// What its API shows clients.
+    /// The API's certificates, if it uses TLS.
     pub certificates: Option<Certificates>,
 }
 
 impl NodeParts {
-    /// What the log takes. The last figures stand in while the file system hangs.
+    /// Returns the log's disk usage. The previous figures are returned while the file system hangs.
     pub(crate) async fn log_space(&self) -> Arc<LogSpace> {
         let log = Arc::clone(&self.log);
         self.gate
@@ -63,7 +63,8 @@ impl NodeParts {
             .await
     }
 
-    /// The same of the data directory's file system: all its bytes, and the free ones.
+    /// Returns the total and the free bytes of the data directory's file system.
+    /// The previous figures are returned while it hangs.
     pub(crate) async fn disk_space(&self) -> Option<(u64, u64)> {
         let account = Arc::clone(self.host.machine().account());
         let question = move || {
@@ -73,7 +74,8 @@ impl NodeParts {
         self.gate.backend().disk_space.ask(question).await
     }
 
-    /// The flags of the certificate, key and revocation files that the node refuses. It serves with their earlier contents.
+    /// Returns the flags whose certificate, key or revocation file is unusable.
+    /// The node serves with the earlier contents of those files.
     pub(crate) fn refused_files(&self) -> Vec<&'static str> {
         let of_api = self
             .certificates
@@ -82,7 +84,7 @@ impl NodeParts {
         of_api.chain(self.transport.refused_files()).collect()
     }
 
-    /// When the certificates for clients and for peers expire, in seconds since 1970.
+    /// Returns when the certificates for clients and for peers expire, in seconds since 1970.
     pub fn expiries(&self) -> [Option<i64>; 2] {
         let shown = [
             self.certificates.as_ref().map(Certificates::shown),

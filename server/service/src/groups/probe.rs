@@ -1,4 +1,4 @@
-//! Questions to a file system that may hang.
+//! Queries a file system that may hang, without blocking the caller for long.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a question is waited for, from its start.
+/// How long callers wait for a query, counted from the query's start.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// Asks one question again and again. It occupies at most one blocking thread, and no thread of the runtime.
+/// A query that is run repeatedly, and its last result. It occupies at most one blocking thread, and no thread of the runtime.
 #[derive(Default)]
 pub(crate) struct Probe<T>(Mutex<State<T>>);
 
@@ -20,7 +20,7 @@ struct State<T> {
 }
 
 impl<T: Clone + Send + 'static> Probe<T> {
-    /// Returns the answer, or the last one while the question hangs.
+    /// Runs the query, and returns its result. The previous result is returned while the query hangs.
     pub async fn ask(&self, question: impl FnOnce() -> T + Send + 'static) -> T {
         let State { last, open } = &mut *self.0.lock().await;
         let begin = || {

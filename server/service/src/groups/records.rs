@@ -1,4 +1,6 @@
-//! This node's copy of the directory's records, and its file.
+//! This node's copy of the directory's records, in memory and in a file.
+//!
+//! The directory is the group that holds a record of each node and each group. A node that it has accepted is enrolled.
 //!
 //! Routes, policies and credentials are read from here, so no request of a tenant waits for the directory.
 
@@ -27,30 +29,32 @@ use crate::error::BackendError;
 
 /// The file in the data directory. A node that has it is enrolled.
 pub const FILE: &str = "cluster";
-/// The pause between two writes of the file: at least this long, and twenty times as long as the last write took.
+/// The minimum pause between two writes of the file. The pause is also at least twenty times as long as the last write took.
 const SAVE_PAUSE: Duration = Duration::from_millis(250);
-/// How long records of another history count as evidence. A node without a leader asks its peers far more often.
+/// How long a conflict lasts after a peer has shown records of another history.
+/// A node without a leader asks its peers far more often.
 const CONFLICT_TIME: Duration = Duration::from_secs(30);
 
-/// The time by which contacts and the steward's waits are measured.
+/// Returns the monotonic time since the first call. Contacts with the directory's leader and other waits are measured by it.
 pub(crate) fn now() -> Duration {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     START.elapsed()
 }
 
-/// See the module's documentation. It is empty on a node that is not enrolled.
+/// This node's copy of the directory's records. It is empty on a node that is not enrolled.
 #[derive(Debug, Default)]
 pub struct LocalRecords {
     catalog: RwLock<Catalog>,
     contact: Mutex<Option<Contact>>,
     /// When a peer last showed records of another history.
     contradicted: Mutex<Option<Instant>>,
-    /// The shards may learn of a recovery before the records do.
+    /// The engine's list of replicas that a quorum recovery has left out.
+    /// The engine may learn of a recovery before the records do.
     shards: OnceLock<Arc<Supervision>>,
     changes: watch::Sender<()>,
-    /// Only the changes that can end a tenant's right. Each of its connections waits for these.
+    /// Signals only the changes that can revoke a tenant's certificate. Each connection of a tenant waits on it.
     revocations: watch::Sender<()>,
-    /// Locked while it is written.
+    /// The file's path. It is locked while the file is written.
     path: Mutex<PathBuf>,
 }
 
@@ -82,7 +86,7 @@ impl LocalRecords {
         })
     }
 
-    /// The records. A holder may call this again.
+    /// Locks the records for reading. A thread that holds the lock may call this again.
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Catalog> {
         self.catalog.read_recursive()
     }
@@ -91,7 +95,7 @@ impl LocalRecords {
         self.read().cluster().copied()
     }
 
-    /// The directory's group.
+    /// Returns the id of the directory's own group.
     pub(crate) fn directory(&self) -> Option<GroupId> {
         Some(GroupId(self.read().directory()?.group_id))
     }
@@ -104,17 +108,17 @@ impl LocalRecords {
         self.changes.subscribe()
     }
 
-    /// The directory's leader, as it last answered.
+    /// Returns the last contact with the directory's leader.
     pub(crate) fn contact(&self) -> Option<Contact> {
         *self.contact.lock()
     }
 
-    /// The same if the copy is current.
+    /// Returns the last contact with the directory's leader, if it is so recent that the copy counts as current.
     pub(crate) fn current_leader(&self) -> Option<Contact> {
         self.contact().filter(|contact| contact.is_current(now()))
     }
 
-    /// A peer has records of another history. Returns whether that is news.
+    /// Records that a peer has records of another history. Returns whether this begins a new conflict.
     pub(crate) fn note_contradiction(&self) -> bool {
         let last = self.contradicted.lock().replace(Instant::now());
         last.is_none_or(|at| at.elapsed() >= CONFLICT_TIME)
@@ -135,7 +139,7 @@ impl LocalRecords {
         }
     }
 
-    /// Returns whether the records were news.
+    /// Applies records to the copy. Returns whether the copy has changed.
     pub(crate) fn apply(&self, records: Records) -> bool {
         let mut catalog = self.catalog.write();
         let rights = |group: &GroupRecord| {
@@ -155,7 +159,8 @@ impl LocalRecords {
         is_news
     }
 
-    /// Has the transport refuse the peers that are not enrolled, and dial the others by id, if this node is enrolled.
+    /// Configures the transport of an enrolled node: it refuses peers that are not enrolled, and learns the
+    /// addresses of the others.
     pub(crate) fn admit_peers(&self, transport: &multiraft_transport::TcpTransport) {
         let catalog = self.read(); // held, so that an older roster cannot overwrite a newer one
         if let Some(roster) = catalog.roster() {
@@ -167,20 +172,20 @@ impl LocalRecords {
         }
     }
 
-    /// Tells the shards of the directory, if this node is enrolled.
+    /// Tells the engine that a directory supervises its replicas, if this node is enrolled.
     pub(crate) fn supervise(&self, supervision: &Arc<Supervision>) {
         if self.is_enrolled() {
             self.keep_outcasts(supervision);
         }
     }
 
-    /// Makes the shards stop a replica that a recovery has left out, instead of deleting it.
+    /// Makes the engine stop an outcast (a replica that a quorum recovery has left out) instead of deleting it.
     pub(crate) fn keep_outcasts(&self, supervision: &Arc<Supervision>) {
         self.shards.get_or_init(|| Arc::clone(supervision));
         supervision.begin(FIRST_DIRECTORY);
     }
 
-    /// Writes these records, or else the present ones, to the file.
+    /// Writes these records to the file, or the current copy if `records` is `None`.
     pub(crate) async fn save(self: Arc<Self>, records: Option<Records>) -> io::Result<()> {
         let saved = tokio::task::spawn_blocking(move || {
             let path = self.path.lock();
@@ -190,7 +195,7 @@ impl LocalRecords {
         saved.await?
     }
 
-    /// Keeps the file up to date, until it is dropped. An older copy is as valid, so nothing waits for a write.
+    /// Keeps the file up to date, until the future is dropped. An older copy is valid too, so no change waits for a write.
     pub(crate) async fn keep_saved(self: Arc<Self>) {
         let (mut changes, mut is_saved) = (self.changes(), !self.is_enrolled());
         while !is_saved || changes.changed().await.is_ok() {
@@ -204,7 +209,7 @@ impl LocalRecords {
         }
     }
 
-    /// The live group of a deleted group's tenant.
+    /// Returns the live group that serves the tenant of a deleted group.
     pub(crate) fn successor(&self, group: GroupId) -> Option<GroupId> {
         let catalog = self.read();
         let former = catalog.group(group.0).filter(|group| !is_live(group))?;
@@ -212,7 +217,7 @@ impl LocalRecords {
         Some(GroupId(catalog.of_tenant_from(directory, tenant)?.group_id))
     }
 
-    /// Tells whether a group is an import that serves no tenant yet.
+    /// Returns a predicate that tells whether a group is an import that serves no tenant yet.
     pub(crate) fn imports(self: &Arc<Self>) -> Box<dyn Fn(GroupId) -> bool + Send + Sync> {
         let records = Arc::clone(self);
         Box::new(move |group| records.read().group(group.0).is_some_and(is_import))
@@ -230,7 +235,8 @@ impl LocalRecords {
             || self.shards.get().is_some_and(|it| it.is_outcast(group))
     }
 
-    /// The ports that `node` serves, by the rules of [`names::named`]. `local` has those in the logs of its replicas.
+    /// Returns the groups' ports that `node` serves, by the rules of [`names::named`].
+    /// `local` has the ports that its replicas have logged.
     pub(crate) fn ports(
         &self,
         node: NodeId,
@@ -249,7 +255,7 @@ impl LocalRecords {
         local
     }
 
-    /// The group that a tenant's certificate opens.
+    /// Returns the group to which a tenant's certificate grants access.
     pub(crate) fn group_of_tenant(&self, claim: TenantClaim) -> Result<GroupId, Status> {
         let (catalog, tenant) = (self.read(), claim.tenant);
         let refuse = |why: String| {
@@ -281,7 +287,7 @@ impl LocalRecords {
         Ok(GroupId(record.group_id))
     }
 
-    /// Returns when a tenant's certificate that has opened its group no longer does.
+    /// Waits until a tenant's certificate that was accepted has lost its access.
     pub(crate) async fn revoked(&self, claim: TenantClaim) {
         let mut revocations = self.revocations.subscribe();
         while revocations.changed().await.is_ok() {

@@ -1,4 +1,4 @@
-//! Which group a request means: metadata, else the host name it was sent to, else the default.
+//! Finds the group that a request selects: by its metadata, else by the host name that it was sent to, else the default.
 //!
 //! ```text
 //! metadata multiraft-group: 7           group 7          multiraft-group: orders     the group with this name
@@ -12,33 +12,32 @@ use tonic::codegen::http;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Status};
 
-/// The host name that a request was sent to, perhaps with a port; kept by [`keep_authority`].
+/// The host name that a request was sent to, possibly with a port. [`keep_authority`] stores it in the request's extensions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Authority(pub String);
 
-/// In the extensions of a request that came to a group's own port.
+/// Marks a request that arrived at a group's dedicated port. It is stored in the request's extensions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PortGroup(pub GroupId);
 
-/// How a node tells from a request which group is meant.
+/// The rules by which a request selects its group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Routes {
-    /// The group of requests that name none.
+    /// The group for requests that select none.
     pub default: GroupId,
-    /// The domains whose names are those of groups, in lowercase.
+    /// The domains whose host names select groups, in lowercase.
     ///
-    /// Elsewhere a host name can be that of a node: `orders.example.com` then means the default group. Here a name that
-    /// no group has is refused: a wrong guess would write into another group.
+    /// A host name outside them can be that of a node, so `orders.example.com` then selects the default group.
+    /// Within them, a name that no group has is refused, because a wrong guess would write into another group.
     pub domains: Vec<String>,
     /// The host name of this node, as clients know it.
     pub own: String,
 }
 
 impl Routes {
-    /// The group that a request names, if it does.
+    /// Returns the group that a request names, if any.
     ///
-    /// Metadata comes before the host name. What looks like a group and can be none is refused, and so is metadata that
-    /// is given twice.
+    /// Metadata takes precedence over the host name. A malformed name is refused, and so is metadata that is given twice.
     pub fn named(
         &self,
         metadata: &MetadataMap,
@@ -58,10 +57,10 @@ impl Routes {
         Ok(named.transpose()?.flatten())
     }
 
-    /// Refuses a name outside of the domains that looks like that of a group.
+    /// Refuses a host name that looks like a group's, but is outside the group domains.
     ///
-    /// Whatever is guessed can be wrong: `g7.example.com` may be a machine, whose clients mean the default group, or group
-    /// 7 on a node that was not told of the domain.
+    /// Either guess can be wrong. `g7.example.com` may be a machine, whose clients want the default group.
+    /// It may also be group 7 on a node that lacks the flag for that domain.
     fn check_stranger(&self, host: &str) -> Result<(), Status> {
         let (label, domain) = host.split_once('.').unwrap_or_default();
         let is_group = GroupRef::digits_of_label(label).is_some() && !domain.is_empty();
@@ -75,10 +74,10 @@ impl Routes {
         )))
     }
 
-    /// The group that a host name leads to, if it is one of a group.
+    /// Returns the group that a host name selects, if any.
     pub fn in_host(&self, authority: &str) -> Result<Option<GroupRef>, Status> {
         let host = host_of(authority);
-        let host = host.strip_suffix('.').unwrap_or(host); // a name that is complete may say so
+        let host = host.strip_suffix('.').unwrap_or(host); // a fully qualified name may end with a dot
         let mut domains = self.domains.iter();
         let Some(name) = domains.find_map(|domain| below(host, domain)) else {
             return self.check_stranger(host).map(|()| None);
@@ -87,13 +86,13 @@ impl Routes {
     }
 }
 
-/// The name or id in the `group=` of a page's query.
+/// Returns the name or id in the `group=` parameter of a page's query.
 pub(crate) fn group_in_query(uri: &http::Uri) -> Option<&str> {
     let mut parts = uri.query()?.split('&');
     parts.find_map(|part| part.strip_prefix("group="))
 }
 
-/// `group=` in the query stands for the metadata that selects a group.
+/// Converts the `group=` parameter of a page's query to the metadata that selects a group.
 pub(crate) fn metadata_of<B>(request: &http::Request<B>) -> Result<MetadataMap, Status> {
     let mut metadata = MetadataMap::new();
     if let Some(group) = group_in_query(request.uri()) {
@@ -105,21 +104,20 @@ pub(crate) fn metadata_of<B>(request: &http::Request<B>) -> Result<MetadataMap, 
     Ok(metadata)
 }
 
-/// An address without its port.
+/// Returns an address without its port.
 pub fn host_of(address: &str) -> &str {
     let parts = address.rsplit_once(':');
     parts.map_or(address, |(host, _)| host)
 }
 
-/// What stands before a domain in a host name that ends with it.
+/// Returns the labels before `domain`, if the host name ends with that domain.
 fn below<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
     let (name, end) = host.split_at_checked(host.len().checked_sub(domain.len())?)?;
     let name = name.strip_suffix('.')?;
     end.eq_ignore_ascii_case(domain).then_some(name)
 }
 
-/// Keeps a request's host name for [`Routes::named`]: `:authority` of HTTP/2, or the `host` header. A service sees
-/// neither.
+/// Stores a request's host name for [`Routes::named`]: `:authority` of HTTP/2, or the `host` header. A gRPC service sees neither.
 pub fn keep_authority<B>(request: &mut http::Request<B>) {
     let header = || request.headers().get(http::header::HOST)?.to_str().ok();
     let authority = request.uri().authority().map(http::uri::Authority::as_str);

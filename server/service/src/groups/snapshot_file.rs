@@ -1,4 +1,4 @@
-//! A group's backup as a snapshot file of etcd.
+//! Writes a group's backup as an etcd snapshot file.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
@@ -7,7 +7,7 @@ use std::path::Path;
 use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 
-/// Writes the backup and its hash. The file gets its name when it is whole and durable.
+/// Writes the backup, followed by its SHA-256. The file gets its name only when it is complete and durable.
 pub fn write<T>(
     path: &Path,
     backup: impl FnOnce(&mut dyn Write) -> io::Result<T>,

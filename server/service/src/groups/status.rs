@@ -1,4 +1,4 @@
-//! Errors as etcd's clients know them: by gRPC code and text.
+//! Converts the state machine's errors to the gRPC codes and texts that etcd's clients expect.
 
 use multiraft_kv::auth::AuthRefusal;
 use multiraft_kv::{KvError, Refusal};
@@ -6,7 +6,7 @@ use tonic::{Code, Status};
 
 use crate::error::caused_by;
 
-/// A request that the machine has refused.
+/// Returns the status for a request that the state machine has refused.
 pub fn refused(refusal: Refusal) -> Status {
     let code = match refusal {
         Refusal::EmptyKey
@@ -56,11 +56,11 @@ fn auth_code(refusal: AuthRefusal) -> Code {
     }
 }
 
-/// The machine could not answer.
+/// Returns the status for a request that the state machine could not serve.
 pub fn failed(error: &KvError) -> Status {
     let code = match error {
         KvError::Refused(refusal) => return refused(*refusal),
-        // Passes by itself: clients may meet it often, and the log need not tell each time.
+        // These errors are transient and can be frequent, so they are not logged.
         KvError::BeingRemoved(_) | KvError::BeingRestored(_) | KvError::Behind { .. } => {
             return Status::unavailable(error.to_string());
         }

@@ -3,7 +3,7 @@
     clippy::unwrap_used,
     reason = "tests end at the first surprise"
 )]
-//! For tests of the services: a backend that applies at once, as groups of one.
+//! A backend for tests of the services. Each group has one member, and applies its proposals at once.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -28,28 +28,28 @@ pub const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(7)];
 
 pub struct GroupOfOne {
     pub machine: Arc<KvMachine>,
-    /// What calls fail with; the barrier only.
+    /// The result of read barriers. `propose` holds that of proposals.
     pub barrier: Mutex<Result<(), BackendError>>,
     pub propose: Mutex<Result<(), BackendError>>,
-    /// Why nothing of the groups may be read here.
+    /// The result of `check_local`. An error makes all groups unreadable.
     pub local: Mutex<Result<(), BackendError>>,
-    /// The group is taken off the node right after a read was confirmed.
+    /// Whether a group is removed from the node right after a read barrier.
     pub leaves: Mutex<bool>,
-    /// A stateless replica gets its state during a read barrier, and then replays until it catches up.
+    /// The replicas' progress. A replica without a state gets one during a read barrier, and then replays until it catches up.
     pub(crate) standing: Mutex<Standing>,
-    /// Proposals to this group never end.
+    /// A group whose proposals never complete.
     pub hanging: Mutex<Option<GroupId>>,
-    /// Where it is some, proposals are applied here only when a reader asks for what is newest.
+    /// If set, proposals are queued here, and applied only at the next read barrier.
     pub late: Mutex<Option<Vec<Bytes>>>,
-    /// The disk is nearly full.
+    /// Whether the disk is nearly full.
     pub lacks_room: Mutex<bool>,
-    /// Bytes that a group may have; 0: any.
+    /// Each group's quota, in bytes. 0 means no limit.
     pub quota: Mutex<u64>,
-    /// Units a second that a group may have; 0: any.
+    /// Each group's rate limit, in request units per second. 0 means no limit.
     pub rate: Mutex<u32>,
-    /// What reads have reported.
+    /// The corruption that reads have reported.
     pub damage: Mutex<Vec<(GroupId, String)>>,
-    /// One entry after the other.
+    /// Makes entries apply one at a time.
     log: Mutex<()>,
     routes: Routes,
     _dir: tempfile::TempDir,
@@ -226,7 +226,7 @@ impl Backend for GroupOfOne {
     }
 }
 
-/// Whether the next request of a lane would wait.
+/// Whether the next request of a lane would have to wait for the rate limit.
 pub fn is_in_debt(tenant: &Tenant, lane: Lane) -> bool {
     let mut cx = Context::from_waker(Waker::noop());
     pin!(tenant.bucket.wait(lane)).poll(&mut cx).is_pending()

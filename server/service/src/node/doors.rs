@@ -1,4 +1,4 @@
-//! The listeners of the API and of the metrics pages.
+//! Opens the listeners of the API and of the metrics pages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::config::{EtcdMember, Listen, NodeSettings};
 use crate::net::door::{Door, Protocols};
 use crate::net::listener::Listener;
 
-/// What a listener serves, and the flag of its port.
+/// The service of a listener and the flag that sets its port, for error messages.
 type Purpose = (&'static str, &'static str);
 pub(super) const API: Purpose = ("the API", "--api-port");
 pub(super) const METRICS: Purpose = ("metrics", "--metrics-port");
@@ -37,7 +37,7 @@ pub(super) async fn listen(
     })
 }
 
-/// A further Unix socket is optional: some manifests name one in a directory that cannot be written.
+/// Opens an additional listener. A Unix socket that fails is skipped, because some manifests name one in a read-only directory.
 async fn listen_further(
     settings: &NodeSettings,
     address: &Listen,
@@ -56,7 +56,7 @@ async fn listen_further(
     }
 }
 
-/// One address may be listed with both schemes.
+/// Returns the protocols and the TLS mode for one address of an etcd member. An address may be listed with both schemes.
 fn door(member: &EtcdMember, host: &str, port: u16) -> Door {
     let is_here = |one: &Listen| one.host == host && one.port == port;
     let has = |has_tls| {
@@ -74,7 +74,7 @@ fn door(member: &EtcdMember, host: &str, port: u16) -> Door {
     door
 }
 
-/// Sets the door of the API's own address, and adds a task for each further client URL of an etcd member.
+/// Configures the API's main listener for an etcd member, and spawns a listener for each of its further client URLs.
 pub(super) async fn open(
     settings: &NodeSettings,
     port: &mut Listener,

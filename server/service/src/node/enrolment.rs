@@ -1,4 +1,7 @@
-//! The steps of a start that concern the cluster's directory.
+//! The steps of a node's start that involve the cluster's directory, the group that lists all nodes and groups.
+//!
+//! Enrolment binds a node id to one data directory.
+//! A seat is a machine's fixed number, under which each new disk gets a new node id.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +19,7 @@ use crate::cluster::joining::{id_for_seat, is_final};
 use crate::config::{Config, Identity, NodeSettings};
 use crate::groups::records::{FILE, LocalRecords};
 
-/// How long an empty data directory in a seat waits for its id, and a node for an id that seems to be in use.
+/// How long a seat with an empty disk waits for its id. A node whose id seems to be in use retries for the same time.
 pub(super) const ID_PATIENCE: Duration = Duration::from_secs(10);
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long a start waits for its enrolment, or for a current copy of the records. The node serves afterwards in any case.
@@ -26,7 +29,7 @@ pub(super) fn refused(status: &Status) -> NodeError {
     NodeError::Enrolment(status.message().to_owned())
 }
 
-/// The node's id. In a seat, it is the id that the data directory has, or that the cluster gives it.
+/// Returns the node's id. A seat uses the id in its data directory, or else asks the cluster for one.
 pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError> {
     let (config, seat) = match settings.identity {
         Identity::Node(node) => return Ok(node),
@@ -63,7 +66,7 @@ pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError
     }
 }
 
-/// The copy of the records. It must belong to this log.
+/// Opens the local copy of the records. Fails if they have enrolled this node with another log.
 pub(super) fn open_records(config: &Config, log: &LogDb) -> Result<Arc<LocalRecords>, NodeError> {
     let path = config.data_dir.join(FILE);
     let records = LocalRecords::open(&config.data_dir).map_err(|error| {
@@ -86,7 +89,8 @@ pub(super) fn open_records(config: &Config, log: &LogDb) -> Result<Arc<LocalReco
     Ok(Arc::new(records))
 }
 
-/// Enrols a node without groups, and brings the copy up to date, as far as that is quick. Fails if the node can never be enrolled.
+/// Enrols a node without groups, and updates its copy of the records, each within a short timeout.
+/// Fails if the node can never be enrolled.
 pub(super) async fn meet_cluster(
     agent: &Agent,
     settings: &NodeSettings,
@@ -114,7 +118,7 @@ pub(super) async fn meet_cluster(
             Ok(_) | Err(_) => break,
         }
     }
-    // Else a node that was down would route by names and accept credentials that are long gone.
+    // Without this update, a node that was down would route by stale names and accept revoked credentials.
     drop(timeout(START_PATIENCE, agent.search()).await);
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! The files through which `cluster init --waiting-seat` talks to a seat that has no API yet.
+//! The files through which `cluster init --waiting-seat` orders a waiting node to create ("found") the cluster.
 //!
-//! They are in the data directory, so an order needs no credentials and goes with its disk.
+//! The node runs with `--seat`, a machine's fixed number, and has neither a node id nor an API yet.
+//! The files are in its data directory, so an order needs no credentials and disappears with the disk.
 
 use std::io::{self, ErrorKind};
 use std::num::NonZeroU64;
@@ -17,21 +18,22 @@ use super::enrolment::refused;
 use crate::config::NodeSettings;
 use crate::groups::{checked_file, records};
 
-/// A seat has this file while it waits: a [`Notice`].
+/// The file that exists while a seat waits. It holds a [`Notice`].
 const WAITING: &str = "waiting";
-/// The command's request. Whoever removes it has accepted or withdrawn it.
+/// The file with the command's request.
+/// The seat removes it to accept the order, and the command removes it to withdraw the order.
 const ORDER: &str = "founding-order";
-/// The accepted request, until the directory's first records are stored. A restart continues from it.
+/// The file with the accepted request. It exists until the directory's first records are stored, and a restart continues from it.
 const ACCEPTED: &str = "founding";
 
-/// How long the command waits for a sign of a seat, which may just be starting or enrolling.
+/// How long the command waits for a seat's files to appear. The seat may just be starting or enrolling.
 const SEAT_PATIENCE: Duration = Duration::from_secs(10);
 const LOOK_PERIOD: Duration = Duration::from_millis(50);
 
-/// A directory with so many voters outlives the loss of a disk.
+/// The number of voters with which the directory survives the loss of a disk.
 const SAFE_VOTERS: usize = 3;
 
-/// The obstacle of a seat that has not looked at an order yet.
+/// The reason that is shown until a seat has read an order.
 pub(super) const NO_RESPONSE: &str =
     "the seat has not responded to the order: is its process running?";
 
@@ -40,14 +42,15 @@ struct Notice {
     /// Why an order was not accepted.
     #[prost(string, tag = "1")]
     obstacle: String,
-    /// `--join` names enough seats for [`SAFE_VOTERS`].
+    /// Whether `--join` names enough seats for [`SAFE_VOTERS`].
     #[prost(bool, tag = "2")]
     can_grow: bool,
 }
 
-/// Has the seat in a data directory found the cluster. Returns when that seat is enrolled, also by an existing cluster.
+/// Orders the seat in a data directory to create the cluster.
+/// Returns when that seat is enrolled, possibly by an existing cluster.
 ///
-/// A new directory gets the rest of `patience` to grow. `on_wait` gets each new reason for waiting.
+/// A new directory gets the rest of the timeout to add voters. `on_wait` is called with each new reason for waiting.
 pub async fn order(
     data_dir: &Path,
     request: &InitRequest,
@@ -115,7 +118,8 @@ pub async fn order(
     ))
 }
 
-/// `ordered` is the node that got the order. The founder's record is the one with the first revision.
+/// Builds the command's response. `ordered` is the node that got the order.
+/// It has created the cluster if its record has revision 1.
 fn described(catalog: &Catalog, ordered: Option<u32>) -> AdoptResponse {
     AdoptResponse {
         nodes: catalog.nodes().cloned().collect(),
@@ -127,12 +131,12 @@ fn described(catalog: &Catalog, ordered: Option<u32>) -> AdoptResponse {
     }
 }
 
-/// The files in this data directory.
+/// Access to these files in one data directory.
 #[derive(Clone, Copy)]
 pub(super) struct SeatFiles<'a>(pub &'a Path);
 
 impl SeatFiles<'_> {
-    /// Shows that the seat waits, and why it has founded nothing.
+    /// Writes the file that shows that the seat waits, and why it has not created the cluster.
     pub fn explain(self, settings: &NodeSettings, obstacle: &str) -> Result<(), NodeError> {
         let notice = Notice {
             obstacle: obstacle.to_owned(),
@@ -145,7 +149,7 @@ impl SeatFiles<'_> {
         self.read(ORDER)
     }
 
-    /// Returns whether the order was still there.
+    /// Removes the order. Returns whether it was still there.
     pub fn take_order(self) -> Result<bool, NodeError> {
         self.remove(ORDER)
     }

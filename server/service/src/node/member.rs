@@ -1,4 +1,4 @@
-//! How a node that stands in for an etcd member comes into its group, and how it learns that it was removed.
+//! The lifecycle of a node that acts as an etcd member: how it enters its group, and how it learns that it was removed.
 
 mod left_out;
 mod recovery;
@@ -23,27 +23,27 @@ use crate::config::{EtcdMember, PeerIdentity};
 use crate::groups::convert;
 use crate::groups::local::peers::members_at;
 
-/// How often a member looks for new connections to log.
+/// How often a member checks for new connections to log.
 const CONNECTIONS_PERIOD: Duration = Duration::from_millis(500);
 
 /// How a node gets the group if its data directory has none.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Entry {
-    /// It begins with these members.
+    /// The node bootstraps a new group with these initial members.
     Found(Membership),
-    /// It runs on these members, and this node is among them.
+    /// The node joins a running group with these members, which include this node.
     Join(Membership),
-    /// It begins with this node alone, from an etcd snapshot.
+    /// The node starts a group as its only member, from an etcd snapshot.
     Import(Membership, PathBuf),
-    /// It begins with these members, each of which has an etcd database with the same [`restored_digest`].
+    /// The node starts a group with these members, each of which has an etcd database with the same [`restored_digest`].
     #[doc(hidden)]
     Restore(Membership, PathBuf),
 }
 
 /// Asks the node at a peer address for the group's members, before this node has an id. Returns that node's cluster id too.
 ///
-/// `guess` is the expected cluster and node. The inner error says why that node has not told them.
+/// `guess` has the expected ids of the cluster and the node. The inner error says why that node has given no members.
 pub async fn ask_for_members(
     peers: &PeerIdentity,
     member: &EtcdMember,
@@ -61,7 +61,7 @@ pub async fn ask_for_members(
     .await)
 }
 
-/// The member's address in its stored membership, unless its settings advertise one.
+/// Returns the member's address from its stored membership, unless its settings advertise one.
 pub(super) fn stored_address(
     member: &EtcdMember,
     log: &LogDb,
@@ -92,7 +92,7 @@ impl Node {
         self.parts.events.is_elsewhere(EtcdMember::GROUP)
     }
 
-    /// Gives the node its group.
+    /// Creates the node's replica of the group.
     pub async fn enter(&self, entry: Entry) -> Result<(), Status> {
         let (host, group) = (&self.parts.host, EtcdMember::GROUP);
         self.parts.transport.end_isolation(); // a new member has no cluster to leave
@@ -155,7 +155,7 @@ impl Node {
         }
     }
 
-    /// Logs each connection to a peer in etcd's words, until it is dropped.
+    /// Logs each connection to a peer with etcd's message, until the future is dropped.
     ///
     /// Scripts take the first such line as proof of membership, so the caller waits for [`Self::serving`] first.
     #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! The series that a node's parts count by themselves.
+//! Registers the metrics that the node's log, transport, engine and admission control keep themselves.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 use super::NodeParts;
 use crate::telemetry::log_queue::LogQueue;
 
-/// One series with a counter for each origin.
+/// The number of fsyncs, labelled by origin.
 #[derive(Debug)]
 struct Syncs([(&'static str, Counter); 3]);
 

@@ -1,4 +1,4 @@
-//! Opens the log, the store and the snapshot files. Those on one volume share its account of space.
+//! Opens the log, the store and the snapshot files. Parts on the same volume share one account of its free space.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -12,7 +12,7 @@ use multiraft_logdb::{Disk, LogDb, SnapshotDir, create_private_dir};
 use super::NodeError;
 use crate::config::Config;
 
-/// The log is first, because it holds the lock and the identity of the data directory.
+/// Opens the log and the store. The log is first, because it holds the lock and the identity of the data directory.
 pub(super) async fn open(
     disk: Arc<dyn Disk>,
     config: &Config,
@@ -24,7 +24,7 @@ pub(super) async fn open(
     tokio::task::spawn_blocking(move || {
         let log = LogDb::open_with(disk, options)?;
         create_private_dir(&dir)?;
-        // A disk of the caller's own tells no capacity, and need not be the directory's.
+        // A custom `Disk` reports no capacity, and may keep its files outside the log's directory.
         let is_shared = log.account().volume().capacity_bytes > 0 && is_one_volume(&log_dir, &dir);
         let account = is_shared.then(|| Arc::clone(log.account()));
         let machine = KvMachine::open_sharing(&dir, member, memory_bytes, account);
@@ -61,9 +61,10 @@ fn is_one_volume(one: &Path, other: &Path) -> bool {
     device(one) == device(other)
 }
 
-/// State of a group that the log does not know: the log was lost or is another's. Were it used, a
-/// new group of that id would take over its keys and skip its own first entries as applied; were it
-/// deleted, so might be the last copy of somebody's data.
+/// Fails if the store has a group that the log does not know, because the log was lost or belongs to another node.
+///
+/// The node can neither use nor delete such a state. A new group with that id would take over the keys, and skip its own first
+/// entries as applied. A deletion might destroy the last copy of the data.
 fn check_together(machine: &KvMachine, log: &LogDb) -> Result<(), NodeError> {
     let groups = machine
         .groups()

@@ -1,13 +1,16 @@
-//! A blank seat with `--wait-for-cluster`, until the cluster gives it an id or it founds that cluster.
+//! Runs a node with `--wait-for-cluster` and an empty disk, until the cluster gives it an id or it creates that cluster.
 //!
-//! The seat has no log and no transport yet. Its metrics port serves the probes, and its Raft port takes one question:
+//! Such a node has only a seat: a machine's fixed number, under which each new disk gets a new node id.
+//! It has no log and no transport yet. Its metrics port serves the health probes, and its Raft port serves one request:
 //! ```text
-//! QUESTION ─▶ ◀─ RESPONSE | u32 seat | u8 is_candidate
+//! REQUEST ─▶ ◀─ RESPONSE | u32 seat | u8 is_candidate
 //! ```
-//! That exchange is not authenticated. It guards against mistakes, and founds nothing without an order in the data directory.
+//! That exchange is not authenticated.
+//! It only guards against mistakes: a cluster is created only on an operator's order, which is a file in the data directory.
 //!
 //! The seat also asks the addresses of `--join-any`, and an enrolled node there enrols it. The cluster may exist although all
-//! seats of `--join` are blank, because they may all have lost their disks. A name in `--join-any` that does not resolve is skipped.
+//! seats of `--join` are empty, because they may all have lost their disks. A name in `--join-any` that does not resolve is
+//! skipped.
 
 use std::convert::Infallible;
 use std::io;
@@ -40,20 +43,21 @@ use crate::config::NodeSettings;
 
 const QUESTION: [u8; 8] = *b"MRSEAT1?";
 const RESPONSE: [u8; 8] = *b"MRSEAT1!";
-/// How long a connection lives, and how many a port has.
+/// The maximum lifetime of a connection.
 const CONNECTION_TIME: Duration = Duration::from_secs(3);
 const MOST_CONNECTIONS: usize = 64;
 
 const ADVICE: &str = "this seat waits for its id: a new cluster needs `multiraft cluster init --waiting-seat` at one seat, and one that has lost most disks needs `multiraft cluster recover` at a survivor";
 
-/// `own` has the seat as its node. Both ports are free again when this returns.
+/// Waits for the node's id. The node id in `own` is the seat's number. Both ports are free again when this returns.
 pub(super) async fn wait_for_id(
     settings: &NodeSettings,
     own: &multiraft_transport::Config,
 ) -> Result<NodeId, NodeError> {
     let (config, seat) = (&settings.config, own.node.get());
     let files = SeatFiles(&config.data_dir);
-    // No other seat can have founded a cluster meanwhile, because this one has not responded.
+    // An accepted order is still valid after a restart.
+    // No other seat can have created a cluster meanwhile, because this one has not responded.
     if files.accepted()?.is_some() {
         return Ok(own.node);
     }
@@ -104,7 +108,7 @@ async fn ask_for_id(
     }
 }
 
-/// Returns when this seat is to found the cluster.
+/// Waits for an operator's order, and returns when this seat has accepted it and must create the cluster.
 async fn accept_order(
     files: SeatFiles<'_>,
     seat: u32,
@@ -174,7 +178,7 @@ async fn read_mark(stream: &mut TcpStream, mark: [u8; 8]) -> io::Result<()> {
         .ok_or(io::ErrorKind::InvalidData.into())
 }
 
-/// A waiting seat is alive, because a restart would not help it.
+/// Serves a health probe. A waiting seat counts as alive, because a restart would not help it.
 async fn respond_to_probe(stream: TcpStream) -> io::Result<()> {
     let pages = service_fn(|request: hyper::Request<_>| {
         std::future::ready(Ok::<_, Infallible>(match request.uri().path() {
@@ -192,7 +196,7 @@ async fn respond_to_probe(stream: TcpStream) -> io::Result<()> {
     served.await.map_err(io::Error::other)
 }
 
-/// A failed connection concerns only its client.
+/// Accepts and serves connections for ever. The errors of a connection are ignored, because they concern only its client.
 async fn serve<F: Future<Output = io::Result<()>>>(
     listener: Option<Bound>,
     respond: impl Fn(TcpStream) -> F,

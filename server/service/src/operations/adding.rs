@@ -1,4 +1,4 @@
-//! Another node becomes a member because a client of this one asks for it, as `group add` does from outside.
+//! Adds another node to a group, for etcd's `MemberAdd`. The command `group add` takes the same steps from outside.
 
 use std::time::Duration;
 
@@ -14,18 +14,18 @@ use tonic::{Code, Status};
 use super::Operations;
 use crate::groups::{Backend, convert};
 
-/// How long a client waits for the role of a member that is in the group already. The member goes on without him.
+/// How long a call waits for a new member to get its role, once the group lists it. The join continues after the call returns.
 const ROLE_PATIENCE: Duration = Duration::from_secs(3);
-/// How long a running node may take to say who it is.
+/// How long a running node may take to identify itself.
 const MEETING_PATIENCE: Duration = Duration::from_secs(2);
-/// Tries of about a minute in which a member with much to catch up with gets its role.
+/// The maximum number of attempts, of about a minute each, in which a lagging new member can catch up and get its role.
 const MOST_TRIES: usize = 60;
 
 impl Operations {
-    /// Has the node at this address join a group. The address is its Raft address, if another group here has it as a
-    /// member, or that of its API. Returns when it is a member: if the group is large, its role comes later.
+    /// Makes the node at this address join a group. Returns when the node is a member. In a large group, it gets its role later.
     ///
-    /// Where no node can be told to join, the address is [invited](Invitation).
+    /// The address is that of the node's API, or its Raft address if another local group has the node as a member.
+    /// If no node there accepts the command, the address is added as a learner that has yet to start ([`Invitation`]).
     pub async fn add(
         &self,
         group: GroupId,
@@ -54,13 +54,14 @@ impl Operations {
             }
             listed = is_listed => drop(listed?),
         }
-        // This node may hear of it last.
+        // This node may be the last to apply the change.
         self.insist(group, || {}, |s| s.membership.members.contains_key(&node))
             .await?;
         Ok(node)
     }
 
-    /// The running node at an address, if it takes this node's commands. One with certificates or tokens does not.
+    /// Connects to the running node at an address, if it accepts this node's commands.
+    /// A node with certificates or tokens does not.
     async fn meet(&self, address: &PeerAddress, role: Role) -> Option<NewMember> {
         let (about, gate) = (&self.node.about, &self.node.gate);
         if about.has_tls || gate.backend().access().is_some() || gate.mode().member().is_some() {
@@ -101,7 +102,7 @@ impl Operations {
             addresses: [(node, address.clone())].into(),
             ..ConfChange::new(Transition::Auto, vec![Change::Learner(node)])
         };
-        // Another call may be first with the same address.
+        // A concurrent call may add the same address first.
         let is_listed = |membership: &Membership| {
             membership
                 .members
@@ -114,12 +115,12 @@ impl Operations {
     }
 }
 
-/// Whether a member was invited, and its node has never run.
+/// Whether a member was added before its start, and its node has never run.
 pub(crate) fn is_unstarted(membership: &Membership, node: NodeId) -> bool {
     Invitation::of(node.get()).is_some() && !membership.incarnations.contains_key(&node)
 }
 
-/// Until the node has its role.
+/// Repeats the join until the node has its role.
 async fn join(
     new: NewMember,
     group: GroupId,
@@ -134,7 +135,7 @@ async fn join(
     }
 }
 
-/// A node also continues to catch up after the call was cancelled.
+/// Whether a join has only timed out or was cancelled. The node continues to catch up in both cases.
 fn is_catching_up(failure: &Error) -> bool {
     matches!(failure, Error::Timeout { .. })
         || matches!(
@@ -143,7 +144,7 @@ fn is_catching_up(failure: &Error) -> bool {
         )
 }
 
-/// In etcd's words: the member is there.
+/// Returns etcd's error for a member that exists already.
 pub(crate) fn url_exists() -> Status {
     Status::failed_precondition("etcdserver: Peer URLs already exists")
 }

@@ -1,10 +1,10 @@
-//! A group as a snapshot of an etcd, out of a node and into another cluster.
+//! Exports a group as an etcd snapshot file, and imports such a file as a new group.
 //!
 //! ```text
-//! export  the group at one moment ─ on a blocking thread ─▶ a file of etcd, part by part, then its SHA-256
-//! import  parts ─▶ a file without a name ─ its hash is right ─▶ a snapshot of the new group ─▶ the group
+//! export  a consistent view ─ on a blocking thread ─▶ the file in parts, followed by its SHA-256
+//! import  parts ─▶ a temporary file ─ its hash is verified ─▶ a snapshot of the new group ─▶ the group
 //! ```
-//! Neither side holds more than a few parts at once. What the file has in it is known to [`multiraft_kv::backup`].
+//! Neither direction holds more than a few parts in memory. [`multiraft_kv::backup`] defines the file's contents.
 
 mod upload;
 
@@ -36,22 +36,22 @@ use crate::error::BackendError;
 use crate::groups::{Backend, convert};
 use crate::methods::ETCD_VERSION;
 
-/// Data in a part.
+/// The size of one part of an export.
 const PART_BYTES: usize = 256 << 10;
-/// Parts on their way.
+/// The maximum number of parts that are queued for one transfer.
 const PARTS_QUEUED: usize = 8;
-/// A client that sends nothing, or takes nothing, for so long has gone.
+/// A client that sends or reads nothing for this time counts as gone.
 const STALLED: Duration = Duration::from_secs(60);
-/// Bytes a second of a whole copy below which the other end counts as gone, after the first [`STALLED`]: with a part a
-/// minute it would have its place for days.
+/// The minimum average rate of a transfer after the first [`STALLED`], in bytes per second.
+/// A client that moved one part a minute would otherwise hold its permit for days.
 const LEAST_RATE: u64 = 128 << 10;
 
 type Parts = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
-/// A copy's place among all, and among those of its group.
+/// The permits of a transfer, under the node's limit and under its group's limit.
 type BackupPermit = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
-/// Whether a copy of which so much has come or gone takes too long.
+/// Whether a transfer that has moved `bytes` in the time `taken` is too slow.
 fn is_too_slow(taken: Duration, bytes: u64) -> bool {
     taken > STALLED + Duration::from_secs(bytes / LEAST_RATE)
 }
@@ -64,7 +64,7 @@ pub(crate) struct Export {
 }
 
 impl Operations {
-    /// Uploads to the bucket now.
+    /// Uploads groups to the bucket of the continuous backup at once.
     pub async fn back_up(&self, request: BackUpRequest) -> Result<BackUpResponse, Status> {
         self.agent.cluster()?;
         let Some(shipper) = &self.shipper else {
@@ -78,7 +78,7 @@ impl Operations {
     /// Exports a group. A backup that may be stale needs no quorum.
     pub async fn export(&self, group: GroupId, may_be_stale: bool) -> Result<Export, Status> {
         let status = self.group(group).await?;
-        // A replica that has stopped with its state may hold the last copy of a history.
+        // A replica that has stopped but kept its state may hold the last copy of a history, so it can still be exported.
         let reason = status.failure.as_ref().and_then(Withdrawal::of);
         let has_stopped = reason.is_some_and(|it| it != Withdrawal::Uncounted);
         let (index, is_confirmed) = if may_be_stale && has_stopped {
@@ -98,7 +98,7 @@ impl Operations {
         })
     }
 
-    /// A copy of a group that has applied at least this entry.
+    /// Streams a group as a snapshot file. The state must have applied at least entry `needed`.
     pub fn copy_out(
         &self,
         group: GroupId,
@@ -128,7 +128,7 @@ impl Operations {
                 });
             if let Err(status) = copied {
                 tracing::warn!(%group, %status, "a copy was cut off");
-                sender.try_send(Err(status)).ok(); // a client that takes nothing is not told
+                sender.try_send(Err(status)).ok(); // a client that has stopped reading misses the error
             }
         });
         Ok(ReceiverStream::new(receiver))
@@ -156,7 +156,7 @@ impl Operations {
         })
     }
 
-    /// Starts a group from a copy.
+    /// Starts a group from an uploaded snapshot file.
     pub async fn copy_in(
         &self,
         mut parts: Streaming<ImportRequest>,
@@ -177,7 +177,7 @@ impl Operations {
         self.begin_with(group, membership, options, feed).await
     }
 
-    /// The same from a file of this machine.
+    /// Starts a group from a snapshot file on this machine.
     pub async fn copy_in_file(
         &self,
         group: GroupId,
@@ -203,7 +203,7 @@ impl Operations {
         begun.await.map(drop)
     }
 
-    /// `feed` sends the parts of the copy, and then `None`.
+    /// Imports a group. `feed` sends the parts of the file, and then `None`.
     async fn begin_with<F: Future<Output = ()>>(
         &self,
         group: GroupId,
@@ -252,8 +252,8 @@ impl Operations {
         Ok(response)
     }
 
-    /// Waits until a group that was imported has its state in the store and leads itself, however large that state is. A
-    /// client that leaves ends the call.
+    /// Waits until an imported group has its state in the store, and this node leads it.
+    /// There is no timeout, because the state may be large. The wait ends if the client leaves.
     async fn begun(&self, group: GroupId) -> Result<(), Status> {
         loop {
             let status = self.group(group).await?;
@@ -273,13 +273,13 @@ impl Operations {
     }
 }
 
-/// A copy on its way out. For threads that may block.
+/// A writer that sends an export to its client in parts. It blocks its thread.
 struct Outgoing<'a> {
     to: &'a Parts,
     part: Vec<u8>,
-    /// Bytes that were not sent yet.
+    /// The number of bytes that were not sent yet.
     remaining: u64,
-    /// Bytes that were.
+    /// The number of bytes that were sent.
     sent: u64,
     began: Instant,
     revision: i64,
@@ -310,7 +310,7 @@ impl<'a> Outgoing<'a> {
         self.send(part)
     }
 
-    /// Waits for a slow client, but not for one that takes nothing any more.
+    /// Sends one part. It waits for a slow client, but for at most [`STALLED`].
     fn send(&self, blob: Vec<u8>) -> io::Result<()> {
         let part = SnapshotResponse {
             header: Some(ResponseHeader {
@@ -325,7 +325,7 @@ impl<'a> Outgoing<'a> {
         sent.map_err(|_| io::Error::other("nobody takes the copy any more"))
     }
 
-    /// Sends what is left, and the hash.
+    /// Sends the last part, and then the hash.
     fn end(mut self) -> io::Result<()> {
         if !self.part.is_empty() {
             self.send_part()?;
@@ -358,7 +358,7 @@ async fn next(parts: &mut Streaming<ImportRequest>) -> Result<Option<ImportReque
     next.transpose()
 }
 
-/// Hands data on, and `None` when there is no more, unless that was cut off.
+/// Forwards the uploaded parts to `to`, followed by `None` if the upload is complete.
 async fn pump(parts: &mut Streaming<ImportRequest>, to: mpsc::Sender<Option<Vec<u8>>>) {
     let (began, mut bytes) = (Instant::now(), 0);
     loop {

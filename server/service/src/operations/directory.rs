@@ -1,4 +1,4 @@
-//! Reads and changes of the directory's records.
+//! Reads and changes the records of the directory, the group that lists the cluster's nodes and groups.
 
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
@@ -10,7 +10,8 @@ use tonic::{Code, Status};
 use super::Operations;
 
 impl Operations {
-    /// Submits an order. A new port is tried first, because the directory knows only those of groups and nodes.
+    /// Submits a request to the directory's leader.
+    /// A new port is first test-bound here, because the directory knows only the ports of groups and nodes.
     pub async fn change_directory(&self, order: Order) -> Result<Changed, Status> {
         self.agent.cluster()?;
         let policy = match &order {

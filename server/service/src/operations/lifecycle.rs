@@ -1,4 +1,4 @@
-//! Replicas that a controller or an operator bootstraps, joins and removes.
+//! Bootstraps, joins and removes local replicas, at the request of a controller or an operator.
 //!
 //! A bootstrap has four steps:
 //! 1. The id is checked against the node's copy of the directory, if it has one.
@@ -6,7 +6,8 @@
 //! 3. A group that exists with other addresses is corrected through its log (`readdress.rs`).
 //! 4. An enrolled node registers a new group in the directory. It discards the replica if other nodes took the id first.
 //!
-//! `Admin.BootstrapGroups`, which starts many groups in one call, returns after step 2. The node's steward registers them later.
+//! `Admin.BootstrapGroups`, which starts many groups in one call, returns after step 2. The steward, the task that reconciles the
+//! node's replicas with the directory, registers them later.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,9 +31,10 @@ pub(crate) type Refusals = Vec<(GroupId, Status)>;
 /// What a bootstrap does once the host has started its groups.
 #[derive(Clone, Copy)]
 pub(crate) enum BootstrapMode {
-    /// It registers a new group in the directory, and corrects the addresses of an existing one within this time.
+    /// The bootstrap registers a new group in the directory, and corrects the addresses of an existing one within this time.
     Confirmed(Duration),
-    /// It returns. The steward registers the groups later, so an id that other nodes took first is not reported.
+    /// The bootstrap returns at once.
+    /// The steward registers the groups later, so an id that other nodes took first is not reported.
     Bulk,
 }
 
@@ -119,7 +121,7 @@ impl Lifecycle {
         Ok(refusals(&failed, convert::join_status))
     }
 
-    /// What became of a join that took too long.
+    /// Returns the error for a join that has timed out.
     async fn join_timed_out(&self, group: GroupId) -> Status {
         let status = self.host.status(&[group]).await;
         if status.iter().any(|status| status.leader.is_some()) {

@@ -1,4 +1,4 @@
-//! Who belongs to a group, as operators change it.
+//! Changes a group's membership at an operator's request, and recovers a group that has lost its quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,16 +20,16 @@ use tonic::Status;
 use super::{Operations, PATIENCE};
 use crate::groups::convert::{self, role_of};
 
-/// Between two tries of a change that the leader does not take yet.
+/// The pause between two attempts at a change that the leader does not accept yet.
 const RETRY_PERIOD: Duration = Duration::from_millis(100);
-/// Refusals after which [`OnRefusal::Fail`] applies. A single one may be due to another change that is under way.
+/// The number of refusals after which [`OnRefusal::Fail`] applies. A single refusal may be due to a concurrent change.
 const MOST_REFUSALS: usize = 5;
 
 /// What a call does while the leader refuses its change.
 #[derive(Clone, Copy)]
 pub(crate) enum OnRefusal {
     Wait,
-    /// `FAILED_PRECONDITION` with this message.
+    /// The call fails with `FAILED_PRECONDITION` and this message.
     Fail(&'static str),
 }
 
@@ -71,7 +71,7 @@ impl Operations {
         self.change(group, change, is_gone).await
     }
 
-    /// The others reach a member at another address from now on.
+    /// Changes a member's Raft address.
     pub async fn relocate(
         &self,
         group: GroupId,
@@ -93,7 +93,7 @@ impl Operations {
         Ok(convert::role_in(&self.group(group).await?, node))
     }
 
-    /// The role of a voter or a learner. `advice` ends the refusal of a witness.
+    /// Returns the role of a voter or a learner. For a witness it fails, with `advice` at the end of the message.
     async fn role_with_data(
         &self,
         group: GroupId,
@@ -111,8 +111,7 @@ impl Operations {
         }
     }
 
-    /// Sees to it that somebody can lead the group when `node` has no vote any more, and that it is not
-    /// `node` that leads it.
+    /// Prepares for `node` to lose its vote: checks that another voter can lead, and transfers the leadership if `node` has it.
     async fn lead_without(&self, group: GroupId, node: NodeId) -> Result<(), Status> {
         let status = self.group(group).await?;
         let is_heir =
@@ -128,7 +127,7 @@ impl Operations {
         if status.leader != Some(node) {
             return Ok(());
         }
-        // One that is dead would take nothing over, and clients would wait for it.
+        // Connected voters are preferred. A dead one would not take over, and clients would wait for the transfer.
         let mut reached = self.node.events.connected();
         reached.push(self.node.about.node);
         let alive: Vec<NodeId> = heirs
@@ -143,7 +142,7 @@ impl Operations {
         }
     }
 
-    /// Has the leader make a change, and asks again while it does not take it.
+    /// Proposes a membership change, and retries until the membership satisfies the predicate.
     pub(super) async fn change(
         &self,
         group: GroupId,
@@ -200,7 +199,7 @@ impl Operations {
         })
     }
 
-    /// Goes on with what is left of a group.
+    /// Recovers a group that has lost its quorum, so that it continues with its surviving members.
     pub async fn recover(
         &self,
         request: RecoverQuorumRequest,
@@ -248,8 +247,7 @@ fn one(change: Change) -> ConfChange {
     ConfChange::new(Transition::Auto, vec![change])
 }
 
-/// Of those who can lead, the one that has most of the leader's log; the first if this node does not lead
-/// and so does not know.
+/// Returns the candidate with the highest match index. Only the leader knows those indexes, so any other node picks the first.
 pub(super) fn best_heir(status: &GroupStatus, heirs: &[NodeId]) -> Option<NodeId> {
     let matched = |id: &NodeId| {
         let follower = status.followers.iter().find(|f| f.node == *id);

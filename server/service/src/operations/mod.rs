@@ -31,21 +31,21 @@ use crate::backup::Shipper;
 use crate::cluster::Agent;
 use crate::groups::NodeParts;
 
-/// How long a call waits for what it has asked for, if its client does not give up sooner.
+/// How long an operation waits for its result, unless its client gives up sooner.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// How often it looks.
+/// The time between two polls of a group's status.
 const LOOK_PERIOD: Duration = Duration::from_millis(20);
-/// Looks after which it asks again: a leader gives up handing over after an election timeout.
+/// The number of polls after which a request is repeated. A leader abandons a leadership transfer after an election timeout.
 const LOOKS_PER_REQUEST: u32 = 50;
 
 /// The operations of a running node. Its services share one value.
 pub(crate) struct Operations {
     pub node: NodeParts,
-    /// The node's part in the cluster's directory.
+    /// The node's client of the cluster's directory.
     pub agent: Arc<Agent>,
-    /// `None`: the node has no bucket.
+    /// The uploader of the continuous backup. `None` if the node has no bucket.
     pub shipper: Option<Arc<Shipper>>,
-    /// One import of a group at a time. Of two, one would begin with the other's state.
+    /// Permits one import of a group at a time. Of two concurrent imports, one would start the group with the other's state.
     imports: ConcurrencyLimit,
 }
 
@@ -61,13 +61,13 @@ impl Operations {
         })
     }
 
-    /// The state of a group that must be here.
+    /// Returns the status of a group. Fails if it has no local replica.
     async fn group(&self, group: GroupId) -> Result<GroupStatus, Status> {
         let found = self.node.host.status(&[group]).await.pop();
         found.ok_or_else(|| Status::not_found(format!("group {group} is not on this node")))
     }
 
-    /// Asks for something until the group's state shows that it is so.
+    /// Repeats a request until the group's status satisfies the predicate, for at most [`PATIENCE`].
     async fn insist(
         &self,
         group: GroupId,
@@ -98,7 +98,7 @@ impl Operations {
             .map_err(too_long)?
     }
 
-    /// Has `to` lead a group.
+    /// Transfers a group's leadership to `to`, and waits until that node leads.
     async fn hand_over(&self, group: GroupId, to: NodeId) -> Result<GroupStatus, Status> {
         let ask = || self.node.host.transfer_leadership(group, to);
         self.insist(group, ask, |s| s.leader == Some(to)).await

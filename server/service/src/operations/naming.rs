@@ -1,4 +1,4 @@
-//! Names of groups.
+//! Sets the name of a group.
 
 use multiraft_kv::command::{self, encode_command};
 use multiraft_kv::{Refusal, Response};
@@ -12,7 +12,8 @@ use crate::groups::status::refused;
 use crate::groups::{Backend, convert};
 
 impl Operations {
-    /// Through the group's log, so that each member has the name with the group's state.
+    /// Names a group through its log, so that each member stores the name with the group's state.
+    /// An enrolled node updates the directory first.
     pub async fn name(&self, request: NameGroupRequest) -> Result<(), Status> {
         let group = convert::group_id(request.group_id)?;
         let NameGroupRequest { name, replaces, .. } = request;

@@ -1,4 +1,4 @@
-//! The port that a group has for itself.
+//! Sets the dedicated client port of a group.
 
 use multiraft_kv::command::OptionChange;
 use multiraft_proto::admin::SetGroupPortRequest;
@@ -11,7 +11,8 @@ use crate::groups::convert;
 use crate::telemetry::process::files_for_clients;
 
 impl Operations {
-    /// Through the directory, or else through the group's log, so that each member has the port with the group's state.
+    /// Sets a group's port through the directory.
+    /// Without a directory it uses the group's log, so that each member stores the port with the group's state.
     pub async fn set_port(&self, request: SetGroupPortRequest) -> Result<(), Status> {
         let group = convert::group_id(request.group_id)?;
         let port = u16::try_from(request.port).map_err(|_| {
@@ -45,7 +46,7 @@ impl Operations {
         self.node.gate.change_options(group, change).await.map(drop)
     }
 
-    /// Refuses a port that this node could not open. Ports take at most half of the clients' files.
+    /// Refuses a port that this node cannot open. Groups' ports may use at most half of the file descriptors for clients.
     pub(super) async fn try_port(&self, port: u16) -> Result<(), Status> {
         let (backend, most) = (self.node.gate.backend(), files_for_clients() / 2);
         if backend.ports().len() >= most {

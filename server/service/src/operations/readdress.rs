@@ -1,6 +1,6 @@
-//! A repeated `Bootstrap` corrects the addresses of a group's members.
+//! Corrects the addresses of a group's members when `Bootstrap` is repeated with new ones.
 //!
-//! The correction is an entry of the group's log. Founding the replica again would not be safe:
+//! The correction is an entry of the group's log. Recreating the replica would not be safe:
 //! 1. the first corrected node connects to the others, and the group elects a leader;
 //! 2. the second node votes and acknowledges entries while its own call arrives;
 //! 3. its new replica has forgotten both.
@@ -66,7 +66,7 @@ impl Operations {
         if address.to_string() == about.raft_address {
             return node == about.node;
         }
-        // A node that dials itself meets its own id.
+        // A node that dials its own address gets `Duplicate`, with its own id.
         matches!(self.node.transport.identify(address).await, Ok(found) | Err(Error::Duplicate(found)) if found == node)
     }
 

@@ -1,4 +1,4 @@
-//! The state of a node and its groups.
+//! Reports the status of a node and its groups.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::groups::{Backend, convert};
 const REVISION_PATIENCE: Duration = Duration::from_millis(100);
 
 impl Operations {
-    /// The group of this name. If it is not here any more, the refusal tells its id.
+    /// Returns the group with this name. If the group has left this node, the error carries its id.
     fn group_named(&self, name: String) -> Result<GroupId, Status> {
         let once = self.node.host.machine().group_once_named(&name);
         let found = self.node.gate.find(GroupRef::Name(name));
@@ -32,7 +32,7 @@ impl Operations {
         })
     }
 
-    /// What this node knows of itself and of these groups, or of all if none is named.
+    /// Returns the status of this node and of the requested groups, or of all groups if none is named.
     pub async fn status(&self, request: StatusRequest) -> Result<StatusResponse, Status> {
         let mut wanted: Vec<GroupId> = request.group_ids.into_iter().map(GroupId).collect();
         for name in request.names {
@@ -93,7 +93,8 @@ impl Operations {
         })
     }
 
-    /// The revision of a replica that has its state. A status does not wait long for a group that loads, or for a disk.
+    /// Returns the revision of a replica that has its state.
+    /// It waits only briefly for a group that is loading, or for a slow disk.
     async fn revision(&self, group: GroupId) -> Option<i64> {
         let known = async {
             while self.node.events.is_ready(group) {
@@ -122,7 +123,7 @@ impl Operations {
         }
     }
 
-    /// The connections and API addresses of these peers.
+    /// Returns the connection state and the API address of each of these peers.
     pub fn peer_statuses(&self, peers: BTreeMap<NodeId, PeerAddress>) -> Vec<PeerStatus> {
         let connected = self.node.events.connected();
         let clients = self.node.transport.client_addresses();
@@ -136,7 +137,7 @@ impl Operations {
     }
 }
 
-/// A refusal with the id of the group that is not here, as metadata: so `group leave` can be repeated by name.
+/// Adds the id of a missing group to an error's metadata, so that `group leave` can be repeated by name.
 fn about(group: GroupId, mut refusal: Status) -> Status {
     let metadata = refusal.metadata_mut();
     metadata.insert(GROUP_METADATA, group.0.into());

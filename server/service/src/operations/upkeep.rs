@@ -1,4 +1,4 @@
-//! Snapshots on demand, short logs, and leadership transfers.
+//! Maintenance on demand: snapshots, log compaction and leadership transfers.
 
 use multiraft_engine::host::HandedOver;
 use multiraft_engine::raft::membership::MemberRole;
@@ -11,7 +11,7 @@ use super::{Operations, PATIENCE};
 use crate::groups::convert;
 
 impl Operations {
-    /// Makes a snapshot of all that is applied of a group here, if there is none.
+    /// Takes a snapshot of the group's applied state, unless the last snapshot covers it.
     pub async fn snapshot_of(&self, group: GroupId) -> Result<GroupStatus, Status> {
         let status = self.group(group).await?;
         if status.member_role == Some(MemberRole::Witness) {
@@ -25,8 +25,9 @@ impl Operations {
         self.insist(group, ask, |s| s.snapshot >= applied).await
     }
 
-    /// Forgets a group's log up to its newest snapshot, which has all that is applied; a witness, which has
-    /// none, all that is applied. Returns the first entry that is left.
+    /// Takes a snapshot, and compacts the group's log up to it. A witness has no snapshot, and compacts all applied entries.
+    ///
+    /// Returns the first index that remains.
     pub async fn compact(&self, group: GroupId) -> Result<Index, Status> {
         let status = self.group(group).await?;
         let end = if status.member_role == Some(MemberRole::Witness) {
@@ -39,7 +40,7 @@ impl Operations {
         Ok(status.first)
     }
 
-    /// Hands over all that this node leads, all groups at once.
+    /// Transfers all leaderships of this node, concurrently.
     pub async fn drain(&self) -> DrainResponse {
         let HandedOver { moved, kept } = self.node.host.drain(PATIENCE).await;
         let kept = kept.into_iter().map(|(group, reason)| KeptLeadership {

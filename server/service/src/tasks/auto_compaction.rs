@@ -1,8 +1,7 @@
-//! History that ends by itself, as with etcd's `--auto-compaction-retention`: proposed by whoever leads a group.
+//! Compacts old revisions automatically, as etcd's `--auto-compaction-retention` does. A group's leader proposes each compaction.
 //!
-//! A node notes now and then how far its groups are, those that it does not lead as well: it may lead them when their time has
-//! come. What was their newest revision so long ago is where their history begins. It begins to note anew when it is
-//! started, as etcd does.
+//! A node periodically samples the revisions of all its groups, because it may lead any of them later.
+//! A group is compacted up to the revision that it had one retention period ago. As in etcd, the samples are lost at a restart.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -20,33 +19,33 @@ use crate::error::has_cause;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 
-/// Looks at a group within the time that its history is kept.
+/// The number of samples in one retention period.
 const LOOKS: u32 = 10;
-/// The shortest time between two looks.
+/// The minimum time between two samples.
 const MIN_PERIOD: Duration = Duration::from_millis(100);
-/// The time between two looks that count revisions.
+/// The time between two samples if the retention is a number of revisions.
 const COUNT_PERIOD: Duration = Duration::from_secs(300);
 /// The longest time until a new policy is noticed.
 const POLICY_PERIOD: Duration = Duration::from_secs(5);
-/// Groups that are compacted at a time.
+/// The maximum number of groups that are compacted concurrently.
 const TOGETHER: usize = 32;
-/// Before it there is nothing to forget.
+/// The revision of an empty store. A compaction up to it would discard nothing.
 const FIRST_REVISION: i64 = 1;
 
-/// How far a group was, from the oldest look on that is still needed.
+/// The sampled revisions of one group, beginning with the oldest sample that is still needed.
 #[derive(Debug, Default)]
 struct RevisionSamples {
     looks: VecDeque<(Instant, i64)>,
     compacted: i64,
-    /// The retention and the time of the last look.
+    /// The retention and the time of the last sample.
     last: Option<(Retention, Instant)>,
 }
 
 impl RevisionSamples {
-    /// Where history is to begin from now on, if anywhere else.
+    /// Records a sample. Returns the revision up to which the group should be compacted, if that has advanced.
     fn look(&mut self, retention: Retention, now: Instant, revision: i64) -> Option<i64> {
         if revision < self.compacted || self.looks.back().is_some_and(|last| revision < last.1) {
-            *self = Self::default(); // another group has its id now
+            *self = Self::default(); // the id belongs to a new group
         }
         let first = match retention {
             Retention::Revisions(kept) => revision - kept,
@@ -66,12 +65,12 @@ impl RevisionSamples {
     }
 }
 
-/// Compacts the groups that this node leads. Never ends itself.
+/// Compacts the groups that this node leads. Never returns.
 pub async fn compact<B: Backend>(gate: Gate<B>, retention: Retention) {
     compact_by_policy(gate, Some(retention)).await;
 }
 
-/// The same, where `default` is for the groups whose policy sets no retention.
+/// As [`compact`], with the retention in each group's policy. `default` applies if a policy sets none.
 pub(crate) async fn compact_by_policy<B: Backend>(gate: Gate<B>, default: Option<Retention>) {
     let period = |retention| match retention {
         Retention::Time(kept) => (kept / LOOKS).max(MIN_PERIOD),
@@ -80,7 +79,7 @@ pub(crate) async fn compact_by_policy<B: Backend>(gate: Gate<B>, default: Option
     compact_each(gate, default, period).await;
 }
 
-/// The retention of a group; `None`: all history is kept.
+/// Returns the retention of a group, or `None` if all history is kept.
 fn retention_of(policy: Policy, default: Option<Retention>) -> Option<Retention> {
     match policy.retention {
         None => default,
@@ -137,7 +136,7 @@ async fn compact_each<B: Backend>(
     }
 }
 
-/// Tells where the group's history begins then; 0: nobody knows.
+/// Compacts a group up to revision `first`. Returns the group with that revision, or with 0 if the outcome is unknown.
 async fn begin_history<B: Backend>(gate: Gate<B>, group: GroupId, first: i64) -> (GroupId, i64) {
     let request = command::Request::AutoCompact(CompactionRequest {
         revision: first,

@@ -1,4 +1,4 @@
-//! Reads the clocks of some peers, for the [agreed time](multiraft_kv::clock).
+//! Polls the clocks of some peers. They can outvote a wrong local clock in the [agreed time](multiraft_kv::clock).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,33 +17,33 @@ use tokio::task::JoinSet;
 
 use crate::groups::NodeParts;
 
-/// The peers that are asked. With the own clock, they outvote two wrong ones.
+/// The number of peers that are asked. With the local clock that makes five, so three correct clocks outvote two wrong ones.
 const PEERS: usize = 4;
 const PATIENCE: Duration = Duration::from_secs(2);
 /// The pause between two requests to a peer whose clock differs, or that is connected and has not responded.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
-/// The same for any other peer.
+/// The pause between two requests to any other peer.
 const PERIOD: Duration = Duration::from_secs(30);
-/// A silent peer keeps its vote so long. Two clocks drift apart by much less than the tolerance in this time.
+/// How long the last reading of a silent peer still counts. Two clocks drift apart by much less than the tolerance in this time.
 const READING_LIFE: Duration = Duration::from_secs(600);
 
-/// What is known of one peer.
+/// The polling state of one peer.
 #[derive(Default)]
 struct Peer {
     asked: Option<Instant>,
     has_responded: bool,
-    /// An earlier release gives none.
+    /// The last reading of the peer's clock. A peer of an earlier release gives none.
     reading: Option<Reading>,
 }
 
-/// The response to a peer. It is never the agreed time, which would give one clock several votes.
+/// Returns the local clock for a peer. It never returns the agreed time, which would give one clock several votes.
 pub fn own() -> Clock {
     Clock {
         micros: clock::local().as_micros().try_into().ok(),
     }
 }
 
-/// Adds the task. The returned channel closes once the peers have been asked.
+/// Spawns the task. The returned channel closes after the first round of requests.
 pub fn spawn(node: &NodeParts, tasks: &mut JoinSet<()>) -> oneshot::Receiver<()> {
     let (first_round, compared) = oneshot::channel();
     tasks.spawn(compare(node.clone(), first_round));
@@ -79,7 +79,8 @@ async fn round(node: &NodeParts, peers: &mut BTreeMap<NodeId, Peer>) {
     clock::set_peers(peers.values().filter_map(|peer| peer.reading).collect());
 }
 
-/// Connected peers come first. Each node begins after its own id, so that a large cluster shares the requests.
+/// Chooses the peers to ask, connected ones first.
+/// Each node begins after its own id, which spreads the requests in a large cluster.
 fn choose(node: &NodeParts, connected: &[NodeId]) -> Vec<(NodeId, PeerAddress)> {
     let (mut all, own) = (node.transport.peers(), node.about.node);
     let catalog = node.gate.backend().catalog();

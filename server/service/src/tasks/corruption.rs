@@ -3,8 +3,8 @@
 //! The leader begins one comparison per period for each group that has changed, and any member begins one after it has
 //! loaded the group. An idle group gets no further entry and stays quiesced.
 //!
-//! [`compare`] decides what follows. A member whose state differs from the majority's refuses its clients until
-//! an operator has it join again.
+//! [`compare`] makes the decisions. A member whose state differs from the majority's raises the alarm CORRUPT, and refuses its
+//! clients until an operator has it join again.
 //!
 //! Each group's id determines its moment within the period, so the groups of a node do not all compare at once.
 //!
@@ -27,15 +27,16 @@ use tokio::time::MissedTickBehavior;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 
-/// A period has so many phases, and a group's id selects one. That spreads the entries of many groups evenly.
+/// The number of phases in a period. A group's id selects one, which spreads the entries of many groups evenly.
 const PHASES: u32 = 20;
 /// The shortest phase, whatever the period.
 const MIN_PHASE: Duration = Duration::from_millis(10);
-/// How long absent members may take to come back and decide, where the connected ones differ and have no majority.
+/// How long a comparison waits for absent members, if the connected ones differ and have no majority.
 const ABSENCE: Duration = Duration::from_secs(30);
 
-/// Takes part in the comparisons of this node's groups. Begins one each `period` for the changed groups that it leads,
-/// and none for zero. Never ends itself.
+/// Takes part in the comparisons of this node's groups. Never returns.
+///
+/// The node begins a comparison in each `period` for each changed group that it leads. With a period of zero, it begins none.
 pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
     let mut checks = gate.backend().machine().checks();
     let member = gate.backend().header_info().member_id;
@@ -67,15 +68,15 @@ pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
 struct Comparing<B> {
     gate: Gate<B>,
     comparisons: Comparisons,
-    /// The groups that were compared while this node started. They count as verified, but nobody looked at the result, so a
-    /// diverged replica of an idle group would go unnoticed.
+    /// The groups whose comparison was applied before this task started. They count as verified, but the result was never
+    /// checked. They are compared again, so that a diverged replica of an idle group is noticed.
     missed: BTreeSet<GroupId>,
-    /// Entries on their way. A group without a quorum does not delay the comparisons of the others.
+    /// The proposals in flight. They run as tasks, so a group without a quorum does not delay the comparisons of the others.
     proposals: JoinSet<()>,
 }
 
 impl<B: Backend> Comparing<B> {
-    /// Another member, or this one, has told what it has.
+    /// Handles an applied check, in which a member (possibly this one) reports its digest.
     async fn answer(&mut self, applied: AppliedCheck) {
         let group = applied.group;
         if applied.check.begun_by == 0 {
@@ -125,7 +126,7 @@ impl<B: Backend> Comparing<B> {
 
     /// Begins a comparison for each group of this phase that is due, and that this node leads or has just loaded.
     ///
-    /// In each phase, a leader with the alarm hands over: it ends no lease, and sends no snapshot.
+    /// In each phase, a leader with the alarm transfers its leadership, because it expires no lease and sends no snapshot.
     async fn begin_due(&mut self, phase: u32) {
         let backend = Arc::clone(self.gate.backend());
         let machine = backend.machine();
@@ -160,7 +161,7 @@ impl<B: Backend> Comparing<B> {
         for &gone in alarmed.iter().filter(is_gone) {
             self.alarm_of(gone, group, AlarmAction::Deactivate);
         }
-        // A member alone can only find that its alarm is over.
+        // A member without connected peers compares only if there is an alarm that the comparison could end.
         let attendance = backend.attendance(group);
         let attendance = attendance.filter(|all| all.connected > 1 || !alarmed.is_empty());
         if let Some(attendance) = attendance {
@@ -169,7 +170,7 @@ impl<B: Backend> Comparing<B> {
         }
     }
 
-    /// The members with the alarm; `None`: the group cannot be read here.
+    /// Returns the members with the alarm, or `None` if the local replica cannot be read.
     async fn alarmed(&self, group: GroupId) -> Option<BTreeSet<u64>> {
         if !self.gate.backend().machine().has_alarm(group) {
             return Some(BTreeSet::new());
@@ -187,7 +188,7 @@ impl<B: Backend> Comparing<B> {
         self.propose(group, Request::Alarm(alarm));
     }
 
-    /// What fails is tried again with the next comparison.
+    /// Proposes a request in the background. The next comparison repeats a failed one.
     fn propose(&mut self, group: GroupId, request: Request) {
         let command = match encode_command(request) {
             Ok(command) => command,

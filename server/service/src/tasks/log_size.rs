@@ -1,8 +1,8 @@
-//! Bounds the log that all groups share.
+//! Bounds the size of the log that all groups share.
 //!
-//! The engine compacts each group's log by that group's thresholds, so many groups would keep many times as much. This task
-//! shortens the largest logs while their sum is over the node's limit. Entries that only lagging peers need do not count: the
-//! engine has a budget for them.
+//! The engine compacts each group's log at a per-group threshold, so the total would grow with the number of groups. This task
+//! shortens the largest logs while their sum exceeds the node's limit. Entries that only lagging peers need do not count, because
+//! the engine has a separate budget for them.
 //!
 //! The task also empties logs on a nearly full disk, and after a group has shrunk.
 //! `docs/internals/store.md#the-size-of-the-log` has the conditions.
@@ -22,24 +22,25 @@ use multiraft_logdb::LogDb;
 use crate::groups::events::EventHub;
 
 const PERIOD: Duration = Duration::from_secs(2);
-/// The node's limit is so many of a group's byte thresholds, and [`BYTES_PER_GROUP`] for each group.
+/// The node's limit is this multiple of the per-group byte threshold, plus [`BYTES_PER_GROUP`] for each group.
 const THRESHOLDS: u64 = 4;
 const BYTES_PER_GROUP: u64 = 256 << 10;
-/// The default threshold, of which a small volume gets its share.
+/// The default per-group threshold. It is scaled down on a small volume.
 const USUAL_THRESHOLD_BYTES: u64 = 64 << 20;
-/// A nearly full disk empties each log of this size.
+/// On a nearly full disk, each log of at least this size is emptied.
 const SMALL_BYTES: u64 = 1 << 20;
-/// A group that has shrunk to half its size, and by this much, gives up the deleted data in its log and its snapshot.
+/// A group's log is emptied when its state has shrunk to half its size, and by at least this much.
+/// That frees the deleted data in its log and its snapshot.
 const SHRUNK_BYTES: u64 = 8 << 20;
 
-/// One group on this node.
+/// The sizes of one local replica.
 #[derive(Debug, Clone, Copy)]
 struct Size {
     group: GroupId,
     entries: u64,
     log_bytes: u64,
     state_bytes: u64,
-    /// The only replica with data writes a whole snapshot to shorten its log.
+    /// Whether this is the group's only voter with data. It must then write a whole snapshot to shorten its log.
     is_alone: bool,
 }
 
@@ -51,10 +52,11 @@ struct Planner {
 }
 
 impl Planner {
-    /// Gives groups, and the number of entries that each keeps. `room_bytes` are free above the floor of puts.
+    /// Returns the groups to shorten, each with the number of entries to keep.
+    /// `room_bytes` is the free space that puts may still use.
     fn plan(&mut self, mut sizes: Vec<Size>, room_bytes: u64) -> Vec<(GroupId, u64)> {
         let lacks_room = room_bytes == 0;
-        // Entries take up to twice their size, and should leave the rest of a filling disk to the store.
+        // Entries take up to twice their size on disk. They should leave the rest of a filling disk to the store.
         let limit = (self.threshold_bytes.saturating_mul(THRESHOLDS))
             .min(room_bytes / 2)
             .saturating_add(BYTES_PER_GROUP * sizes.len() as u64);
@@ -78,7 +80,7 @@ impl Planner {
             if total <= limit {
                 break;
             }
-            // The newest quarter lets a peer that restarts catch up without a snapshot.
+            // Keeping the newest quarter lets a peer that restarts catch up without a snapshot.
             total -= size.log_bytes - size.log_bytes / 4;
             plan.push((size.group, size.entries / 4));
         }
@@ -86,13 +88,13 @@ impl Planner {
     }
 }
 
-/// The log size at which the engine compacts one group.
+/// Returns the log size at which the engine compacts one group.
 pub(crate) fn threshold(setting_bytes: u64, log: &LogDb) -> u64 {
     let volume = log.account().volume();
     volume.limit(setting_bytes, USUAL_THRESHOLD_BYTES)
 }
 
-/// Never ends.
+/// Shortens logs periodically. Never returns.
 pub(crate) async fn bound(
     host: Arc<Host<KvMachine>>,
     log: Arc<LogDb>,

@@ -1,4 +1,7 @@
-//! Keeps a node within its memory: measures the indexes, applies the [`policy`], and sizes the buffers by what is left.
+//! Keeps a node within its memory limit.
+//!
+//! The task measures the groups' indexes, lets the [`policy`] stop the growth of the largest ones, and gives
+//! the remaining memory to the buffers.
 
 pub(crate) mod notices;
 
@@ -14,11 +17,11 @@ use crate::config::memory::MemoryShares;
 use crate::groups::NodeParts;
 use crate::telemetry::cgroup::MemoryLimit;
 
-/// The next measurement comes before indexes that grow at this rate have used up the room.
+/// The assumed maximum growth of the indexes. The next measurement is due before they could use up the free memory at this rate.
 const GROWTH_BYTES_PER_MILLISECOND: u64 = 512 << 10;
 const SHORTEST_INTERVAL: Duration = Duration::from_millis(50);
 const LONGEST_INTERVAL: Duration = Duration::from_secs(1);
-/// The groups that one log line names.
+/// The maximum number of groups that one log line names.
 const MOST_NAMED: usize = 8;
 
 fn measure(limit: &MemoryLimit, index_bytes: u64) -> Memory {
@@ -29,13 +32,13 @@ fn measure(limit: &MemoryLimit, index_bytes: u64) -> Memory {
     }
 }
 
-/// Keeps the machine from building an index for which the kernel would kill the node. Call it before the log is replayed.
+/// Keeps the state machine from building an index for which the kernel would kill the node. Call it before the log is replayed.
 pub(crate) fn bound_loads(machine: &KvMachine) {
     let limit = MemoryLimit::read();
     machine.bound_indexes(move |index_bytes| measure(&limit, index_bytes).is_exhausted());
 }
 
-/// Runs until it is dropped.
+/// Runs the task until the future is dropped.
 pub(crate) async fn watch(node: NodeParts) {
     let limit = MemoryLimit::read();
     let admission = &node.gate.admission;
@@ -78,7 +81,7 @@ fn log_change(node: NodeId, memory: Memory, before: &Verdict, now: &Verdict) {
     }
 }
 
-/// The response must keep etcd's text, so this line is what names the cause.
+/// Logs the groups whose growth a node has stopped. Clients get only etcd's error text, so this line is the record of the cause.
 fn log_stops(node: NodeId, stops: &Stops) {
     if stops.is_empty() {
         tracing::info!(%node, "a node's memory stops no group any more");

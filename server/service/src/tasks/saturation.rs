@@ -1,4 +1,5 @@
-//! Whether a resource that all groups share is saturated: the processors, a shard or the log's disk.
+//! Detects the saturation of a resource that all groups share: the processors, a shard (a thread of the
+//! engine) or the log's disk.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -13,25 +14,27 @@ use crate::telemetry::process;
 
 /// The utilisation above which queues grow quickly.
 const SATURATED: f64 = 0.8;
-/// With less of its processors, throttling this node would not relieve a busy machine.
+/// A busy machine counts only if this node uses at least this share of its processors.
+/// Throttling the node would otherwise not help.
 const LEAST_OWN_SHARE: f64 = 0.1;
 /// The disk counts as fully used when large batches take this share of the time. The store writes their bytes once more.
 const FULL_LOG_SHARE: f64 = 0.5;
-/// An older sample says nothing about the present.
+/// The maximum age of the previous sample. An older one says nothing about the current load.
 const STALE: Duration = Duration::from_secs(1);
 
 /// Counters at one moment.
 struct Sample {
     at: Instant,
     process_time: Duration,
-    /// The busy and the total time of what other programs may share: the machine's processors, and each cgroup's quota.
+    /// The busy and the total time of each resource that other programs may share: the machine's processors,
+    /// and each cgroup's quota.
     shared_times: Vec<(u64, u64)>,
     shard_times: Vec<Duration>,
     large_batch_time: Duration,
 }
 
 impl Sample {
-    /// The highest utilisation of any resource since an earlier sample.
+    /// Returns the highest utilisation of any resource since an earlier sample.
     #[expect(clippy::cast_precision_loss, reason = "an estimate")]
     fn utilisation(&self, before: &Self, cores: f64) -> f64 {
         let share = |now: Duration, then| {
@@ -60,7 +63,7 @@ impl Sample {
     }
 }
 
-/// Each call tells whether a resource was saturated since the call before.
+/// Returns a function that tells whether a resource was saturated since its previous call.
 pub(crate) fn probe(host: Arc<Host<KvMachine>>, log: &LogDb) -> impl FnMut() -> bool + use<> {
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     let quota = CpuLimit::read();

@@ -1,4 +1,4 @@
-//! Has a replica refilled when the store's scrub finds damage in its files.
+//! Runs the store's scrub, and reports each replica with corrupt files. The engine then replaces ("refills") its state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use crate::groups::backend::Backend;
 
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Scrubs the store once in each `interval`, and never for zero.
+/// Scrubs the store once in each `interval`. Zero disables the scrub.
 pub(crate) async fn mend<B: Backend>(backend: Arc<B>, interval: Duration) {
     if interval.is_zero() {
         return;

@@ -7,10 +7,10 @@ use multiraft_engine::host::Host;
 use multiraft_kv::KvMachine;
 
 const PERIOD: Duration = Duration::from_secs(5);
-/// The groups that a line names.
+/// The maximum number of groups that one log line names.
 const MOST_NAMED: usize = 10;
 
-/// Never ends.
+/// Checks for waiting snapshots periodically. Never returns.
 pub(crate) async fn report(host: Arc<Host<KvMachine>>) {
     let mut was_waiting = false;
     loop {

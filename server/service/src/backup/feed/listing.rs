@@ -1,4 +1,4 @@
-//! A feed's timeline and position, by a listing of the bucket.
+//! Lists the bucket to find where a group's backup continues: its timeline (branch of history) and its position.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -49,10 +49,10 @@ impl Feed {
         Ok(None)
     }
 
-    /// `None`: this replica may be stale.
+    /// Compares the group's history with the newest chain in the bucket. Returns `None` if this replica may be stale.
     ///
-    /// A group is behind the bucket only if it still is after a read index that follows the listing. Otherwise: 1. a leader is
-    /// deposed; 2. its successor uploads; 3. the old leader begins a newer timeline with older data.
+    /// A group counts as behind the bucket only if it is still behind after a read index that follows the listing.
+    /// Otherwise: 1. a leader is deposed; 2. its successor uploads; 3. the old leader begins a newer timeline with older data.
     fn descent(
         &self,
         shipper: &Shipper,
@@ -79,17 +79,18 @@ impl Feed {
         if !self.may_ship(&cut) {
             return Ok(None);
         }
-        // A join transfers as much as a base, and so needs the permits of one.
+        // Rebuilding the chain's state downloads as much data as a base has, so it needs the permits of a base.
         if descent == Descent::NeedsJoin && streams == Streams::Both {
             descent = archive.descent_by_join(tip, &cut)?;
         }
         Ok(Some(descent))
     }
 
-    /// The timeline of a group that has another history than the bucket.
+    /// Returns the new timeline for a group whose history differs from that in the bucket.
     ///
-    /// A group from before a recovery needs the directory's word. Otherwise: 1. the members that were declared lost start again;
-    /// 2. they elect a leader among themselves; 3. their old data becomes the tenant's newest point.
+    /// If the bucket shows a later quorum recovery, the directory must confirm that this node is still a member.
+    /// Otherwise: 1. the members that were declared lost start again; 2. they elect a leader among themselves; 3. their
+    /// old data becomes the tenant's newest restore point.
     fn branch(&self, shipper: &Shipper, tip: &Tip) -> Result<Timeline, Error> {
         if tip.follows_recovery_after(self.term.0) && !shipper.is_vouched_for(self.group) {
             return Err(Error::Ahead {

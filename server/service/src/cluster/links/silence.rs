@@ -1,7 +1,7 @@
-//! A tunnel that notices when its peer falls silent.
+//! A stream wrapper that detects when the peer of a tunnel stops sending.
 //!
-//! The peer acknowledges pings, so a sound tunnel is never silent for long. Any byte counts: on a slow link, a ping may wait
-//! behind much data. Silence is counted in ticks, so a pause of this process is not held against the peer.
+//! The peer acknowledges pings, so a healthy tunnel is never silent for long. Any received byte counts, because a ping may wait
+//! behind much data on a slow link. Silence is counted in ticks, so a pause of this process does not count against the peer.
 
 use std::io;
 use std::pin::Pin;
@@ -12,9 +12,9 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// The ticks of an election timeout. A peer that is silent for longer counts as down.
+/// The number of ticks in an election timeout. A peer that is silent for longer counts as down.
 const OVERDUE_TICKS: u32 = 4;
-/// The tunnel ends after more ticks than these. The peer's groups have other leaders by then.
+/// The number of silent ticks after which the tunnel is closed. The peer's groups have other leaders by then.
 const LOST_TICKS: u32 = 2 * OVERDUE_TICKS;
 
 pub(super) struct Monitored<S> {

@@ -1,4 +1,4 @@
-//! A node whose clock differs from those of its peers.
+//! Diagnoses a node whose clock differs from those of its peers.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Conflicts between groups or their members, as problems.
+//! Diagnoses conflicts: replicas of one group with different histories, and groups that share a name.
 
 use multiraft_engine::state_machine::Withdrawal;
 use multiraft_proto::console::{Health, Node, Problem};
@@ -6,7 +6,7 @@ use multiraft_proto::console::{Health, Node, Problem};
 use super::{MOST_LISTED, about, endpoints, label, last_resort, list, problem, remedy};
 use crate::console::identity::Conflict;
 
-/// Adds the first conflicts to problems that are sorted worst first.
+/// Inserts the first few conflicts into `problems`, which is sorted worst first.
 pub fn add_conflicts<'a>(
     problems: &mut Vec<Problem>,
     conflicts: impl Iterator<Item = &'a Conflict> + Clone,
@@ -24,7 +24,7 @@ pub fn add_conflicts<'a>(
     problems.splice(at..at, found);
 }
 
-/// What a node has found out about its own volume.
+/// Returns the conflicts and rollbacks that a node has detected in its own data.
 pub(super) fn of_node(node: &Node) -> Vec<Problem> {
     let id = node.node_id;
     let found = |state: &str, cause: String, advice: &str| {

@@ -1,4 +1,4 @@
-//! What is wrong with one group.
+//! Diagnoses one group: a missing leader, absent or lagging members, damaged replicas, and its quota.
 
 use std::cmp::Reverse;
 
@@ -22,7 +22,7 @@ fn withdrawal(status: &GroupStatus) -> Option<Withdrawal> {
     Withdrawal::named_in(&status.failure)
 }
 
-/// The first replica is the best informed.
+/// Returns a group's problems, the worst first. The first of `replicas` must be the most up to date.
 pub fn of_group(
     replicas: &[Replica],
     nodes: &[Node],
@@ -70,7 +70,7 @@ struct Group<'a> {
     replicas: &'a [Replica],
     nodes: &'a [Node],
     directory: Option<&'a Directory>,
-    /// The flag that reaches the replicas.
+    /// The `--endpoint` flag for the nodes that have the replicas.
     reach: String,
 }
 
@@ -92,7 +92,7 @@ impl Group<'_> {
         self.directory?.catalog.group(self.best.group_id)
     }
 
-    /// The advice that has the planner replace a member. A retired member of a managed group needs none.
+    /// Returns the remedy that makes the planner replace a member. A retired member of a managed group is replaced without one.
     fn replacement(&self, record: &GroupRecord, node: u32, when: &str) -> Option<Remedy> {
         let id = record.group_id;
         let (text, verb) = if record.is_pinned {
@@ -141,7 +141,7 @@ impl Group<'_> {
             .as_ref()
     }
 
-    /// Why a member takes no part, and what brings it back.
+    /// Returns why a member is unavailable, and the remedy that brings it back. `None` if it is available.
     fn absence(&self, id: u32) -> Option<(String, Remedy)> {
         if self.is_retired(id) {
             return Some((format!("node {id} is retired"), self.plan()));
@@ -243,7 +243,7 @@ impl Group<'_> {
         Some(self.problem(Health::NoLeader, cause, remedies))
     }
 
-    /// The first remedy, and the one for a member that it does not bring back.
+    /// Returns `first`, followed by the remedy that replaces or removes the member if `first` does not help.
     fn remedies(&self, first: Remedy, node: u32, when: &str) -> Vec<Remedy> {
         let second = match self.record() {
             Some(record) => self.replacement(record, node, when),
@@ -263,7 +263,7 @@ impl Group<'_> {
     }
 
     fn member(&self, node: u32) -> Option<Problem> {
-        // A move shows the progress of its new replica.
+        // A replica that a move is adding is no problem. The move shows its progress.
         if self
             .record()
             .and_then(|record| record.r#move)

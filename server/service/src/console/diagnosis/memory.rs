@@ -1,4 +1,4 @@
-//! A node whose indexes come near its limit of memory.
+//! Diagnoses a node whose indexes approach its memory limit.
 
 use multiraft_proto::console::{Health, Node, Problem};
 
@@ -12,7 +12,7 @@ pub(super) fn of_node(node: &Node) -> Option<Problem> {
             "is running out of memory",
             "The groups with the largest indexes will stop growing.".to_owned(),
         ),
-        // This ranks with a group at its quota.
+        // This is as severe as a group at its quota.
         count => (
             Health::NoLeader,
             "has no memory for more keys",

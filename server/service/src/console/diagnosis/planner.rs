@@ -1,4 +1,4 @@
-//! What is wrong with the directory, with its planner, or with a node that it has enrolled.
+//! Diagnoses the directory (the group that lists all nodes and groups), its planner of replica moves, and its nodes.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use multiraft_server_cluster::is_live;
 use super::{MOST_LISTED, command, is_up, label, last_resort, list, problem, remedy, start};
 use crate::console::directory::Directory;
 
-/// The problems that a survey shows.
+/// Returns the problems in a survey, which is the cluster's state as the directory's leader sees it.
 pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {
     let survey = &directory.survey;
     let mut problems = Vec::new();
@@ -102,7 +102,7 @@ fn mass_failure(nodes: &[Node]) -> Problem {
     )
 }
 
-/// One problem for each obstacle. Groups that wait to be healed are counted apart.
+/// Returns one problem for each reason that blocks moves. Moves that replace a failed voter ("healing") are counted separately.
 fn blocked(survey: &SurveyResponse, nodes: &[Node]) -> Vec<Problem> {
     let mut kinds = BTreeMap::<_, Vec<&Blocked>>::new();
     for group in &survey.blocked {
@@ -139,7 +139,7 @@ fn blocked(survey: &SurveyResponse, nodes: &[Node]) -> Vec<Problem> {
     kinds.into_iter().map(describe).collect()
 }
 
-/// The advice for a node that is lost for good.
+/// Returns the remedy for a node that is permanently lost.
 pub(super) fn retirement(id: u32, nodes: &[Node]) -> Remedy {
     last_resort(
         format!(
@@ -149,7 +149,7 @@ pub(super) fn retirement(id: u32, nodes: &[Node]) -> Remedy {
     )
 }
 
-/// A silent node whose seat runs under a later id.
+/// Returns the problem of a silent node whose machine (its seat) has lost its disk, and runs under a newer node id.
 pub(super) fn healing_seat(id: u32, directory: &Directory, nodes: &[Node]) -> Option<Problem> {
     let former = directory.catalog.node(id)?;
     let mut later = directory.catalog.nodes().filter(|it| it.node_id > id);
@@ -160,7 +160,7 @@ pub(super) fn healing_seat(id: u32, directory: &Directory, nodes: &[Node]) -> Op
     Some(problem(Health::Degraded, title, cause, remedies))
 }
 
-/// A group that a command has left with fewer voters.
+/// Returns the problem of a group whose number of voters a command has lowered.
 fn weakened(group: &GroupRecord, nodes: &[Node]) -> Problem {
     let (id, now, former) = (group.group_id, group.voters, group.former_voters);
     let title = format!("{} has fewer copies", label(id, &group.name));
@@ -175,7 +175,7 @@ fn weakened(group: &GroupRecord, nodes: &[Node]) -> Problem {
     problem(Health::Degraded, title, cause, remedies)
 }
 
-/// How bad it is that an enrolled node is down, and what the planner does about it.
+/// Returns the severity of an enrolled node being down, and what the planner does about it.
 pub(super) fn outlook(state: &NodeState) -> (Health, &'static str) {
     let wish = state.record.as_ref().map(NodeRecord::wish);
     match (state.replicas, wish, state.health()) {
@@ -195,7 +195,7 @@ pub(super) fn outlook(state: &NodeState) -> (Health, &'static str) {
     }
 }
 
-/// A node that answers the console, and that the directory's leader does not hear.
+/// Returns the problem of a node that responds to the console, but whose reports do not reach the directory's leader.
 pub(super) fn unheard(id: u32, state: &NodeState) -> Option<Problem> {
     matches!(state.health(), Observed::Silent | Observed::Dead).then(|| {
         problem(

@@ -1,4 +1,4 @@
-//! What keeps a node from serving although it runs and its disk is well.
+//! Diagnoses a node that runs and has a healthy disk, but does not serve properly.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::{MOST_LISTED, about, command, label, problem, remedy};
 const CHECK_NETWORK: &str =
     "Check the network between the nodes, their certificates, and their logs.";
 
-/// The problems that a node reports beside its condition.
+/// Returns the problems that a node reports with its certificates, its replicas and its backup.
 pub(super) fn of_node(node: &Node, nodes: &[Node]) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut add = |health, state: &str, cause: &str, remedy| {
@@ -109,7 +109,7 @@ pub(super) fn of_node(node: &Node, nodes: &[Node]) -> Vec<Problem> {
     problems
 }
 
-/// The groups whose calls keep failing at a node.
+/// Returns a problem for each group whose calls keep failing at a node.
 pub(super) fn failing(nodes: &[Node], name: impl Fn(u32) -> Option<String>) -> Vec<Problem> {
     let live = nodes.iter().filter(|node| node.silence.is_empty());
     let all = live.flat_map(|node| node.failing.iter().map(|group| (node.node_id, group)));
@@ -135,7 +135,7 @@ pub(super) fn failing(nodes: &[Node], name: impl Fn(u32) -> Option<String>) -> V
     problems.collect()
 }
 
-/// The nodes that their peers reach, and that do not take part in their groups.
+/// Returns a problem for each node that is connected to its peers, but makes no progress in its groups.
 pub(super) fn without_progress(nodes: &[Node]) -> Vec<Problem> {
     let reporters = |peer: u32, named: fn(&Node) -> &[u32]| -> Vec<u32> {
         let live = nodes.iter().filter(|node| node.silence.is_empty());
@@ -176,7 +176,7 @@ pub(super) fn without_progress(nodes: &[Node]) -> Vec<Problem> {
         .collect()
 }
 
-/// The pairs of running nodes that have no connection.
+/// Returns a problem for each pair of running nodes that have no connection.
 pub fn broken_links(reports: &BTreeMap<u32, Report>) -> Vec<Problem> {
     let peers = |node| {
         reports
@@ -209,7 +209,7 @@ pub fn broken_links(reports: &BTreeMap<u32, Report>) -> Vec<Problem> {
     problems.collect()
 }
 
-/// A retired node that still runs with replicas.
+/// Returns the problem of a retired node that still runs with replicas.
 pub fn retired_but_running(id: u32, address: &str, replicas: u32) -> Problem {
     let cause = format!(
         "It answers at {address}, with replicas of {}. A client that reaches it may get old data.",

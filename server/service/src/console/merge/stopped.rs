@@ -1,4 +1,4 @@
-//! The groups that have a leader, but take no new data.
+//! Counts the groups that have a leader, but accept no new data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use multiraft_proto::console::{Health, Node, Report};
 use super::unpack;
 use crate::console::diagnosis::is_down;
 
-/// What the replicas with data and a leader report. The others may be out of date.
+/// The reasons for refusing writes, as reported by replicas that have data and a leader. Other replicas may be out of date.
 #[derive(Default)]
 pub(super) struct Obstacles {
     pub alarmed: BTreeSet<u32>,
@@ -36,7 +36,7 @@ impl Obstacles {
         all
     }
 
-    /// The states of the `groups` are newer than `at_quota`.
+    /// Returns the number of groups that accept no new data. The states in `groups` are newer than `at_quota`.
     pub fn count_stopped(&self, groups: &[(u32, Health)], at_quota: &BTreeMap<u32, String>) -> u32 {
         let stopped = groups.iter().filter(|(id, health)| match health {
             Health::NoLeader => false,

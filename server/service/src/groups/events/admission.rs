@@ -1,8 +1,8 @@
-//! Whether each group counts its replica here.
+//! Withholds a new replica's events until its group has accepted ("admitted") it as a member.
 //!
 //! A bootstrapped replica cannot tell a new group from a wiped disk. Its first events therefore wait until a leader has admitted
-//! it. Otherwise: 1. a controller bootstraps a wiped node; 2. it sees `member_ready`, and stops the next node; 3. the group has
-//! no quorum.
+//! it. Otherwise: 1. a controller bootstraps a wiped node; 2. the controller sees `member_ready`, and stops the next node; 3. the
+//! group has no quorum.
 
 use std::time::SystemTime;
 
@@ -35,7 +35,7 @@ impl EventHub {
             .is_none_or(|own| membership.incarnations.get(&self.node) == Some(&own))
     }
 
-    /// A replica has its state.
+    /// Handles a replica that has loaded its state. Its events are withheld if the membership does not record its incarnation.
     pub(super) fn on_loaded(
         &self,
         present: &mut NodeState,
@@ -48,13 +48,14 @@ impl EventHub {
         }
     }
 
-    /// The replica leads, has got a read index, or has applied the record of its incarnation.
+    /// Handles a replica that the group has admitted: it leads, has got a read index, or has applied the
+    /// record of its incarnation.
     pub(super) fn on_admitted(&self, present: &mut NodeState, group: GroupId, now: SystemTime) {
         self.release(present, group, now);
         present.unadmitted.remove(&group);
     }
 
-    /// Tells watchers of those of the replicas that still have no leader.
+    /// Publishes the withheld events of each of these replicas that still has no leader.
     pub(crate) fn announce(&self, groups: &[GroupId]) {
         let mut present = self.present.lock();
         for &group in groups {
@@ -78,7 +79,7 @@ impl EventHub {
             .count()
     }
 
-    /// Publishes an event of a replica's members or leader, unless [`Self::release`] will.
+    /// Publishes an event about a replica's members or leader. A withheld event is published later, by [`Self::release`].
     pub(super) fn publish_state(&self, present: &NodeState, group: GroupId, event: Event) {
         if !present.withholds(group) {
             self.feed.publish(event);

@@ -1,4 +1,4 @@
-//! The directory of this node's groups: their leaders and members, as of the last event.
+//! Queries for the leaders and members of this node's groups, as of the last event.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,35 +11,35 @@ use multiraft_proto::console::Leadership;
 use super::{EventHub, GroupState};
 
 impl EventHub {
-    /// The newest term seen of a group; `None` if it has no replica here.
+    /// Returns the newest known term of a group, or `None` if it has no local replica.
     pub fn term(&self, group: GroupId) -> Option<Term> {
         let present = self.present.lock();
         let group = present.groups.get(&group)?;
         Some(group.leader.as_ref().map_or(Term::ZERO, |leader| leader.0))
     }
 
-    /// Whether a group was here until it went on without this node.
+    /// Whether this node has left a group that continues on other nodes, and has not joined it again.
     pub fn is_elsewhere(&self, group: GroupId) -> bool {
         let present = self.present.lock();
         present.left.contains_key(&group) && !present.groups.contains_key(&group)
     }
 
-    /// Whether this node has had a replica of the group that others went on with.
+    /// Whether this node has ever left the group while other members remained.
     pub(crate) fn has_left(&self, group: GroupId) -> bool {
         self.present.lock().left.contains_key(&group)
     }
 
-    /// The groups that have a replica here.
+    /// Returns the groups that have a local replica.
     pub(crate) fn groups(&self) -> Vec<GroupId> {
         self.present.lock().groups.keys().copied().collect()
     }
 
-    /// Whether there are none.
+    /// Whether the node has no replicas.
     pub(crate) fn is_empty(&self) -> bool {
         self.present.lock().groups.is_empty()
     }
 
-    /// The members and the leader of a group that has a replica here.
+    /// Returns the members and the leader of a group that has a local replica.
     pub(crate) fn replica(&self, group: GroupId) -> Option<(Arc<Membership>, Option<NodeId>)> {
         let present = self.present.lock();
         let group = present.groups.get(&group)?;
@@ -51,12 +51,12 @@ impl EventHub {
         Some(self.replica(group)?.0.configuration())
     }
 
-    /// Who leads a group, as known here.
+    /// Returns a group's leader, as known on this node.
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
         self.present.lock().leader(group)
     }
 
-    /// The last leaders of a group, the newest first.
+    /// Returns the recent leaders of a group, the newest first.
     pub fn leaders(&self, group: GroupId) -> Vec<Leadership> {
         self.present
             .lock()
@@ -66,7 +66,7 @@ impl EventHub {
             .unwrap_or_default()
     }
 
-    /// How many leaders of a group were seen since the start.
+    /// Returns how many leaders of a group were seen since the node's start.
     pub(crate) fn leader_changes(&self, group: GroupId) -> u64 {
         let present = self.present.lock();
         present
@@ -75,13 +75,13 @@ impl EventHub {
             .map_or(0, |group| group.leader_changes)
     }
 
-    /// A number from what a group knows of command formats; `None` if it has no replica here.
+    /// Returns the command format that `of` reads from a group's membership, or `None` if the group has no local replica.
     pub(crate) fn format(&self, group: GroupId, of: fn(&Membership) -> u32) -> Option<u32> {
         let present = self.present.lock();
         Some(of(&present.groups.get(&group)?.membership))
     }
 
-    /// The groups that this node leads.
+    /// Returns the groups that this node leads.
     pub fn led(&self) -> Vec<GroupId> {
         let present = self.present.lock();
         let leader = |group: &GroupState| group.leader.as_ref()?.1;
@@ -90,13 +90,13 @@ impl EventHub {
         led.map(|(group, _)| *group).collect()
     }
 
-    /// The members of a group; `None` if it has no replica here.
+    /// Returns the members of a group, or `None` if it has no local replica.
     pub fn membership(&self, group: GroupId) -> Option<Membership> {
         let present = self.present.lock();
         Some(Membership::clone(&present.groups.get(&group)?.membership))
     }
 
-    /// The node that a group here has as a member at this address.
+    /// Returns the node that has this Raft address in any local group.
     pub fn node_at(&self, address: &PeerAddress) -> Option<NodeId> {
         let present = self.present.lock();
         let groups = present.groups.values();
@@ -105,13 +105,14 @@ impl EventHub {
         found.map(|(node, _)| *node)
     }
 
-    /// Whether a replica of the group is here and has its state.
+    /// Whether the group has a local replica with a usable state.
     pub fn is_ready(&self, group: GroupId) -> bool {
         let present = self.present.lock();
         present.groups.get(&group).is_some_and(GroupState::is_ready)
     }
 
-    /// The other members that store a group's data, the leader first. For a group that this node has left, the last known ones.
+    /// Returns the other members that store a group's data, the leader first.
+    /// For a group that this node has left, they are the last known ones.
     pub(crate) fn other_data_members(&self, group: GroupId) -> Vec<(NodeId, PeerAddress)> {
         let present = self.present.lock();
         let here = present.groups.get(&group);
@@ -124,7 +125,7 @@ impl EventHub {
         members
     }
 
-    /// The members that store the data of any group that this node has left, or has no present state of.
+    /// Returns the members that store the data of any group that this node has left, or whose current state it lacks.
     pub(crate) fn remote_data_members(&self) -> Vec<(NodeId, PeerAddress)> {
         let present = self.present.lock();
         let groups = present.groups.values();
@@ -137,7 +138,7 @@ impl EventHub {
         self.with_data(present.left.values().chain(stateless))
     }
 
-    /// Whether any replica here is a witness or awaits its present state.
+    /// Whether any local replica is a witness, awaits a snapshot, or is still catching up.
     pub(crate) fn has_stateless(&self) -> bool {
         let present = self.present.lock();
         let mut groups = present.groups.values();
@@ -149,7 +150,7 @@ impl EventHub {
         !group.is_ready() || own.is_some_and(|own| own.role == MemberRole::Witness)
     }
 
-    /// The other nodes that store data in these memberships. A node's last address counts.
+    /// Returns the other nodes that store data in these memberships. If a node has several addresses, the last one is used.
     fn with_data<'a>(
         &self,
         memberships: impl Iterator<Item = &'a Arc<Membership>>,
@@ -165,7 +166,7 @@ impl EventHub {
             .collect()
     }
 
-    /// Whom to ask for a group's data, if the replica here is a witness and keeps none.
+    /// Returns the members that store a group's data, if the local replica is a witness and so stores none.
     pub fn data_elsewhere(&self, group: GroupId) -> Option<DataMembers> {
         let present = self.present.lock();
         let group = present.groups.get(&group)?;

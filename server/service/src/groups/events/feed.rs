@@ -1,13 +1,12 @@
-//! What happened lately, for any number of watchers, at a cost that does not grow with their number.
+//! A ring buffer of recent events for any number of watchers. The cost of publishing does not grow with their number.
 //!
 //! ```text
-//! shard ─ publish ─▶ ring ◀─ takes what is new ─ watcher ◀─ woken, in turn ─ Feed::wake_watchers
+//! shard ─ publish ─▶ ring ◀─ takes new events ─ watcher ◀─ wakes in batches ─ Feed::wake_watchers
 //! ```
 //!
-//! Whoever publishes puts an event into the ring, and wakes one task at most. Each wake-up of a watcher
-//! costs a pass through gRPC and a write to a socket, whether there is one event or a hundred: so that task
-//! wakes only [`LOT`] watchers each [`PAUSE`], in the order in which they began to wait. The more
-//! watchers there are, the later each is woken, and the more it gets at once.
+//! The publisher adds an event to the ring, and wakes at most one task. Each wake-up of a watcher costs a pass through gRPC and a
+//! socket write, for one event or for a hundred. That task therefore wakes only [`LOT`] watchers in each [`PAUSE`], in the order
+//! in which they began to wait. With more watchers, each is woken later and gets more events at once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -20,17 +19,17 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio_stream::Stream;
 
-/// Events that a watcher may lag behind before it is cut off.
+/// The capacity of the ring. A watcher that lags by more events is cut off.
 pub const RING_EVENTS: usize = 16 << 10;
-/// Watchers that are woken at once.
+/// The number of watchers that are woken in one batch ("lot").
 pub const LOT: usize = 5;
-/// The time from one lot to the next. With [`LOT`], it bounds the wake-ups at 250 per second, because they take
-/// processor time from requests. With 1,000 watchers, an event can therefore be four seconds late.
+/// The time between two batches. With [`LOT`], it bounds the wake-ups at 250 per second, because they take processor time from
+/// requests. With 1,000 watchers, an event can therefore be four seconds late.
 pub const PAUSE: Duration = Duration::from_millis(20);
-/// Events that a watcher takes out of the ring at once, so that others get at it in between.
+/// The maximum number of events that a watcher takes at once, so that it holds the ring's lock only briefly.
 const TAKEN_EVENTS: usize = 64;
 
-/// See the module's documentation.
+/// The ring of recent events, and the queue of the watchers that wait for more.
 #[derive(Default)]
 pub struct Feed {
     ring: Mutex<Ring>,
@@ -40,42 +39,42 @@ pub struct Feed {
 #[derive(Default)]
 struct Ring {
     events: VecDeque<Event>,
-    /// Events published so far: the number of the next one.
+    /// The number of events published so far, which is the sequence number of the next one.
     end: u64,
-    /// Watchers that have seen everything up to when they came, by ticket: the first has waited longest.
+    /// The watchers that wait for an event, keyed by ticket. The first has waited longest.
     waiting: BTreeMap<u64, Waiting>,
     next_ticket: u64,
 }
 
 struct Waiting {
-    /// [`Ring::end`] then. It never goes back, so no later ticket has seen less.
+    /// [`Ring::end`] when the watcher began to wait. It never decreases from one ticket to the next.
     seen: u64,
     wake: oneshot::Sender<()>,
 }
 
-/// The watcher was too slow: so many events were dropped before it took them.
+/// The error of a watcher that was too slow, with the number of events that it has missed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0} events were lost")]
 pub struct Lost(pub u64);
 
-/// Each event once, in order, from when it was made on. It ends with the first loss.
+/// A stream of all events since its creation, in order. It ends after its first [`Lost`] error.
 pub struct Watcher {
     feed: Arc<Feed>,
-    /// The number of the first event not taken.
+    /// The sequence number of the first event that was not taken yet.
     next: u64,
     taken: std::vec::IntoIter<Event>,
     place: Option<WaiterSlot>,
     has_lost: bool,
 }
 
-/// A watcher's place among those that wait.
+/// A watcher's entry in the wait queue.
 struct WaiterSlot {
     ticket: u64,
     woken: oneshot::Receiver<()>,
 }
 
 impl Feed {
-    /// Adds an event, and drops the oldest of a full ring.
+    /// Adds an event. A full ring drops its oldest one.
     pub fn publish(&self, event: Event) {
         let mut ring = self.ring.lock();
         if ring.events.len() == RING_EVENTS {
@@ -87,7 +86,7 @@ impl Feed {
         self.published.notify_one();
     }
 
-    /// So many of the events, the newest first.
+    /// Returns up to `most` recent events, the newest first.
     pub fn newest(&self, most: usize) -> Vec<Event> {
         self.ring
             .lock()
@@ -99,7 +98,7 @@ impl Feed {
             .collect()
     }
 
-    /// A watcher of what is published from now on.
+    /// Returns a watcher of the events that are published after this call.
     pub fn watch(self: &Arc<Self>) -> Watcher {
         Watcher {
             feed: Arc::clone(self),
@@ -110,12 +109,12 @@ impl Feed {
         }
     }
 
-    /// Wakes those who wait for what was published, until it is dropped. Without it they wait for ever.
+    /// Wakes the watchers that have new events, until the future is dropped. Watchers wait for ever unless it runs.
     pub async fn wake_watchers(&self) {
         loop {
             let lot = self.ring.lock().take_lot();
             if lot.is_empty() {
-                self.published.notified().await; // at once if anything came since the look
+                self.published.notified().await; // returns at once if an event was published meanwhile
                 continue;
             }
             for wake in lot {
@@ -129,7 +128,7 @@ impl Feed {
 }
 
 impl Ring {
-    /// Those who have waited longest for something that is there now.
+    /// Removes and returns the next batch: the watchers with new events that have waited longest.
     fn take_lot(&mut self) -> Vec<oneshot::Sender<()>> {
         let mut lot = Vec::new();
         while lot.len() < LOT {
@@ -160,7 +159,7 @@ impl Stream for Watcher {
                 return Poll::Ready(Some(Ok(event)));
             }
             if let Some(place) = &mut this.place {
-                // A sender is never dropped unused: a place is given up by its watcher alone.
+                // A sender is never dropped unused, because only the watcher itself cancels its wait.
                 let woken = ready!(Pin::new(&mut place.woken).poll(cx));
                 assert_eq!(woken, Ok(()));
                 this.place = None;

@@ -1,11 +1,13 @@
-//! How far each replica is on its way into service.
+//! Tracks whether each local replica has caught up far enough to serve. A replay is that phase of catching up.
 //!
 //! ```text
 //! Stateless ─ a start, a refill or a first snapshot ─▶ Replaying ─ it applies a read index ─▶ Current ─ damage ─▶ Stateless
 //! ```
-//! A replaying replica serves nothing. Otherwise: 1. a group enables authentication; 2. a replica restarts from an older state;
-//! 3. it accepts a watch without credentials; 4. that watch receives all later writes. The replica's own commit index is no
-//! measure, because it is not stored with every write (thesis §3.8).
+//! A refill replaces a damaged state from a snapshot or from the log.
+//!
+//! A replaying replica serves nothing. Otherwise: 1. a group enables authentication; 2. a replica restarts from an older
+//! state; 3. it accepts a watch without credentials; 4. that watch receives all later writes. The replica's own commit index
+//! cannot end the replay, because it is not stored with every write (thesis §3.8).
 
 use std::time::SystemTime;
 
@@ -15,7 +17,7 @@ use multiraft_server_cluster::internal::health::{Standing, Unsettled};
 
 use super::{EventHub, NodeState};
 
-/// One way from a stored state to the present. A read index counts only for the replay in which it was requested.
+/// The id of one replay. A read index counts only for the replay in which it was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Replay(u64);
 
@@ -65,7 +67,7 @@ impl EventHub {
         )
     }
 
-    /// The replay of a replica that is [`Standing::Replaying`].
+    /// Returns the replay of a replica that is [`Standing::Replaying`].
     pub(crate) fn replay(&self, group: GroupId) -> Option<Replay> {
         let replay = self.present.lock().replays.get(&group).copied();
         replay.filter(|_| self.standing(group) == Standing::Replaying)
@@ -86,7 +88,7 @@ impl EventHub {
         }
     }
 
-    /// The replays of the replicas that know a leader.
+    /// Returns the replays of the replicas that know a leader.
     pub(crate) fn led_replays(&self) -> Vec<(GroupId, Replay)> {
         self.present.lock().led_replays().collect()
     }
@@ -96,9 +98,9 @@ impl EventHub {
         self.replaying.notified().await;
     }
 
-    /// The replica has applied a read index that was requested during this replay.
+    /// Ends a replay, after the replica has applied a read index that was requested during it.
     pub(crate) fn end_replay(&self, group: GroupId, replay: Replay) {
-        let is_witness = self.standing(group) == Standing::Witness; // it has asked no leader
+        let is_witness = self.standing(group) == Standing::Witness; // a witness has asked no leader
         let mut present = self.present.lock();
         if present.replays.get(&group) == Some(&replay) {
             present.replays.remove(&group);

@@ -1,4 +1,4 @@
-//! The group and the sender of a call. The dispatcher resolves them for its counters, its route and its handler.
+//! Resolves the group and the sender of a call once. The dispatcher's counters, its routing and the handler share the result.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -13,25 +13,27 @@ use super::Gate;
 use crate::access::audit_refusal;
 use crate::groups::Backend;
 
-/// A request carries this in its extensions, within an `Arc`.
+/// The group and the sender of a call. A request carries this in its extensions, within an `Arc`.
 pub(crate) struct ResolvedCall {
     pub group: GroupId,
-    /// `None`: the group was chosen by id.
+    /// The name that has selected the group. `None` if it was selected by id.
     pub name: Option<Arc<str>>,
     pub credentials: Credentials,
     is_expired: AtomicBool,
 }
 
 impl ResolvedCall {
-    /// A call that has waited is resolved again. Otherwise: 1. a client sends its headers; 2. the name moves to another group,
-    /// or the client loses its right; 3. the message arrives a minute later, and is admitted to the old group.
+    /// Marks a call that has waited, so that it is resolved again.
+    ///
+    /// Otherwise: 1. a client sends its headers; 2. the name moves to another group, or the client loses its right; 3. the
+    /// message arrives a minute later, and is admitted to the old group.
     pub fn expire(&self) {
         self.is_expired.store(true, Relaxed);
     }
 }
 
 impl<B: Backend> Gate<B> {
-    /// The resolution that a request carries, or else a new one.
+    /// Returns the result that a request carries, or resolves the request if that result is missing or has expired.
     pub(crate) fn resolve(
         &self,
         metadata: &MetadataMap,
@@ -51,7 +53,7 @@ impl<B: Backend> Gate<B> {
         }))
     }
 
-    /// The same for a handler, which audits a refusal.
+    /// As [`Self::resolve`], for a handler. A refusal is written to the audit log.
     pub(super) fn call<T>(&self, request: &Request<T>) -> Result<Arc<ResolvedCall>, Status> {
         let known = request.extensions();
         self.resolve(request.metadata(), known, || audit_refusal("keys", known))

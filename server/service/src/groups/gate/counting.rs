@@ -1,4 +1,4 @@
-//! The counts of failed proposals and slow read indexes. A client that gives up drops its call, so both are counted on drop.
+//! Counts failed proposals and slow read indexes. A cancelled call is simply dropped, so guards count both on drop.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ impl<'a, B: Backend> PendingWrite<'a, B> {
         }
     }
 
-    /// The wait has ended. `failure` is its error, unless that only refuses the request.
+    /// Ends the wait. `failure` is its error, or `None` if the request has succeeded or was merely refused.
     pub fn end(mut self, failure: Option<&tonic::Status>) {
         self.is_failed = failure.is_some();
     }

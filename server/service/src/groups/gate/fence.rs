@@ -1,4 +1,7 @@
-//! A call is served only while its group's own log agrees with the client's choice. [`multiraft_kv::fence`] has the reason.
+//! Checks calls against their group's fence: a log entry after which the group refuses its former name, or all clients.
+//!
+//! A node resolves a name from its own copy of the cluster's records, which may be stale.
+//! The group's own log therefore decides whether the call is served. See [`multiraft_kv::fence`].
 
 use bytes::Bytes;
 use multiraft_engine::types::{GroupId, Index};
@@ -11,7 +14,7 @@ use crate::error::BackendError;
 use crate::groups::backend::Backend;
 
 impl<B: Backend> Gate<B> {
-    /// As [`Self::sender`], with the gate for the rest of this call.
+    /// As [`Self::sender`], but also returns a gate for the rest of this call, which holds the chosen name.
     pub(crate) fn enter<T>(
         &self,
         request: &Request<T>,
@@ -23,7 +26,7 @@ impl<B: Backend> Gate<B> {
         Ok((gate, call.group, call.credentials.clone()))
     }
 
-    /// A gate whose reads and writes fail once the group has lost the name by which this request chooses it.
+    /// Returns a gate whose reads and writes fail once the group has lost the name by which this request selects it.
     pub(crate) fn for_call<T>(&self, request: &Request<T>) -> Result<Self, Status> {
         let chosen = self.call(request)?.name.clone();
         Ok(Self {
@@ -32,7 +35,7 @@ impl<B: Backend> Gate<B> {
         })
     }
 
-    /// The name by which this call has chosen its group.
+    /// Returns the name by which this call has selected its group.
     pub(crate) fn chosen(&self) -> Option<&str> {
         self.chosen.as_deref()
     }
@@ -43,14 +46,14 @@ impl<B: Backend> Gate<B> {
             .with_fence(group, |fence, _| fence.is_some())
     }
 
-    /// Whether the entries that are applied here admit this call.
+    /// Checks this call against the group's name and fence, as far as they are applied on this node.
     pub(crate) fn check_fence(&self, group: GroupId) -> Result<(), Status> {
         let admits = |fence, name: &str| fence::admits(fence, name, self.chosen());
         let is_admitted = self.backend.machine().with_fence(group, admits);
         is_admitted.then_some(()).ok_or_else(|| fenced_off(group))
     }
 
-    /// Whether a serializable read needs no quorum. A node that is cut off cannot know that a name has gone to another tenant.
+    /// Whether a serializable read needs no quorum. A node that is cut off cannot know that a name has moved to another tenant.
     pub(super) fn may_read_locally(&self, group: GroupId) -> bool {
         let records = self.backend.records();
         let knows_name =
@@ -58,7 +61,7 @@ impl<B: Backend> Gate<B> {
         knows_name && self.check_fence(group).is_ok()
     }
 
-    /// A read barrier, behind which the group still admits this call.
+    /// Waits for a read barrier, and then checks this call against the group's fence.
     pub(super) async fn fenced_barrier(&self, group: GroupId) -> Result<Index, Status> {
         let pending = PendingRead::begin(self, group);
         let needed = self.backend.read_barrier(group).await?;
@@ -71,7 +74,8 @@ impl<B: Backend> Gate<B> {
         self.check_fence(group).map(|()| needed)
     }
 
-    /// A command with the name under which it came. Only a directory logs fences.
+    /// Adds the client's name for the group to a command.
+    /// Only a cluster with a directory logs fences, so other nodes add nothing.
     pub(super) fn addressed(&self, command: Bytes) -> Bytes {
         match self.chosen() {
             Some(name) if self.backend.records().is_enrolled() => fence::addressed(&command, name),
@@ -79,7 +83,8 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// A group without a fence has applied a command under any name. Its outcome is then withheld.
+    /// Fails if the group had lost the client's name when it applied a command.
+    /// A group without a fence applies the command under any name, so the client then gets a timeout, and not the result.
     pub(super) fn check_outcome(
         &self,
         group: GroupId,

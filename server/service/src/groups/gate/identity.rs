@@ -1,4 +1,4 @@
-//! Who a client is, which group it means, and whether it may mean that one.
+//! Identifies a request's client and group, and checks that the client may access that group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,17 +19,16 @@ use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::route::PortGroup;
 
-/// A group, and the first name by which a certificate or a request has chosen it.
+/// A group, and the first name by which a certificate or a request has selected it.
 type Choice = (GroupId, Option<Arc<str>>);
 
 impl<B: Backend> Gate<B> {
-    /// Which group a request means.
+    /// Returns the group that a request selects.
     pub fn group<T>(&self, request: &Request<T>) -> Result<GroupId, Status> {
         self.group_of(request.metadata(), request.extensions())
     }
 
-    /// The same for a request of any kind. A client whose certificate is for one group means that one, and may mean no
-    /// other.
+    /// As [`Self::group`], from the parts of a request. A certificate for one group selects that group, and permits no other.
     pub fn group_of(
         &self,
         metadata: &MetadataMap,
@@ -55,7 +54,7 @@ impl<B: Backend> Gate<B> {
         self.choose(own, metadata, extensions)
     }
 
-    /// The same for the health of a group, which every role may ask for.
+    /// Returns the group that a health check selects. A client with any role may check any group.
     pub fn meant_by(
         &self,
         metadata: &MetadataMap,
@@ -107,13 +106,13 @@ impl<B: Backend> Gate<B> {
         Ok((self.find(named)?, name))
     }
 
-    /// Whether a request or its client's certificate names a group, rightly or not.
+    /// Whether a request or its client's certificate names a group, even an invalid one.
     pub(crate) fn selects_group(&self, metadata: &MetadataMap, extensions: &Extensions) -> bool {
         !matches!(self.named(metadata, extensions), Ok(None))
             || !matches!(self.certified(extensions), Ok(None))
     }
 
-    /// The group that a request selects by its port, its metadata or its host name.
+    /// Returns the group that a request selects by its port, its metadata or its host name.
     ///
     /// On a port that serves one group, the host name selects nothing.
     pub(crate) fn named(
@@ -136,7 +135,8 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// The group of a request that selects none. An id follows its tenant through replacements, as a name does.
+    /// Returns the group for a request that selects none.
+    /// If a restore has replaced the configured group, its successor is returned.
     pub(crate) fn default_group(&self) -> Result<GroupRef, Status> {
         Ok(match self.configured_default()? {
             GroupRef::Id(id) => GroupRef::Id(self.backend.records().successor(id).unwrap_or(id)),
@@ -144,7 +144,7 @@ impl<B: Backend> Gate<B> {
         })
     }
 
-    /// The value of `--default-group`.
+    /// Returns the value of `--default-group`. Fails if that is `none`.
     pub(crate) fn configured_default(&self) -> Result<GroupRef, Status> {
         self.settings().default_group.clone().ok_or_else(|| {
 Status::invalid_argument(format!(
@@ -154,7 +154,7 @@ Status::invalid_argument(format!(
         })
     }
 
-    /// The references to its group in a request and in its client's certificate, or else the default.
+    /// Returns all references to a group in a request and in its client's certificate, or else the default group.
     pub(crate) fn choices(
         &self,
         metadata: &MetadataMap,
@@ -168,7 +168,7 @@ Status::invalid_argument(format!(
         Ok(choices)
     }
 
-    /// The groups that the host names and the tenant of a client's certificate stand for.
+    /// Returns the groups that a client's certificate names, by host name or by tenant.
     fn in_certificate(&self, extensions: &Extensions) -> Result<Vec<GroupRef>, Status> {
         let names = self.client(extensions)?.into_iter();
         let names = names.filter(|_| self.mode().sole_group().is_none());
@@ -187,7 +187,7 @@ Status::invalid_argument(format!(
             .collect()
     }
 
-    /// The names in a client's certificate, or that of its token; `None`: it needs neither.
+    /// Returns the names in a client's certificate, or the name of its token. `None` if the client has neither and needs neither.
     fn client<'a>(&self, extensions: &'a Extensions) -> Result<Option<&'a ClientNames>, Status> {
         let names = ClientNames::of(extensions)?;
         if names.is_none()
@@ -201,7 +201,7 @@ Status::invalid_argument(format!(
         Ok(names)
     }
 
-    /// Whether a client has this role on the node. Without certificates and tokens, each has all roles.
+    /// Checks that a client has this role on the node. Without certificates and tokens, every client has all roles.
     pub fn check_role(&self, extensions: &Extensions, needed: Role) -> Result<(), Status> {
         if let Some(group) = self.certified(extensions)? {
             return Err(Status::permission_denied(format!(
@@ -222,10 +222,10 @@ Status::invalid_argument(format!(
         Ok(())
     }
 
-    /// A client's role on the node.
+    /// Returns a client's role on the node.
     pub fn role(&self, extensions: &Extensions) -> Result<Option<Role>, Status> {
         if let Some(group) = self.mode().guarding_group() {
-            // The node's own services would bypass the group's users.
+            // The group's `Auth` rules guard the node's own services too, which could otherwise bypass them.
             let is_root = self
                 .common_name(extensions)?
                 .is_some_and(|name| name == "root");
@@ -239,7 +239,7 @@ Status::invalid_argument(format!(
         Ok(access.borrow().role(names.common.as_deref()))
     }
 
-    /// The one group that a client's certificate is for, if it names one.
+    /// Returns the one group to which a client's certificate is restricted, if it names one.
     pub fn certified(&self, extensions: &Extensions) -> Result<Option<GroupId>, Status> {
         Ok(self.certified_choice(extensions)?.map(|(group, _)| group))
     }
@@ -269,7 +269,7 @@ Status::invalid_argument(format!(
         NodeId::new(u32::try_from(self.backend.header_info().member_id).ok()?)
     }
 
-    /// The group that is named so.
+    /// Resolves a group's name or id.
     pub fn find(&self, named: GroupRef) -> Result<GroupId, BackendError> {
         let name = match named {
             GroupRef::Id(group) => return Ok(group),
@@ -302,8 +302,8 @@ Status::invalid_argument(format!(
         }
     }
 
-    /// Who sends a request: whom its token names, in either of the places where etcd's clients put it, else whom the
-    /// certificate of the connection names.
+    /// Returns the sender's credentials: its token, from either of the two headers that etcd's clients use, or else the user in
+    /// the connection's certificate.
     pub(super) fn credentials(
         &self,
         metadata: &MetadataMap,
@@ -311,7 +311,7 @@ Status::invalid_argument(format!(
     ) -> Result<Credentials, Status> {
         if let Some(token) = metadata.get("token").or(metadata.get("authorization")) {
             if !self.mode().takes_passwords() {
-                return Ok(Credentials::Token(String::new())); // an invalid one
+                return Ok(Credentials::Token(String::new())); // an invalid token
             }
             let token = token.to_str().unwrap_or_default();
             let token = token.strip_prefix("Bearer ").unwrap_or(token);
@@ -321,7 +321,7 @@ Status::invalid_argument(format!(
         Ok(user.map_or(Credentials::None, Credentials::CommonName))
     }
 
-    /// The user whom a client's certificate names.
+    /// Returns the user that a client's certificate names.
     fn common_name<'a>(&self, extensions: &'a Extensions) -> Result<Option<&'a String>, Status> {
         let is_trusted = self.mode().trusts_common_names();
         let names = self.client(extensions)?.filter(|_| is_trusted);

@@ -1,4 +1,4 @@
-//! The start of an etcd member, which serves no client before it has caught up with its group.
+//! Delays clients while a node that acts as an etcd member starts, until it has caught up with its group.
 //!
 //! As in etcd, a call waits until its own deadline, also before the member has its group.
 
@@ -33,8 +33,8 @@ impl<B: Backend> Gate<B> {
 
     /// Whether a starting etcd member was added as a voter, and is still a learner.
     ///
-    /// It must not serve yet. Otherwise: 1. a rolling replacement takes it for a voter, as in etcd; 2. it stops the next
-    /// member; 3. the group has no quorum.
+    /// Such a member must not serve yet. Otherwise: 1. a rolling replacement takes it for a voter, as in etcd; 2. the replacement
+    /// stops the next member; 3. the group has no quorum.
     pub(crate) fn awaits_vote(&self) -> bool {
         let is_waiting = |node: u32| {
             Invitation::of(node) == Some(Invitation::Voter)
@@ -72,7 +72,7 @@ impl<B: Backend> Gate<B> {
         Ok(())
     }
 
-    /// Returns when the member has caught up once, and has the vote that it was invited to.
+    /// Waits until the member has caught up once. A member that was added as a voter also waits for its promotion.
     pub(crate) async fn opened(&self) {
         let caught_up = async || {
             while self.backend.read_barrier(EtcdMember::GROUP).await.is_err() || self.awaits_vote()

@@ -1,4 +1,4 @@
-//! Commands that only members with a newer version can apply.
+//! Proposes commands of a newer format, such as changes of a group's options. All members must support that format first.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use crate::groups::backend::Backend;
 use crate::groups::status::refused;
 use crate::telemetry::traces::Kind;
 
-/// How long the members of a new group may take to tell their command formats.
+/// How long the members of a new group may take to report their command formats.
 const FORMAT_PATIENCE: Duration = Duration::from_secs(4);
 const LOOK_PERIOD: Duration = Duration::from_millis(20);
 
 impl<B: Backend> Gate<B> {
-    /// Waits until all members of a group know this command format.
+    /// Waits until all members of a group support this command format.
     pub(super) async fn await_format(&self, group: GroupId, format: u32) -> Result<(), Status> {
         let agreed = async {
             while self.backend.command_format(group) < format {
@@ -34,7 +34,7 @@ impl<B: Backend> Gate<B> {
         })
     }
 
-    /// Changes a group's options through its log. The caller has checked who asks.
+    /// Changes a group's options through its log. The caller must have checked the client's permission.
     pub(crate) async fn change_options(
         &self,
         group: GroupId,

@@ -1,4 +1,4 @@
-//! What the gate does about a replica that replays its log, has no quorum, or is on a sick node.
+//! The gate's checks for a replica that is still catching up, has no quorum, or is on an unhealthy node.
 
 use std::time::Duration;
 
@@ -14,18 +14,19 @@ use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::outage::Outage;
 
-/// How long a copy or a new watch waits for an election.
+/// How long an export or a new watch waits for an election.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(3);
 
-/// The entry that a copy of a group must have applied.
+/// The index that an export of a group must have applied.
 pub(crate) struct CopyPoint {
     pub index: Index,
-    /// A quorum has confirmed that no acknowledged write is newer.
+    /// Whether a quorum has confirmed that no acknowledged write is newer.
     pub is_confirmed: bool,
 }
 
 impl<B: Backend> Gate<B> {
-    /// Waits until the access rules here are not those of the past. A replica without a state still describes itself.
+    /// Waits until the replica has caught up, so that its access rules are current.
+    /// A replica without a state still serves its status.
     pub(super) async fn await_rules(&self, group: GroupId, need: &Need) -> Result<(), Status> {
         if *need == Need::Known && self.backend.check_local(group).is_err() {
             return Ok(());
@@ -33,7 +34,8 @@ impl<B: Backend> Gate<B> {
         self.await_current(group).await
     }
 
-    /// Admits a question about a group's members. They are no part of its data, and a recovery begins with them.
+    /// Admits a request for a group's members, even without a leader.
+    /// They are not part of the group's data, and an operator needs them to begin a recovery.
     pub(crate) async fn admit_without_quorum<T: Sync>(
         &self,
         request: &Request<T>,
@@ -46,13 +48,13 @@ impl<B: Backend> Gate<B> {
         Ok(group)
     }
 
-    /// Waits for the end of a replay. Fails for a replica without a state.
+    /// Waits until the replica has caught up after its start. Fails for a replica without a state.
     pub(crate) async fn await_current(&self, group: GroupId) -> Result<(), Status> {
         self.backend.catch_up(group).await?;
         self.check_still_current(group)
     }
 
-    /// Refuses the result of a read that has waited for a thread or for memory while its replica began a refill.
+    /// Refuses the result of a read if the replica's state began to be replaced while the read waited for a thread or for memory.
     pub(super) fn check_still_current(&self, group: GroupId) -> Result<(), Status> {
         if self.backend.is_current(group) {
             return Ok(());
@@ -62,12 +64,12 @@ impl<B: Backend> Gate<B> {
         Err(BackendError::Unavailable(why).into())
     }
 
-    /// Whether a call requires a leader, and the replica here knows none.
+    /// Whether a call requires a leader, and the local replica knows none.
     pub(crate) fn lacks_leader(&self, group: GroupId, metadata: &MetadataMap) -> bool {
         needs_leader(metadata) && !self.backend.has_leader(group)
     }
 
-    /// A read barrier that waits for one election only. `None`: the replica still has no leader.
+    /// As [`Self::barrier`], but waits for one election only. Returns `None` if the replica still has no leader.
     pub(crate) async fn barrier_if_led(
         &self,
         group: GroupId,
@@ -81,7 +83,7 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// Returns when a stream is to move to another member.
+    /// Waits until a stream should move to another member, and returns the status that ends it.
     pub(crate) async fn evicted(&self, group: GroupId) -> Status {
         let (alarm, mut outage) = (self.alarm(group), Outage::default());
         let mut revision = None;
@@ -101,7 +103,7 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// The read barrier of a copy for an operator. The applied state stands in if the group elects no leader.
+    /// Waits for the read barrier of an operator's export. If the group elects no leader, the locally applied state is used.
     pub(crate) async fn copy_point(&self, group: GroupId) -> Result<CopyPoint, Status> {
         let confirmed = self.barrier_if_led(group, false).await?;
         let index = confirmed.map_or_else(|| self.backend.check_local(group), Ok)?;

@@ -1,8 +1,9 @@
-//! A request pays before it is proposed for what its entry will cost ([`Work`]).
+//! Charges a request to its group's rate limit before it is proposed, for the estimated [`Work`] of applying it.
 //!
-//! The work is counted by the state of this moment. Else unbounded: 1. a client puts a large value; 2. behind it, and before
-//! it is applied, come thousands of puts that keep that value; 3. each was counted by the small value before. So a group has
-//! only a few such requests under way, and each is counted again when it is its turn.
+//! The estimate uses the current state, which the requests in flight can change. A group therefore has only a few expensive
+//! requests in flight, and each is estimated again when it gets its permit. Otherwise the work is unbounded: 1. a client puts a
+//! large value; 2. before that put is applied, thousands of puts follow that keep the key's value; 3. each of them was charged
+//! for the former small value.
 //!
 //! `docs/internals/admission.md#charging` has the limits: the age of that state, and the number of expensive writes in flight.
 
@@ -22,14 +23,14 @@ use super::Gate;
 use crate::admission::{Cost, Permit};
 use crate::groups::backend::Backend;
 
-/// A count goes by a state that is at most so much older than its request.
+/// How much older than its request the state may be on which an estimate is based.
 const MOST_AGE: Duration = Duration::from_secs(1);
 
-/// The turn of a heavy request.
+/// The concurrency permit of an expensive request. `None` for any other request.
 pub(super) type Heavy = Option<Arc<OwnedSemaphorePermit>>;
 
 impl<B: Backend> Gate<B> {
-    /// Counts the work of a request, and refuses too much.
+    /// Estimates the work of a request. Fails if that work exceeds the limits.
     pub async fn work(&self, group: GroupId, reach: &Reach) -> Result<Work, Status> {
         if let Some(Ok(work)) = self.backend.machine().work_now(group, reach) {
             return Ok(work);
@@ -39,7 +40,8 @@ impl<B: Backend> Gate<B> {
             .await
     }
 
-    /// Refuses a request beyond its client's rights before its group pays for it. This replica may lack the newest rules.
+    /// Refuses an unauthorised request before its group is charged.
+    /// A refusal is checked again after a read barrier, because this replica may lack the newest rules.
     pub(super) async fn check_rights(
         &self,
         group: GroupId,
@@ -62,7 +64,8 @@ impl<B: Backend> Gate<B> {
         check().await
     }
 
-    /// Waits until the replica here is recent. A replica that catches up after a restart would count by keys of long ago.
+    /// Waits until the local state is at most [`MOST_AGE`] old.
+    /// A replica that catches up after a restart would estimate from stale keys.
     async fn catch_up(&self, group: GroupId) -> Result<(), Status> {
         let (tenant, begin) = (self.tenant(group), Instant::now());
         let confirmed = *tenant.confirmed.lock();
@@ -73,7 +76,8 @@ impl<B: Backend> Gate<B> {
         Ok(())
     }
 
-    /// Waits until the group has paid for the work, and a heavy request for its turn. The work is counted again after each wait.
+    /// Charges the work, and waits for the rate limit and for the permit of an expensive request.
+    /// The work is estimated again after each wait.
     pub(super) async fn pay_for(
         &self,
         group: GroupId,
@@ -87,7 +91,7 @@ impl<B: Backend> Gate<B> {
             self.check_previous_values(reach, work)?;
             let cost = Cost::of_work(work);
             let due = cost.beyond(paid);
-            // A request does not wait again for a little more: a growing group would hold it back for ever.
+            // A request does not wait again for a small increase. A growing group would otherwise delay it for ever.
             if due >= Cost::HEAVY && due > paid {
                 ticket.pay(due).await?;
                 paid = cost;
@@ -100,7 +104,7 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// Refuses a deletion whose previous values fit no response. They would fill the memory, and then be lost.
+    /// Refuses a deletion whose previous values would not fit into a response. They would fill the memory, and then be lost.
     fn check_previous_values(&self, reach: &Reach, work: Work) -> Result<(), Status> {
         let Some(highest) = reach.most_previous_bytes() else {
             return Ok(());
@@ -120,7 +124,7 @@ impl<B: Backend> Gate<B> {
         )))
     }
 
-    /// Proposes a command. A heavy one keeps its turn until it is applied, also where its client has gone.
+    /// Proposes a command. An expensive one keeps its permit until it is applied, even if its client has left.
     pub(super) async fn propose_command(
         &self,
         group: GroupId,

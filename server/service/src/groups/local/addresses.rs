@@ -1,7 +1,7 @@
-//! Where each node serves clients, and which host names choose a group there.
+//! The address book: where each node serves clients, and which host names select a group there.
 //!
-//! A node asks each peer when they connect, and keeps the answers in a file. `MemberList` therefore names a member that is
-//! down, also after a restart. The file is a cache: without it, a node learns the same again from its running peers.
+//! A node asks each peer when they connect, and keeps the responses in a file. `MemberList` can therefore name a member that is
+//! down, even after a restart. The file is a cache: without it, a node learns the addresses again from its running peers.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -23,17 +23,17 @@ use super::peers::inquire;
 use crate::config::{Config, NO_GROUP, NodeSettings};
 use crate::groups::checked_file;
 
-/// In the data directory: an encoded [`PeerResponse`], then its CRC-32.
+/// The file in the data directory. It holds an encoded [`PeerResponse`], followed by its CRC-32.
 const FILE: &str = "client-addresses";
-/// Above this number, the entries of nodes that no group names are dropped.
+/// Above this number of entries, those of nodes that share no group with this one are dropped.
 const MOST_ENTRIES: usize = 1024;
-/// A failed inquiry is repeated after doubling pauses, for about a minute in all.
+/// The number of attempts to ask a peer. The pauses between them double, and take about a minute in all.
 const ATTEMPTS: usize = 10;
 const FIRST_PAUSE: Duration = Duration::from_millis(64);
 /// The pause before a failed write is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Where the node of an entry serves clients, if that is known.
+/// Returns the address at which an entry's node serves clients, if it is known.
 pub(crate) fn client_address(entry: &Entry) -> Option<PeerAddress> {
     let port = u16::try_from(entry.port).ok().filter(|port| *port > 0)?;
     let host = entry.host.clone();
@@ -68,7 +68,7 @@ impl Directory {
         }
     }
 
-    /// Completes this node's entry.
+    /// Completes this node's entry from its settings.
     pub fn describe(&mut self, settings: &NodeSettings) {
         self.own.port_offset = settings.group_port_offset.into();
         (self.own.default_group, self.own.default_name) = match &settings.default_group {
@@ -99,7 +99,7 @@ impl Directory {
         }
     }
 
-    /// Records a peer's answer. Its entries of other nodes only fill gaps: they may be older than those here.
+    /// Records a peer's response. Its entries for other nodes only fill gaps, because they may be older than the local ones.
     fn note_answer(&self, from: NodeId, answer: PeerResponse) {
         let mut peers = self.peers.lock();
         if let Some(known) = peers.get_mut(&from.get()) {
@@ -142,7 +142,7 @@ impl Directory {
 }
 
 impl HostBackend {
-    /// The directory's entries of all peers, connected or not.
+    /// Returns the entries of all peers, connected or not.
     pub(crate) fn peer_entries(&self) -> BTreeMap<u32, Entry> {
         if let Some(transport) = &self.transport {
             self.directory.note_addresses(transport);
@@ -150,7 +150,7 @@ impl HostBackend {
         self.directory.peers.lock().clone()
     }
 
-    /// This node's entry. `None`: it listens on all addresses and advertises none.
+    /// Returns this node's entry. `None` if the node listens on all addresses and advertises none.
     pub(crate) fn own_entry(&self) -> Option<Entry> {
         let (host, port) = self.about.api_address.rsplit_once(':')?;
         let host = host.trim_matches(['[', ']']);
@@ -162,7 +162,7 @@ impl HostBackend {
         })
     }
 
-    /// Keeps the directory and its file up to date, until it is dropped.
+    /// Keeps the address book and its file up to date, until the future is dropped.
     pub(crate) async fn keep_directory(&self) {
         let Some(transport) = &self.transport else {
             return;
@@ -193,7 +193,7 @@ impl HostBackend {
     }
 }
 
-/// Asks a peer for its directory. A peer that has just started accepts connections before it answers inquiries.
+/// Asks a peer for its address book, with retries. A peer that has just started accepts connections before it serves requests.
 async fn ask(
     transport: Arc<TcpTransport>,
     node: NodeId,

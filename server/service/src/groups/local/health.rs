@@ -1,7 +1,9 @@
-//! The node's side of [health](multiraft_server_cluster::internal::health), which has all rules and thresholds.
+//! Connects the node to the [health state machine](multiraft_server_cluster::internal::health), which has all
+//! rules and thresholds.
 //!
-//! [`observe`] collects the facts for a step, and [`driver`] carries its actions out. Forwarding, streams, the health pages, the
-//! planner's reports, the console and the metrics read the verdicts here.
+//! [`observe`] collects the inputs of a step, and [`driver`] carries out its actions. Each step yields verdicts, which are its
+//! conclusions about the node and its peers. Forwarding, streams, the health pages, the planner's reports, the console and the
+//! metrics read them here.
 
 pub(crate) mod attempts;
 pub(crate) mod driver;
@@ -26,12 +28,12 @@ use crate::groups::outage::eviction;
 use crate::groups::records::now;
 use crate::groups::{Backend, NodeParts};
 
-/// The step function, and what goes into it and comes out of it.
+/// The health state machine, with its pending inputs and its latest verdicts.
 pub(super) struct Monitor {
     pub settings: Settings,
     stepper: Mutex<Stepper>,
     inputs: Mutex<Vec<Input>>,
-    /// Signals an input that is not to wait for the next period.
+    /// Signals an input that must not wait for the next period.
     urgent: Notify,
     verdicts: RwLock<Arc<Verdicts>>,
 }
@@ -60,7 +62,7 @@ impl Monitor {
 }
 
 impl NodeParts {
-    /// Takes a step, for a caller that must see all that has happened so far. The caller must hold no lock of the node.
+    /// Runs a step, and returns verdicts that reflect all events so far. The caller must hold no lock of the node.
     pub(crate) fn judge(&self) -> Arc<Verdicts> {
         let monitor = &self.gate.backend().monitor;
         let mut stepper = monitor.stepper.lock();
@@ -74,12 +76,12 @@ impl NodeParts {
 }
 
 impl HostBackend {
-    /// The verdicts of the last step.
+    /// Returns the verdicts of the last step.
     pub(crate) fn verdicts(&self) -> Arc<Verdicts> {
         Arc::clone(&self.monitor.verdicts.read())
     }
 
-    /// The election timeout, and at least a second.
+    /// Returns the election timeout, but at least a second.
     pub(crate) fn election_time(&self) -> Duration {
         self.monitor.settings.election_time
     }
@@ -105,7 +107,7 @@ impl HostBackend {
         }
     }
 
-    /// The response to a peer's question about health. The peer compares it with the time of its question, so it is no older.
+    /// Returns this node's health for a peer. It is measured at this call, because the peer dates it by the time of its request.
     pub(super) fn health_for_peer(&self) -> PeerHealth {
         let disk = host::observe_disk(&self.host, || self.host.has_room());
         self.events.unsettled().health_for_peer(disk)

@@ -1,7 +1,8 @@
-//! The remaining time of a lease, by the clock of its group's leader.
+//! Gets the remaining time of a lease from the clock of its group's leader.
 //!
-//! A follower cannot know it: the follower may have applied the last renewal late, or restarted since. So a follower asks
-//! the leader. Each inquiry takes a connection, so the questions for one node travel in batches, at a limited rate.
+//! A follower cannot know that time: it may have applied the last renewal late, or restarted since. It therefore asks the leader.
+//! Each inquiry (a request on the Raft port) opens a connection, so the requests for one node are sent in batches, at a limited
+//! rate.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -19,17 +20,17 @@ use super::peers::inquire;
 use crate::error::BackendError;
 use crate::groups::Backend;
 
-/// Questions in one inquiry, which holds 4 KiB.
+/// The maximum number of requests in one inquiry, which holds 4 KiB.
 const BATCH: usize = 100;
 /// The pause between two inquiries to one node.
 const INTERVAL: Duration = Duration::from_millis(5);
-/// The pause before a question without an answer is repeated.
+/// The pause before a request without a response is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A question, and the sender for its answer. `None` is sent if the node's version does not know the question.
+/// A request, and the sender for its response. `None` is sent if the leader's version does not know the request.
 type Waiting = (LeaseRequest, oneshot::Sender<Option<LeaseResponse>>);
 
-/// The questions that wait for each node. A node has an entry while a task sends its questions.
+/// The queued requests for each node. A node has an entry for as long as a task sends its requests.
 #[derive(Default)]
 pub(super) struct Batches(Mutex<BTreeMap<NodeId, Vec<Waiting>>>);
 
@@ -44,7 +45,7 @@ impl Batches {
         }
     }
 
-    /// `None` removes the node's entry.
+    /// Takes the next batch for a node. If the queue is empty, it removes the node's entry and returns `None`.
     fn take(&self, node: NodeId) -> Option<Vec<Waiting>> {
         let mut queues = self.0.lock();
         let queue = queues.get_mut(&node)?;
@@ -120,14 +121,15 @@ impl HostBackend {
         Some(remaining.saturating_sub(asked.elapsed()))
     }
 
-    /// A deposed leader may still answer. Its clock has not paused, so its answer is not too high.
+    /// Returns the remaining time if this node leads.
+    /// A deposed leader may still respond: its clock has not paused, so its result is not too high.
     fn remaining_as_leader(&self, group: GroupId, needed: Index, id: i64) -> Option<Duration> {
         let time = self.machine().lease_time_now(group, needed, id)?;
         let leads = self.events.leader(group) == Some(self.about.node);
         (leads && self.events.term(group) == Some(time.term)).then_some(time.remaining)
     }
 
-    /// Only a member of the group gets an answer.
+    /// Serves a peer's request. Only a member of the group is told the time.
     pub(super) fn answer_lease(&self, from: NodeId, question: &LeaseRequest) -> LeaseResponse {
         let (group, needed) = (GroupId(question.group), Index(question.needed));
         let remaining = self.remaining_as_leader(group, needed, question.id);

@@ -1,4 +1,4 @@
-//! The inquiries about groups and client addresses: how they are sent, and what this node responds.
+//! Sends and serves inquiries (requests on the Raft port) about group members, leases, health and client addresses.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use prost::Message;
 
 use super::HostBackend;
 
-/// How long a peer may take to answer.
+/// How long a peer may take to respond.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn inquire(
@@ -29,7 +29,8 @@ pub(super) async fn inquire(
     PeerResponse::decode(&response[..]).map_err(|_| Error::Malformed("the answer to an inquiry"))
 }
 
-/// The cluster id and a group's members, from the node at an address. `guess` is the expected cluster and node.
+/// Asks the node at an address for its cluster id and a group's members.
+/// `guess` has the expected ids of the cluster and the node.
 pub(crate) async fn members_at(
     visitor: (&Credentials, &PeerPorts),
     guess: (u64, NodeId),
@@ -50,7 +51,7 @@ pub(crate) async fn members_at(
     Ok((cluster_id, membership))
 }
 
-/// A group's term and members at a peer of this cluster.
+/// Asks a peer of this cluster for a group's term and members.
 pub(crate) async fn view_of(
     transport: &TcpTransport,
     peer: NodeId,
@@ -66,7 +67,7 @@ pub(crate) async fn view_of(
 }
 
 impl HostBackend {
-    /// The time that a peer takes to answer. `None`: it does not.
+    /// Measures the round-trip time to a peer. Returns `None` if the peer does not respond.
     pub(crate) async fn round_trip(&self, peer: NodeId, address: &PeerAddress) -> Option<Duration> {
         let probe = PeerRequest {
             is_probe: true,
@@ -79,7 +80,7 @@ impl HostBackend {
             .ok()
     }
 
-    /// The response to a request without a subject.
+    /// Serves a request whose `subject` is unset. Each of its other fields asks for one part of the response.
     pub(crate) fn answer_peer(&self, from: NodeId, question: &PeerRequest) -> PeerResponse {
         let mut answer = PeerResponse::default();
         if question.lacks_room.is_some() {

@@ -1,4 +1,4 @@
-//! Where this node serves the ports of its groups.
+//! Opens and tracks the dedicated client ports of groups.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +18,13 @@ pub(super) struct Ports {
 }
 
 impl HostBackend {
-    /// The ports that this node is to serve.
+    /// Returns the groups' ports that this node should serve.
     pub(crate) fn ports(&self) -> BTreeMap<GroupId, u16> {
         let logged = self.host.machine().ports().borrow().clone();
         self.records.ports(self.about.node, logged)
     }
 
-    /// Listens where this node serves a group's port.
+    /// Opens a listener for a group's port.
     pub(crate) async fn listen(&self, port: u16) -> Result<TcpListener, String> {
         let (node, host, port) = (self.about.node, &*self.ports.host, self.shifted_port(port)?);
         let failure =
@@ -32,13 +32,13 @@ impl HostBackend {
         TcpListener::bind((host, port)).await.map_err(failure)
     }
 
-    /// The port on which this node serves a group that has this one.
+    /// Returns a group's port plus this node's `--group-port-offset`.
     pub(crate) fn shifted_port(&self, port: u16) -> Result<u16, String> {
         let shifted = port.checked_add(self.ports.offset);
         shifted.ok_or_else(|| format!("port {port} plus --group-port-offset exceeds 65535"))
     }
 
-    /// `None`: the group does not have this port, or has just got it.
+    /// Returns the state of a group's port. `None` if the group does not have this port, or has only just got it.
     pub(crate) fn port_state(&self, group: GroupId, port: u16) -> Option<PortState> {
         self.ports.states.lock().get(&(group, port)).cloned()
     }

@@ -1,6 +1,7 @@
-//! The end of a [replay](crate::groups::events::replays): the replica applies a read index (thesis §6.4).
+//! Ends each [replay](crate::groups::events::replays), the phase in which a started replica catches up and does not serve.
 //!
-//! A task requests one for each replica as soon as that knows a leader. The group is awake then in any case.
+//! A replay ends when the replica applies a read index (thesis §6.4). A task requests one as soon as the replica knows a leader.
+//! The group is not quiesced at that time, so the request wakes no idle group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,13 +17,13 @@ use super::{HostBackend, read_error};
 use crate::error::BackendError;
 use crate::groups::events::replays::Replay;
 
-/// The most read indexes that the task waits for at a time. They share the shards' inboxes with clients.
+/// The maximum number of read indexes that the task awaits at a time. They share the shards' inboxes with clients' requests.
 const MOST_OPEN: usize = 512;
-/// The least time between two searches for replays.
+/// The minimum time between two searches for replays.
 const SEARCH_PERIOD: Duration = Duration::from_millis(20);
 
 impl HostBackend {
-    /// Ends the replays of all replicas, until it is dropped.
+    /// Ends the replays of all replicas, until the future is dropped.
     pub(crate) async fn end_replays(self: Arc<Self>) {
         let (mut asked, mut open) = (BTreeSet::new(), FuturesUnordered::new());
         let (this, mut next_search, mut is_due) = (&*self, Instant::now(), true);

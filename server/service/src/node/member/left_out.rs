@@ -1,9 +1,10 @@
-//! How a member learns that a peer has forced a new cluster without it.
+//! Detects that a peer of this etcd member has forced a new cluster (`--force-new-cluster`) without it.
 //!
-//! Raft tells only a replica that asks, which then stops as an outcast. So the member also polls its peers. Else: 1. the other
-//! former members start again; 2. they elect a leader among themselves; 3. clients write to two histories.
+//! The new cluster informs only a replica that contacts it through Raft, which then stops as an outcast. The member therefore
+//! also polls its peers. Otherwise: 1. the other former members start again; 2. they elect a leader among themselves; 3. clients
+//! write to two histories.
 //!
-//! Only the addresses of the membership are asked, so a forced copy elsewhere stops no member.
+//! Only the addresses in the membership are polled, so a copy that is forced into a new cluster elsewhere stops no member.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,11 +21,11 @@ use crate::groups::local::peers::view_of;
 use crate::node::Node;
 
 const PERIOD: Duration = Duration::from_secs(2);
-/// Former members should stop before they elect a leader.
+/// The polling period while there is no leader. Former members should stop before they elect one.
 const LEADERLESS_PERIOD: Duration = Duration::from_millis(100);
 
 impl Node {
-    /// Returns when a peer has recovered the group without this member, with its address if a poll has found it.
+    /// Waits until a peer has recovered the group without this member. Returns the peer's address if a poll has found it.
     #[doc(hidden)]
     pub async fn left_out(&self) -> Option<PeerAddress> {
         let (mut asking, mut busy) = (

@@ -1,4 +1,4 @@
-//! etcd's two recoveries: all members start from one restored database, or one member goes on alone.
+//! etcd's two ways of disaster recovery: all members start from one restored database, or one member continues alone.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,7 +21,7 @@ use crate::node::Node;
 
 const RETRY_PERIOD: Duration = Duration::from_millis(50);
 
-/// An etcd database as the first state of a group.
+/// An etcd database file, as the initial state of a group.
 struct Database(PathBuf);
 
 impl SnapshotView for Database {
@@ -52,7 +52,7 @@ impl SnapshotOut for Hashing {
     }
 }
 
-/// Checks a whole etcd database, and hashes the state with which a group would begin. It blocks.
+/// Verifies a whole etcd database, and returns the hash of the state with which a group would begin. The call blocks.
 #[doc(hidden)]
 pub fn restored_digest(database: &Path) -> io::Result<[u8; 32]> {
     let mut out = Hashing::default();
@@ -78,7 +78,8 @@ impl Node {
 
     /// Removes all other members, and then admits peers.
     ///
-    /// The node has started isolated. Otherwise a running leader would prevent the recovery, or be deposed by a copy of a member.
+    /// The node must have started without connections to its peers.
+    /// Otherwise a running leader would prevent the recovery, or be deposed by a copy of a member.
     #[doc(hidden)]
     pub async fn force_new_cluster(&self) -> Result<(), Status> {
         let (host, group, own) = (&self.parts.host, EtcdMember::GROUP, self.parts.about.node);

@@ -1,4 +1,4 @@
-//! An uploaded backup: spooled to a file, verified, and written as the new group's snapshot.
+//! Receives an uploaded backup: spools it to a file, verifies it, and writes it as the new group's snapshot.
 
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Seek, Write};
@@ -14,37 +14,37 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::BackupPermit;
 
-/// Data that is taken in a part.
+/// The largest part that is accepted.
 const MAX_PART_BYTES: usize = 1 << 20;
 /// The spooled file is synced in steps of this size, although it need not survive a crash. Otherwise: 1. gigabytes of dirty
 /// pages pile up; 2. the kernel writes them at once; 3. the log's syncs wait behind them, and all groups of the node stall.
 const SYNC_BYTES: u64 = 16 << 20;
 const HASH_BYTES: usize = 32;
-/// Databases have a multiple of this length: more of them tell that a hash follows.
+/// The length of an etcd database is a multiple of this size. As in etcd, a remainder of 32 bytes shows that a hash follows.
 const SECTOR_BYTES: u64 = 512;
-/// The most oversized keys that a response lists.
+/// The maximum number of oversized keys that a response lists.
 const MAX_LISTED_KEYS: usize = 10;
 
-/// A copy on its way in, written as a snapshot of the new group.
+/// An incoming backup, which the engine writes as the snapshot of the new group.
 pub(super) struct Upload {
     pub parts: mpsc::Receiver<Option<Vec<u8>>>,
-    /// Where there is room for it.
+    /// The directory for the spooled file.
     pub dir: PathBuf,
-    /// The space of the spooled file, and afterwards that of the group's state. The snapshot has a claim of its own.
+    /// The disk space reserved for the spooled file, and afterwards for the group's state. The snapshot has its own reservation.
     pub claim: Claim,
-    /// Bytes that a group may have; 0: any.
+    /// The group's quota, in bytes. 0 means no limit.
     pub quota: u64,
-    /// A tenant comes back, so its data must not be refused.
+    /// Whether the data may exceed the quota. The restore of an existing tenant must not be refused.
     pub may_be_full: bool,
-    /// Added to the revision.
+    /// The amount by which the revision is raised.
     pub bump: Bump,
-    /// Told once all came and was right. Closed when the client has left.
+    /// Receives the response once the upload is complete and verified. It is closed when the client has left.
     pub done: Option<oneshot::Sender<ImportResponse>>,
-    /// Held until the group has begun, or nothing is left of it.
+    /// The import's permits. They are held until the group has started, or the failed import is cleaned up.
     pub _held: (BackupPermit, OwnedSemaphorePermit),
 }
 
-/// What the data of the requests is.
+/// The format of the data in the requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Framing {
     /// Pieces of a file.
@@ -110,7 +110,8 @@ impl Upload {
         part.ok_or_else(|| invalid("it did not come whole"))
     }
 
-    /// A group at its quota takes hardly any put: it would stand still from its first moment on. Returns whether it is.
+    /// Refuses data that reaches the quota, unless `may_be_full` is set, because the group could accept hardly any put.
+    /// Returns whether the group is full.
     fn check_quota(&self, restored: Restored) -> io::Result<bool> {
         let is_full = self.quota != 0 && restored.bytes >= self.quota;
         if !is_full || self.may_be_full {
@@ -125,7 +126,7 @@ impl Upload {
     }
 }
 
-/// A state on its way into a file, for as long as a client waits for it.
+/// A snapshot writer that fails as soon as the importing client has left.
 struct Awaited<'a> {
     out: &'a mut dyn SnapshotOut,
     by: &'a oneshot::Sender<ImportResponse>,
@@ -154,15 +155,15 @@ fn unwanted() -> io::Error {
     io::Error::other("the client has left")
 }
 
-/// A file whose last bytes are a hash, or are not: that shows at its end.
+/// The spooled file. Its last bytes are held back, because only the end of the upload shows whether they are a hash.
 struct Incoming {
     file: File,
-    /// Bytes in the file.
+    /// The number of bytes in the file.
     bytes: u64,
     synced_bytes: u64,
-    /// The last bytes that came.
+    /// The last bytes that were received, which are not in the file yet.
     held: Vec<u8>,
-    /// Of what is in the file.
+    /// The hash of the bytes in the file.
     hasher: Sha256,
 }
 
@@ -182,7 +183,7 @@ impl Incoming {
         self.write(self.held.len().saturating_sub(HASH_BYTES))
     }
 
-    /// The first of the bytes that are held belong to the file.
+    /// Moves the first `count` held bytes into the file.
     fn write(&mut self, count: usize) -> io::Result<()> {
         let known = &self.held[..count];
         self.file.write_all(known)?;
@@ -221,7 +222,7 @@ impl Incoming {
         Ok((imported, backup))
     }
 
-    /// An etcd snapshot: the file, its length and its hash.
+    /// Completes an etcd snapshot, and verifies its hash if it has one. Returns the file, its length and its hash.
     fn end(mut self) -> io::Result<(File, u64, Vec<u8>)> {
         let has_hash = self.bytes.is_multiple_of(SECTOR_BYTES) && self.held.len() == HASH_BYTES;
         if !has_hash {
@@ -235,7 +236,7 @@ impl Incoming {
     }
 }
 
-/// What is wrong with a copy.
+/// Returns the error for a damaged or truncated upload.
 fn invalid(what: &str) -> io::Error {
     let text = format!("the snapshot is damaged or cut short: {what}");
     io::Error::new(ErrorKind::InvalidData, text)

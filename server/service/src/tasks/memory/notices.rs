@@ -1,4 +1,6 @@
-//! The notices by which a node tells its peers which groups its memory stops. A node with room sends none.
+//! Notifies peers of the groups that must stop growing because this node is short of memory.
+//!
+//! Such a restriction is called a stop. A node with enough memory sends no notices.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,18 +18,18 @@ use super::log_stops;
 use crate::admission::growth::policy::{Stop, Stops};
 use crate::groups::{Backend, NodeParts};
 
-/// A notice is repeated, because its receiver may have restarted.
+/// The time after which a notice is repeated, because its receiver may have restarted.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// An inquiry has at most 4 KiB, and an id takes up to five bytes.
+/// The maximum number of groups in a notice. A request on the Raft port has at most 4 KiB, and an id takes up to five bytes.
 const GROUPS_PER_NOTICE: usize = 800;
 
 /// Keeps at most one notice in flight to each peer, so a slow peer delays no other.
 #[derive(Default)]
 pub(super) struct Notifier {
-    /// The last notice to each peer that may still obey a stop.
+    /// The last notice to each peer that may still enforce a stop.
     sent: BTreeMap<NodeId, Sent>,
-    /// Each gives its peer, and whether that has confirmed the end of all stops.
+    /// The notices in flight. Each returns its peer, and whether the peer has confirmed that all stops have ended.
     calls: JoinSet<(NodeId, bool)>,
 }
 
@@ -86,7 +88,7 @@ impl Notifier {
     }
 }
 
-/// Notices whose ranges together cover all ids.
+/// Splits the stops into notices, whose ranges together cover all group ids.
 fn split(stops: &Stops) -> Vec<MemoryNotice> {
     let from = |first_group| MemoryNotice {
         first_group,
@@ -131,7 +133,7 @@ async fn deliver(
     Ok(())
 }
 
-/// Takes a peer's notice. A peer can stop only the groups of which it is a member.
+/// Applies a peer's notice. A peer can stop only the groups of which it is a member.
 pub(crate) fn on_notice(node: &NodeParts, from: NodeId, notice: &MemoryNotice) {
     let limited = notice
         .limited_groups

@@ -1,4 +1,4 @@
-//! Measures the calls of clients, and records their outcomes in [`Calls`].
+//! Times the calls of clients, and records slow and failed ones in [`Calls`] for the node's health checks.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,17 +13,17 @@ use crate::groups::records::now;
 #[derive(Default)]
 pub(crate) struct Attempts {
     calls: Mutex<Calls>,
-    /// A quick success takes no lock while this is false.
+    /// Whether any group has a run of failures. While it is false, a quick success takes no lock.
     has_streaks: AtomicBool,
 }
 
-/// A call that waits for its group.
+/// A call that waits for its group. Its outcome is recorded when it is dropped.
 pub(crate) struct Attempt<'a> {
     attempts: &'a Attempts,
     group: GroupId,
-    /// The member that is to serve it.
+    /// The member that is to serve the call.
     member: NodeId,
-    /// When that member got it.
+    /// The time at which that member got the call.
     asked: Duration,
     began: Duration,
     has_succeeded: bool,
@@ -42,7 +42,7 @@ impl Attempts {
         }
     }
 
-    /// Whether other members are to get the group's calls first.
+    /// Whether a member was recently slow for this group, so that other members should get its calls first.
     pub fn is_late(&self, group: GroupId, member: NodeId) -> bool {
         self.calls.lock().is_late(now(), group, member)
     }
@@ -61,7 +61,7 @@ impl Attempts {
 }
 
 impl Attempt<'_> {
-    /// The call goes to this member next.
+    /// Records that the call moves on to this member. The previous member counts as slow.
     pub fn pass_to(&mut self, member: NodeId) {
         if member != self.member {
             self.asked = now();

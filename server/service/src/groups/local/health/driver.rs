@@ -1,4 +1,4 @@
-//! The loop that takes the steps of health, and carries their actions out. An action that takes time runs in a task of its own.
+//! The loop that steps the health state machine, and carries out its actions. A slow action runs in a task of its own.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::groups::local::peers::inquire;
 use crate::groups::{Backend, NodeParts};
 use crate::spawning::SpawnBoxed;
 
-/// Runs until it is dropped.
+/// Runs the loop until the future is dropped.
 pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
     let monitor = &node.gate.backend().monitor;
     let mut host = HostDriver::new(Arc::clone(&node.host), service);
@@ -63,7 +63,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
     }
 }
 
-/// The store measures its own reads, and names the groups whose files it cannot read.
+/// Transfers the leadership of each group whose files the store cannot read. The store monitors its own reads.
 fn look_at_reads(node: &NodeParts) {
     let other_leader = |group| {
         node.events

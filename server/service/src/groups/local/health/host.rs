@@ -1,4 +1,4 @@
-//! The observations and actions that need only the host: its disk, its leadership, and the gRPC health service.
+//! The health checks and actions that need only the engine's host: its disk, its leaderships, and the gRPC health service.
 
 use std::sync::Arc;
 
@@ -54,13 +54,13 @@ impl HostDriver {
         }
     }
 
-    /// Measures the free space. The last figure stays while the file system hangs.
+    /// Measures the free space. The last figure stays in use while the file system hangs.
     pub async fn measure(&self) {
         let machine = Arc::clone(self.host.machine());
         self.room.ask(move || machine.look_for_room()).await;
     }
 
-    /// Logs a change, and tells the health service of a new condition.
+    /// Logs a change, and updates the health service if the node's condition has changed.
     pub async fn report(&self, change: &Change) {
         if let Change::Condition(condition) = change {
             let status = if condition.takes_entries() {
@@ -77,7 +77,9 @@ impl HostDriver {
         }
     }
 
-    /// Cancels a running hand-over, and begins the shift. A caller that asks no peers names no heirs, and any voter is one.
+    /// Cancels the running leadership transfers, and applies a new decision about this node's leaderships.
+    ///
+    /// An empty set of successors permits any voter. It comes from a caller that does not query the health of peers.
     pub async fn shift(&mut self, shift: Shift) {
         self.hand_over.shutdown().await;
         match shift {

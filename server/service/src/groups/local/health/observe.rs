@@ -1,4 +1,4 @@
-//! The facts of a running node, for the step function.
+//! Collects the observations of a running node, which are the input of the health state machine.
 
 use std::collections::BTreeSet;
 
@@ -71,6 +71,7 @@ impl Lookups for NodeParts {
         nodes
     }
 
+    /// Checks that the groups have replaced the former node ids of this machine (its seat).
     /// A seat without `--join` may run without a directory.
     fn check_seat(&self) -> Result<(), Unhealed> {
         let (settings, records) = (self.gate.settings(), self.gate.backend().records());
@@ -84,7 +85,7 @@ impl Lookups for NodeParts {
 }
 
 impl HostBackend {
-    /// A replica that has stopped for good counts as absent.
+    /// Returns the state of a local replica. A replica that has stopped permanently counts as absent.
     pub(super) fn observe_replica(&self, group: GroupId) -> Replica {
         let (standing, leader) = self.events.standing_and_leader(group);
         let has_stopped =
@@ -100,7 +101,7 @@ impl HostBackend {
         }
     }
 
-    /// The groups that record this node as a voter, and have no replica here.
+    /// Returns the groups whose record lists this node as a voter, but which have no local replica.
     pub(crate) fn missing_replicas(&self) -> Vec<GroupId> {
         let (here, catalog) = (self.events.groups(), self.catalog());
         let tenants = catalog
