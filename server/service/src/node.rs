@@ -1,9 +1,9 @@
 //! Starts and stops a node: it wires the log, the state machine, the transport, the engine and the services together.
 
-mod doors;
 mod enrolment;
 #[doc(hidden)]
 pub mod founding_order;
+mod listeners;
 pub mod member;
 mod series;
 mod storage;
@@ -62,11 +62,11 @@ use crate::telemetry::traces::otlp;
 use crate::{backup, peers};
 
 /// How long a stopping node waits for the transfer of its leaderships.
-const HAND_OVER: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long open calls may take to end when the node stops. Watches never end by themselves.
-const DRAIN: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a start waits for its groups to replay their logs.
-const REPLAY_PATIENCE: Duration = Duration::from_secs(30);
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a node did not start, or did not stop cleanly.
 #[derive(Debug, thiserror::Error)]
@@ -162,7 +162,7 @@ pub struct Node {
     /// The tasks that wake watchers, and that decline forwarded calls during the start. Dropping the set ends them.
     _waking: JoinSet<()>,
     /// The background tasks, such as the health checks. They are stopped first.
-    watching: JoinSet<()>,
+    background: JoinSet<()>,
     shipping: backup::Shipping,
 }
 
@@ -208,7 +208,8 @@ impl Node {
         let records = enrolment::open_records(config, &log)?;
         machine.hold_leases_of(records.imports());
         let snapshots = storage::open_snapshots(config, log.incarnation(), &machine).await?;
-        let api = doors::listen(&settings, &config.api_host, config.api_port, doors::API).await?;
+        let api =
+            listeners::listen(&settings, &config.api_host, config.api_port, listeners::API).await?;
         check_exposure(config, &api)?;
         let member = settings.mode.member().cloned().unwrap_or_default();
         let tls = certificates(config, member.tls.clone(), records.clone())?;
@@ -265,24 +266,24 @@ impl Node {
             node: parts.clone(),
             counted: None.into(),
         });
-        let metrics = doors::serve_metrics(&settings, &page).await?;
+        let metrics = listeners::serve_metrics(&settings, &page).await?;
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
         condition::tell(&health, ServingStatus::Serving).await;
-        enrolment::meet_cluster(&operations.agent, &settings, !parts.events.is_empty()).await?;
+        enrolment::enrol_and_sync(&operations.agent, &settings, !parts.events.is_empty()).await?;
         let reporter = Arc::new(Reporter::new(operations.clone()));
         let console = Console::new(reporter.clone());
-        let mut watching = watch(&parts, config, collector);
-        operations.agent.spawn(&mut watching);
-        let compared = clocks::spawn(&parts, &mut watching);
+        let mut background = spawn_background(&parts, config, collector);
+        operations.agent.spawn(&mut background);
+        let compared = clocks::spawn(&parts, &mut background);
         let shipping = backup::Shipping::start(operations.shipper.clone().zip(closer), compared);
-        watching.spawn_boxed(peers::serve(reporter));
-        watching.spawn_boxed(console.clone().keep_history());
-        watching.spawn_boxed(driver::run(parts.clone(), health.clone()));
-        let toll = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
-        let mut port = Listener::new(api, tls, process::files_for_clients(), toll);
-        watching.spawn_boxed(group_ports::keep(parts.clone(), port.doors()));
-        doors::open(&settings, &mut port, &mut watching).await?;
+        background.spawn_boxed(peers::serve(reporter));
+        background.spawn_boxed(console.clone().keep_history());
+        background.spawn_boxed(driver::run(parts.clone(), health.clone()));
+        let connection_rate = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
+        let mut port = Listener::new(api, tls, process::files_for_clients(), connection_rate);
+        background.spawn_boxed(group_ports::keep(parts.clone(), port.doors()));
+        listeners::open(&settings, &mut port, &mut background).await?;
         let server = serve(&operations, health_service, page, console, port, stopped)?;
         let about = &parts.about;
         tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
@@ -294,7 +295,7 @@ impl Node {
             server,
             metrics,
             _waking: waking,
-            watching,
+            background,
             shipping,
         })
     }
@@ -331,15 +332,15 @@ impl Node {
     /// Stops the node. It first transfers its leaderships, so that its groups need not wait for an election.
     /// It then ends calls, groups and connections, makes the state durable, and closes the log.
     pub async fn shut_down(mut self) -> Result<(), NodeError> {
-        self.watching.shutdown().await;
+        self.background.shutdown().await;
         condition::tell(&self.health, ServingStatus::NotServing).await;
         self.shipping.begin_stop();
-        self.parts.host.drain(HAND_OVER).await;
+        self.parts.host.drain(TRANSFER_TIMEOUT).await;
         if self.stop.send(()).is_err() {
             tracing::warn!("the API had ended before");
         }
         let server = self.server.abort_handle();
-        match tokio::time::timeout(DRAIN, self.server).await {
+        match tokio::time::timeout(DRAIN_TIMEOUT, self.server).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "the API's task failed"),
             Err(_) => server.abort(), // some watches are still open
@@ -377,7 +378,7 @@ fn set_limits(node: &NodeParts, config: &Config) {
 }
 
 /// Spawns the background tasks that maintain the node's groups.
-fn watch(node: &NodeParts, config: &Config, collector: Option<Channel>) -> JoinSet<()> {
+fn spawn_background(node: &NodeParts, config: &Config, collector: Option<Channel>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     if let Some(certificates) = node.certificates.clone() {
         tasks.spawn_boxed(certificates.renew_forever());
@@ -401,10 +402,10 @@ fn watch(node: &NodeParts, config: &Config, collector: Option<Channel>) -> JoinS
     tasks.spawn_boxed(crate::tasks::waiting_snapshots::report(Arc::clone(&host)));
     tasks.spawn_boxed(log_size::bound(host, log, events, config.snapshot_bytes));
     let gate = node.gate.clone();
-    tasks.spawn_boxed(async move { gate.backend().keep_directory().await });
+    tasks.spawn_boxed(async move { gate.backend().maintain_address_book().await });
     tasks.spawn_boxed(memory::watch(node.clone()));
     let interval = node.gate.settings().scrub_interval;
-    tasks.spawn_boxed(scrub::mend(node.gate.backend().clone(), interval));
+    tasks.spawn_boxed(scrub::run(node.gate.backend().clone(), interval));
     tasks.spawn_boxed(Arc::clone(node.gate.backend()).end_replays());
     tasks.spawn_boxed(corruption::watch(
         node.gate.clone(),
@@ -514,8 +515,8 @@ fn authentication(peers: &PeerIdentity) -> Result<Authentication, CertificateErr
     })
 }
 
-fn advertised(told: Option<&(String, Option<u16>)>, listens_on: u16) -> Option<PeerAddress> {
-    let (host, port) = told.cloned()?;
+fn advertised(configured: Option<&(String, Option<u16>)>, listens_on: u16) -> Option<PeerAddress> {
+    let (host, port) = configured.cloned()?;
     let port = port.unwrap_or(listens_on);
     Some(PeerAddress { host, port })
 }
@@ -600,7 +601,7 @@ async fn wait_for_groups(host: &Host<KvMachine>) {
     // After a crash, a checkpoint may be minutes old. No client should read it before the log is replayed.
     let (began, mut behind) = (Instant::now(), None::<BTreeSet<GroupId>>);
     while behind.as_ref().is_none_or(|behind| !behind.is_empty())
-        && began.elapsed() < REPLAY_PATIENCE
+        && began.elapsed() < REPLAY_TIMEOUT
     {
         let groups = host.survey(&[]).await.into_iter();
         let groups = groups.filter(|group| group.unapplied > 0 && !group.is_halted);

@@ -66,9 +66,11 @@ pub(crate) async fn serve(reporter: Arc<Reporter>) {
 async fn respond(reporter: Arc<Reporter>, mut inquiry: Inquiry) {
     let (operations, backend) = (&reporter.operations, reporter.node().gate.backend());
     let response = match decode(&inquiry.question) {
-        Request::Groups(request) => backend.answer_peer(inquiry.from, &request).encode_to_vec(),
+        Request::Groups(request) => backend
+            .respond_to_peer(inquiry.from, &request)
+            .encode_to_vec(),
         Request::Join(request) => {
-            let response = operations.agent.answer_joiner(request).await;
+            let response = operations.agent.respond_to_join(request).await;
             let response = response.unwrap_or_else(|status| JoinAnswer {
                 code: status.code().into(),
                 message: status.message().to_owned(),
@@ -83,7 +85,7 @@ async fn respond(reporter: Arc<Reporter>, mut inquiry: Inquiry) {
             Vec::new()
         }
         Request::Report(about) => tokio::select! {
-            report = reporter.answer(inquiry.from, about) => report.encode_to_vec(),
+            report = reporter.respond(inquiry.from, about) => report.encode_to_vec(),
             () = inquiry.answer.closed() => return,
         },
     };

@@ -29,17 +29,17 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
-use super::Occasion::{self, Interval};
-use super::{SECOND, Shipper, sleep_until_turn};
+use super::Trigger::{self, Interval};
+use super::{SECOND, Shipper, sleep_until_slot};
 
 /// The base of a group above this size needs a permit for large transfers.
 const LARGE_BYTES: u64 = 8 << 20;
 /// The pause after a base, as a multiple of the time that its upload took.
-const BASE_REST: u32 = 10;
+const BASE_PAUSE_FACTOR: u32 = 10;
 /// Upper bound for that pause if the chain has a gap, in backup intervals.
-const GAP_REST: u32 = 8;
+const MAX_GAP_PAUSE_INTERVALS: u32 = 8;
 /// The number of time slots in a period. The timers of the groups in one slot fire together.
-const TURNS: u32 = 256;
+const TIMER_SLOTS: u32 = 256;
 
 pub(super) struct Feed {
     group: GroupId,
@@ -52,7 +52,7 @@ pub(super) struct Feed {
     /// Locked from taking a cut until the position has advanced to that cut.
     progress: Arc<tokio::sync::Mutex<Progress>>,
     /// Locked during a round that may upload a base.
-    base_turn: Arc<tokio::sync::Mutex<()>>,
+    base_lock: Arc<tokio::sync::Mutex<()>>,
     /// Whether a base is required, because no slice can continue the chain in the bucket.
     has_gap: AtomicBool,
     /// Whether the position follows a base that is still uploading.
@@ -83,7 +83,7 @@ impl Progress {
 
 enum Outcome {
     /// The leader has applied no entry of its term, so its state may be older than the bucket's, or of another timeline.
-    Early,
+    NotReady,
     /// No later point can be restored until a round has run that may upload a base, or transfer as much data.
     AwaitsBase,
     /// The bucket has the group up to this revision.
@@ -92,7 +92,7 @@ enum Outcome {
     Rebased(i64, Duration),
 }
 
-async fn take(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+async fn acquire(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
     Arc::clone(permits)
         .acquire_owned()
         .await
@@ -110,7 +110,7 @@ impl Feed {
             timeline: Timeline::of_term(group.0, term.0).into(),
             marks: marks.into(),
             progress: Arc::default(),
-            base_turn: Arc::default(),
+            base_lock: Arc::default(),
             has_gap: false.into(),
             lacks_base: false.into(),
             needs_listing: true.into(),
@@ -121,7 +121,7 @@ impl Feed {
     }
 
     /// Returns the age of the oldest change that the bucket lacks, and the error of the last round if it failed.
-    pub(super) fn trouble(&self) -> (Duration, Option<String>) {
+    pub(super) fn lag_and_error(&self) -> (Duration, Option<String>) {
         let lag = self
             .marks
             .lock()
@@ -146,8 +146,8 @@ impl Feed {
         cut.term() >= self.term.0 && lowest(cut.term()) == lowest(self.term.0)
     }
 
-    fn lead(&self, period: Duration) -> Duration {
-        period / TURNS * (self.group.0 % TURNS)
+    fn lead_time(&self, period: Duration) -> Duration {
+        period / TIMER_SLOTS * (self.group.0 % TIMER_SLOTS)
     }
 
     pub(super) async fn run(self: Arc<Self>, shipper: Arc<Shipper>) {
@@ -164,7 +164,7 @@ impl Feed {
         tokio::join!(
             self.ship_slices(&shipper),
             self.ship_bases(&shipper),
-            self.thin(&shipper)
+            self.prune(&shipper)
         );
     }
 
@@ -172,62 +172,60 @@ impl Feed {
         let interval = shipper.settings.interval;
         loop {
             match self.ship(shipper, Streams::Slice, Interval).await {
-                Ok(Outcome::Early) => sleep(interval.min(SECOND)).await,
-                Ok(_) | Err(_) => sleep_until_turn(interval, self.lead(interval)).await,
+                Ok(Outcome::NotReady) => sleep(interval.min(SECOND)).await,
+                Ok(_) | Err(_) => sleep_until_slot(interval, self.lead_time(interval)).await,
             }
         }
     }
 
     async fn ship_bases(self: &Arc<Self>, shipper: &Arc<Shipper>) {
-        let (mut failures, mut rested) = (0, Instant::now());
+        let (mut failures, mut next_base_at) = (0, Instant::now());
         loop {
             self.base_is_due.notified().await;
-            if Instant::now() < rested && !self.has_gap.load(SeqCst) {
+            if Instant::now() < next_base_at && !self.has_gap.load(SeqCst) {
                 continue;
             }
-            let rest;
-            (failures, rest) = match self.ship(shipper, Streams::Both, Interval).await {
-                Ok(Outcome::Rebased(_, taken)) => (0, BASE_REST * taken),
+            let pause;
+            (failures, pause) = match self.ship(shipper, Streams::Both, Interval).await {
+                Ok(Outcome::Rebased(_, taken)) => (0, BASE_PAUSE_FACTOR * taken),
                 Ok(_) => continue,
                 Err(_) => (failures + 1, shipper.backoff(failures + 1)),
             };
-            rested = Instant::now() + rest;
-            sleep(rest.min(GAP_REST * shipper.settings.interval)).await;
+            next_base_at = Instant::now() + pause;
+            sleep(pause.min(MAX_GAP_PAUSE_INTERVALS * shipper.settings.interval)).await;
         }
     }
 
-    async fn thin(&self, shipper: &Arc<Shipper>) {
+    async fn prune(&self, shipper: &Arc<Shipper>) {
         let keep = shipper.settings.keep;
-        let thin = || async {
-            let permit = take(&shipper.large_transfers).await;
+        let prune = || async {
+            let permit = acquire(&shipper.large_transfers).await;
             let timeline = self.timeline();
-            let thinning = shipper.work(move |_, archive| {
+            let pruning = shipper.work(move |_, archive| {
                 let _permit = permit;
                 archive.thin_group(timeline, keep)
             });
-            let thinned = thinning.await;
-            let is_unreadable = thinned.as_ref().is_err_and(Error::is_unreadable);
+            let pruned = pruning.await;
+            let is_unreadable = pruned.as_ref().is_err_and(Error::is_unreadable);
             self.needs_base.fetch_or(is_unreadable, SeqCst);
             // The next listing detects missing objects, and a base that is due because of its age.
             self.needs_listing.store(true, SeqCst);
-            thinned
+            pruned
         };
-        let turn = (self.group, self.lead(keep.period()));
-        shipper.thin_forever(turn, thin).await;
+        let turn = (self.group, self.lead_time(keep.period()));
+        shipper.prune_periodically(turn, prune).await;
     }
 
     /// Uploads the remaining changes, and a missing base only if the node is stopping. A failure is counted and logged.
     pub(super) async fn end(
         self: Arc<Self>,
         shipper: Arc<Shipper>,
-        occasion: Occasion,
+        trigger: Trigger,
     ) -> Result<(), Error> {
-        if occasion == Occasion::Stop {
-            self.ship_now(&shipper, occasion).await.map(drop)
+        if trigger == Trigger::Stop {
+            self.ship_now(&shipper, trigger).await.map(drop)
         } else {
-            self.ship(&shipper, Streams::Slice, occasion)
-                .await
-                .map(drop)
+            self.ship(&shipper, Streams::Slice, trigger).await.map(drop)
         }
     }
 
@@ -235,18 +233,18 @@ impl Feed {
     pub(super) async fn ship_now(
         self: &Arc<Self>,
         shipper: &Arc<Shipper>,
-        occasion: Occasion,
+        trigger: Trigger,
     ) -> Result<Option<i64>, Error> {
         self.needs_listing
-            .fetch_or(occasion != Occasion::Stop, SeqCst);
-        let mut streams = if occasion == Occasion::RequestForBase {
+            .fetch_or(trigger != Trigger::Stop, SeqCst);
+        let mut streams = if trigger == Trigger::RequestForBase {
             Streams::Both
         } else {
             Streams::Slice
         };
         loop {
-            match self.ship(shipper, streams, occasion).await? {
-                Outcome::Early => return Ok(None),
+            match self.ship(shipper, streams, trigger).await? {
+                Outcome::NotReady => return Ok(None),
                 Outcome::AwaitsBase => streams = Streams::Both,
                 Outcome::Shipped(revision) | Outcome::Rebased(revision, _) => {
                     return Ok(Some(revision));
@@ -260,18 +258,18 @@ impl Feed {
         self: &Arc<Self>,
         shipper: &Arc<Shipper>,
         streams: Streams,
-        occasion: Occasion,
+        trigger: Trigger,
     ) -> Result<Outcome, Error> {
         let machine = shipper.node.host.machine();
         let turn = match streams {
-            Streams::Both => Some(Arc::clone(&self.base_turn).lock_owned().await),
+            Streams::Both => Some(Arc::clone(&self.base_lock).lock_owned().await),
             Streams::Slice => None,
         };
         let large = match streams {
             _ if machine.bytes_now(self.group) <= LARGE_BYTES => None,
-            Streams::Both => Some(take(&shipper.large_transfers).await),
-            Streams::Slice if self.trouble().0 > 2 * shipper.settings.interval => {
-                Some(take(&shipper.backlogs).await)
+            Streams::Both => Some(acquire(&shipper.large_transfers).await),
+            Streams::Slice if self.lag_and_error().0 > 2 * shipper.settings.interval => {
+                Some(acquire(&shipper.backlogs).await)
             }
             Streams::Slice => None,
         };
@@ -290,12 +288,12 @@ impl Feed {
             None => self.marks.lock().note_behind(now),
         }
         let (permits, this) = (
-            (turn, large, take(&shipper.uploads).await),
+            (turn, large, acquire(&shipper.uploads).await),
             Arc::clone(self),
         );
         let round = shipper.work(move |shipper, archive| {
             let _permits = permits;
-            let outcome = this.round(shipper, archive, progress, streams, occasion);
+            let outcome = this.round(shipper, archive, progress, streams, trigger);
             this.on_outcome(shipper, &outcome);
             outcome
         });
@@ -304,7 +302,7 @@ impl Feed {
 
     fn on_outcome(&self, shipper: &Shipper, outcome: &Result<Outcome, Error>) {
         match outcome {
-            Ok(Outcome::Early | Outcome::AwaitsBase) => {}
+            Ok(Outcome::NotReady | Outcome::AwaitsBase) => {}
             Ok(Outcome::Shipped(_) | Outcome::Rebased(..)) => *self.error.lock() = None,
             Err(error) => {
                 // A failed upload may still have been stored, and the bucket may have lost objects during an outage.
@@ -327,7 +325,7 @@ impl Feed {
         archive: &Archive,
         mut progress: OwnedMutexGuard<Progress>,
         streams: Streams,
-        occasion: Occasion,
+        trigger: Trigger,
     ) -> Result<Outcome, Error> {
         let lacks_base = self.lacks_base.load(SeqCst);
         let last = progress.position.and_then(|position| position.last);
@@ -342,7 +340,7 @@ impl Feed {
             }
         }
         let Some(shipment) = self.cut(shipper, progress.position, streams, lacks_base)? else {
-            return Ok(Outcome::Early);
+            return Ok(Outcome::NotReady);
         };
         let continued = progress.position.filter(|_| shipment.cut.after().is_some());
         self.has_gap.store(continued.is_none(), SeqCst);
@@ -355,7 +353,7 @@ impl Feed {
         };
         archive.put_slice(&mut position, &shipment)?;
         shipper.retract_if_purged(archive, &shipment)?;
-        let is_due = occasion == Occasion::RequestForBase
+        let is_due = trigger == Trigger::RequestForBase
             || self.needs_base.load(SeqCst)
             || position.is_base_due(shipper.settings.keep, Time::now());
         let takes_base = is_due && streams == Streams::Both;
@@ -453,7 +451,7 @@ impl Feed {
         let (began, put) = (Instant::now(), archive.put_base(shipment));
         shipper.retract_if_purged(archive, shipment)?;
         self.needs_base.store(put.is_err(), SeqCst);
-        shipper.note_upkeep(self.group, "the base", put.as_ref().err());
+        shipper.record_job_result(self.group, "the base", put.as_ref().err());
         put.map(|()| Outcome::Rebased(shipment.cut.end().0, began.elapsed()))
     }
 

@@ -1,7 +1,7 @@
 //! Writes this node's backup heartbeats, which show that the backups of its idle groups are current.
 //!
 //! A heartbeat is an object in the bucket, and is unrelated to Raft's heartbeats.
-//! It holds one claim for each group: where the group's backup ends, and the time until which that backup is complete.
+//! Each heartbeat has one claim for each group: where the group's backup ends, and the time until which that backup is complete.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use multiraft_server_backup::time::{Time, millis};
 use multiraft_server_cluster::internal::is_backed_up;
 use multiraft_server_cluster::is_directory;
 
-use super::{Shipper, sleep_until_turn};
+use super::{Shipper, sleep_until_slot};
 use crate::groups::{Backend, records};
 
 /// The last heartbeat that was uploaded.
@@ -48,17 +48,17 @@ impl Shipper {
         known.note(claim);
     }
 
-    pub(super) async fn keep_beating(self: Arc<Self>) {
+    pub(super) async fn send_heartbeats(self: Arc<Self>) {
         let interval = self.settings.interval;
         loop {
-            sleep_until_turn(interval, interval / 2).await;
+            sleep_until_slot(interval, interval / 2).await;
             let idle = interval / 2 * (2 * IDLE_INTERVALS - 1);
-            self.beat(Time::now().minus(idle)).await;
+            self.send_heartbeat(Time::now().minus(idle)).await;
         }
     }
 
     /// Uploads a heartbeat, unless one was uploaded after `since` and no group's backup has advanced.
-    pub(super) async fn beat(self: &Arc<Self>, since: Time) {
+    pub(super) async fn send_heartbeat(self: &Arc<Self>, since: Time) {
         if self.records.newest.borrow().is_none() {
             return;
         }
@@ -93,7 +93,7 @@ impl Shipper {
             *sent = next;
             Ok(())
         });
-        self.note_upkeep(GroupId(0), "the heartbeat", put.await.err().as_ref());
+        self.record_job_result(GroupId(0), "the heartbeat", put.await.err().as_ref());
     }
 }
 

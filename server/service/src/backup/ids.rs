@@ -16,7 +16,7 @@ use crate::cluster::used_ids::{UsedIds, skip_blindly};
 use crate::groups::{Backend, NodeParts};
 
 /// How long the creation of the first group waits for a listing of the bucket.
-const PATIENCE: Duration = Duration::from_secs(3);
+const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Ids {
     /// Whether the node was enrolled at its start. An empty bucket may then be a folder that is not mounted yet.
@@ -29,7 +29,7 @@ struct Known {
     /// The first unused id. `None` if the node has neither listed the bucket nor skipped any ids since its start.
     unused: Option<u32>,
     /// Whether a listing has unexpectedly found no records, and no ids have been skipped since.
-    is_doubted: bool,
+    was_unexpectedly_empty: bool,
 }
 
 impl Ids {
@@ -49,7 +49,8 @@ impl Ids {
     ) -> Result<(), Error> {
         let unused = archive.unused_id(copies, newest)?;
         let mut known = self.known.lock();
-        known.is_doubted |= known.unused.is_none() && newest.is_none() && self.expects_records;
+        known.was_unexpectedly_empty |=
+            known.unused.is_none() && newest.is_none() && self.expects_records;
         known.unused = known.unused.max(Some(unused));
         Ok(())
     }
@@ -60,11 +61,11 @@ impl UsedIds for Shipper {
         Box::pin(async move {
             if self.ids.known.lock().unused.is_none() {
                 // A failure is counted and logged.
-                drop(timeout(PATIENCE, self.open()).await);
+                drop(timeout(LISTING_TIMEOUT, self.open()).await);
             }
             let mut known = self.ids.known.lock();
             let mut unused = next.max(known.unused.unwrap_or(0));
-            if std::mem::take(&mut known.is_doubted) || known.unused.is_none() {
+            if std::mem::take(&mut known.was_unexpectedly_empty) || known.unused.is_none() {
                 unused = skip_blindly(unused);
             }
             *known.unused.insert(unused)

@@ -45,26 +45,26 @@ use crate::groups::{Backend, NodeParts};
 use crate::spawning::SpawnBoxed;
 
 /// The maximum number of concurrent uploads. Each holds one part of its object in memory.
-const UPLOADS: usize = 16;
+const MAX_UPLOADS: usize = 16;
 /// The maximum number of concurrent long operations: bases of large groups, and deletions of old objects.
-const LARGE_TRANSFERS: usize = 2;
+const MAX_LARGE_TRANSFERS: usize = 2;
 /// The maximum number of concurrent overdue slices of large groups. After an outage, more could all time out on a slow link.
-const BACKLOGS: usize = 2;
+const MAX_BACKLOGS: usize = 2;
 const SECOND: Duration = Duration::from_secs(1);
 /// How long a leader waits for a quorum to confirm it.
-const QUORUM_PATIENCE: Duration = Duration::from_secs(2);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Revisions are sampled this long before each full second, because operators ask to restore to full seconds.
 const SAMPLE_LEAD: Duration = Duration::from_millis(50);
 /// How long a stopping node may take for its final uploads.
-const LAST_UPLOADS: Duration = Duration::from_secs(10);
+const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the backoff after a failed base or deletion can double.
-const MOST_DOUBLINGS: u32 = 8;
+const MAX_BACKOFF_DOUBLINGS: u32 = 8;
 /// The minimum time between two logged failures. An outage of the bucket fails all groups with the same error.
 const LOG_PAUSE: Duration = Duration::from_secs(10);
 
 /// The reason for a round of uploads.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Occasion {
+enum Trigger {
     Interval,
     /// `backup now`, which lists the bucket again.
     Request,
@@ -89,9 +89,9 @@ pub(crate) struct Shipper {
     known: Mutex<Heartbeats>,
     sent: Arc<tokio::sync::Mutex<heartbeat::Sent>>,
     /// The error of each maintenance job whose last attempt has failed. Jobs that concern the whole node have group 0.
-    upkeep: Mutex<BTreeMap<(GroupId, &'static str), String>>,
+    job_errors: Mutex<BTreeMap<(GroupId, &'static str), String>>,
     /// Wakes the main loop, so that it checks the node's leaderships before the next full second.
-    look: Notify,
+    wake: Notify,
     uploads: Arc<Semaphore>,
     large_transfers: Arc<Semaphore>,
     backlogs: Arc<Semaphore>,
@@ -157,13 +157,14 @@ impl Shipping {
 }
 
 /// The final uploads of the feeds that have ended.
-type Farewells = JoinSet<Result<(), Error>>;
+type FinalUploads = JoinSet<Result<(), Error>>;
 
-/// Sleeps until the wall clock is `lead` before a multiple of the period. Restarts and elections thus do not postpone daily work.
-async fn sleep_until_turn(period: Duration, lead: Duration) {
+/// Sleeps until the wall clock is `lead_time` before a multiple of the period.
+/// Restarts and elections thus do not postpone daily work.
+async fn sleep_until_slot(period: Duration, lead_time: Duration) {
     let period = millis(period).max(1);
     sleep(Duration::from_millis(
-        period - (Time::now().0 + millis(lead)) % period,
+        period - (Time::now().0 + millis(lead_time)) % period,
     ))
     .await;
 }
@@ -181,11 +182,11 @@ impl Shipper {
             records: RecordsFeed::new(),
             known: Mutex::default(),
             sent: Arc::default(),
-            upkeep: Mutex::default(),
-            look: Notify::new(),
-            uploads: Arc::new(Semaphore::new(UPLOADS)),
-            large_transfers: Arc::new(Semaphore::new(LARGE_TRANSFERS)),
-            backlogs: Arc::new(Semaphore::new(BACKLOGS)),
+            job_errors: Mutex::default(),
+            wake: Notify::new(),
+            uploads: Arc::new(Semaphore::new(MAX_UPLOADS)),
+            large_transfers: Arc::new(Semaphore::new(MAX_LARGE_TRANSFERS)),
+            backlogs: Arc::new(Semaphore::new(MAX_BACKLOGS)),
             listings: Arc::new(Semaphore::new(1)),
             gaps: Counter::default(),
             failures: Counter::default(),
@@ -194,36 +195,36 @@ impl Shipper {
     }
 
     async fn run(self: Arc<Self>, _closer: Closer, mut stop: oneshot::Receiver<()>) {
-        let (mut tasks, mut farewells) = (JoinSet::new(), JoinSet::new());
-        tasks.spawn_boxed(Arc::clone(&self).keep_beating());
+        let (mut tasks, mut final_uploads) = (JoinSet::new(), JoinSet::new());
+        tasks.spawn_boxed(Arc::clone(&self).send_heartbeats());
         tasks.spawn_boxed(Arc::clone(&self).ship_records());
-        tasks.spawn_boxed(Arc::clone(&self).thin_records());
+        tasks.spawn_boxed(Arc::clone(&self).prune_records());
         loop {
             while tasks.try_join_next().is_some() {}
-            while farewells.try_join_next().is_some() {}
-            self.follow_leadership(&mut tasks, &mut farewells);
+            while final_uploads.try_join_next().is_some() {}
+            self.follow_leadership(&mut tasks, &mut final_uploads);
             self.remaining_hold();
             let (revisions, now) = (self.node.host.machine().revisions_now(), Time::now());
             for (group, (feed, _)) in &*self.feeds.lock() {
                 feed.marks.lock().sample(now, revisions.get(group).copied());
             }
             tokio::select! {
-                () = sleep_until_turn(SECOND, SAMPLE_LEAD) => {}
-                () = self.look.notified() => {}
+                () = sleep_until_slot(SECOND, SAMPLE_LEAD) => {}
+                () = self.wake.notified() => {}
                 _ = &mut stop => break,
             }
         }
-        self.follow_leadership(&mut tasks, &mut farewells);
+        self.follow_leadership(&mut tasks, &mut final_uploads);
         tasks.shutdown().await;
-        if timeout(LAST_UPLOADS, self.finish(farewells)).await != Ok(true) {
+        if timeout(FINAL_UPLOAD_TIMEOUT, self.finish(final_uploads)).await != Ok(true) {
             tracing::warn!("the node stops before the bucket has its last writes");
         }
     }
 
     /// Runs the final uploads of a stopping node. Returns whether all of them have succeeded.
-    async fn finish(self: &Arc<Self>, mut farewells: Farewells) -> bool {
+    async fn finish(self: &Arc<Self>, mut final_uploads: FinalUploads) -> bool {
         let is_synced =
-            self.own_position().is_some() && self.sync_records(Occasion::Stop).await.is_ok();
+            self.own_position().is_some() && self.sync_records(Trigger::Stop).await.is_ok();
         if !is_synced && self.records.newest.borrow().is_none() {
             return self.feeds.lock().is_empty();
         }
@@ -234,19 +235,19 @@ impl Shipper {
         let mut is_complete = true;
         for wave in [own, checks] {
             for (_, (feed, _)) in wave {
-                farewells.spawn_boxed(feed.end(Arc::clone(self), Occasion::Stop));
+                final_uploads.spawn_boxed(feed.end(Arc::clone(self), Trigger::Stop));
             }
-            while let Some(outcome) = farewells.join_next().await {
+            while let Some(outcome) = final_uploads.join_next().await {
                 is_complete &= matches!(outcome, Ok(Ok(())));
             }
         }
-        self.beat(Time::now()).await;
+        self.send_heartbeat(Time::now()).await;
         is_complete
     }
 
     /// Returns the pause after this number of consecutive failures.
     fn backoff(&self, failures: u32) -> Duration {
-        let factor = 1 << failures.saturating_sub(1).min(MOST_DOUBLINGS);
+        let factor = 1 << failures.saturating_sub(1).min(MAX_BACKOFF_DOUBLINGS);
         (self.settings.interval * factor).min(self.settings.keep.period())
     }
 
@@ -257,37 +258,37 @@ impl Shipper {
             .look(Time::now(), crate::groups::records::now())
     }
 
-    /// Calls `thin` once a period, `lead` before the period ends. A transient failure is retried with backoff.
-    async fn thin_forever<F: Future<Output = Result<(), Error>>>(
+    /// Calls `prune` once a period, `lead_time` before the period ends. A transient failure is retried with backoff.
+    async fn prune_periodically<F: Future<Output = Result<(), Error>>>(
         &self,
-        (group, lead): (GroupId, Duration),
-        thin: impl Fn() -> F,
+        (group, lead_time): (GroupId, Duration),
+        prune: impl Fn() -> F,
     ) {
         let mut failures = 0;
         loop {
             match failures {
-                0 => sleep_until_turn(self.settings.keep.period(), lead).await,
+                0 => sleep_until_slot(self.settings.keep.period(), lead_time).await,
                 _ => sleep(self.backoff(failures)).await,
             }
-            while let Some(rest) = self.remaining_hold() {
-                sleep(rest).await;
+            while let Some(remaining) = self.remaining_hold() {
+                sleep(remaining).await;
             }
-            let error = thin().await.err();
-            let may_pass = error.as_ref().is_some_and(|it| !it.is_unreadable());
-            failures = if may_pass { failures + 1 } else { 0 };
-            self.note_upkeep(group, "the deletion of old objects", error.as_ref());
+            let error = prune().await.err();
+            let is_transient = error.as_ref().is_some_and(|it| !it.is_unreadable());
+            failures = if is_transient { failures + 1 } else { 0 };
+            self.record_job_result(group, "the deletion of old objects", error.as_ref());
         }
     }
 
-    fn note_upkeep(&self, group: GroupId, job: &'static str, error: Option<&Error>) {
+    fn record_job_result(&self, group: GroupId, job: &'static str, error: Option<&Error>) {
         let what = match group.0 {
             0 => job.to_owned(),
             _ => format!("{job} of group {group}"),
         };
-        let mut upkeep = self.upkeep.lock();
+        let mut job_errors = self.job_errors.lock();
         match error {
-            Some(error) => upkeep.insert((group, job), format!("{what}: {error}")),
-            None => upkeep.remove(&(group, job)),
+            Some(error) => job_errors.insert((group, job), format!("{what}: {error}")),
+            None => job_errors.remove(&(group, job)),
         };
     }
 
@@ -304,7 +305,11 @@ impl Shipper {
     /// Keeps one feed for each group and term that this node leads. While the node stops, [`duties`] chooses the groups.
     ///
     /// A feed that ends uploads a final slice, because the group may never get another leader, as when its nodes stop one by one.
-    fn follow_leadership(self: &Arc<Self>, tasks: &mut JoinSet<()>, farewells: &mut Farewells) {
+    fn follow_leadership(
+        self: &Arc<Self>,
+        tasks: &mut JoinSet<()>,
+        final_uploads: &mut FinalUploads,
+    ) {
         let me = self.node.about.node.get();
         let is_shipped = |group: &GroupId| {
             let catalog = self.node.gate.backend().catalog();
@@ -319,16 +324,17 @@ impl Shipper {
         led.retain(|group, _| is_shipped(group));
         let mut feeds = self.feeds.lock();
         feeds.retain(|group, (feed, task)| {
-            let goes_on = led.get(group) == Some(&feed.term);
-            if !goes_on {
+            let continues = led.get(group) == Some(&feed.term);
+            if !continues {
                 task.abort();
             }
-            if !goes_on && is_shipped(group) && self.records.newest.borrow().is_some() {
-                farewells.spawn_boxed(Arc::clone(feed).end(Arc::clone(self), Occasion::Interval));
+            if !continues && is_shipped(group) && self.records.newest.borrow().is_some() {
+                final_uploads
+                    .spawn_boxed(Arc::clone(feed).end(Arc::clone(self), Trigger::Interval));
             }
-            goes_on
+            continues
         });
-        (self.upkeep.lock()).retain(|(group, _), _| group.0 == 0 || feeds.contains_key(group));
+        (self.job_errors.lock()).retain(|(group, _), _| group.0 == 0 || feeds.contains_key(group));
         for (group, term) in led {
             feeds.entry(group).or_insert_with(|| {
                 let feed = Feed::new(group, term, self.version(group));
@@ -350,7 +356,7 @@ impl Shipper {
         let (this, bucket) = (Arc::clone(self), Arc::clone(&self.bucket));
         let archive = Archive { bucket, directory };
         let done = tokio::task::spawn_blocking(move || {
-            work(&this, &archive).inspect_err(|error| this.note_failure(error))
+            work(&this, &archive).inspect_err(|error| this.record_failure(error))
         });
         done.await.unwrap_or(Err(Error::Closed))
     }
@@ -364,7 +370,7 @@ impl Shipper {
         archive.retract(shipment)
     }
 
-    fn note_failure(&self, error: &Error) {
+    fn record_failure(&self, error: &Error) {
         self.failures.inc();
         let mut logged = self.logged.lock();
         if !matches!(error, Error::Closed) && logged.is_none_or(|at| at.elapsed() > LOG_PAUSE) {
@@ -375,10 +381,10 @@ impl Shipper {
 
     /// Serves `backup now` on an enrolled node.
     pub async fn back_up(self: &Arc<Self>, request: BackUpRequest) -> BackUpResponse {
-        let occasion = if request.is_base {
-            Occasion::RequestForBase
+        let trigger = if request.is_base {
+            Trigger::RequestForBase
         } else {
-            Occasion::Request
+            Trigger::Request
         };
         let (began, opened) = (Time::now(), &self.open().await);
         let outcomes = request.group_ids.into_iter().map(|group_id| async move {
@@ -386,21 +392,21 @@ impl Shipper {
             if self.node.events.leader(group) != Some(self.node.about.node) {
                 return None;
             }
-            let confirmed = self.node.host.read_index_within(group, QUORUM_PATIENCE);
+            let confirmed = self.node.host.read_index_within(group, QUORUM_TIMEOUT);
             confirmed.await.ok()?;
             let feed = self.feeds.lock().get(&group).map(|it| Arc::clone(&it.0));
             let text = |error: Error| error.to_string();
             let shipped = match (opened, feed) {
                 _ if is_directory(group_id) => {
-                    self.sync_records(occasion).await.map(|()| 0).map_err(text)
+                    self.sync_records(trigger).await.map(|()| 0).map_err(text)
                 }
                 (Err(error), _) => Err(error.to_string()),
                 (Ok(()), Some(feed)) => {
-                    let shipped = feed.ship_now(self, occasion).await;
+                    let shipped = feed.ship_now(self, trigger).await;
                     shipped.transpose()?.map_err(text)
                 }
                 (Ok(()), None) => {
-                    self.look.notify_one();
+                    self.wake.notify_one();
                     return None;
                 }
             };
@@ -418,19 +424,19 @@ impl Shipper {
         });
         let groups: Vec<_> = join_all(outcomes).await.into_iter().flatten().collect();
         if groups.iter().any(|group| group.error.is_empty()) {
-            self.beat(Time::now()).await;
+            self.send_heartbeat(Time::now()).await;
         }
         BackUpResponse { groups }
     }
 
     /// Returns the age of the oldest write that the bucket lacks. `None` if this node does not upload the group.
     pub fn lag(&self, group: GroupId) -> Option<Duration> {
-        Some(self.feeds.lock().get(&group)?.0.trouble().0)
+        Some(self.feeds.lock().get(&group)?.0.lag_and_error().0)
     }
 
     pub fn status(&self) -> BackupStatus {
-        let mut all: Vec<_> = (self.feeds.lock().values().map(|it| it.0.trouble())).collect();
-        all.push(self.records.trouble());
+        let mut all: Vec<_> = (self.feeds.lock().values().map(|it| it.0.lag_and_error())).collect();
+        all.push(self.records.lag_and_error());
         let lag = all.iter().map(|(lag, _)| *lag).max().unwrap_or_default();
         let failing = all
             .into_iter()
@@ -441,7 +447,7 @@ impl Shipper {
             is_late: failing_lag > GRACE || lag > 3 * self.settings.interval + GRACE,
             error,
             gaps: self.gaps.get(),
-            upkeep_error: (self.upkeep.lock().values().next().cloned()).unwrap_or_default(),
+            upkeep_error: (self.job_errors.lock().values().next().cloned()).unwrap_or_default(),
         }
     }
 }

@@ -15,19 +15,19 @@ impl Shipper {
     /// Returns the restorable ranges of all groups that this group's tenant has had, the oldest first.
     pub async fn restore_points(&self, group: u32) -> Result<Vec<(Timeline, Range)>, Status> {
         let unknown = || Status::not_found(format!("the directory has no group {group}"));
-        let (directory, lineage) = self.lineage(group).ok_or_else(unknown)?;
+        let (directory, tenant_groups) = self.tenant_groups(group).ok_or_else(unknown)?;
         let bucket = Arc::clone(&self.bucket);
         let permit = Arc::clone(&self.listings).acquire_owned().await;
         let listing = tokio::task::spawn_blocking(move || {
             let _permit = permit; // the listing continues if its caller is cancelled
-            list(&Archive { bucket, directory }, &lineage)
+            list(&Archive { bucket, directory }, &tenant_groups)
         });
         let listed = listing.await.unwrap_or(Err(Error::Closed));
         listed.map_err(|error| Status::unavailable(error.to_string()))
     }
 
     /// Returns the directory's id, and the ids of all groups that this group's tenant has had.
-    fn lineage(&self, group: u32) -> Option<(u64, Vec<u32>)> {
+    fn tenant_groups(&self, group: u32) -> Option<(u64, Vec<u32>)> {
         let catalog = self.node.gate.backend().catalog();
         let directory = catalog.cluster()?.directory_id;
         let tenant = tenant_of(catalog.group(group)?, directory);

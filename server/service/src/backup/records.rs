@@ -24,10 +24,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Occasion, QUORUM_PATIENCE, SECOND, Shipper};
+use super::{QUORUM_TIMEOUT, SECOND, Shipper, Trigger};
 use crate::groups::Backend;
 
-const LOOK_PERIOD: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct RecordsFeed {
     /// The name of the newest records in the bucket. `None` if this node has not read any.
@@ -37,7 +37,7 @@ pub(super) struct RecordsFeed {
     /// The position that the bucket has yet to reach, and the time from which the delay counts as lag.
     awaited: Mutex<Option<(RecordsPosition, Instant)>>,
     error: Mutex<Option<String>>,
-    turn: Arc<tokio::sync::Mutex<()>>,
+    sync_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl RecordsFeed {
@@ -49,7 +49,7 @@ impl RecordsFeed {
             error: Mutex::new(Some(
                 "the node is not enrolled in a directory: run `multiraft cluster init`".to_owned(),
             )),
-            turn: Arc::default(),
+            sync_lock: Arc::default(),
         }
     }
 
@@ -62,7 +62,7 @@ impl RecordsFeed {
     }
 
     /// Returns how long the bucket has been behind, and the error of the last attempt if it failed.
-    pub fn trouble(&self) -> (Duration, Option<String>) {
+    pub fn lag_and_error(&self) -> (Duration, Option<String>) {
         let lag = self
             .awaited
             .lock()
@@ -114,7 +114,7 @@ impl Shipper {
                     .awaited
                     .lock()
                     .get_or_insert((own, began + delay));
-                pause = match self.sync_records(Occasion::Interval).await {
+                pause = match self.sync_records(Trigger::Interval).await {
                     Ok(()) => interval,
                     Err(_) => pause.max(10 * began.elapsed()),
                 };
@@ -125,20 +125,21 @@ impl Shipper {
         }
     }
 
-    pub(super) async fn thin_records(self: Arc<Self>) {
+    pub(super) async fn prune_records(self: Arc<Self>) {
         let keep = self.settings.keep;
-        let thin = || async {
+        let prune = || async {
             if !self.leads_directory() {
                 return Ok(());
             }
-            self.sync_records(Occasion::Request).await?;
+            self.sync_records(Trigger::Request).await?;
             if !self.records.is_proven() {
                 return Ok(());
             }
-            let thinning = self.work(move |_, archive| archive.thin_records(keep));
-            thinning.await
+            let pruning = self.work(move |_, archive| archive.thin_records(keep));
+            pruning.await
         };
-        self.thin_forever((GroupId(0), Duration::ZERO), thin).await;
+        self.prune_periodically((GroupId(0), Duration::ZERO), prune)
+            .await;
     }
 
     /// States in the next backup heartbeat that the bucket has the newest records. Only the directory's leader can know that.
@@ -166,16 +167,16 @@ impl Shipper {
         if self.records.newest().is_some() {
             return Ok(());
         }
-        self.sync_records(Occasion::Interval).await
+        self.sync_records(Trigger::Interval).await
     }
 
-    pub(super) async fn sync_records(self: &Arc<Self>, occasion: Occasion) -> Result<(), Error> {
-        let turn = Arc::clone(&self.records.turn).lock_owned().await;
+    pub(super) async fn sync_records(self: &Arc<Self>, trigger: Trigger) -> Result<(), Error> {
+        let sync_lock = Arc::clone(&self.records.sync_lock).lock_owned().await;
         let synced = self.work(move |this, archive| {
-            let (_turn, directory) = (turn, archive.directory);
+            let (_guard, directory) = (sync_lock, archive.directory);
             // A new cluster has no records for a moment. The inner result keeps that error out of the log.
             let newest = this
-                .compare_records(archive, occasion)?
+                .compare_records(archive, trigger)?
                 .ok_or(Error::NoRecords { directory });
             Ok(newest.map(|newest| {
                 this.records.newest.send_replace(Some(newest));
@@ -195,16 +196,16 @@ impl Shipper {
     fn compare_records(
         &self,
         archive: &Archive,
-        occasion: Occasion,
+        trigger: Trigger,
     ) -> Result<Option<RecordsName>, Error> {
         let known = self.records.newest();
-        let may_upload = self.leads_directory() || (occasion == Occasion::Stop && known.is_some());
+        let may_upload = self.leads_directory() || (trigger == Trigger::Stop && known.is_some());
         let may_upload = may_upload && self.own_position().is_some();
-        if known.is_none() || occasion == Occasion::RequestForBase {
+        if known.is_none() || trigger == Trigger::RequestForBase {
             archive.create()?;
         }
         let trusted = known.filter(|known| {
-            matches!(occasion, Occasion::Interval | Occasion::Stop)
+            matches!(trigger, Trigger::Interval | Trigger::Stop)
                 && (self.records.is_proven() || !may_upload)
                 && self.records.error.lock().is_none()
                 && !archive.has_vanished(*known)
@@ -222,7 +223,7 @@ impl Shipper {
             Err(Error::Damaged { .. } | Error::NoRecords { .. }) => None,
             Err(error) => return Err(error),
         };
-        let mut is_due = occasion == Occasion::RequestForBase;
+        let mut is_due = trigger == Trigger::RequestForBase;
         if trusted.is_none() {
             self.ids.learn(archive, &listed, stored.as_ref())?;
             let copies = listed.iter().rev().take(RECORDS_COPIES);
@@ -233,7 +234,7 @@ impl Shipper {
         let timeline = match newest {
             _ if !may_upload => None,
             None => Some(0),
-            Some(newest) => self.records_timeline(archive, newest, stored.as_ref(), occasion)?,
+            Some(newest) => self.records_timeline(archive, newest, stored.as_ref(), trigger)?,
         };
         let Some((timeline, own)) = timeline.zip(self.own_position()) else {
             return Ok(newest);
@@ -258,7 +259,7 @@ impl Shipper {
         archive: &Archive,
         newest: RecordsName,
         stored: Option<&Records>,
-        occasion: Occasion,
+        trigger: Trigger,
     ) -> Result<Option<u32>, Error> {
         let (end @ (generation, index), _) = newest.in_directory();
         let continues = || {
@@ -281,7 +282,7 @@ impl Shipper {
         // again; 2. they elect a leader of their old directory; 3. its records hide those of the cluster that serves.
         let node = self.node.about.node.get();
         if stored.is_some_and(|it| is_left_out(node, &self.own_records(), it))
-            && occasion != Occasion::RequestForBase
+            && trigger != Trigger::RequestForBase
         {
             return Err(Error::Retired);
         }
@@ -305,13 +306,13 @@ impl Shipper {
         };
         let loading = async {
             while !has_loaded() {
-                sleep(LOOK_PERIOD).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(QUORUM_PATIENCE, loading).await.is_ok()
+        timeout(QUORUM_TIMEOUT, loading).await.is_ok()
             && node
                 .host
-                .read_index_within(group, QUORUM_PATIENCE)
+                .read_index_within(group, QUORUM_TIMEOUT)
                 .await
                 .is_ok()
             && has_loaded()
@@ -319,7 +320,7 @@ impl Shipper {
 
     /// Whether the current directory counts this node's replica as a member of its group.
     /// A directory that is older than the one in the bucket does not count.
-    pub(super) fn is_vouched_for(&self, group: GroupId) -> bool {
+    pub(super) fn is_confirmed_member(&self, group: GroupId) -> bool {
         let records = self.node.gate.backend().records();
         let stored = self.records.newest().map(|it| it.in_directory().0.0);
         records.current_leader().is_some()

@@ -20,13 +20,13 @@ use multiraft_server_cluster::{address, adoption, founding};
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use super::{Agent, specific};
+use super::{Agent, dialable};
 use crate::config::NO_GROUP;
 
 /// How long an adoption reserves ("claims") a node that it has not enrolled yet.
 const CLAIM_TIME: Duration = Duration::from_secs(15);
 /// How long an adoption waits for the leaders of the adopted groups to report them.
-const REGISTRATION_PATIENCE: Duration = Duration::from_secs(5);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fills in the addresses that a node does not advertise, from the Raft address at which it was reached.
 pub(super) fn reached_at(mut node: NodeRecord, raft: &PeerAddress) -> NodeRecord {
@@ -34,7 +34,7 @@ pub(super) fn reached_at(mut node: NodeRecord, raft: &PeerAddress) -> NodeRecord
         node.raft_address = raft.to_string();
     }
     if let Some(mut api) =
-        address(&node.api_address).filter(|_| specific(&node.api_address).is_empty())
+        address(&node.api_address).filter(|_| dialable(&node.api_address).is_empty())
     {
         api.host.clone_from(&raft.host);
         node.api_address = api.to_string();
@@ -45,7 +45,7 @@ pub(super) fn reached_at(mut node: NodeRecord, raft: &PeerAddress) -> NodeRecord
 impl Agent {
     /// Makes the incarnation durable by writing to an empty log.
     /// An empty log draws a new incarnation at each start, since it may have lost its files.
-    pub(super) async fn fix_incarnation(&self) -> Result<(), Status> {
+    pub(super) async fn persist_incarnation(&self) -> Result<(), Status> {
         let log = Arc::clone(&self.node.log);
         let nothing = GroupWrite {
             remove: true,
@@ -88,7 +88,7 @@ impl Agent {
             })?;
             tracing::info!(target: "audit", generation = new.generation, "this node is enrolled in a directory");
         }
-        self.absorb(records);
+        self.apply_records(records);
         Ok(())
     }
 
@@ -118,7 +118,7 @@ impl Agent {
                 )));
             }
             *claimed = Some((request.claim, Instant::now()));
-            self.fix_incarnation().await?;
+            self.persist_incarnation().await?;
         }
         drop(claimed);
         if request.wants_records {
@@ -129,7 +129,7 @@ impl Agent {
             let membership = &replica.membership;
             let mut sighting = self.sighting(replica.group, membership);
             sighting.incarnations = (membership.incarnations.iter())
-                .map(|(node, life)| (node.get(), *life))
+                .map(|(node, incarnation)| (node.get(), *incarnation))
                 .collect();
             description.groups.push(sighting);
             let members = membership.members.iter();
@@ -181,7 +181,7 @@ impl Agent {
                 Err(error) => return Err(refused(format!("the Raft port at {address}: {error}"))),
             }
         }
-        let question = DescribeRequest {
+        let describe = DescribeRequest {
             wants_records: false,
             claim: if request.is_dry_run { 0 } else { claim },
         };
@@ -189,7 +189,7 @@ impl Agent {
         while !next.is_empty() {
             let peers = next.drain(..).filter(|(node, _)| asked.insert(*node));
             let asking: Vec<_> = peers
-                .map(|(node, address)| self.describe_peer(node, address, question))
+                .map(|(node, address)| self.describe_peer(node, address, describe))
                 .collect();
             for description in try_join_all(asking).await? {
                 let members = description.members.iter();
@@ -229,7 +229,7 @@ impl Agent {
             let mut groups = found.iter().flat_map(|node| &node.groups);
             groups.all(|group| catalog.group(group.group_id).is_some())
         };
-        drop(timeout(REGISTRATION_PATIENCE, self.until(has_all)).await);
+        drop(timeout(REGISTRATION_TIMEOUT, self.until(has_all)).await);
     }
 
     /// Creates the directory on this node. If the node is enrolled already, only the adoption is run.
@@ -263,7 +263,7 @@ impl Agent {
 
     /// Creates a directory that has only this node, unless the node is enrolled.
     pub async fn found_alone(&self, request: &InitRequest) -> Result<(), Status> {
-        self.fix_incarnation().await?;
+        self.persist_incarnation().await?;
         let own = reached_at(self.own_record(), &self.own_address(&request.host)?);
         let records = founding::found(rand::random(), request, self.id(), vec![own])?;
         self.enrol_as_founder(records).await
@@ -299,9 +299,9 @@ impl Agent {
                 host.trim_matches(['[', ']']).to_owned(),
                 address(&about.raft_address)?.port,
             );
-            address(&specific(&PeerAddress { host, port }.to_string()))
+            address(&dialable(&PeerAddress { host, port }.to_string()))
         };
-        let own = address(&specific(&about.raft_address))
+        let own = address(&dialable(&about.raft_address))
             .or_else(in_groups)
             .or_else(guessed);
         own.ok_or_else(|| {

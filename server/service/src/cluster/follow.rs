@@ -19,21 +19,21 @@ use crate::groups::records::now;
 /// The minimum and the maximum pause between two searches for a leader. The pause doubles after each failure.
 const SEARCH_PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
 /// The minimum time between two reports of groups. Changes within it share one write of the directory.
-const TELL_PAUSE: Duration = Duration::from_millis(20);
+const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(20);
 /// The smallest change of a group's size that is reported. The change must also exceed a tenth of that size.
 const SIZE_STEP: u64 = 64 << 10;
 
 impl Agent {
     /// Queues an update about a group for the next report to the directory's leader.
-    pub(super) fn publish(&self, group: GroupId, news: News) {
-        self.outbox.0.lock().insert(group, news);
+    pub(super) fn publish(&self, group: GroupId, update: News) {
+        self.outbox.0.lock().insert(group, update);
         self.outbox.1.notify_one();
     }
 
     pub(super) async fn report(&self, is_urgent: bool) -> ReportRequest {
         let (capacity_bytes, free_bytes) = self.node.disk_space().await.unwrap_or_default();
         let mut node = self.own_record();
-        node.api_address = super::specific(&node.api_address);
+        node.api_address = super::dialable(&node.api_address);
         let report = ReportRequest {
             node: Some(node),
             copy: self.records().cluster(),
@@ -50,18 +50,18 @@ impl Agent {
     /// Sends a report, and applies the records in the response.
     async fn exchange(&self, peer: NodeId, report: ReportRequest) -> Option<ReportResponse> {
         // Updating a copy that is far behind takes long. The tunnel's pings detect a dead peer.
-        let patience = if report.is_urgent {
+        let limit = if report.is_urgent {
             8 * CURRENT
         } else {
             CURRENT
         };
         let sent = now();
-        let mut response = timeout(patience, self.report_to(peer, report))
+        let mut response = timeout(limit, self.report_to(peer, report))
             .await
             .ok()?
             .ok()?;
         if let Some(records) = response.records.take() {
-            self.absorb(records);
+            self.apply_records(records);
         }
         if response
             .copy
@@ -71,7 +71,7 @@ impl Agent {
         }
         let contact = Contact::of(peer, &response, &self.records().read(), sent);
         match contact {
-            Some(contact) => self.records().note_contact(contact),
+            Some(contact) => self.records().record_contact(contact),
             None => response.term = 0,
         }
         Some(response)
@@ -92,7 +92,7 @@ impl Agent {
                 return Some(peer);
             }
             if let Some(named) = NodeId::new(response.leader) {
-                self.give_way(peer, named);
+                self.transfer_if_cut_off(peer, named);
                 asking.extend(asked.insert(named).then_some(named).map(ask));
             }
         }
@@ -102,7 +102,7 @@ impl Agent {
     /// Transfers leaderships to `peer` if this node is cut off from `named`, the directory's leader, which `peer` still reaches.
     ///
     /// This concerns the groups in which both are voters. This node can neither replicate to `named`, nor have it replaced.
-    fn give_way(&self, peer: NodeId, named: NodeId) {
+    fn transfer_if_cut_off(&self, peer: NodeId, named: NodeId) {
         let (events, me) = (&self.node.events, self.node.about.node);
         let is_cut_off = self.contact_age().is_none_or(|age| age > 2 * CURRENT)
             && !events.connected().contains(&named);
@@ -150,11 +150,11 @@ impl Agent {
 
     /// Sends the queued updates to the directory's leader.
     /// Once in a period it adds the voters that do not work ("unfit"), and the sizes of the groups that this node leads.
-    pub(super) async fn tell(self: Arc<Self>) {
-        let (mut told, mut told_to, mut due) = (HashMap::new(), None, Instant::now());
+    pub(super) async fn send_updates(self: Arc<Self>) {
+        let (mut reported, mut reported_to, mut due) = (HashMap::new(), None, Instant::now());
         loop {
             drop(tokio::time::timeout_at(due, self.outbox.1.notified()).await);
-            sleep(TELL_PAUSE).await;
+            sleep(MIN_REPORT_INTERVAL).await;
             let groups = std::mem::take(&mut *self.outbox.0.lock());
             let is_due = due <= Instant::now();
             if is_due {
@@ -174,13 +174,13 @@ impl Agent {
                         .await,
                 );
             }
-            if told_to.replace((leader, term)) != Some((leader, term)) {
-                told.clear();
+            if reported_to.replace((leader, term)) != Some((leader, term)) {
+                reported.clear();
             }
             let (group_bytes, unfit) = if is_due {
                 #[expect(clippy::redundant_closure_for_method_calls, reason = "lifetimes")]
                 let unfit = self.decide(|steward| steward.unfit_voters());
-                (self.changed_sizes(&told), unfit)
+                (self.changed_sizes(&reported), unfit)
             } else {
                 (HashMap::new(), Vec::new())
             };
@@ -193,17 +193,17 @@ impl Agent {
                 ..follow::with_news(self.report(true).await, groups)
             };
             if self.exchange(leader, report).await.is_some() {
-                told.extend(group_bytes);
+                reported.extend(group_bytes);
             }
         }
     }
 
-    fn changed_sizes(&self, told: &HashMap<u32, u64>) -> HashMap<u32, u64> {
+    fn changed_sizes(&self, reported: &HashMap<u32, u64>) -> HashMap<u32, u64> {
         let machine = self.node.host.machine();
         let sizes = self.node.events.led().into_iter();
         let sizes = sizes.map(|group| (group.0, machine.bytes_now(group)));
         let has_changed = |(group, bytes): &(u32, u64)| {
-            let known = told.get(group).copied().unwrap_or(0);
+            let known = reported.get(group).copied().unwrap_or(0);
             bytes.abs_diff(known) > SIZE_STEP.max(known / 10)
         };
         sizes.filter(has_changed).collect()

@@ -25,8 +25,8 @@ use super::adoption::reached_at;
 use crate::config::NodeSettings;
 
 /// How long the nodes may take to respond. They may themselves have to wait for the directory's leader.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
-const LOOKUP_PATIENCE: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// One in this many failed attempts is logged.
 pub(crate) const ATTEMPTS_PER_WARNING: usize = 60;
@@ -40,7 +40,7 @@ pub(crate) fn is_final(status: &Status) -> bool {
 pub(crate) async fn contacts(settings: &NodeSettings) -> Vec<PeerAddress> {
     let mut addresses = settings.join.clone();
     if let Some(PeerAddress { host, port }) = &settings.join_any
-        && let Ok(Ok(found)) = timeout(LOOKUP_PATIENCE, lookup_host((&**host, *port))).await
+        && let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup_host((&**host, *port))).await
     {
         addresses.extend(found.map(|one| PeerAddress {
             host: one.ip().to_string(),
@@ -62,8 +62,12 @@ async fn ask(
     };
     let question = question.encode_to_vec();
     let ask = async |address: &PeerAddress| {
-        let answer = timeout(ANSWER_PATIENCE, inquire_at(own.clone(), address, &question)).await;
-        let answer = answer.unwrap_or(Err(Error::Silent)).map_err(|error| {
+        let response = timeout(
+            RESPONSE_TIMEOUT,
+            inquire_at(own.clone(), address, &question),
+        )
+        .await;
+        let response = response.unwrap_or(Err(Error::Silent)).map_err(|error| {
             let (code, cause) = match error {
                 Error::Cluster { .. } | Error::Secret(_) | Error::Banned(_) => {
                     (Code::InvalidArgument, error.to_string())
@@ -80,38 +84,38 @@ async fn ask(
             };
             Status::new(code, format!("--join {address}: {cause}"))
         })?;
-        let answer = JoinAnswer::decode(&answer[..]).unwrap_or_default();
-        match Code::from(answer.code) {
-            Code::Ok => Ok(answer),
+        let response = JoinAnswer::decode(&response[..]).unwrap_or_default();
+        match Code::from(response.code) {
+            Code::Ok => Ok(response),
             code => Err(Status::new(
                 code,
-                format!("--join {address}: {}", answer.message),
+                format!("--join {address}: {}", response.message),
             )),
         }
     };
     let mut asking: FuturesUnordered<_> = addresses.iter().map(ask).collect();
     let mut failures = Vec::new();
-    while let Some(answer) = asking.next().await {
-        match answer {
-            Ok(answer) => return Ok(answer),
+    while let Some(response) = asking.next().await {
+        match response {
+            Ok(response) => return Ok(response),
             Err(status) if status.code() == Code::AlreadyExists => return Err(status),
             Err(status) => failures.push(status),
         }
     }
-    let telling = |status: &Status| (is_final(status), status.code() != Code::Unavailable);
-    let failure = failures.into_iter().max_by_key(telling);
+    let precedence = |status: &Status| (is_final(status), status.code() != Code::Unavailable);
+    let failure = failures.into_iter().max_by_key(precedence);
     Err(failure.unwrap_or_else(|| Status::invalid_argument("--join names no node")))
 }
 
 /// Asks the cluster for the node id of an empty disk in a seat. The node id in `own` is the seat's number.
 pub(crate) async fn id_for_seat(own: &Config, settings: &NodeSettings) -> Result<u32, Status> {
-    let answer = ask(
+    let response = ask(
         own,
         &contacts(settings).await,
         Question::Seat(own.node.get()),
     )
     .await?;
-    Ok(answer.node_id)
+    Ok(response.node_id)
 }
 
 /// Returns the local IP address that routes to a peer. No packet is sent.
@@ -143,11 +147,11 @@ impl Agent {
                 .await
                 .map(drop);
         }
-        self.fix_incarnation().await?;
+        self.persist_incarnation().await?;
         let question = Question::Enrol(reached_at(self.own_record(), &address));
-        let answer = ask(own, addresses, question).await?;
+        let response = ask(own, addresses, question).await?;
         let _enrolling = self.enrolling.lock().await;
-        self.enrol(answer.records.unwrap_or_default()).await
+        self.enrol(response.records.unwrap_or_default()).await
     }
 
     /// Retries until the node is enrolled, by its own request or by an adoption.
@@ -173,13 +177,13 @@ impl Agent {
     }
 
     /// Serves the request of a joining node.
-    pub async fn answer_joiner(&self, question: Question) -> Result<JoinAnswer, Status> {
+    pub async fn respond_to_join(&self, question: Question) -> Result<JoinAnswer, Status> {
         if !self.is_enrolled() {
             return Err(Status::failed_precondition(
                 "the node there has no directory yet: run `multiraft cluster init`",
             ));
         }
-        let mut answer = JoinAnswer::default();
+        let mut response = JoinAnswer::default();
         match question {
             Question::Enrol(node) => {
                 // The incarnation of an id never changes, so the local copy of the records suffices to refuse the id.
@@ -194,7 +198,7 @@ impl Agent {
                     )));
                 }
                 self.submit(Order::Enrol(node)).await?;
-                answer.records = Some(self.records().read().introduction());
+                response.records = Some(self.records().read().introduction());
             }
             Question::Adopt(address) => {
                 let request = AdoptRequest {
@@ -208,9 +212,9 @@ impl Agent {
                     .await?;
                 let catalog = self.records().read();
                 let mut ids = (seat..=u32::MAX).step_by(SEAT_STRIDE as usize);
-                answer.node_id = ids.find(|id| catalog.node(*id).is_none()).unwrap_or(0);
+                response.node_id = ids.find(|id| catalog.node(*id).is_none()).unwrap_or(0);
             }
         }
-        Ok(answer)
+        Ok(response)
     }
 }

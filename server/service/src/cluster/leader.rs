@@ -26,17 +26,17 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::storage::Storage;
-use super::{Agent, READ_PATIENCE, no_leader, now};
+use super::{Agent, READ_TIMEOUT, no_leader, now};
 
 /// How long the leader holds a node's report if it has no newer records for that node.
-const HOLD: Duration = Duration::from_secs(1);
+const LONG_POLL_TIME: Duration = Duration::from_secs(1);
 /// How long a change waits to reach all nodes that are up.
-const SPREAD_PATIENCE: Duration = Duration::from_secs(3);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a creation waits for the next of its groups to become active.
-const CREATION_PATIENCE: Duration = Duration::from_secs(20);
+const CREATION_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a change waits until its group has logged it.
-const FENCE_PATIENCE: Duration = Duration::from_secs(15);
-const LOOK_PERIOD: Duration = Duration::from_millis(5);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The directory's leader during one term.
 pub(super) struct Leader {
@@ -46,13 +46,13 @@ pub(super) struct Leader {
     /// Locked from the decision on a change until the change is applied.
     storage: tokio::sync::Mutex<Storage>,
     /// Starts the next planning round early.
-    news: Notify,
+    round_requested: Notify,
 }
 
 /// Removes the leader from the agent however its task ends. That breaks the reference cycle between the two.
-struct Office<'a>(&'a Agent);
+struct LeadershipGuard<'a>(&'a Agent);
 
-impl Drop for Office<'_> {
+impl Drop for LeadershipGuard<'_> {
     fn drop(&mut self) {
         self.0.leading.lock().take();
     }
@@ -72,7 +72,7 @@ impl Agent {
                 match Leader::begin(&self, group, term).await {
                     Ok(leader) => {
                         tracing::info!(%term, "this node leads the directory");
-                        let _office = Office(&self);
+                        let _guard = LeadershipGuard(&self);
                         *self.leading.lock() = Some(Arc::clone(&leader));
                         tokio::select! {
                             Err(status) = leader.run_rounds() => {
@@ -83,7 +83,7 @@ impl Agent {
                     }
                     Err(status) => {
                         tracing::warn!(error = status.message(), "the directory cannot be led");
-                        sleep(HOLD).await;
+                        sleep(LONG_POLL_TIME).await;
                     }
                 }
             }
@@ -102,7 +102,7 @@ impl Leader {
             group,
             core: leader::Leader::new((group, term), rand::random(), Limits::default()).into(),
             storage: storage.into(),
-            news: Notify::new(),
+            round_requested: Notify::new(),
         });
         leader.run_steps(Input::Loaded { log, copy }).await?;
         Ok(leader)
@@ -133,7 +133,7 @@ impl Leader {
 
     async fn confirm(&self) -> Result<Term, Status> {
         let host = &self.agent.node.host;
-        let confirmed = host.read_index_within(self.group, READ_PATIENCE).await;
+        let confirmed = host.read_index_within(self.group, READ_TIMEOUT).await;
         confirmed.map_err(|_| no_leader())?;
         self.check()
     }
@@ -144,7 +144,7 @@ impl Leader {
             let round = Input::Round(now());
             self.confirm_if_paused().await?;
             self.write(round).await?;
-            drop(timeout(ROUND_PERIOD, self.news.notified()).await);
+            drop(timeout(ROUND_PERIOD, self.round_requested.notified()).await);
         }
     }
 
@@ -161,7 +161,7 @@ impl Leader {
             let view = self.view()?;
             let (written, next) = self.core.lock().step(&view, input)?;
             if let Some(records) = written {
-                self.agent.absorb(records);
+                self.agent.apply_records(records);
             }
             match next {
                 Next::Write(batch) => input = Input::Written(storage.write(&batch).await),
@@ -170,16 +170,16 @@ impl Leader {
         }
     }
 
-    /// Handles a node's report, and waits until there are newer records for the node or [`HOLD`] has passed.
+    /// Handles a node's report, and waits until there are newer records for the node or [`LONG_POLL_TIME`] has passed.
     /// Returns the leader's term, or 0 if the leadership has ended.
     pub async fn take_report(&self, report: ReportRequest) -> u64 {
         let (copy, is_urgent) = (position(&report.copy.unwrap_or_default()), report.is_urgent);
         if self.core.lock().on_report(report) {
-            self.news.notify_one();
+            self.round_requested.notify_one();
         }
         if !is_urgent {
-            let has_news = || self.agent.cluster().is_ok_and(|own| position(&own) > copy);
-            drop(timeout(HOLD, self.agent.until(has_news)).await);
+            let has_newer_records = || self.agent.cluster().is_ok_and(|own| position(&own) > copy);
+            drop(timeout(LONG_POLL_TIME, self.agent.until(has_newer_records)).await);
         }
         self.confirm_if_paused().await.map_or(0, |term| term.0)
     }
@@ -202,7 +202,7 @@ impl Leader {
             response => response?,
         };
         if let Some(records) = response.records {
-            agent.absorb(records);
+            agent.apply_records(records);
         } else if response.copy.as_ref().map(position) < Some(position(&agent.cluster()?)) {
             let records = Some(agent.records().read().since(0));
             agent.peer(node)?.notify(NotifyRequest { records }).await?;
@@ -218,7 +218,7 @@ impl Leader {
         }
     }
 
-    pub async fn carry_out(self: Arc<Self>, order: Order) -> Result<Outcome, Status> {
+    pub async fn execute(self: Arc<Self>, order: Order) -> Result<Outcome, Status> {
         // Without this read index, a deposed leader would respond from stale records.
         self.confirm().await?;
         if leading::needs_reports(&order) {
@@ -262,7 +262,7 @@ impl Leader {
     /// Waits for the first reports of new nodes. A new leader waits for those of all nodes.
     async fn await_reports(&self) {
         while self.check().is_ok() && self.core.lock().directory().awaits_reports() {
-            sleep(LOOK_PERIOD).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -283,7 +283,7 @@ impl Leader {
                     Ok(Completion::Done(_)) | Err(_)
                 )
             };
-            drop(timeout(FENCE_PATIENCE, self.agent.until(is_over)).await);
+            drop(timeout(FENCE_TIMEOUT, self.agent.until(is_over)).await);
             match leading::completion(&records.read(), order, id)? {
                 Completion::Done(record) => group.clone_from(record),
                 Completion::Unlogged(record) => {
@@ -302,15 +302,15 @@ impl Leader {
     /// Makes a change that is visible to tenants, and waits until the group's log and the nodes have it.
     async fn change(self: &Arc<Self>, order: &Order) -> Result<Changed, Status> {
         let mut changed = self.decide(order).await?;
-        self.news.notify_one();
+        self.round_requested.notify_one();
         self.await_fences(order, &mut changed).await?;
         let (cluster, began) = (self.core.lock().directory().cluster(), Instant::now());
         let behind = loop {
             let (up, behind) = self.core.lock().directory().behind(&cluster);
-            if up == 0 || began.elapsed() > SPREAD_PATIENCE {
+            if up == 0 || began.elapsed() > PROPAGATION_TIMEOUT {
                 break behind;
             }
-            sleep(LOOK_PERIOD).await;
+            sleep(POLL_INTERVAL).await;
         };
         if !behind.is_empty() {
             changed.warnings.push(format!(
@@ -328,7 +328,7 @@ impl Leader {
             let find = || records.read().find(name).cloned();
             let has_begun = || !find().is_ok_and(|group| group.state() == State::Creating);
             // Groups are started in parallel, so the first wait is the long one.
-            let waited = timeout(CREATION_PATIENCE, self.agent.until(has_begun)).await;
+            let waited = timeout(CREATION_TIMEOUT, self.agent.until(has_begun)).await;
             let group = find()?;
             waited.map_err(|_| {
                 Status::deadline_exceeded(format!(
@@ -350,7 +350,7 @@ impl Leader {
             self.write(Input::Enrol(adoption.nodes.clone())).await?;
             let own = self.agent.node.about.node;
             let silent = leading::strangers(self.core.lock().directory(), own);
-            drop(timeout(SPREAD_PATIENCE, self.notify(silent)).await);
+            drop(timeout(PROPAGATION_TIMEOUT, self.notify(silent)).await);
             self.await_reports().await;
             self.agent.await_records(&found).await;
         }

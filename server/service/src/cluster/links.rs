@@ -103,7 +103,7 @@ impl Connection {
     }
 
     /// As [`Self::call`], for a call that is safe to repeat at another member.
-    /// It is abandoned as soon as the peer counts as down.
+    /// The call is abandoned as soon as the peer counts as down.
     pub async fn try_call(self, request: Request<Body>) -> Result<Response<Body>, Unanswered> {
         let mut is_down = self.is_down.subscribe();
         tokio::select! {

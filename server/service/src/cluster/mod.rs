@@ -13,11 +13,11 @@
 //! This module has the clocks and the calls. The decisions are in [`multiraft_server_cluster::internal`].
 
 mod adoption;
-mod by_hand;
 mod follow;
 pub(crate) mod joining;
 mod leader;
 pub(crate) mod links;
+mod manual;
 mod outcasts;
 mod peer;
 mod recovery;
@@ -54,9 +54,9 @@ use crate::groups::{Backend, NodeParts};
 use crate::spawning::SpawnBoxed;
 
 /// How long an order waits for a leader.
-const LEADER_PATIENCE: Duration = Duration::from_secs(8);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a read waits for the leader's response, and how long the local copy may take to reach the revision in a response.
-const READ_PATIENCE: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The node's client of the directory, which also runs the directory's leader and the steward.
@@ -90,7 +90,7 @@ fn not_enrolled() -> Status {
 }
 
 /// Returns the address if other machines can dial it. A wildcard or a malformed address gives an empty string.
-fn specific(text: &str) -> String {
+fn dialable(text: &str) -> String {
     let address = address(text).filter(|address| !is_wildcard(&address.host));
     address
         .map(|address| address.to_string())
@@ -127,7 +127,7 @@ impl Agent {
             let mut tasks = JoinSet::new();
             tasks.spawn_boxed(Arc::clone(&agent).expire_exports());
             tasks.spawn_boxed(Arc::clone(&agent).follow());
-            tasks.spawn_boxed(Arc::clone(&agent).tell());
+            tasks.spawn_boxed(Arc::clone(&agent).send_updates());
             tasks.spawn_boxed(Arc::clone(&agent).lead());
             tasks.spawn_boxed(agent.steward());
             tasks.join_all().await;
@@ -157,7 +157,7 @@ impl Agent {
         NodeRecord {
             node_id: self.id(),
             incarnation: about.incarnation,
-            raft_address: specific(&about.raft_address),
+            raft_address: dialable(&about.raft_address),
             api_address: about.api_address.clone(),
             zone: self.node.gate.settings().zone.clone(),
             records_version: RECORDS_VERSION,
@@ -166,7 +166,7 @@ impl Agent {
     }
 
     /// Applies records to the local copy of an enrolled node, unless they come from another history.
-    fn absorb(&self, records: Records) {
+    fn apply_records(&self, records: Records) {
         if self.records().read().contradicts(&records) {
             return self.log_two_histories();
         }
@@ -177,7 +177,7 @@ impl Agent {
     }
 
     fn log_two_histories(&self) {
-        if self.records().note_contradiction() {
+        if self.records().record_contradiction() {
             tracing::error!(
                 cause = two_histories().message(),
                 "a peer's records are refused"
@@ -186,9 +186,9 @@ impl Agent {
     }
 
     /// Waits until the condition holds. It is checked after each change of the local copy.
-    async fn until(&self, is_so: impl Fn() -> bool) {
+    async fn until(&self, condition: impl Fn() -> bool) {
         let mut changes = self.records().changes();
-        while !is_so() && changes.changed().await.is_ok() {}
+        while !condition() && changes.changed().await.is_ok() {}
     }
 
     /// Returns the time since the last response of the directory's leader.
@@ -209,7 +209,7 @@ impl Agent {
             };
             match submitted {
                 Err(status) if status.code() == Code::Unavailable => {
-                    if began.elapsed() > LEADER_PATIENCE {
+                    if began.elapsed() > LEADER_TIMEOUT {
                         return Err(status);
                     }
                     sleep(RETRY_PAUSE).await;
@@ -220,7 +220,7 @@ impl Agent {
         let named = outcome.changed.as_ref().and_then(|changed| changed.cluster);
         let named = position(&named.unwrap_or_default());
         let has_it = || self.cluster().is_ok_and(|own| position(&own) >= named);
-        timeout(READ_PATIENCE, self.until(has_it)).await.map_err(|_| {
+        timeout(READ_TIMEOUT, self.until(has_it)).await.map_err(|_| {
             Status::unavailable("the directory has done it, but this node has not received the records yet: try again")
         })?;
         Ok(outcome)
@@ -232,7 +232,7 @@ impl Agent {
         if self.contact_age().is_some_and(|age| age > 2 * CURRENT) {
             return Err(no_leader());
         }
-        let read = timeout(READ_PATIENCE, self.submit(order)).await;
+        let read = timeout(READ_TIMEOUT, self.submit(order)).await;
         read.unwrap_or_else(|_| Err(no_leader()))
     }
 

@@ -32,7 +32,7 @@ const EXPORT_PERIOD: Duration = Duration::from_millis(500);
 const KEPT_SUFFIX: &str = "-kept.db";
 
 /// The time at which this process first saw each export. A file's timestamp is not used, because the wall clock may be wrong.
-type Sightings = BTreeMap<PathBuf, Instant>;
+type FirstSeen = BTreeMap<PathBuf, Instant>;
 
 impl Agent {
     fn exports(&self) -> PathBuf {
@@ -41,7 +41,7 @@ impl Agent {
 
     /// Exports a replica. Returns when its data, if it has any, is durable in a file.
     pub(super) async fn export_outcast(&self, group: GroupId) -> Result<(), StdError> {
-        let (_turn, host) = (self.exporting.lock().await, &self.node.host);
+        let (_guard, host) = (self.exporting.lock().await, &self.node.host);
         let status = host.status(&[group]).await.pop().ok_or("no replica")?;
         if status.member_role == Some(MemberRole::Witness) {
             return Ok(());
@@ -108,11 +108,11 @@ impl Agent {
     }
 
     pub(super) async fn expire_exports(self: Arc<Self>) {
-        let mut sightings = Sightings::new();
+        let mut first_seen = FirstSeen::new();
         loop {
-            let (agent, known) = (Arc::clone(&self), sightings.clone());
+            let (agent, known) = (Arc::clone(&self), first_seen.clone());
             match spawn_blocking(move || agent.delete_expired(&known)).await {
-                Ok(Ok(remaining)) => sightings = remaining,
+                Ok(Ok(remaining)) => first_seen = remaining,
                 Ok(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
                     tracing::warn!(%error, "the exports of outcasts are not deleted");
                 }
@@ -122,8 +122,8 @@ impl Agent {
         }
     }
 
-    fn delete_expired(&self, known: &Sightings) -> io::Result<Sightings> {
-        let mut remaining = Sightings::new();
+    fn delete_expired(&self, known: &FirstSeen) -> io::Result<FirstSeen> {
+        let mut remaining = FirstSeen::new();
         for file in fs::read_dir(self.exports())? {
             let file = file?;
             let (path, name) = (

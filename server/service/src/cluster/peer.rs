@@ -109,7 +109,7 @@ impl Peer for Agent {
             )
         })?;
         let leader = self.leader().ok_or_else(no_leader)?;
-        leader.carry_out(order).await.map(Response::new)
+        leader.execute(order).await.map(Response::new)
     }
 
     async fn describe(

@@ -41,7 +41,7 @@ impl Agent {
     /// Returns the directory's reason against a quorum recovery, if it has one.
     ///
     /// The recovery is also refused if only this node cannot reach the directory's leader.
-    /// It may then merely be cut off from the group's majority too.
+    /// This node may then merely be cut off from the group's majority too.
     async fn objection(&self, asked: &Sighting) -> Option<Status> {
         let status = self.read(Order::CheckRecovery(asked.clone())).await.err()?;
         if status.code() != Code::Unavailable {
@@ -108,12 +108,12 @@ impl Agent {
     }
 
     async fn copy_of(&self, node: &NodeRecord, claim: u64) -> Option<Description> {
-        let question = DescribeRequest {
+        let request = DescribeRequest {
             wants_records: true,
             claim,
         };
         let (id, address) = (NodeId::new(node.node_id)?, address(&node.raft_address)?);
-        let description = self.describe_peer(id, address, question).await.ok()?;
+        let description = self.describe_peer(id, address, request).await.ok()?;
         (description.node.as_ref()?.incarnation == node.incarnation).then_some(description)
     }
 }

@@ -17,12 +17,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::codegen::StdError;
 
-use super::{Agent, READ_PATIENCE};
+use super::{Agent, READ_TIMEOUT};
 use crate::groups::convert;
 use crate::groups::records::now;
 
 /// The minimum time between two comparisons of all replicas with their records.
-/// It grows if a scan would take over 0.2 % of a core.
+/// The period grows if a scan would take over 0.2 % of a core.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
 const SCAN_SHARE: u32 = 500;
 
@@ -91,9 +91,9 @@ impl Agent {
 
     pub(super) async fn steward(self: Arc<Self>) {
         let (mut tasks, mut busy) = (JoinSet::new(), BTreeSet::new());
-        let (mut news, mut seen, mut next_scan) =
+        let (mut changes, mut seen, mut next_scan) =
             (self.records().changes(), (0, 0), Instant::now());
-        news.mark_changed();
+        changes.mark_changed();
         loop {
             let mut is_scan = false;
             let groups = tokio::select! {
@@ -101,7 +101,7 @@ impl Agent {
                     // The group's record may have changed since the task last read it.
                     Vec::from_iter(ended.ok().filter(|group| busy.remove(group)))
                 }
-                _ = news.changed() => steward::changed_groups(&self.records().read(), &mut seen),
+                _ = changes.changed() => steward::changed_groups(&self.records().read(), &mut seen),
                 () = sleep_until(next_scan) => {
                     is_scan = true;
                     self.node.events.groups()
@@ -117,7 +117,7 @@ impl Agent {
                     && let Some(task) = self.decide(|steward| Task::new(steward, group))
                 {
                     busy.insert(group);
-                    tasks.spawn(Arc::clone(&self).tend(group, task));
+                    tasks.spawn(Arc::clone(&self).reconcile(group, task));
                 }
             }
             if is_scan {
@@ -128,7 +128,7 @@ impl Agent {
     }
 
     /// Runs the steward's actions for one group, until the group agrees with its record.
-    async fn tend(self: Arc<Self>, group: GroupId, mut task: Task) -> GroupId {
+    async fn reconcile(self: Arc<Self>, group: GroupId, mut task: Task) -> GroupId {
         while let Some(action) = self.decide(|steward| task.next(steward, now())) {
             if let Err(error) = self.act(group, &mut task, action).await {
                 tracing::debug!(%group, ?task, error, "a step for a group is repeated");
@@ -147,7 +147,7 @@ impl Agent {
         let host = &self.node.host;
         if matches!(action, Action::Confirm) {
             // The read index ensures that the group's name is up to date, and that a deposed leader reports nothing.
-            host.read_index_within(group, READ_PATIENCE).await?;
+            host.read_index_within(group, READ_TIMEOUT).await?;
             let status = host
                 .status(&[group])
                 .await
@@ -162,7 +162,7 @@ impl Agent {
             }
             Action::Join(membership) => timeout(JOIN_TIME, host.join(group, membership)).await??,
             Action::Propose(command) => {
-                host.propose_within(group, command, READ_PATIENCE).await?;
+                host.propose_within(group, command, READ_TIMEOUT).await?;
             }
             Action::Change(change, refusal) => {
                 let changed = timeout(2 * CURRENT, host.change_membership(group, *change)).await?;
@@ -170,7 +170,7 @@ impl Agent {
                     self.publish(group, news);
                 }
             }
-            Action::HandOver(heir) => host.transfer_leadership(group, heir),
+            Action::HandOver(successor) => host.transfer_leadership(group, successor),
             Action::Publish(news) => self.publish(group, news),
             Action::Stop => host.cast_out(group),
             Action::SetAside => {

@@ -24,7 +24,7 @@ use tonic::Status;
 
 const FENCE: &str = "fence";
 const CLUSTER: &str = "cluster";
-const PATIENCE: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of revisions between two compactions. The directory's history is never read.
 const COMPACTION_STEP: i64 = 256;
 
@@ -81,7 +81,7 @@ impl Storage {
         let command = encode_command(request).map_err(failed)?;
         let outcome = self
             .host
-            .propose_within(self.group, command, PATIENCE)
+            .propose_within(self.group, command, PROPOSAL_TIMEOUT)
             .await;
         outcome.map_err(failed)?.result.map_err(failed)
     }

@@ -30,19 +30,19 @@ pub(crate) fn skip_blindly(next: u32) -> u32 {
 
 /// Skips ids once in each process, for a node without a bucket. Any start may be a start on an earlier copy of the disk.
 #[derive(Default)]
-struct Unwitnessed(OnceLock<u32>);
+struct RandomSkip(OnceLock<u32>);
 
-impl UsedIds for Unwitnessed {
+impl UsedIds for RandomSkip {
     fn first_unused(self: Arc<Self>, next: u32) -> BoxFuture<'static, u32> {
         Box::pin(async move { *self.0.get_or_init(|| skip_blindly(next)) })
     }
 }
 
 /// Returns the source for a node without a bucket.
-/// It needs one only with TLS, because only certificates outlive a rollback there.
+/// Such a node needs one only with TLS, because only certificates outlive a rollback there.
 pub(super) fn without_bucket(node: &NodeParts) -> Option<Arc<dyn UsedIds>> {
     if node.about.has_tls && node.gate.backend().records().is_enrolled() {
-        Some(Arc::new(Unwitnessed::default()))
+        Some(Arc::new(RandomSkip::default()))
     } else {
         None
     }
@@ -55,9 +55,9 @@ impl Agent {
             order,
             Order::CreateGroups(_) | Order::ReplaceGroup(_) | Order::RestoreGroup(_)
         );
-        let witness = self.used_ids.clone().filter(|_| takes_id)?;
+        let source = self.used_ids.clone().filter(|_| takes_id)?;
         let next = self.records().cluster()?.next_group_id;
-        let least_group_id = witness.first_unused(next).await;
+        let least_group_id = source.first_unused(next).await;
         (least_group_id > next).then(|| {
             tracing::info!(
                 from = next,

@@ -15,7 +15,7 @@ use super::{ConfigError, file};
 const HEADING: &str = "Backup";
 const INTERVAL: &str = "20s";
 const KEEP: &str = "7d";
-const LEAST_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The settings of a node's backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -114,9 +114,9 @@ pub(super) struct BackupArgs {
 impl BackupArgs {
     pub fn settings(self) -> Result<Option<BackupSettings>, ConfigError> {
         let (interval, keep) = (self.backup_interval, Keep(self.backup_keep));
-        if !(LEAST_INTERVAL..=keep.0).contains(&interval) {
+        if !(MIN_INTERVAL..=keep.0).contains(&interval) {
             return Err(ConfigError::Flags(format!(
-                "--backup-interval must be between {LEAST_INTERVAL:?} and --backup-keep"
+                "--backup-interval must be between {MIN_INTERVAL:?} and --backup-keep"
             )));
         }
         Ok(self.access.access()?.map(|access| BackupSettings {

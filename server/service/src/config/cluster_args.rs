@@ -12,7 +12,7 @@ use super::args::heading;
 use super::values::parse_period;
 
 /// The maximum length of a zone's name. It equals that of a label in Kubernetes.
-const ZONE_BYTES: usize = 63;
+const MAX_ZONE_BYTES: usize = 63;
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct ClusterArgs {
@@ -56,10 +56,10 @@ pub(super) struct ClusterArgs {
 fn parse_zone(text: &str) -> Result<String, String> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let zone = text.trim();
-    (zone.len() <= ZONE_BYTES && zone.chars().all(is_plain))
+    (zone.len() <= MAX_ZONE_BYTES && zone.chars().all(is_plain))
         .then(|| zone.to_owned())
         .ok_or_else(|| {
-            format!("write at most {ZONE_BYTES} letters, digits, dots, hyphens and underscores")
+            format!("write at most {MAX_ZONE_BYTES} letters, digits, dots, hyphens and underscores")
         })
 }
 

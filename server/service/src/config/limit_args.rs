@@ -143,9 +143,9 @@ pub struct LimitArgs {
 
 fn parse_memory(text: &str) -> Result<ByteSize, String> {
     let size: ByteSize = text.parse().map_err(|_| "give a size, such as 4GiB")?;
-    let least = ByteSize(super::memory::LEAST_BYTES);
-    if size < least {
-        return Err(format!("a node needs at least {least}"));
+    let minimum = ByteSize(super::memory::MIN_BYTES);
+    if size < minimum {
+        return Err(format!("a node needs at least {minimum}"));
     }
     Ok(size)
 }

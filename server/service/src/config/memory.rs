@@ -3,17 +3,17 @@
 use super::{ClientLimits, NodeSettings};
 
 /// The minimum of `--memory`.
-pub(super) const LEAST_BYTES: u64 = 128 << 20;
+pub(super) const MIN_BYTES: u64 = 128 << 20;
 /// The memory of a busy node without indexes: its code, threads, log and smallest buffers.
 pub(crate) const BASE_BYTES: u64 = 80 << 20;
 /// An open call takes about 8 KiB, so by default all calls may take a quarter of the memory.
 const MEMORY_PER_CALL: u64 = 32 << 10;
 /// A buffer must hold several requests of the largest size.
-const LEAST_BUFFER_BYTES: u64 = 16 << 20;
+const MIN_BUFFER_BYTES: u64 = 16 << 20;
 /// The default of each buffer that has a flag of its own.
 const DEFAULT_BUFFER_BYTES: u64 = 256 << 20;
 /// The largest message that gRPC libraries accept.
-const MOST_RESPONSE_BYTES: u64 = (2 << 30) - 1;
+const MAX_RESPONSE_BYTES: u64 = (2 << 30) - 1;
 
 /// The flags whose defaults follow the memory limit.
 pub(super) const BUDGET_FLAGS: [&str; 4] =
@@ -44,7 +44,7 @@ impl MemoryShares {
     pub fn beside(settings: &NodeSettings, machine_bytes: Option<u64>, index_bytes: u64) -> Self {
         let config = &settings.config;
         let of_machine = || machine_bytes.map_or(4 << 30, |limit| limit / 2);
-        let total = settings.memory.unwrap_or_else(of_machine).max(LEAST_BYTES);
+        let total = settings.memory.unwrap_or_else(of_machine).max(MIN_BYTES);
         let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let limit = machine_bytes.unwrap_or(u64::MAX);
         // A smaller buffer refuses requests, so by default the buffers get all memory that is not in use.
@@ -56,7 +56,7 @@ impl MemoryShares {
         };
         let is_given = |flag| settings.given_budgets.contains(&flag);
         let buffer = |flag, bytes: u64, share: u64| match bytes {
-            DEFAULT_BUFFER_BYTES if !is_given(flag) => size(share.clamp(LEAST_BUFFER_BYTES, bytes)),
+            DEFAULT_BUFFER_BYTES if !is_given(flag) => size(share.clamp(MIN_BUFFER_BYTES, bytes)),
             _ => size(bytes),
         };
         let limits = config.limits;
@@ -72,12 +72,12 @@ impl MemoryShares {
         let answer_bytes = buffer("answer-memory", limits.answer_bytes as u64, for_responses);
         let is_lowered = settings.memory.is_none() && answer_bytes < limits.answer_bytes;
         let (large_response, large_deposit) = if is_lowered {
-            let most = DEFAULT_BUFFER_BYTES * 3 / 4;
+            let max = DEFAULT_BUFFER_BYTES * 3 / 4;
             // A range over many small keys takes memory in proportion to their index.
             let left = unused.saturating_sub(index_bytes);
-            (size(most.min(left / 5 * 2)), answer_bytes / 2)
+            (size(max.min(left / 5 * 2)), answer_bytes / 2)
         } else if has_spare {
-            (size(spare.min(MOST_RESPONSE_BYTES)), 0)
+            (size(spare.min(MAX_RESPONSE_BYTES)), 0)
         } else {
             (0, 0)
         };

@@ -9,7 +9,7 @@ use multiraft_server_client::GroupRef;
 use super::{BackupSettings, Config, Mode};
 
 /// The lower bound for the size limit of gRPC messages.
-const MESSAGE_BYTES: usize = 4 << 20;
+const MIN_MESSAGE_BYTES: usize = 4 << 20;
 /// A request that exceeds `max_request_bytes` by up to this margin gets etcd's error, and not that of gRPC.
 const MESSAGE_MARGIN_BYTES: usize = 512 << 10;
 
@@ -61,6 +61,6 @@ pub(crate) enum Identity {
 impl NodeSettings {
     /// Returns the size of the largest gRPC message that a service accepts.
     pub fn message_bytes(&self) -> usize {
-        MESSAGE_BYTES.max(self.max_request_bytes + MESSAGE_MARGIN_BYTES)
+        MIN_MESSAGE_BYTES.max(self.max_request_bytes + MESSAGE_MARGIN_BYTES)
     }
 }

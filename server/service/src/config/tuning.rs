@@ -14,7 +14,7 @@ use super::cluster_args::ClusterArgs;
 use super::{BackupSettings, Config, EtcdMember, Identity, Mode, NodeSettings};
 
 /// A shorter progress interval is raised to this one, as in etcd.
-const SHORTEST_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The settings of a node beside its [`Config`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -168,9 +168,7 @@ impl NodeSettings {
             max_streams: tuning.max_streams,
             max_txn_ops: tuning.max_txn_ops,
             max_request_bytes: tuning.max_request_bytes,
-            watch_progress_interval: tuning
-                .watch_progress_interval
-                .max(SHORTEST_PROGRESS_INTERVAL),
+            watch_progress_interval: tuning.watch_progress_interval.max(MIN_PROGRESS_INTERVAL),
             scrub_interval: tuning.scrub_interval,
             backup: tuning.backup,
         }

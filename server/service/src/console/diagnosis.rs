@@ -25,7 +25,7 @@ use crate::groups::route::host_of;
 /// A member that is this many entries behind counts as lagging.
 pub(super) const LAG_ENTRIES: u64 = 1000;
 /// The maximum number of groups that the overview lists for one kind of problem.
-const MOST_LISTED: usize = 3;
+const MAX_LISTED: usize = 3;
 /// A certificate is reported this many days before it expires.
 const CERTIFICATE_DAYS: i64 = 21;
 /// A disk with fewer free bytes is reported.
@@ -76,10 +76,10 @@ pub(super) fn is_up(id: u32, nodes: &[Node]) -> bool {
 }
 
 /// Returns a command line that any enrolled node can serve, with the endpoint of a node that responds.
-fn command(verb: &str, nodes: &[Node]) -> String {
+fn command(subcommand: &str, nodes: &[Node]) -> String {
     let first = nodes.iter().find(|node| node.silence.is_empty());
-    let reach = endpoints(nodes, |id| first.is_some_and(|first| first.node_id == id));
-    format!("multiraft {verb} {reach}")
+    let endpoint_flag = endpoints(nodes, |id| first.is_some_and(|first| first.node_id == id));
+    format!("multiraft {subcommand} {endpoint_flag}")
 }
 
 /// Returns the `--endpoint` flag for the wanted nodes that are up.
@@ -223,7 +223,7 @@ pub(super) fn of_cluster(
             .filter(|group| group.1 == health && !is_full(group))
             .map(|group| group.0);
         let count = these.clone().count();
-        let cause = if count > MOST_LISTED {
+        let cause = if count > MAX_LISTED {
             format!("{effect} It is one of {count} such groups.")
         } else {
             effect.to_owned()
@@ -237,7 +237,7 @@ pub(super) fn of_cluster(
             }
             title(id, &name, health)
         };
-        problems.extend(these.take(MOST_LISTED).map(|group_id| Problem {
+        problems.extend(these.take(MAX_LISTED).map(|group_id| Problem {
             group_id,
             ..problem(health, title(group_id), &cause, Vec::new())
         }));
@@ -253,12 +253,12 @@ pub(super) fn of_cluster(
     {
         problems.extend(serving::failing(nodes, &name));
     }
-    let listed = groups.iter().filter(is_full).take(MOST_LISTED);
+    let listed = groups.iter().filter(is_full).take(MAX_LISTED);
     problems.extend(listed.map(|(id, _)| at_quota(*id, &full[id])));
     let listed = groups
         .iter()
         .filter(|(id, _)| alarmed.contains(id))
-        .take(MOST_LISTED);
+        .take(MAX_LISTED);
     problems.extend(listed.map(|(id, _)| with_alarm(*id, &name(*id).unwrap_or_default())));
     // A full disk is listed before the warnings that it causes in its groups.
     let full_disks = nodes
@@ -342,7 +342,7 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
             remedies,
         ))
     };
-    let make_room = || {
+    let free_space = || {
         vec![remedy(
             "Enlarge the disk, or delete other files on it. Never delete files in the data directory.",
             "",
@@ -375,7 +375,7 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
             Health::Quota,
             "has a full disk",
             "It stores no writes, and goes on by itself when there is room.",
-            make_room(),
+            free_space(),
         ),
         (NodeCondition::Serving, Some(days @ ..CERTIFICATE_DAYS), _) => {
             let cause = if days < 0 {
@@ -393,7 +393,7 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
             Health::Quota,
             "is running out of disk",
             &format!("{} are free.", ByteSize(free)),
-            make_room(),
+            free_space(),
         ),
         (NodeCondition::Serving, ..) => planner::unheard(id, state?),
     }

@@ -99,14 +99,15 @@ impl Replica<'_> {
     }
 
     /// Whether both lead, and the other one does so with a majority although it is no member here.
-    fn has_rival(&self, other: &Self, all: &[Self]) -> bool {
+    fn has_competing_leader(&self, other: &Self, all: &[Self]) -> bool {
         let both_lead = self.identity.is_leader && other.identity.is_leader;
         both_lead && !self.roster.members.contains_key(&other.node) && other.has_majority(all)
     }
 
     fn contradicts(&self, other: &Self, all: &[Self]) -> bool {
         let both_have_applied = self.has_applied(other) && other.has_applied(self);
-        let rejects = |one: &Self, other| one.disowns(other) || one.has_rival(other, all);
+        let rejects =
+            |one: &Self, other| one.disowns(other) || one.has_competing_leader(other, all);
         (both_have_applied && self.roster.members != other.roster.members)
             || rejects(self, other)
             || rejects(other, self)

@@ -17,9 +17,9 @@ use super::directory::Directory;
 use super::history::SAMPLES;
 use super::identity::Conflict;
 
-pub(super) const MOST_BUSIEST: usize = 8;
-pub(super) const MOST_EVENTS: usize = 60;
-pub(super) const MOST_SLOW: usize = 20;
+pub(super) const MAX_BUSIEST: usize = 8;
+pub(super) const MAX_EVENTS: usize = 60;
+pub(super) const MAX_SLOW: usize = 20;
 
 /// Encodes groups as runs of consecutive ids, with one digit for each state. The groups must be sorted by id.
 pub(super) fn pack(groups: &[(u32, Health)]) -> GroupMap {
@@ -153,13 +153,13 @@ fn groups(reports: &BTreeMap<u32, Report>, nodes: &[Node]) -> Vec<(u32, Health)>
     let merged = replicas
         .chunk_by(|one, next| one.0 == next.0)
         .map(|replicas| {
-            let mut told = replicas.iter().filter_map(|(_, health)| *health);
-            let health = match told
+            let mut reported = replicas.iter().filter_map(|(_, health)| *health);
+            let health = match reported
                 .clone()
                 .filter(|health| *health != Health::NoLeader)
                 .max()
             {
-                Some(Health::Healthy) if told.any(|health| health == Health::NoLeader) => {
+                Some(Health::Healthy) if reported.any(|health| health == Health::NoLeader) => {
                     Health::Degraded
                 }
                 worst => worst.unwrap_or(Health::NoLeader),
@@ -189,7 +189,7 @@ fn activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
             combine(&mut sum.p50, &own.p50, f32::max);
             combine(&mut sum.p99, &own.p99, f32::max);
         }
-        for load in node.busiest.iter().take(MOST_BUSIEST) {
+        for load in node.busiest.iter().take(MAX_BUSIEST) {
             let sum = loads.entry(load.group_id).or_insert_with(|| GroupLoad {
                 units: 0.0,
                 ..load.clone()
@@ -198,16 +198,16 @@ fn activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
             sum.is_throttled |= load.is_throttled;
         }
         all.events
-            .extend(node.events.iter().take(MOST_EVENTS).cloned());
-        all.slow.extend(node.slow.iter().take(MOST_SLOW).cloned());
+            .extend(node.events.iter().take(MAX_EVENTS).cloned());
+        all.slow.extend(node.slow.iter().take(MAX_SLOW).cloned());
     }
     all.busiest = loads.into_values().collect();
     all.busiest.sort_by(|a, b| b.units.total_cmp(&a.units));
-    all.busiest.truncate(MOST_BUSIEST);
+    all.busiest.truncate(MAX_BUSIEST);
     all.events.sort_by(|a, b| b.time.cmp(&a.time));
-    all.events.truncate(MOST_EVENTS);
+    all.events.truncate(MAX_EVENTS);
     all.slow.sort_by_key(|slow| Reverse(slow.begin_micros));
-    all.slow.truncate(MOST_SLOW);
+    all.slow.truncate(MAX_SLOW);
     all
 }
 

@@ -49,22 +49,22 @@ use crate::config::Role;
 use crate::groups::NodeParts;
 
 /// How long an overview is cached.
-const FRESH: Duration = Duration::from_secs(1);
+const CACHE_TIME: Duration = Duration::from_secs(1);
 /// How long conflicts are cached. Finding them takes the membership and the name of every replica.
-const CONFLICTS_FRESH: Duration = Duration::from_secs(5);
+const CONFLICTS_CACHE_TIME: Duration = Duration::from_secs(5);
 /// How long a node may take for a report.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a retired node may take for a report. Most retired nodes no longer exist.
-const RETIRED_PATIENCE: Duration = Duration::from_millis(500);
+const RETIRED_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of nodes that are asked, however many their peers list. Enrolled nodes are always asked.
-const MOST_NODES: usize = 256;
+const MAX_NODES: usize = 256;
 
 /// Gathers and merges the nodes' reports.
 pub(crate) struct Console {
     reporter: Arc<Reporter>,
-    seen: Mutex<CachedOverview>,
+    cached: Mutex<CachedOverview>,
     /// Limits concurrent requests for single groups, because a peer serves only a few inquiries at a time.
-    group_turns: Semaphore,
+    group_permits: Semaphore,
 }
 
 #[derive(Default)]
@@ -91,8 +91,8 @@ impl Console {
     pub fn new(reporter: Arc<Reporter>) -> Arc<Self> {
         Arc::new(Self {
             reporter,
-            seen: Mutex::default(),
-            group_turns: Semaphore::new(2),
+            cached: Mutex::default(),
+            group_permits: Semaphore::new(2),
         })
     }
 
@@ -106,12 +106,12 @@ impl Console {
     }
 
     pub async fn overview(&self) -> OverviewResponse {
-        self.look().await.overview.clone()
+        self.current_view().await.overview.clone()
     }
 
     /// Returns the table of tenants, as JSON.
     pub async fn tenants(&self) -> Bytes {
-        self.look().await.tenants.json.clone()
+        self.current_view().await.tenants.json.clone()
     }
 
     /// Returns the restore points of a group's tenant, the newest first, as JSON for `page/backup.js`.
@@ -131,7 +131,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
 
     /// Returns a group's replicas and problems. Only an operator sees its watches and leases.
     pub async fn group(&self, named: GroupRef, role: Role) -> Result<GroupResponse, Status> {
-        let view = self.look().await;
+        let view = self.current_view().await;
         let (nodes, directory) = (&mut view.overview.nodes.clone(), view.directory.as_ref());
         let recorded =
             directory.and_then(|directory| directory.catalog.find(&named.to_string()).ok());
@@ -152,7 +152,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
             replica.leases.clear();
         }
         let mut problems = diagnosis::of_group(&replicas, nodes, directory);
-        let conflicts = &self.seen.lock().await.conflicts;
+        let conflicts = &self.cached.lock().await.conflicts;
         let own = conflicts
             .iter()
             .filter(|conflict| conflict.groups().contains(&id));
@@ -162,7 +162,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
 
     /// Runs a maintenance action on any node, and returns its outcome.
     pub async fn upkeep(&self, request: UpkeepRequest) -> Result<String, Status> {
-        let view = self.look().await;
+        let view = self.current_view().await;
         let id = request.node_id;
         let node = view.overview.nodes.iter().find(|node| node.node_id == id);
         let node = node.ok_or_else(|| Status::not_found(format!("no group has a node {id}")))?;
@@ -179,15 +179,15 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         about: About,
     ) -> impl Future<Output = Result<Report, String>> + use<> {
         let (reporter, address) = (Arc::clone(&self.reporter), address.to_owned());
-        let patience = if matches!(about, About::Upkeep(_)) {
+        let timeout = if matches!(about, About::Upkeep(_)) {
             INQUIRY_TIME
         } else {
-            PATIENCE
+            REPORT_TIMEOUT
         };
         async move {
             let (node, about) = (NodeId::new(id).ok_or("there is no node 0")?, Some(about));
             let report = if node == reporter.node().about.node {
-                tokio::time::timeout(patience, reporter.answer(node, about))
+                tokio::time::timeout(timeout, reporter.respond(node, about))
                     .await
                     .map_err(|_| "its shards are too slow")?
             } else {
@@ -195,7 +195,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
                     reporter.node(),
                     (node, &address),
                     Inquiry { about },
-                    patience,
+                    timeout,
                 )
                 .await?
             };
@@ -228,7 +228,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
             .collect();
         loop {
             for (id, address) in found.drain(..) {
-                let is_wanted = record(id).map_or(reports.len() < MOST_NODES, |node| {
+                let is_wanted = record(id).map_or(reports.len() < MAX_NODES, |node| {
                     node.wish() != Wish::Retired
                 });
                 if is_wanted && !reports.contains_key(&id) {
@@ -237,10 +237,10 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
                     asking.spawn(async move { (id, address, asked.await) });
                 }
             }
-            let Some(Ok((id, address, answer))) = asking.join_next().await else {
+            let Some(Ok((id, address, response))) = asking.join_next().await else {
                 return reports;
             };
-            let mut report = answer.unwrap_or_else(|silence| {
+            let mut report = response.unwrap_or_else(|silence| {
                 let last = before.get(&id).cloned().unwrap_or_default();
                 let node = Some(Node {
                     silence,
@@ -282,7 +282,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
                     subject: Some(Subject::Usage(true)),
                     ..PeerRequest::default()
                 };
-                let asked = inquire(&own.node, (node, &address), request, PATIENCE).await;
+                let asked = inquire(&own.node, (node, &address), request, REPORT_TIMEOUT).await;
                 let log =
                     |error: &String| tracing::debug!(%node, error, "the peer's usage is unknown");
                 asked.inspect_err(log).ok()
@@ -292,43 +292,43 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         usages.into_iter().flatten().collect()
     }
 
-    async fn look(&self) -> Arc<View> {
-        let mut seen = self.seen.lock().await;
-        if seen.at.is_none_or(|at| at.elapsed() >= FRESH) {
+    async fn current_view(&self) -> Arc<View> {
+        let mut cached = self.cached.lock().await;
+        if cached.at.is_none_or(|at| at.elapsed() >= CACHE_TIME) {
             let mut directory = Directory::copy(self.node());
             let (reports, survey) = tokio::join!(
-                self.gather(&seen.reports, directory.as_ref()),
+                self.gather(&cached.reports, directory.as_ref()),
                 self.reporter.operations.agent.survey()
             );
             if let (Some(directory), Ok(survey)) = (&mut directory, survey) {
                 directory.survey = survey;
             }
             let own = self.node().about.node.get();
-            let mut tenants = Arc::clone(&seen.view.tenants);
+            let mut tenants = Arc::clone(&cached.view.tenants);
             if !tenants.is_fresh() {
                 tenants =
                     Table::merge(&reports, self.usages(&reports).await, directory.as_ref()).into();
             }
             let mut overview = merge::overview(own, &reports, &tenants.full, directory.as_ref());
             self.explain_worst(&mut overview, directory.as_ref()).await;
-            if seen
+            if cached
                 .conflicts_at
-                .is_none_or(|at| at.elapsed() >= CONFLICTS_FRESH)
+                .is_none_or(|at| at.elapsed() >= CONFLICTS_CACHE_TIME)
             {
-                seen.conflicts = self.conflicts(&overview.nodes, directory.as_ref()).await;
-                seen.retired = self.running_retired(directory.as_ref()).await;
-                seen.conflicts_at = Some(Instant::now());
+                cached.conflicts = self.conflicts(&overview.nodes, directory.as_ref()).await;
+                cached.retired = self.running_retired(directory.as_ref()).await;
+                cached.conflicts_at = Some(Instant::now());
             }
-            overview.problems.extend_from_slice(&seen.retired);
-            merge::add_conflicts(&mut overview, &seen.conflicts);
-            (seen.at, seen.reports) = (Some(Instant::now()), reports);
-            seen.view = Arc::new(View {
+            overview.problems.extend_from_slice(&cached.retired);
+            merge::add_conflicts(&mut overview, &cached.conflicts);
+            (cached.at, cached.reports) = (Some(Instant::now()), reports);
+            cached.view = Arc::new(View {
                 overview,
                 directory,
                 tenants,
             });
         }
-        Arc::clone(&seen.view)
+        Arc::clone(&cached.view)
     }
 
     /// Returns the conflicts among the nodes that respond. A node of an older version does not know the request.
@@ -367,11 +367,11 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
                 .all(|other| other.raft_address != node.raft_address)
         });
         let mut asking = JoinSet::new();
-        for node in retired.iter().rev().take(MOST_NODES) {
+        for node in retired.iter().rev().take(MAX_NODES) {
             let (id, address) = (node.node_id, node.raft_address.clone());
             let asked = self.ask(id, &address, About::Overview(OverviewRequest {}));
             asking.spawn(async move {
-                let report = tokio::time::timeout(RETIRED_PATIENCE, asked).await.ok()?;
+                let report = tokio::time::timeout(RETIRED_TIMEOUT, asked).await.ok()?;
                 let replicas = u32::try_from(report.ok()?.groups?.states.len()).ok()?;
                 (replicas > 0).then(|| diagnosis::retired_but_running(id, &address, replicas))
             });
@@ -403,7 +403,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
     /// Returns the replicas of a group, the most up to date first.
     /// A node that does not respond is marked as silent, because it may have a replica.
     async fn replicas(&self, nodes: &mut [Node], group: String) -> Vec<Replica> {
-        let _turn = self.group_turns.acquire().await;
+        let _permit = self.group_permits.acquire().await;
         let about = About::Group(GroupRequest { group });
         let live = nodes
             .iter()
@@ -414,8 +414,8 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
             async move { (at, asked.await) }
         });
         let mut replicas = Vec::new();
-        for (at, answer) in asking.collect::<JoinSet<_>>().join_all().await {
-            match answer {
+        for (at, response) in asking.collect::<JoinSet<_>>().join_all().await {
+            match response {
                 Ok(report) => replicas.extend(report.replica.map(|replica| Replica {
                     node_id: nodes[at].node_id,
                     ..replica
@@ -438,17 +438,17 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
 async fn inquire<A: Message + Default>(
     own: &NodeParts,
     (peer, address): (NodeId, &str),
-    question: impl Message,
-    patience: Duration,
+    request: impl Message,
+    timeout: Duration,
 ) -> Result<A, String> {
     let address = parse_host(address).map(|(host, port)| PeerAddress {
         host,
         port: port.unwrap_or_default(),
     })?;
-    let question = question.encode_to_vec();
-    let answer = own
+    let request = request.encode_to_vec();
+    let response = own
         .transport
-        .inquire(peer, &address, &question, patience)
+        .inquire(peer, &address, &request, timeout)
         .await;
-    A::decode(&answer.map_err(|error| error.to_string())?[..]).map_err(|error| error.to_string())
+    A::decode(&response.map_err(|error| error.to_string())?[..]).map_err(|error| error.to_string())
 }

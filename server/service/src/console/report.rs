@@ -25,19 +25,19 @@ use tonic::Status;
 use super::diagnosis::LAG_ENTRIES;
 use super::history::History;
 use super::identity;
-use super::merge::{MOST_BUSIEST, MOST_EVENTS, MOST_SLOW, is_directory, pack};
+use super::merge::{MAX_BUSIEST, MAX_EVENTS, MAX_SLOW, is_directory, pack};
 use crate::config::is_near_quota;
 use crate::groups::{Backend, NodeParts, convert};
 use crate::operations::Operations;
 use crate::telemetry::process;
 
 /// The maximum number of watches, of leases and of failing groups in a report.
-const MOST_LISTED: usize = 8;
+const MAX_LISTED: usize = 8;
 /// The maximum number of unhealthy groups whose names are in a report.
-const MOST_NAMES: usize = 64;
+const MAX_NAMES: usize = 64;
 /// How long a report is cached. The log's figures are cached for longer, because reading them blocks the log's writer.
-const FRESH: Duration = Duration::from_millis(500);
-const LOG_FRESH: Duration = Duration::from_secs(10);
+const CACHE_TIME: Duration = Duration::from_millis(500);
+const LOG_CACHE_TIME: Duration = Duration::from_secs(10);
 const DAY_SECONDS: i64 = 24 * 60 * 60;
 
 pub(crate) struct Reporter {
@@ -52,9 +52,9 @@ pub(crate) struct Reporter {
 struct Cached<T>(Mutex<Option<(Instant, T)>>);
 
 impl<T: Clone> Cached<T> {
-    async fn get(&self, fresh: Duration, make: impl Future<Output = T>) -> T {
+    async fn get(&self, max_age: Duration, make: impl Future<Output = T>) -> T {
         match &mut *self.0.lock().await {
-            Some((at, value)) if at.elapsed() < fresh => value.clone(),
+            Some((at, value)) if at.elapsed() < max_age => value.clone(),
             stale => stale.insert((Instant::now(), make.await)).1.clone(),
         }
     }
@@ -75,8 +75,8 @@ impl Reporter {
         &self.operations.node
     }
 
-    pub async fn answer(&self, from: NodeId, about: Option<About>) -> Report {
-        self.try_answer(from, about)
+    pub async fn respond(&self, from: NodeId, about: Option<About>) -> Report {
+        self.try_respond(from, about)
             .await
             .unwrap_or_else(|status| Report {
                 error: status.message().to_owned(),
@@ -84,15 +84,17 @@ impl Reporter {
             })
     }
 
-    async fn try_answer(&self, from: NodeId, about: Option<About>) -> Result<Report, Status> {
+    async fn try_respond(&self, from: NodeId, about: Option<About>) -> Result<Report, Status> {
         let unknown = || Status::unimplemented("its version does not know the question");
         let mut report = Report::default();
         match about.ok_or_else(unknown)? {
-            About::Overview(_) => report = self.report.get(FRESH, self.overview()).await,
+            About::Overview(_) => report = self.report.get(CACHE_TIME, self.overview()).await,
             About::Group(asked) => report.replica = self.replica(from, &asked.group).await?,
             About::Upkeep(asked) => report.outcome = self.upkeep(from, asked.action).await?,
             About::Identities(_) => {
-                let identities = self.identities.get(FRESH, identity::report(self.node()));
+                let identities = self
+                    .identities
+                    .get(CACHE_TIME, identity::report(self.node()));
                 report.identities = Some(identities.await);
             }
         }
@@ -132,7 +134,7 @@ impl Reporter {
             .iter()
             .filter(|(_, health)| *health > Health::Degraded);
         let names = bad
-            .take(MOST_NAMES)
+            .take(MAX_NAMES)
             .filter_map(|&(id, _)| Some((id, host.machine().name(GroupId(id))?)))
             .collect();
         let now = clock::agreed().as_secs().cast_signed();
@@ -142,7 +144,7 @@ impl Reporter {
         let failing = verdicts
             .failing_calls
             .iter()
-            .take(MOST_LISTED)
+            .take(MAX_LISTED)
             .map(|(group, member)| FailingGroup {
                 group_id: group.0,
                 member_id: member.get(),
@@ -229,7 +231,7 @@ impl Reporter {
     }
 
     async fn space(&self) -> Arc<LogSpace> {
-        self.log.get(LOG_FRESH, self.node().log_space()).await
+        self.log.get(LOG_CACHE_TIME, self.node().log_space()).await
     }
 
     fn activity(&self) -> Activity {
@@ -243,7 +245,7 @@ impl Reporter {
         let node_id = about.node.get();
         let busiest =
             gate.tenants()
-                .busiest(MOST_BUSIEST)
+                .busiest(MAX_BUSIEST)
                 .into_iter()
                 .map(|(group, units, is_throttled)| GroupLoad {
                     group_id: group.0,
@@ -251,27 +253,27 @@ impl Reporter {
                     units,
                     is_throttled,
                 });
-        let events = events.newest(MOST_EVENTS).into_iter().map(|event| {
-            let told = describe(&event);
-            let fields = told.fields.iter().filter(|(name, _)| *name != "group");
+        let events = events.newest(MAX_EVENTS).into_iter().map(|event| {
+            let described = describe(&event);
+            let fields = described.fields.iter().filter(|(name, _)| *name != "group");
             Event {
                 node_id,
-                group_id: told
+                group_id: described
                     .group()
                     .and_then(|id| id.parse().ok())
                     .unwrap_or_default(),
-                kind: told.kind.to_owned(),
+                kind: described.kind.to_owned(),
                 text: fields
                     .map(|(name, value)| format!("{name} {value}"))
                     .collect::<Vec<_>>()
                     .join(", "),
-                time: told.time,
+                time: described.time,
             }
         });
         let slow = gate
             .tenants()
             .traces
-            .newest(MOST_SLOW)
+            .newest(MAX_SLOW)
             .into_iter()
             .map(|slow| SlowRequest { node_id, ..slow });
         let series = Some(self.history.0.lock().0.clone());
@@ -348,17 +350,17 @@ impl Reporter {
         let asked = gate.ask(group, move |machine| {
             Ok((
                 machine.size(group)?,
-                machine.largest_leases(group, MOST_LISTED)?,
+                machine.largest_leases(group, MAX_LISTED)?,
             ))
         });
-        let asked = tokio::time::timeout(FRESH, asked)
+        let asked = tokio::time::timeout(CACHE_TIME, asked)
             .await
             .ok()
             .and_then(Result::ok);
         let (size, leases) = asked.unwrap_or(((0, replica.bytes), Vec::new()));
         (replica.revision, replica.bytes) = size;
         if gate.backend().is_member(group, from.get().into()) || self.is_enrolled(from) {
-            replica.watches = gate.tenant(group).busiest_watches(MOST_LISTED);
+            replica.watches = gate.tenant(group).busiest_watches(MAX_LISTED);
             replica.leases = leases
                 .into_iter()
                 .map(|(keys, id, ttl)| LeaseLoad {

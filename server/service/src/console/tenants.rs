@@ -17,7 +17,7 @@ use crate::groups::Backend;
 use crate::operations::Operations;
 
 /// The time for which a table is cached, per row. Its cost per second therefore does not grow with the cluster.
-const FRESH_PER_ROW: Duration = Duration::from_millis(1);
+const CACHE_TIME_PER_ROW: Duration = Duration::from_millis(1);
 
 /// Returns the usage of this node's replicas.
 pub(crate) fn usage(Operations { node, shipper, .. }: &Operations) -> Usage {
@@ -134,7 +134,7 @@ impl Table {
                 .map(|(group, row)| (*group, row.name.clone()))
                 .collect(),
             fresh_until: Some(
-                Instant::now() + FRESH_PER_ROW * u32::try_from(rows.len()).unwrap_or(u32::MAX),
+                Instant::now() + CACHE_TIME_PER_ROW * u32::try_from(rows.len()).unwrap_or(u32::MAX),
             ),
         }
     }

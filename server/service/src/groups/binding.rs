@@ -61,11 +61,11 @@ impl<B: Backend> Binding<B> {
     pub async fn broken(&self) -> Status {
         let alarm = self.gate.alarm(self.group);
         loop {
-            let rung = alarm.notified();
+            let notified = alarm.notified();
             if let Err(status) = self.check() {
                 return status;
             }
-            rung.await;
+            notified.await;
         }
     }
 

@@ -57,7 +57,7 @@ pub(crate) fn new_group(config: Option<GroupConfig>) -> Result<(GroupId, Members
 }
 
 /// Returns the initial membership of a new group.
-/// It records the group's first command format, which gives the group a cluster id of its own.
+/// The membership records the group's first command format, which gives the group a cluster id of its own.
 pub(crate) fn founding(mut membership: Membership) -> Membership {
     membership.formats = Formats::founding(multiraft_kv::command::FORMAT);
     membership

@@ -9,8 +9,8 @@
 //! - Neither a slow watcher nor a large number of watchers delays the publisher.
 
 mod admission;
-mod directory;
 pub mod feed;
+mod queries;
 pub(crate) mod replays;
 
 use std::collections::btree_map::Entry;
@@ -38,14 +38,14 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// The maximum length of a group's leader history.
-const MOST_LEADERS: usize = 16;
+const MAX_LEADERS: usize = 16;
 
 /// Receives the engine's events, keeps the state that they describe, and publishes them to watchers.
 pub struct EventHub {
     node: NodeId,
     /// The incarnation of the node's data directory. A hub without one withholds no event.
     incarnation: Option<u64>,
-    present: Mutex<NodeState>,
+    node_state: Mutex<NodeState>,
     feed: Arc<Feed>,
     /// Signals an addition to [`NodeState::newly_connected`].
     connecting: Notify,
@@ -113,7 +113,7 @@ impl GroupState {
     }
 
     /// Adds an entry to the leader history. Consecutive terms without a leader share one entry.
-    fn note_leader(&mut self, term: Term, leader: Option<NodeId>, now: SystemTime) {
+    fn record_leader(&mut self, term: Term, leader: Option<NodeId>, now: SystemTime) {
         if leader.is_none() && self.leaders.first().is_none_or(|last| last.node_id == 0) {
             return;
         }
@@ -121,7 +121,7 @@ impl GroupState {
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
         self.leader_changes += u64::from(leader.is_some());
-        self.leaders.truncate(MOST_LEADERS - 1);
+        self.leaders.truncate(MAX_LEADERS - 1);
         self.leaders.insert(
             0,
             Leadership {
@@ -139,7 +139,7 @@ impl EventHub {
         Self {
             node,
             incarnation: None,
-            present: Mutex::default(),
+            node_state: Mutex::default(),
             feed: Arc::default(),
             connecting: Notify::new(),
             replaying: Notify::new(),
@@ -160,7 +160,7 @@ impl EventHub {
         let groups = groups
             .into_iter()
             .map(|(group, members)| (group, Arc::new(members)));
-        self.present.lock().left.extend(groups);
+        self.node_state.lock().left.extend(groups);
     }
 
     /// Returns the task that wakes watchers. The caller must run it, and it never ends.
@@ -171,33 +171,33 @@ impl EventHub {
 
     /// Returns the current state as events, and a stream of all later events.
     pub fn subscribe(&self) -> (Vec<Event>, Watcher) {
-        let present = self.present.lock();
-        let groups = present
+        let node_state = self.node_state.lock();
+        let groups = node_state
             .groups
             .iter()
-            .filter(|(group, _)| !present.withholds(**group));
+            .filter(|(group, _)| !node_state.withholds(**group));
         let groups = groups.flat_map(|(_, group)| {
             group
                 .members
                 .iter()
                 .chain(group.leader.iter().map(|leader| &leader.2))
         });
-        let connections = present.connections.values().flatten().map(|up| &up.1);
+        let connections = node_state.connections.values().flatten().map(|up| &up.1);
         (
             groups.chain(connections).cloned().collect(),
             self.feed.watch(),
         )
     }
 
-    /// Returns up to `most` recent events, the newest first.
-    pub fn newest(&self, most: usize) -> Vec<Event> {
-        self.feed.newest(most)
+    /// Returns up to `limit` recent events, the newest first.
+    pub fn newest(&self, limit: usize) -> Vec<Event> {
+        self.feed.newest(limit)
     }
 
     /// Returns the peers to which this node has an open connection for Raft messages.
     pub fn connected(&self) -> Vec<NodeId> {
-        let present = self.present.lock();
-        let connections = present.connections.keys();
+        let node_state = self.node_state.lock();
+        let connections = node_state.connections.keys();
         let for_messages = connections.filter(|(_, kind)| *kind == ConnectionKind::Messages);
         for_messages.map(|(node, _)| *node).collect()
     }
@@ -205,7 +205,7 @@ impl EventHub {
     /// Waits for a new connection for Raft messages. Returns the peers that have connected since the last call.
     pub(crate) async fn take_newly_connected(&self) -> BTreeMap<NodeId, PeerAddress> {
         self.connecting.notified().await;
-        std::mem::take(&mut self.present.lock().newly_connected)
+        std::mem::take(&mut self.node_state.lock().newly_connected)
     }
 }
 
@@ -257,7 +257,7 @@ fn snapshot_event(group_id: u32, index: u64, event: SnapshotEvent) -> Kind {
 
 impl EventSink for EventHub {
     fn on_events(&self, events: Vec<GroupEvent>) {
-        let mut present = self.present.lock();
+        let mut node_state = self.node_state.lock();
         let now = SystemTime::now(); // under the lock: times are in the order of the events
         for event in events {
             match event {
@@ -270,13 +270,13 @@ impl EventSink for EventHub {
                     let changed = nodes.map(|&node| membership_changed(group, node));
                     let kinds = std::iter::once(Kind::MemberReady(ready)).chain(changed);
                     let members: Vec<Event> = kinds.map(|kind| stamped(now, kind)).collect();
-                    self.on_loaded(&mut present, group, &membership);
+                    self.on_loaded(&mut node_state, group, &membership);
                     for event in &members {
-                        self.publish_state(&present, group, event.clone());
+                        self.publish_state(&node_state, group, event.clone());
                     }
-                    let known = present.groups.entry(group).or_default();
+                    let known = node_state.groups.entry(group).or_default();
                     (known.members, known.membership) = (members, membership);
-                    present.begin_replay(group);
+                    node_state.begin_replay(group);
                 }
                 GroupEvent::MembershipChanged {
                     group,
@@ -284,13 +284,13 @@ impl EventSink for EventHub {
                     changed,
                 } => {
                     if self.is_recorded_in(&membership) {
-                        self.on_admitted(&mut present, group, now);
+                        self.on_admitted(&mut node_state, group, now);
                     }
                     for node in changed {
                         let event = stamped(now, membership_changed(group, node));
-                        self.publish_state(&present, group, event);
+                        self.publish_state(&node_state, group, event);
                     }
-                    let known = present.groups.entry(group).or_default();
+                    let known = node_state.groups.entry(group).or_default();
                     let members = &mut known.members;
                     members.retain(|e| matches!(e.event, Some(Kind::MemberReady(_))));
                     let nodes = membership.members.keys();
@@ -303,7 +303,7 @@ impl EventSink for EventHub {
                     term,
                     leader,
                 } => {
-                    let known = present.groups.entry(group).or_default();
+                    let known = node_state.groups.entry(group).or_default();
                     if matches!(&known.leader, Some(last) if (last.0, last.1) == (term, leader)) {
                         continue;
                     }
@@ -313,35 +313,35 @@ impl EventSink for EventHub {
                         leader: leader.map_or(0, |node| u64::from(node.get())),
                     };
                     let event = stamped(now, Kind::LeaderUpdated(updated));
-                    known.note_leader(term, leader, now);
+                    known.record_leader(term, leader, now);
                     known.leader = Some((term, leader, event.clone()));
-                    present.note_leader(group, leader);
-                    self.publish_state(&present, group, event);
+                    node_state.record_leader(group, leader);
+                    self.publish_state(&node_state, group, event);
                     if leader == Some(self.node) {
-                        self.on_admitted(&mut present, group, now);
+                        self.on_admitted(&mut node_state, group, now);
                     }
                 }
                 GroupEvent::Left { group } => {
-                    present.end_service(group);
-                    present.withdrawn.remove(&group);
-                    present.leaderless.remove(&group);
-                    let known = present.groups.remove(&group).unwrap_or_default();
+                    node_state.end_service(group);
+                    node_state.withdrawn.remove(&group);
+                    node_state.leaderless.remove(&group);
+                    let known = node_state.groups.remove(&group).unwrap_or_default();
                     let mut members = known.membership.members.keys();
                     if members.any(|&node| node != self.node) {
-                        present.left.insert(group, known.membership);
+                        node_state.left.insert(group, known.membership);
                     } else {
-                        present.left.remove(&group); // this node was the last member
+                        node_state.left.remove(&group); // this node was the last member
                     }
                 }
                 GroupEvent::Halted { group, error } => {
                     if let Some(withdrawal) = Withdrawal::of(&error) {
-                        present.withdrawn.insert(group, withdrawal);
+                        node_state.withdrawn.insert(group, withdrawal);
                     }
-                    let members = &mut present.groups.entry(group).or_default().members;
+                    let members = &mut node_state.groups.entry(group).or_default().members;
                     members.retain(|e| !matches!(e.event, Some(Kind::MemberReady(_))));
                     // A withheld leader event would otherwise never be sent, because the next one is dropped as a duplicate.
-                    self.release(&mut present, group, now);
-                    present.end_service(group);
+                    self.release(&mut node_state, group, now);
+                    node_state.end_service(group);
                 }
                 GroupEvent::Snapshot {
                     group,
@@ -352,7 +352,7 @@ impl EventSink for EventHub {
                     .publish(stamped(now, snapshot_event(group.0, index.0, event))),
             }
         }
-        if !present.replays.is_empty() {
+        if !node_state.replays.is_empty() {
             self.replaying.notify_one();
         }
     }
@@ -370,28 +370,28 @@ impl ConnectionSink for EventHub {
             address: address.to_string(),
             snapshot: kind == ConnectionKind::Snapshots,
         });
-        let mut present = self.present.lock();
+        let mut node_state = self.node_state.lock();
         let now = SystemTime::now();
         let failed = |info| stamped(now, Kind::ConnectionFailed(ConnectionFailedEvent { info }));
         let event = match state {
             ConnectionState::Established => {
                 let established = ConnectionEstablishedEvent { info };
                 let event = stamped(now, Kind::ConnectionEstablished(established));
-                let up = present.connections.entry((node, kind)).or_default();
+                let up = node_state.connections.entry((node, kind)).or_default();
                 up.push((address.clone(), event.clone()));
                 if kind == ConnectionKind::Messages {
-                    present.newly_connected.insert(node, address.clone());
+                    node_state.newly_connected.insert(node, address.clone());
                     self.connecting.notify_one();
                 }
                 event
             }
             ConnectionState::Failed => failed(info),
             ConnectionState::Broken => {
-                present.end_connection(node, kind, address);
+                node_state.end_connection(node, kind, address);
                 failed(info)
             }
             ConnectionState::Closed => {
-                present.end_connection(node, kind, address);
+                node_state.end_connection(node, kind, address);
                 return; // an orderly close has no event
             }
         };
@@ -438,8 +438,8 @@ mod tests {
         };
         let kind = ConnectionKind::Messages;
         hub.on_connection(node(2), &address, kind, ConnectionState::Established);
-        let (present, mut live) = hub.subscribe();
-        assert_eq!(present.len(), 2, "the last leader and the connection");
+        let (node_state, mut live) = hub.subscribe();
+        assert_eq!(node_state.len(), 2, "the last leader and the connection");
         hub.on_events(vec![leader(1, 2), leader(2, 3)]);
         let mut look = || Pin::new(&mut live).poll_next(&mut Context::from_waker(Waker::noop()));
         let Poll::Ready(Some(Ok(event))) = look() else {

@@ -6,9 +6,9 @@ pub(crate) mod call;
 mod counting;
 mod fence;
 mod identity;
-mod opening;
 mod options;
 mod serving;
+mod startup;
 mod work;
 
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub struct Gate<B> {
     pub(crate) admission: Arc<Admission>,
     /// Lets one call at a time enter or leave a lock's wait queue. It is keyed by the group and the hash of the lock's key.
     pub(crate) lock_queues: Arc<ConcurrencyLimit<(GroupId, u64)>>,
-    lookout: Arc<OutageMonitor>,
+    outages: Arc<OutageMonitor>,
     /// Set when an etcd member has caught up with its group for the first time since its start.
     opened: Arc<tokio::sync::OnceCell<()>>,
 }
@@ -68,7 +68,7 @@ impl<B> Clone for Gate<B> {
             chosen: self.chosen.clone(),
             admission: Arc::clone(&self.admission),
             lock_queues: Arc::clone(&self.lock_queues),
-            lookout: Arc::clone(&self.lookout),
+            outages: Arc::clone(&self.outages),
             opened: Arc::clone(&self.opened),
         }
     }
@@ -99,7 +99,7 @@ impl<B: Backend> Gate<B> {
             chosen: None,
             admission: Admission::new(limits, settings),
             lock_queues: Arc::new(ConcurrencyLimit::new(1)),
-            lookout: Arc::default(),
+            outages: Arc::default(),
             opened: Arc::default(),
         }
     }
@@ -143,7 +143,7 @@ impl<B: Backend> Gate<B> {
     ) -> Result<Permit<'_>, BackendError> {
         let tenant = self.tenant(group);
         let lane = match kind {
-            _ if self.is_stranger(&tenant, group, from) => Lane::Strangers,
+            _ if self.is_unknown_sender(&tenant, group, from) => Lane::Strangers,
             Kind::Write(_) | Kind::Get => Lane::Calls,
             Kind::Scan => Lane::Scans,
             Kind::Renewal => Lane::Renewals,
@@ -157,7 +157,7 @@ impl<B: Backend> Gate<B> {
     /// Charges lease keep-alives that were read from a stream, and waits until the group's rate limit allows them.
     pub async fn pay_for_keep_alives(&self, group: GroupId, from: &Credentials, cost: Cost) {
         let tenant = self.tenant(group);
-        let lane = if self.is_stranger(&tenant, group, from) {
+        let lane = if self.is_unknown_sender(&tenant, group, from) {
             Lane::Strangers
         } else {
             Lane::KeepAlives
@@ -166,7 +166,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Whether a sender is no known user of a rate-limited group. Such a sender must not use up the rate of the group's users.
-    fn is_stranger(&self, tenant: &Tenant, group: GroupId, from: &Credentials) -> bool {
+    fn is_unknown_sender(&self, tenant: &Tenant, group: GroupId, from: &Credentials) -> bool {
         tenant.bucket.is_limited() && !self.backend.machine().seems_known(group, from)
     }
 
@@ -178,7 +178,7 @@ impl<B: Backend> Gate<B> {
     /// Returns a signal for streams that wait for a group's writes.
     /// It fires each second while the group is out of service on this node.
     pub fn alarm(&self, group: GroupId) -> Arc<Notify> {
-        OutageMonitor::alarm(&self.lookout, group, &self.backend)
+        OutageMonitor::alarm(&self.outages, group, &self.backend)
     }
 
     /// Returns the backend.
@@ -228,23 +228,23 @@ impl<B: Backend> Gate<B> {
         from: &Credentials,
         request: command::Request,
     ) -> Result<A, Status> {
-        let (kind, bytes) = weigh(&request);
-        let ticket = tokio::select! {
+        let (kind, bytes) = classify(&request);
+        let permit = tokio::select! {
             biased;
-            ticket = self.ticket(group, from, kind, bytes) => ticket?,
+            permit = self.ticket(group, from, kind, bytes) => permit?,
             () = cancelled => return Err(Status::cancelled("the client has gone")),
         };
-        self.check_room(group, &request)?;
+        self.check_space(group, &request)?;
         let caller = self.caller(group, from).await?;
         let _pin = self.load(group).await;
-        if self.backend.machine().is_corrupt(group) && needs_sound_data(&request) {
+        if self.backend.machine().is_corrupt(group) && is_refused_if_corrupt(&request) {
             return Err(refused(Refusal::Corrupt));
         }
-        let heavy = match self.backend.machine().reach(group, &request) {
+        let expensive = match self.backend.machine().reach(group, &request) {
             Some(reach) => {
                 Box::pin(self.check_rights(group, from, &request)).await?;
                 let pending = PendingWrite::begin(self, group); // estimating the work needs a quorum
-                let paid = Box::pin(self.pay_for(group, &ticket, &reach)).await;
+                let paid = Box::pin(self.charge_work(group, &permit, &reach)).await;
                 pending.end(
                     paid.as_ref()
                         .err()
@@ -254,19 +254,19 @@ impl<B: Backend> Gate<B> {
             }
             None => None,
         };
-        if heavy.is_some() {
-            self.check_room(group, &request)?; // earlier requests may have filled the group
+        if expensive.is_some() {
+            self.check_space(group, &request)?; // earlier requests may have filled the group
         }
         if let format @ 2.. = format_of(&request) {
             Box::pin(self.await_format(group, format)).await?;
         }
-        let most_bytes = self.settings().max_request_bytes;
-        let command = encode_within(caller, request, most_bytes).map_err(refused)?;
-        ticket.stamp(&[Stage::Admission]);
+        let max_bytes = self.settings().max_request_bytes;
+        let command = encode_within(caller, request, max_bytes).map_err(refused)?;
+        permit.stamp(&[Stage::Admission]);
         let propose = async |command| {
             let pending = PendingWrite::begin(self, group);
             let outcome = self
-                .propose_command(group, self.addressed(command), &ticket, &heavy)
+                .propose_command(group, self.addressed(command), &permit, &expensive)
                 .await;
             pending.end(outcome.as_ref().err());
             outcome
@@ -284,10 +284,10 @@ impl<B: Backend> Gate<B> {
         }
         self.check_outcome(group, &outcome)?;
         let response = outcome.result.map_err(refused)?;
-        let mut answer = A::take(response).map_err(|other| mismatched(group, &other))?;
-        self.sign_for(group, answer.header());
-        ticket.succeed(answer.encoded_len());
-        Ok(answer)
+        let mut response = A::take(response).map_err(|other| mismatched(group, &other))?;
+        self.sign_for(group, response.header());
+        permit.succeed(response.encoded_len());
+        Ok(response)
     }
 
     /// Identifies the sender of a request. A request without credentials needs no lookup.
@@ -306,7 +306,7 @@ impl<B: Backend> Gate<B> {
             let from = from.clone();
             self.identify(group, move |machine| machine.caller(group, &from))
         };
-        self.again_if_unknown(group, ask).await
+        self.retry_if_unknown_token(group, ask).await
     }
 
     /// Runs a lookup about the sender of a write that is already charged.
@@ -316,8 +316,8 @@ impl<B: Backend> Gate<B> {
         group: GroupId,
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = self.admission.identity_lookups.take(group).await;
-        self.ask_in(turn, None, group, ask).await
+        let thread_permit = self.admission.identity_lookups.take(group).await;
+        self.ask_in(thread_permit, None, group, ask).await
     }
 
     /// Loads a group, and returns whether this member has the alarm CORRUPT in it.
@@ -360,12 +360,12 @@ impl<B: Backend> Gate<B> {
             let (from, ask) = (from.clone(), ask.clone());
             self.ask_on(lane, group, move |machine| ask(machine, &from))
         };
-        self.again_if_unknown(group, ask).await
+        self.retry_if_unknown_token(group, ask).await
     }
 
     /// Runs a query, and repeats it after a read barrier if the token is unknown.
     /// Another node may have issued the token, and this one may be behind.
-    async fn again_if_unknown<T, F: Future<Output = Result<T, Status>>>(
+    async fn retry_if_unknown_token<T, F: Future<Output = Result<T, Status>>>(
         &self,
         group: GroupId,
         ask: impl Fn() -> F,
@@ -375,7 +375,7 @@ impl<B: Backend> Gate<B> {
                 self.barrier(group, false).await?;
                 ask().await
             }
-            answer => answer,
+            response => response,
         }
     }
 
@@ -437,8 +437,8 @@ impl<B: Backend> Gate<B> {
         self.backend.lacks_room() || self.backend.quorum_lacks_room(group)
     }
 
-    fn check_room(&self, group: GroupId, request: &command::Request) -> Result<(), BackendError> {
-        if grows(request) && !self.has_room_for(group, request) {
+    fn check_space(&self, group: GroupId, request: &command::Request) -> Result<(), BackendError> {
+        if grows(request) && !self.has_space_for(group, request) {
             return Err(BackendError::DiskFull);
         }
         Ok(())
@@ -448,7 +448,7 @@ impl<B: Backend> Gate<B> {
     ///
     /// A small request may slightly exceed the quota. A client such as a Kubernetes API server writes a key before it compacts,
     /// so a full group would otherwise stay full until an operator compacts it.
-    fn has_room_for(&self, group: GroupId, request: &command::Request) -> bool {
+    fn has_space_for(&self, group: GroupId, request: &command::Request) -> bool {
         if !self.is_full(group) {
             return true;
         }
@@ -492,12 +492,12 @@ impl<B: Backend> Gate<B> {
         group: GroupId,
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = self.admission.store_reads.take((group, lane)).await;
+        let thread_permit = self.admission.store_reads.take((group, lane)).await;
         // A request of any other lane has already waited for its permit, which may still hold that lane's queue.
         if matches!(lane, Lane::Background | Lane::Watches) {
             self.tenant(group).bucket.wait(lane).await;
         }
-        self.ask_in(turn, Some(lane), group, ask).await
+        self.ask_in(thread_permit, Some(lane), group, ask).await
     }
 
     /// Runs a read on a blocking thread, and charges its result to the response budget.
@@ -526,29 +526,32 @@ impl<B: Backend> Gate<B> {
         + Send
         + 'static,
     ) -> Result<(T, Option<ResponseReservation>), Status> {
-        let (client, answers) = (Arc::new(Mutex::new(None)), self.answers());
+        let (client, responses) = (Arc::new(Mutex::new(None)), self.answers());
         let deadline = tokio::time::Instant::now() + self.admission.limits.timeout;
         loop {
-            let (read, budget, waiting) = (read.clone(), answers.clone(), Arc::downgrade(&client));
+            let (read, budget, waiting) =
+                (read.clone(), responses.clone(), Arc::downgrade(&client));
             let asked = self.ask_about_on(lane, group, from, move |machine, from| {
                 let reserved = waiting.upgrade().and_then(|client| client.lock().take());
-                let mut answer = reserved.unwrap_or_else(|| budget.begin_read(group));
+                let mut partial = reserved.unwrap_or_else(|| budget.begin_read(group));
                 match read(machine, from, &mut |bytes| {
-                    waiting.strong_count() > 0 && answer.add(bytes)
+                    waiting.strong_count() > 0 && partial.add(bytes)
                 }) {
                     Err(KvError::Interrupted) => {
-                        Ok(Err(answer.wanted().ok_or_else(|| answer.refusal())))
+                        Ok(Err(partial.wanted().ok_or_else(|| partial.refusal())))
                     }
-                    response => Ok(Ok((response?, answer.end()))),
+                    response => Ok(Ok((response?, partial.end()))),
                 }
             });
             let wanted = match asked.await? {
-                Ok(answer) => return self.check_still_current(group).map(|()| answer),
+                Ok(response) => return self.check_still_current(group).map(|()| response),
                 Err(wanted) => wanted?,
             };
-            let room = tokio::time::timeout_at(deadline, answers.wait_for(group, wanted));
-            let room = Box::pin(room).await.map_err(|_| BackendError::Busy)??;
-            *client.lock() = Some(room);
+            let reservation = tokio::time::timeout_at(deadline, responses.wait_for(group, wanted));
+            let reservation = Box::pin(reservation)
+                .await
+                .map_err(|_| BackendError::Busy)??;
+            *client.lock() = Some(reservation);
         }
     }
 
@@ -556,7 +559,7 @@ impl<B: Backend> Gate<B> {
     /// The thread's time is charged to the lane, but the call does not wait for the lane's rate limit.
     pub async fn ask_in<T: Send + 'static>(
         &self,
-        turn: OwnedSemaphorePermit,
+        thread_permit: OwnedSemaphorePermit,
         lane: Option<Lane>,
         group: GroupId,
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
@@ -564,17 +567,17 @@ impl<B: Backend> Gate<B> {
         let (backend, tenant) = (Arc::clone(&self.backend), self.tenant(group));
         let asked = tokio::task::spawn_blocking(move || {
             let begin = Instant::now();
-            let answer = ask(backend.machine());
+            let response = ask(backend.machine());
             if let Some(lane) = lane {
                 tenant.bucket.charge(lane, Cost::of_time(begin.elapsed()));
             }
-            drop(turn); // held until here even if the client has left
-            answer
+            drop(thread_permit); // held until here even if the client has left
+            response
         });
-        let answer = asked
+        let response = asked
             .await
             .map_err(|error| Status::internal(format!("the read did not end: {error}")))?;
-        answer.map_err(|error| {
+        response.map_err(|error| {
             if error.is_damage() {
                 self.backend.report_damage(group, error.to_string());
             }
@@ -618,7 +621,7 @@ pub fn needs_leader(metadata: &MetadataMap) -> bool {
 }
 
 /// Returns a request's kind, and its approximate size in bytes.
-fn weigh(request: &command::Request) -> (Kind, usize) {
+fn classify(request: &command::Request) -> (Kind, usize) {
     let call = match request {
         command::Request::Txn(txn) => return (Kind::Write("Txn"), txn_bytes(txn)),
         command::Request::LeaseRenew(_) => return (Kind::Renewal, 0),
@@ -685,7 +688,7 @@ fn grows(request: &command::Request) -> bool {
 }
 
 /// Whether a member refuses this request while it has the alarm CORRUPT, as in etcd.
-fn needs_sound_data(request: &command::Request) -> bool {
+fn is_refused_if_corrupt(request: &command::Request) -> bool {
     match request {
         command::Request::Put(_)
         | command::Request::DeleteRange(_)

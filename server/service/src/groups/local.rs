@@ -28,7 +28,7 @@ use multiraft_transport::TcpTransport;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use rand::seq::IteratorRandom;
 
-use self::addresses::Directory;
+use self::addresses::AddressBook;
 use self::health::Monitor;
 use self::health::attempts::Attempts;
 use self::lease_times::Batches;
@@ -43,7 +43,7 @@ use crate::config::{Config, NodeSettings, Quotas};
 use crate::error::BackendError;
 
 /// The number of election timeouts for which a request waits for a leader, and for its result.
-const PATIENCE_ELECTIONS: u32 = 5;
+const TIMEOUT_ELECTIONS: u32 = 5;
 
 /// The index that a replica must have applied for any read.
 /// A group that was just removed from this node must not be read as an empty store.
@@ -57,9 +57,9 @@ pub struct HostBackend {
     routes: Routes,
     access: Option<SharedAccess>,
     quotas: RwLock<Quotas>,
-    patience: Duration,
+    request_timeout: Duration,
     transport: Option<Arc<TcpTransport>>,
-    directory: Directory,
+    address_book: AddressBook,
     lease_batches: Arc<Batches>,
     ports: Ports,
     records: Arc<LocalRecords>,
@@ -79,7 +79,7 @@ impl HostBackend {
         config: &Config,
     ) -> Self {
         let election_time = config.election_timeout.max(Duration::from_secs(1));
-        let patience = PATIENCE_ELECTIONS * election_time;
+        let request_timeout = TIMEOUT_ELECTIONS * election_time;
         let monitor = Monitor::new(Settings {
             node: about.node,
             election_time,
@@ -96,9 +96,9 @@ impl HostBackend {
             about,
             access,
             quotas: RwLock::new(config.quotas.clone()),
-            patience,
+            request_timeout,
             transport: None,
-            directory: Directory::open(config),
+            address_book: AddressBook::open(config),
             lease_batches: Arc::default(),
             records: Arc::default(),
             monitor,
@@ -128,7 +128,7 @@ impl HostBackend {
             ..self.monitor.settings
         });
         self.ports.offset = settings.group_port_offset;
-        self.directory.describe(settings);
+        self.address_book.describe(settings);
         self
     }
 
@@ -156,7 +156,7 @@ impl HostBackend {
     }
 
     /// Turns `UnknownGroup` into `Elsewhere` if the group is known to exist on other nodes.
-    fn placed(&self, error: BackendError) -> BackendError {
+    fn locate_error(&self, error: BackendError) -> BackendError {
         match error {
             BackendError::UnknownGroup(group) if self.is_elsewhere(group) => {
                 BackendError::Elsewhere(group)
@@ -181,25 +181,28 @@ impl Backend for HostBackend {
         }
         let proposal = self
             .host
-            .propose_timed(group, command, self.patience, timeline);
+            .propose_timed(group, command, self.request_timeout, timeline);
         let attempt = self.attempts.begin(group, self.about.node);
         let outcome = proposal.await.inspect(|_| attempt.succeed());
-        outcome.map_err(|error| self.placed(propose_error(error)))
+        outcome.map_err(|error| self.locate_error(propose_error(error)))
     }
 
     async fn read_barrier(&self, group: GroupId) -> Result<Index, BackendError> {
         let attempt = self.attempts.begin(group, self.about.node);
-        let index = self.host.read_index_within(group, self.patience).await;
+        let index = self
+            .host
+            .read_index_within(group, self.request_timeout)
+            .await;
         let index = index.inspect(|_| attempt.succeed());
-        index.map_err(|error| self.placed(read_error(error)))
+        index.map_err(|error| self.locate_error(read_error(error)))
     }
 
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError> {
         if self.records.is_sealed(group, self.about.node) {
-            return Err(self.placed(BackendError::UnknownGroup(group)));
+            return Err(self.locate_error(BackendError::UnknownGroup(group)));
         }
         match self.events.standing(group) {
-            Standing::Absent => Err(self.placed(BackendError::UnknownGroup(group))),
+            Standing::Absent => Err(self.locate_error(BackendError::UnknownGroup(group))),
             Standing::Witness | Standing::Stateless => {
                 Err(match self.events.data_elsewhere(group) {
                     Some(members) => read_error(ReadError::Witness(members)),
@@ -268,13 +271,13 @@ impl Backend for HostBackend {
     fn hand_over(&self, group: GroupId, not_to: &BTreeSet<u64>) {
         let voters = self.voters(group);
         let connected = self.events.connected().into_iter();
-        let heirs = connected.filter(|node| {
+        let successors = connected.filter(|node| {
             let member = u64::from(node.get());
             voters.contains(&member) && !not_to.contains(&member)
         });
         // The choice is random, because a fixed successor might refuse each time.
-        if let Some(heir) = heirs.choose(&mut rand::rng()) {
-            self.host.transfer_leadership(group, heir);
+        if let Some(successor) = successors.choose(&mut rand::rng()) {
+            self.host.transfer_leadership(group, successor);
         }
     }
 

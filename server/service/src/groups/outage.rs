@@ -22,7 +22,7 @@ use crate::error::BackendError;
 pub const LOOK_PERIOD: Duration = Duration::from_secs(1);
 
 /// How often in a [`LOOK_PERIOD`] the task checks whether the whole node has become unhealthy.
-const CHECKS_PER_LOOK: u32 = 5;
+const NODE_CHECKS_PER_PERIOD: u32 = 5;
 
 /// Returns the error that ends a stream at once, because this node has just become unhealthy or been cut off.
 pub(crate) fn eviction() -> BackendError {
@@ -42,12 +42,12 @@ pub struct OutageMonitor(Mutex<Watched>);
 struct Watched {
     groups: BTreeMap<GroupId, Alarm>,
     /// Whether the checking task runs.
-    is_looking: bool,
+    is_running: bool,
 }
 
 #[derive(Debug, Default)]
 struct Alarm {
-    bell: Weak<Notify>,
+    signal: Weak<Notify>,
     /// Whether the next check wakes the streams even if the group is in service.
     is_due: bool,
     /// The group's name at the last check.
@@ -56,7 +56,7 @@ struct Alarm {
 
 impl Alarm {
     /// Records the group's name. A change makes the alarm due.
-    fn note_name(&mut self, name: Option<String>) {
+    fn record_name(&mut self, name: Option<String>) {
         self.is_due |= self.name != name;
         self.name = name;
     }
@@ -68,39 +68,39 @@ impl OutageMonitor {
     pub fn alarm<B: Backend>(this: &Arc<Self>, group: GroupId, backend: &Arc<B>) -> Arc<Notify> {
         let mut watched = this.0.lock();
         let alarm = watched.groups.entry(group).or_default();
-        alarm.note_name(backend.machine().name(group));
-        let bell = alarm.bell.upgrade().unwrap_or_default();
-        alarm.bell = Arc::downgrade(&bell);
-        if !std::mem::replace(&mut watched.is_looking, true) {
+        alarm.record_name(backend.machine().name(group));
+        let signal = alarm.signal.upgrade().unwrap_or_default();
+        alarm.signal = Arc::downgrade(&signal);
+        if !std::mem::replace(&mut watched.is_running, true) {
             tokio::spawn(Self::watch(Arc::clone(this), Arc::downgrade(backend)));
         }
-        bell
+        signal
     }
 
     /// Checks the groups until no stream waits, or the node has stopped.
     async fn watch<B: Backend>(this: Arc<Self>, backend: Weak<B>) {
-        for check in (1..=CHECKS_PER_LOOK).cycle() {
-            sleep(LOOK_PERIOD / CHECKS_PER_LOOK).await;
+        for check in (1..=NODE_CHECKS_PER_PERIOD).cycle() {
+            sleep(LOOK_PERIOD / NODE_CHECKS_PER_PERIOD).await;
             let Some(backend) = backend.upgrade() else {
                 return;
             };
-            if !backend.is_evicting() && check < CHECKS_PER_LOOK {
+            if !backend.is_evicting() && check < NODE_CHECKS_PER_PERIOD {
                 continue;
             }
             let mut watched = this.0.lock();
             watched.groups.retain(|&group, alarm| {
-                let Some(bell) = alarm.bell.upgrade() else {
+                let Some(signal) = alarm.signal.upgrade() else {
                     return false;
                 };
                 let is_out = backend.check_news(group).is_err() || !backend.has_leader(group);
-                alarm.note_name(backend.machine().name(group));
+                alarm.record_name(backend.machine().name(group));
                 if std::mem::replace(&mut alarm.is_due, is_out) || is_out {
-                    bell.notify_waiters();
+                    signal.notify_waiters();
                 }
                 true
             });
             if watched.groups.is_empty() {
-                watched.is_looking = false;
+                watched.is_running = false;
                 return;
             }
         }

@@ -20,7 +20,7 @@ pub trait Answer: prost::Message + Sized {
 }
 
 /// Implements [`Answer`] for each type, given the pattern of its [`Response`] and the value to extract.
-macro_rules! answers {
+macro_rules! responses {
     ($($answer:ty: $response:pat => $value:expr,)*) => {$(
         impl Answer for $answer {
             fn take(response: Response) -> Result<Self, Box<Response>> {
@@ -37,7 +37,7 @@ macro_rules! answers {
     )*};
 }
 
-answers! {
+responses! {
     PutResponse: Response::Put(answer) => answer,
     DeleteRangeResponse: Response::DeleteRange(answer) => answer,
     TxnResponse: Response::Txn(answer) => answer,
@@ -49,13 +49,13 @@ answers! {
 }
 
 /// Implements [`Answer`] for the responses to changes of users and roles, which consist only of a header.
-macro_rules! auth_answers {
+macro_rules! auth_responses {
     ($($answer:ty,)*) => {
-        answers! { $($answer: Response::Auth(header) => Self { header: Some(header) },)* }
+        responses! { $($answer: Response::Auth(header) => Self { header: Some(header) },)* }
     };
 }
 
-auth_answers! {
+auth_responses! {
     AuthEnableResponse,
     AuthDisableResponse,
     AuthUserAddResponse,

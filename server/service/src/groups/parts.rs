@@ -67,11 +67,11 @@ impl NodeParts {
     /// The previous figures are returned while it hangs.
     pub(crate) async fn disk_space(&self) -> Option<(u64, u64)> {
         let account = Arc::clone(self.host.machine().account());
-        let question = move || {
+        let query = move || {
             let volume = account.measure();
             (volume.capacity_bytes > 0).then_some((volume.capacity_bytes, volume.free_bytes))
         };
-        self.gate.backend().disk_space.ask(question).await
+        self.gate.backend().disk_space.ask(query).await
     }
 
     /// Returns the flags whose certificate, key or revocation file is unusable.

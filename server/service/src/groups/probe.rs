@@ -7,7 +7,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
 /// How long callers wait for a query, counted from the query's start.
-const PATIENCE: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A query that is run repeatedly, and its last result. It occupies at most one blocking thread, and no thread of the runtime.
 #[derive(Default)]
@@ -21,19 +21,19 @@ struct State<T> {
 
 impl<T: Clone + Send + 'static> Probe<T> {
     /// Runs the query, and returns its result. The previous result is returned while the query hangs.
-    pub async fn ask(&self, question: impl FnOnce() -> T + Send + 'static) -> T {
+    pub async fn ask(&self, query: impl FnOnce() -> T + Send + 'static) -> T {
         let State { last, open } = &mut *self.0.lock().await;
         let begin = || {
             (
-                tokio::task::spawn_blocking(question),
-                Instant::now() + PATIENCE,
+                tokio::task::spawn_blocking(query),
+                Instant::now() + QUERY_TIMEOUT,
             )
         };
         let (task, deadline) = open.get_or_insert_with(begin);
-        if let Ok(answer) = timeout_at(*deadline, task).await {
+        if let Ok(result) = timeout_at(*deadline, task).await {
             *open = None;
-            match answer {
-                Ok(answer) => *last = answer,
+            match result {
+                Ok(result) => *last = result,
                 Err(error) => tracing::warn!(%error, "the file system was not asked"),
             }
         }

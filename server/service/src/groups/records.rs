@@ -119,7 +119,7 @@ impl LocalRecords {
     }
 
     /// Records that a peer has records of another history. Returns whether this begins a new conflict.
-    pub(crate) fn note_contradiction(&self) -> bool {
+    pub(crate) fn record_contradiction(&self) -> bool {
         let last = self.contradicted.lock().replace(Instant::now());
         last.is_none_or(|at| at.elapsed() >= CONFLICT_TIME)
     }
@@ -132,7 +132,7 @@ impl LocalRecords {
             && !self.contact().is_some_and(is_confirmed)
     }
 
-    pub(crate) fn note_contact(&self, contact: Contact) {
+    pub(crate) fn record_contact(&self, contact: Contact) {
         let mut known = self.contact.lock();
         if known.is_none_or(|known| known.at <= contact.at) {
             *known = Some(contact);
@@ -150,13 +150,13 @@ impl LocalRecords {
             let old = catalog.group(new.group_id);
             old.is_some_and(|old| rights(old) != rights(new))
         });
-        let is_news = catalog.apply(records);
+        let has_changed = catalog.apply(records);
         drop(catalog);
-        if is_news {
+        if has_changed {
             self.changes.send_replace(());
             self.revocations.send_if_modified(|()| revokes);
         }
-        is_news
+        has_changed
     }
 
     /// Configures the transport of an enrolled node: it refuses peers that are not enrolled, and learns the

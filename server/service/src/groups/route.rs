@@ -61,7 +61,7 @@ impl Routes {
     ///
     /// Either guess can be wrong. `g7.example.com` may be a machine, whose clients want the default group.
     /// It may also be group 7 on a node that lacks the flag for that domain.
-    fn check_stranger(&self, host: &str) -> Result<(), Status> {
+    fn check_outside_domains(&self, host: &str) -> Result<(), Status> {
         let (label, domain) = host.split_once('.').unwrap_or_default();
         let is_group = GroupRef::digits_of_label(label).is_some() && !domain.is_empty();
         if !is_group || host.eq_ignore_ascii_case(&self.own) {
@@ -80,7 +80,7 @@ impl Routes {
         let host = host.strip_suffix('.').unwrap_or(host); // a fully qualified name may end with a dot
         let mut domains = self.domains.iter();
         let Some(name) = domains.find_map(|domain| below(host, domain)) else {
-            return self.check_stranger(host).map(|()| None);
+            return self.check_outside_domains(host).map(|()| None);
         };
         GroupRef::from_label(name).map(Some)
     }

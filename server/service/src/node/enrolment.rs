@@ -20,10 +20,10 @@ use crate::config::{Config, Identity, NodeSettings};
 use crate::groups::records::{FILE, LocalRecords};
 
 /// How long a seat with an empty disk waits for its id. A node whose id seems to be in use retries for the same time.
-pub(super) const ID_PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const ID_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long a start waits for its enrolment, or for a current copy of the records. The node serves afterwards in any case.
-const START_PATIENCE: Duration = Duration::from_secs(2);
+const START_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn refused(status: &Status) -> NodeError {
     NodeError::Enrolment(status.message().to_owned())
@@ -49,9 +49,9 @@ pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError
         }
         let began = Instant::now();
         let id = loop {
-            match timeout(ID_PATIENCE, id_for_seat(&own, settings)).await {
+            match timeout(ID_TIMEOUT, id_for_seat(&own, settings)).await {
                 Ok(Ok(id)) => break id,
-                Ok(Err(status)) if is_final(&status) || began.elapsed() > ID_PATIENCE => {
+                Ok(Err(status)) if is_final(&status) || began.elapsed() > ID_TIMEOUT => {
                     return Err(refused(&status));
                 }
                 Ok(Err(_)) => sleep(RETRY_PAUSE).await,
@@ -91,7 +91,7 @@ pub(super) fn open_records(config: &Config, log: &LogDb) -> Result<Arc<LocalReco
 
 /// Enrols a node without groups, and updates its copy of the records, each within a short timeout.
 /// Fails if the node can never be enrolled.
-pub(super) async fn meet_cluster(
+pub(super) async fn enrol_and_sync(
     agent: &Agent,
     settings: &NodeSettings,
     has_groups: bool,
@@ -108,8 +108,8 @@ pub(super) async fn meet_cluster(
     }
     let began = Instant::now();
     while agent.is_joining() && !has_groups {
-        match timeout(START_PATIENCE, agent.try_to_join()).await {
-            Ok(Err(status)) if status.code() == Code::Aborted && began.elapsed() < ID_PATIENCE => {
+        match timeout(START_TIMEOUT, agent.try_to_join()).await {
+            Ok(Err(status)) if status.code() == Code::Aborted && began.elapsed() < ID_TIMEOUT => {
                 sleep(RETRY_PAUSE).await;
             }
             Ok(Err(status)) if is_final(&status) || status.code() == Code::Aborted => {
@@ -119,6 +119,6 @@ pub(super) async fn meet_cluster(
         }
     }
     // Without this update, a node that was down would route by stale names and accept revoked credentials.
-    drop(timeout(START_PATIENCE, agent.search()).await);
+    drop(timeout(START_TIMEOUT, agent.search()).await);
     Ok(())
 }

@@ -27,8 +27,8 @@ const ORDER: &str = "founding-order";
 const ACCEPTED: &str = "founding";
 
 /// How long the command waits for a seat's files to appear. The seat may just be starting or enrolling.
-const SEAT_PATIENCE: Duration = Duration::from_secs(10);
-const LOOK_PERIOD: Duration = Duration::from_millis(50);
+const SEAT_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The number of voters with which the directory survives the loss of a disk.
 const SAFE_VOTERS: usize = 3;
@@ -54,7 +54,7 @@ struct Notice {
 pub async fn order(
     data_dir: &Path,
     request: &InitRequest,
-    patience: Duration,
+    timeout: Duration,
     mut on_wait: impl FnMut(&str),
 ) -> Result<AdoptResponse, NodeError> {
     founding::found(NonZeroU64::MIN, request, 1, Vec::new()).map_err(|status| refused(&status))?;
@@ -80,25 +80,25 @@ pub async fn order(
             let is_small = catalog
                 .directory()
                 .is_some_and(|it| it.nodes.len() < SAFE_VOTERS);
-            if found.was_done || !(is_small && can_grow) || began.elapsed() > patience {
+            if found.was_done || !(is_small && can_grow) || began.elapsed() > timeout {
                 return Ok(found);
             }
             report("the directory is founded, and is adding voters");
-            sleep(LOOK_PERIOD).await;
+            sleep(POLL_INTERVAL).await;
             continue;
         }
         match files.read::<Notice>(WAITING)? {
-            Some(notice) if began.elapsed() > patience => break notice.obstacle,
+            Some(notice) if began.elapsed() > timeout => break notice.obstacle,
             Some(notice) => {
                 (last_seen, can_grow) = (Instant::now(), notice.can_grow);
-                if notice.obstacle != NO_RESPONSE || began.elapsed() > SEAT_PATIENCE {
+                if notice.obstacle != NO_RESPONSE || began.elapsed() > SEAT_TIMEOUT {
                     report(&notice.obstacle);
                 }
                 if !std::mem::replace(&mut is_ordered, true) {
                     files.write(ORDER, request)?;
                 }
             }
-            None if last_seen.elapsed() > SEAT_PATIENCE.min(patience) => {
+            None if last_seen.elapsed() > SEAT_TIMEOUT.min(timeout) => {
                 break format!(
                     "no seat waits in {}: name the empty data directory of `serve --wait-for-cluster`, or leave out --waiting-seat \
                      for nodes that have data",
@@ -107,7 +107,7 @@ pub async fn order(
             }
             None => {}
         }
-        sleep(LOOK_PERIOD).await;
+        sleep(POLL_INTERVAL).await;
     };
     Err(NodeError::Enrolment(
         if files.remove(ORDER)? || !is_ordered {
@@ -119,7 +119,7 @@ pub async fn order(
 }
 
 /// Builds the command's response. `ordered` is the node that got the order.
-/// It has created the cluster if its record has revision 1.
+/// That node has created the cluster if its record has revision 1.
 fn described(catalog: &Catalog, ordered: Option<u32>) -> AdoptResponse {
     AdoptResponse {
         nodes: catalog.nodes().cloned().collect(),

@@ -104,7 +104,7 @@ impl Node {
             Entry::Join(members) => self.join(members).await,
             Entry::Restore(members, file) => self.restore(members, file).await,
             Entry::Import(members, file) => {
-                self.operations.copy_in_file(group, members, &file).await
+                self.operations.import_file(group, members, &file).await
             }
         }
     }
@@ -163,14 +163,14 @@ impl Node {
         let mut before = BTreeSet::new();
         loop {
             let now = BTreeSet::from_iter(self.parts.events.connected());
-            for (peers, verb) in [
+            for (peers, change) in [
                 (now.difference(&before), "established"),
                 (before.difference(&now), "lost"),
             ] {
                 for peer in peers {
                     tracing::info!(
                         "remote-peer-id" = format!("{:x}", peer.get()),
-                        "{verb} TCP streaming connection with remote peer"
+                        "{change} TCP streaming connection with remote peer"
                     );
                 }
             }
@@ -183,11 +183,11 @@ impl Node {
     pub async fn removed(&self) {
         let alarm = self.parts.gate.alarm(EtcdMember::GROUP);
         loop {
-            let rung = alarm.notified();
+            let notified = alarm.notified();
             if self.was_removed() {
                 return;
             }
-            rung.await;
+            notified.await;
         }
     }
 }

@@ -30,7 +30,7 @@ pub(super) async fn open(
         let machine = KvMachine::open_sharing(&dir, member, memory_bytes, account);
         let machine = machine.map_err(|error| NodeError::Store(error.to_string()))?;
         create_private_dir(&dir)?;
-        check_together(&machine, &log)?;
+        check_store_matches_log(&machine, &log)?;
         Ok((log, machine))
     })
     .await?
@@ -65,7 +65,7 @@ fn is_one_volume(one: &Path, other: &Path) -> bool {
 ///
 /// The node can neither use nor delete such a state. A new group with that id would take over the keys, and skip its own first
 /// entries as applied. A deletion might destroy the last copy of the data.
-fn check_together(machine: &KvMachine, log: &LogDb) -> Result<(), NodeError> {
+fn check_store_matches_log(machine: &KvMachine, log: &LogDb) -> Result<(), NodeError> {
     let groups = machine
         .groups()
         .map_err(|error| NodeError::Store(error.to_string()))?;

@@ -35,17 +35,17 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::NodeError;
-use super::doors::{METRICS, listen};
-use super::enrolment::{ID_PATIENCE, RETRY_PAUSE, refused};
+use super::enrolment::{ID_TIMEOUT, RETRY_PAUSE, refused};
 use super::founding_order::{NO_RESPONSE, SeatFiles};
+use super::listeners::{METRICS, listen};
 use crate::cluster::joining::{ATTEMPTS_PER_WARNING, contacts, id_for_seat, is_final};
 use crate::config::NodeSettings;
 
-const QUESTION: [u8; 8] = *b"MRSEAT1?";
+const REQUEST: [u8; 8] = *b"MRSEAT1?";
 const RESPONSE: [u8; 8] = *b"MRSEAT1!";
 /// The maximum lifetime of a connection.
 const CONNECTION_TIME: Duration = Duration::from_secs(3);
-const MOST_CONNECTIONS: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 
 const ADVICE: &str = "this seat waits for its id: a new cluster needs `multiraft cluster init --waiting-seat` at one seat, and one that has lost most disks needs `multiraft cluster recover` at a survivor";
 
@@ -89,7 +89,7 @@ async fn ask_for_id(
 ) -> Result<NodeId, NodeError> {
     let mut attempts = 0;
     loop {
-        let asked = timeout(ID_PATIENCE, id_for_seat(own, settings))
+        let asked = timeout(ID_TIMEOUT, id_for_seat(own, settings))
             .await
             .unwrap_or(Ok(0));
         match asked.and_then(|id| {
@@ -149,8 +149,8 @@ async fn accept_order(
 async fn ask_seat(address: &PeerAddress) -> Option<Waiting> {
     let asking = async {
         let mut stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
-        stream.write_all(&QUESTION).await?;
-        read_mark(&mut stream, RESPONSE).await?;
+        stream.write_all(&REQUEST).await?;
+        read_magic(&mut stream, RESPONSE).await?;
         io::Result::Ok(Waiting {
             seat: stream.read_u32_le().await?,
             is_candidate: stream.read_u8().await? != 0,
@@ -164,15 +164,15 @@ async fn respond_to_seat(
     seat: u32,
     is_candidate: &AtomicBool,
 ) -> io::Result<()> {
-    read_mark(&mut stream, QUESTION).await?;
+    read_magic(&mut stream, REQUEST).await?;
     let is_candidate = u8::from(is_candidate.load(Ordering::Relaxed));
     stream
         .write_all(&[&RESPONSE[..], &seat.to_le_bytes(), &[is_candidate]].concat())
         .await
 }
 
-async fn read_mark(stream: &mut TcpStream, mark: [u8; 8]) -> io::Result<()> {
-    let is_there = stream.read_u64_le().await?.to_le_bytes() == mark;
+async fn read_magic(stream: &mut TcpStream, magic: [u8; 8]) -> io::Result<()> {
+    let is_there = stream.read_u64_le().await?.to_le_bytes() == magic;
     is_there
         .then_some(())
         .ok_or(io::ErrorKind::InvalidData.into())
@@ -207,7 +207,7 @@ async fn serve<F: Future<Output = io::Result<()>>>(
     let mut open = FuturesUnordered::new();
     loop {
         tokio::select! {
-            accepted = listener.accept(), if open.len() < MOST_CONNECTIONS => match accepted {
+            accepted = listener.accept(), if open.len() < MAX_CONNECTIONS => match accepted {
                 Ok((stream, _)) => open.push(timeout(CONNECTION_TIME, respond(stream))),
                 Err(_) => sleep(RETRY_PAUSE).await,
             },

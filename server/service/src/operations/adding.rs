@@ -15,11 +15,11 @@ use super::Operations;
 use crate::groups::{Backend, convert};
 
 /// How long a call waits for a new member to get its role, once the group lists it. The join continues after the call returns.
-const ROLE_PATIENCE: Duration = Duration::from_secs(3);
+const ROLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a running node may take to identify itself.
-const MEETING_PATIENCE: Duration = Duration::from_secs(2);
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of attempts, of about a minute each, in which a lagging new member can catch up and get its role.
-const MOST_TRIES: usize = 60;
+const MAX_ATTEMPTS: usize = 60;
 
 impl Operations {
     /// Makes the node at this address join a group. Returns when the node is a member. In a large group, it gets its role later.
@@ -41,10 +41,11 @@ impl Operations {
             return Err(url_exists());
         }
         let mut joining = tokio::spawn(join(new, group, convert::member_configs(&membership)));
-        let is_member = self.insist(group, || {}, |s| s.membership.members.contains_key(&node));
+        let is_member =
+            self.request_until(group, || {}, |s| s.membership.members.contains_key(&node));
         let is_listed = async {
             let listed = is_member.await;
-            tokio::time::sleep(ROLE_PATIENCE).await;
+            tokio::time::sleep(ROLE_TIMEOUT).await;
             listed
         };
         tokio::select! {
@@ -55,7 +56,7 @@ impl Operations {
             listed = is_listed => drop(listed?),
         }
         // This node may be the last to apply the change.
-        self.insist(group, || {}, |s| s.membership.members.contains_key(&node))
+        self.request_until(group, || {}, |s| s.membership.members.contains_key(&node))
             .await?;
         Ok(node)
     }
@@ -75,7 +76,7 @@ impl Operations {
             .to_string();
         let options = Options::default();
         let met = tokio::time::timeout(
-            MEETING_PATIENCE,
+            IDENTIFY_TIMEOUT,
             NewMember::meet(&api, &options, None, role),
         );
         met.await.ok()?.ok()
@@ -126,10 +127,10 @@ async fn join(
     group: GroupId,
     members: Vec<multiraft_proto::node::MemberConfig>,
 ) -> Result<(), Error> {
-    let mut tries = 1;
+    let mut attempts = 1;
     loop {
         match new.join(group.0, members.clone()).await {
-            Err(failure) if tries < MOST_TRIES && is_catching_up(&failure) => tries += 1,
+            Err(failure) if attempts < MAX_ATTEMPTS && is_catching_up(&failure) => attempts += 1,
             joined => return joined,
         }
     }

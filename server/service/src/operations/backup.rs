@@ -30,7 +30,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use self::upload::Upload;
-use super::{LOOK_PERIOD, Operations};
+use super::{Operations, POLL_INTERVAL};
 use crate::admission::{MOST_BACKUPS, MOST_BACKUPS_OF_GROUP};
 use crate::error::BackendError;
 use crate::groups::{Backend, convert};
@@ -41,10 +41,10 @@ const PART_BYTES: usize = 256 << 10;
 /// The maximum number of parts that are queued for one transfer.
 const PARTS_QUEUED: usize = 8;
 /// A client that sends or reads nothing for this time counts as gone.
-const STALLED: Duration = Duration::from_secs(60);
-/// The minimum average rate of a transfer after the first [`STALLED`], in bytes per second.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The minimum average rate of a transfer after the first [`STALL_TIMEOUT`], in bytes per second.
 /// A client that moved one part a minute would otherwise hold its permit for days.
-const LEAST_RATE: u64 = 128 << 10;
+const MIN_RATE: u64 = 128 << 10;
 
 type Parts = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
@@ -53,7 +53,7 @@ type BackupPermit = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 /// Whether a transfer that has moved `bytes` in the time `taken` is too slow.
 fn is_too_slow(taken: Duration, bytes: u64) -> bool {
-    taken > STALLED + Duration::from_secs(bytes / LEAST_RATE)
+    taken > STALL_TIMEOUT + Duration::from_secs(bytes / MIN_RATE)
 }
 
 /// A group's backup, and the state of the replica that it comes from.
@@ -104,11 +104,11 @@ impl Operations {
         group: GroupId,
         needed: Index,
     ) -> Result<ReceiverStream<Result<SnapshotResponse, Status>>, Status> {
-        let place = self.place(group)?;
+        let permit = self.acquire_permits(group)?;
         let host = self.node.host.clone();
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
         tokio::task::spawn_blocking(move || {
-            let _place = place;
+            let _permit = permit;
             let unreadable = |is_damage: bool, text: String| {
                 if is_damage {
                     host.report_damage(group, text.clone());
@@ -117,7 +117,7 @@ impl Operations {
             };
             let is_wanted = || !sender.is_closed();
             let backup = host.machine().backup(group, needed, &is_wanted);
-            let copied = backup
+            let exported = backup
                 .map_err(|error| unreadable(error.is_damage(), error.to_string()))
                 .and_then(|backup| {
                     let mut out = Outgoing::new(&sender, &backup);
@@ -126,7 +126,7 @@ impl Operations {
                         unreadable(error.kind() == ErrorKind::InvalidData, error.to_string())
                     })
                 });
-            if let Err(status) = copied {
+            if let Err(status) = exported {
                 tracing::warn!(%group, %status, "a copy was cut off");
                 sender.try_send(Err(status)).ok(); // a client that has stopped reading misses the error
             }
@@ -134,7 +134,7 @@ impl Operations {
         Ok(ReceiverStream::new(receiver))
     }
 
-    fn place(&self, group: GroupId) -> Result<BackupPermit, Status> {
+    fn acquire_permits(&self, group: GroupId) -> Result<BackupPermit, Status> {
         let taken = |count, whose| {
             Status::resource_exhausted(format!(
                 "{count} copies {whose} are on their way from or to this node: try again when one is done"
@@ -143,12 +143,12 @@ impl Operations {
         let limit = &self.node.gate.admission.backups;
         let of_group = limit.group.try_take(group);
         let of_group = of_group.ok_or_else(|| taken(MOST_BACKUPS_OF_GROUP, "of the group"))?;
-        let place = limit.node.try_take(());
-        let place = place.ok_or_else(|| taken(MOST_BACKUPS, "of groups"))?;
-        Ok((place, of_group))
+        let permit = limit.node.try_take(());
+        let permit = permit.ok_or_else(|| taken(MOST_BACKUPS, "of groups"))?;
+        Ok((permit, of_group))
     }
 
-    fn only_import(&self, group: GroupId) -> Result<OwnedSemaphorePermit, Status> {
+    fn acquire_import_permit(&self, group: GroupId) -> Result<OwnedSemaphorePermit, Status> {
         self.imports.try_take(group).ok_or_else(|| {
             Status::aborted(format!(
                 "an import of group {group} has not ended yet: try again in a moment"
@@ -174,11 +174,11 @@ impl Operations {
         };
         let (group, membership) = convert::group(Some(config))?;
         let feed = async move |sender| pump(&mut parts, sender).await;
-        self.begin_with(group, membership, options, feed).await
+        self.import_from(group, membership, options, feed).await
     }
 
     /// Starts a group from a snapshot file on this machine.
-    pub async fn copy_in_file(
+    pub async fn import_file(
         &self,
         group: GroupId,
         membership: Membership,
@@ -199,12 +199,12 @@ impl Operations {
                 }
             }
         };
-        let begun = self.begin_with(group, membership, ImportOptions::default(), feed);
+        let begun = self.import_from(group, membership, ImportOptions::default(), feed);
         begun.await.map(drop)
     }
 
     /// Imports a group. `feed` sends the parts of the file, and then `None`.
-    async fn begin_with<F: Future<Output = ()>>(
+    async fn import_from<F: Future<Output = ()>>(
         &self,
         group: GroupId,
         membership: Membership,
@@ -232,7 +232,10 @@ impl Operations {
                 least: options.least_revision,
             },
             done: Some(done),
-            _held: (self.place(group)?, self.only_import(group)?),
+            _held: (
+                self.acquire_permits(group)?,
+                self.acquire_import_permit(group)?,
+            ),
         };
         let importing = self.node.host.import(
             group,
@@ -247,14 +250,14 @@ impl Operations {
                 "group {group} has begun, but not with the state that was sent: delete it"
             ))
         })?;
-        self.begun(group).await?;
-        self.agent.note_new_groups();
+        self.await_started(group).await?;
+        self.agent.wake_steward();
         Ok(response)
     }
 
     /// Waits until an imported group has its state in the store, and this node leads it.
     /// There is no timeout, because the state may be large. The wait ends if the client leaves.
-    async fn begun(&self, group: GroupId) -> Result<(), Status> {
+    async fn await_started(&self, group: GroupId) -> Result<(), Status> {
         loop {
             let status = self.group(group).await?;
             if status.applied > BEGINNING.0 && status.leader == Some(self.node.about.node) {
@@ -268,7 +271,7 @@ impl Operations {
             if self.node.host.metrics().fenced.get() != 0 {
                 return Err(BackendError::Fenced.into());
             }
-            tokio::time::sleep(LOOK_PERIOD).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -310,7 +313,7 @@ impl<'a> Outgoing<'a> {
         self.send(part)
     }
 
-    /// Sends one part. It waits for a slow client, but for at most [`STALLED`].
+    /// Sends one part. It waits for a slow client, but for at most [`STALL_TIMEOUT`].
     fn send(&self, blob: Vec<u8>) -> io::Result<()> {
         let part = SnapshotResponse {
             header: Some(ResponseHeader {
@@ -321,7 +324,7 @@ impl<'a> Outgoing<'a> {
             blob: blob.into(),
             version: ETCD_VERSION.to_owned(),
         };
-        let sent = Handle::current().block_on(self.to.send_timeout(Ok(part), STALLED));
+        let sent = Handle::current().block_on(self.to.send_timeout(Ok(part), STALL_TIMEOUT));
         sent.map_err(|_| io::Error::other("nobody takes the copy any more"))
     }
 
@@ -351,9 +354,9 @@ impl Write for Outgoing<'_> {
 }
 
 async fn next(parts: &mut Streaming<ImportRequest>) -> Result<Option<ImportRequest>, Status> {
-    let next = tokio::time::timeout(STALLED, parts.next()).await;
+    let next = tokio::time::timeout(STALL_TIMEOUT, parts.next()).await;
     let next = next.map_err(|_| {
-        Status::deadline_exceeded(format!("no part of the import came for {STALLED:?}"))
+        Status::deadline_exceeded(format!("no part of the import came for {STALL_TIMEOUT:?}"))
     })?;
     next.transpose()
 }
@@ -391,11 +394,11 @@ mod tests {
     #[test]
     fn a_copy_has_its_place_for_as_long_as_it_goes_on() {
         let second = Duration::from_secs(1);
-        assert!(!is_too_slow(STALLED, 0));
-        assert!(is_too_slow(STALLED + second, 0));
-        assert!(!is_too_slow(STALLED + 10 * second, 10 * LEAST_RATE));
+        assert!(!is_too_slow(STALL_TIMEOUT, 0));
+        assert!(is_too_slow(STALL_TIMEOUT + second, 0));
+        assert!(!is_too_slow(STALL_TIMEOUT + 10 * second, 10 * MIN_RATE));
         // The largest group by default, from a client that takes a part whenever it must.
-        let part_a_minute = STALLED * 10;
+        let part_a_minute = STALL_TIMEOUT * 10;
         assert!(is_too_slow(part_a_minute, 10 * PART_BYTES as u64));
     }
 }

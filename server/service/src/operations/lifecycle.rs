@@ -71,24 +71,24 @@ impl Lifecycle {
         let are_new: Vec<bool> = groups.iter().map(is_new).collect();
         let failed = self.host.bootstrap_all(groups.clone()).await;
         let mut refused = Vec::new();
-        if let (BootstrapMode::Confirmed(patience), Some(operations)) = (mode, &self.operations) {
+        if let (BootstrapMode::Confirmed(timeout), Some(operations)) = (mode, &self.operations) {
             for ((group, membership), is_new) in groups.into_iter().zip(are_new) {
                 let mut result = Ok(());
                 match failed.iter().find(|(other, _)| *other == group) {
                     None => operations.warn_of_api_address(group, &membership),
                     Some((_, BootstrapError::Exists(_))) => {
-                        result = operations.readdress(group, &membership, patience).await;
+                        result = operations.readdress(group, &membership, timeout).await;
                     }
                     Some((_, error)) => result = Err(convert::bootstrap_status(error)),
                 }
                 if is_new && result.is_ok() {
-                    let registered = operations.agent.note_new(group, &membership).await;
+                    let registered = operations.agent.register_new(group, &membership).await;
                     result = registered.inspect_err(|_| self.host.discard(group));
                 }
                 refused.extend(result.err().map(|status| (group, status)));
             }
         } else {
-            self.agent().into_iter().for_each(Agent::note_new_groups);
+            self.agent().into_iter().for_each(Agent::wake_steward);
             refused = refusals(&failed, convert::bootstrap_status);
         }
         refused.into_iter().chain(taken).collect()
@@ -99,25 +99,25 @@ impl Lifecycle {
         &self,
         group: GroupId,
         membership: Membership,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Status> {
         if let Some(agent) = self.agent() {
             agent.pin_to_join(group, &membership).await?;
         }
         let joining = self.host.join(group, membership);
-        let Ok(joined) = tokio::time::timeout(patience, joining).await else {
+        let Ok(joined) = tokio::time::timeout(timeout, joining).await else {
             return Err(self.join_timed_out(group).await);
         };
         joined.map_err(|error| convert::join_status(&error))
     }
 
-    pub async fn join_all(&self, groups: Groups, patience: Duration) -> Result<Refusals, Status> {
+    pub async fn join_all(&self, groups: Groups, timeout: Duration) -> Result<Refusals, Status> {
         if let Some(agent) = self.agent() {
             for (group, membership) in &groups {
                 agent.pin_to_join(*group, membership).await?;
             }
         }
-        let failed = self.host.join_all(groups, patience).await;
+        let failed = self.host.join_all(groups, timeout).await;
         Ok(refusals(&failed, convert::join_status))
     }
 
@@ -137,7 +137,7 @@ impl Lifecycle {
     }
 
     /// Removes this node from a group. The last member also deletes the group's record.
-    pub async fn leave(&self, group: GroupId, patience: Duration) -> Result<(), Status> {
+    pub async fn leave(&self, group: GroupId, timeout: Duration) -> Result<(), Status> {
         let members = (self.events.membership(group)).map(|membership| membership.members.len());
         let mut is_last = false;
         // A replica in conflict changes no membership, and its node may not reach the directory.
@@ -146,7 +146,7 @@ impl Lifecycle {
             agent.pin(group).await?;
             is_last = members == Some(1) && agent.is_last_member(group).await;
         }
-        let leaving = tokio::time::timeout(patience, self.host.leave(group));
+        let leaving = tokio::time::timeout(timeout, self.host.leave(group));
         let left = leaving.await.map_err(|_| {
             if self.host.supervision().unexported().contains(&group) {
                 let (cause, remedy) = (Withdrawal::Kept.cause(), Withdrawal::Kept.remedy());
@@ -159,7 +159,7 @@ impl Lifecycle {
         })?;
         left.map_err(|error| convert::leave_status(&error))?;
         if let Some(agent) = self.agent().filter(|_| is_last) {
-            agent.note_end(group).await;
+            agent.record_deletion(group).await;
         }
         Ok(())
     }

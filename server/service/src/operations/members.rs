@@ -23,7 +23,7 @@ use crate::groups::convert::{self, role_of};
 /// The pause between two attempts at a change that the leader does not accept yet.
 const RETRY_PERIOD: Duration = Duration::from_millis(100);
 /// The number of refusals after which [`OnRefusal::Fail`] applies. A single refusal may be due to a concurrent change.
-const MOST_REFUSALS: usize = 5;
+const MAX_REFUSALS: usize = 5;
 
 /// What a call does while the leader refuses its change.
 #[derive(Clone, Copy)]
@@ -114,11 +114,16 @@ impl Operations {
     /// Prepares for `node` to lose its vote: checks that another voter can lead, and transfers the leadership if `node` has it.
     async fn lead_without(&self, group: GroupId, node: NodeId) -> Result<(), Status> {
         let status = self.group(group).await?;
-        let is_heir =
+        let is_successor =
             |id: &NodeId| *id != node && convert::role_in(&status, *id) == Some(MemberRole::Voter);
-        let heirs = status.membership.members.keys().copied().filter(is_heir);
-        let heirs: Vec<NodeId> = heirs.collect();
-        if heirs.is_empty() && convert::role_in(&status, node) == Some(MemberRole::Voter) {
+        let successors = status
+            .membership
+            .members
+            .keys()
+            .copied()
+            .filter(is_successor);
+        let successors: Vec<NodeId> = successors.collect();
+        if successors.is_empty() && convert::role_in(&status, node) == Some(MemberRole::Voter) {
             return Err(Status::failed_precondition(format!(
                 "node {node} is the last voter with data of group {group}: add or promote another one \
                  first, or end the group with `multiraft group leave`"
@@ -130,14 +135,14 @@ impl Operations {
         // Connected voters are preferred. A dead one would not take over, and clients would wait for the transfer.
         let mut reached = self.node.events.connected();
         reached.push(self.node.about.node);
-        let alive: Vec<NodeId> = heirs
+        let alive: Vec<NodeId> = successors
             .iter()
             .copied()
             .filter(|id| reached.contains(id))
             .collect();
-        let heirs = if alive.is_empty() { heirs } else { alive };
-        match best_heir(&status, &heirs) {
-            Some(heir) => self.hand_over(group, heir).await.map(drop),
+        let successors = if alive.is_empty() { successors } else { alive };
+        match best_successor(&status, &successors) {
+            Some(successor) => self.transfer_and_wait(group, successor).await.map(drop),
             None => Ok(()),
         }
     }
@@ -147,26 +152,27 @@ impl Operations {
         &self,
         group: GroupId,
         change: ConfChange,
-        is_so: impl Fn(&Membership) -> bool,
+        is_done: impl Fn(&Membership) -> bool,
     ) -> Result<Vec<MemberConfig>, Status> {
-        self.try_change(group, change, is_so, OnRefusal::Wait).await
+        self.try_change(group, change, is_done, OnRefusal::Wait)
+            .await
     }
 
     async fn try_change(
         &self,
         group: GroupId,
         change: ConfChange,
-        is_so: impl Fn(&Membership) -> bool,
+        is_done: impl Fn(&Membership) -> bool,
         on_refusal: OnRefusal,
     ) -> Result<Vec<MemberConfig>, Status> {
         let (mut reason, mut refusals) = (None, 0);
         let asking = async {
             loop {
                 let membership = self.group(group).await?.membership;
-                if is_so(&membership) && membership.joint.is_none() {
+                if is_done(&membership) && membership.joint.is_none() {
                     return Ok(convert::member_configs(&membership));
                 }
-                if let (OnRefusal::Fail(message), MOST_REFUSALS) = (on_refusal, refusals) {
+                if let (OnRefusal::Fail(message), MAX_REFUSALS) = (on_refusal, refusals) {
                     return Err(Status::failed_precondition(message));
                 }
                 self.agent.pin(group).await?;
@@ -222,14 +228,14 @@ impl Operations {
         self.agent.check_recovery(group, request.survivors).await?;
         let begun = self.node.host.recover(group, survivors.clone(), seen).await;
         begun.map_err(|error| convert::recover_status(&error))?;
-        let is_so = |status: &GroupStatus| {
+        let is_done = |status: &GroupStatus| {
             status.leader == Some(node)
                 && status.membership.joint.is_none()
                 && status.membership.members.keys().eq(&survivors)
         };
-        let has_ended = |status: &GroupStatus| is_so(status) || status.role == RoleName::Follower;
-        let status = self.insist(group, || {}, has_ended).await?;
-        if !is_so(&status) {
+        let has_ended = |status: &GroupStatus| is_done(status) || status.role == RoleName::Follower;
+        let status = self.request_until(group, || {}, has_ended).await?;
+        if !is_done(&status) {
             return Err(Status::unavailable(format!(
                 "the recovery of group {group} has ended, because it needs each survivor: the log of node {node} names the one \
                  that has refused or is silent. Start that node, recover there if its log is more complete, or leave it out"
@@ -248,10 +254,10 @@ fn one(change: Change) -> ConfChange {
 }
 
 /// Returns the candidate with the highest match index. Only the leader knows those indexes, so any other node picks the first.
-pub(super) fn best_heir(status: &GroupStatus, heirs: &[NodeId]) -> Option<NodeId> {
+pub(super) fn best_successor(status: &GroupStatus, successors: &[NodeId]) -> Option<NodeId> {
     let matched = |id: &NodeId| {
         let follower = status.followers.iter().find(|f| f.node == *id);
         follower.map_or(Index::ZERO, |f| f.matched)
     };
-    heirs.iter().copied().rev().max_by_key(matched) // the first among equals
+    successors.iter().copied().rev().max_by_key(matched) // the first among equals
 }

@@ -9,12 +9,12 @@ mod adding;
 mod backup;
 mod directory;
 pub mod lifecycle;
+mod maintenance;
 mod members;
 mod naming;
 mod port;
 mod readdress;
 mod status;
-mod upkeep;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,9 +34,9 @@ use crate::groups::NodeParts;
 /// How long an operation waits for its result, unless its client gives up sooner.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// The time between two polls of a group's status.
-const LOOK_PERIOD: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of polls after which a request is repeated. A leader abandons a leadership transfer after an election timeout.
-const LOOKS_PER_REQUEST: u32 = 50;
+const POLLS_PER_REQUEST: u32 = 50;
 
 /// The operations of a running node. Its services share one value.
 pub(crate) struct Operations {
@@ -68,24 +68,24 @@ impl Operations {
     }
 
     /// Repeats a request until the group's status satisfies the predicate, for at most [`PATIENCE`].
-    async fn insist(
+    async fn request_until(
         &self,
         group: GroupId,
         ask: impl Fn(),
-        is_so: impl Fn(&GroupStatus) -> bool,
+        is_done: impl Fn(&GroupStatus) -> bool,
     ) -> Result<GroupStatus, Status> {
-        let insisting = async {
-            let mut looks = 0;
+        let polling = async {
+            let mut polls = 0;
             loop {
                 let status = self.group(group).await?;
-                if is_so(&status) {
+                if is_done(&status) {
                     return Ok(status);
                 }
-                if looks == 0 {
+                if polls == 0 {
                     ask();
                 }
-                looks = (looks + 1) % LOOKS_PER_REQUEST;
-                tokio::time::sleep(LOOK_PERIOD).await;
+                polls = (polls + 1) % POLLS_PER_REQUEST;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         let too_long = |_| {
@@ -93,14 +93,15 @@ impl Operations {
                 "group {group} did not get there: look at its status"
             ))
         };
-        tokio::time::timeout(PATIENCE, insisting)
+        tokio::time::timeout(PATIENCE, polling)
             .await
             .map_err(too_long)?
     }
 
     /// Transfers a group's leadership to `to`, and waits until that node leads.
-    async fn hand_over(&self, group: GroupId, to: NodeId) -> Result<GroupStatus, Status> {
+    async fn transfer_and_wait(&self, group: GroupId, to: NodeId) -> Result<GroupStatus, Status> {
         let ask = || self.node.host.transfer_leadership(group, to);
-        self.insist(group, ask, |s| s.leader == Some(to)).await
+        self.request_until(group, ask, |s| s.leader == Some(to))
+            .await
     }
 }

@@ -20,7 +20,7 @@ use super::Operations;
 use crate::groups::convert;
 
 /// How long a correction waits for a quorum. The caller may not have bootstrapped the other members yet.
-const QUORUM_PATIENCE: Duration = Duration::from_secs(20);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Operations {
     /// Gives a group the addresses of `wanted`, if it has the same members in the same roles.
@@ -28,7 +28,7 @@ impl Operations {
         &self,
         group: GroupId,
         wanted: &Membership,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Status> {
         let present = self.group(group).await?.membership;
         if !roles(&present).eq(roles(wanted)) {
@@ -40,7 +40,7 @@ impl Operations {
             .collect();
         // An old call that is repeated after a node has moved must not bring the old address back.
         for (&node, address) in &addresses {
-            if !self.answers_at(node, address).await {
+            if !self.responds_at(node, address).await {
                 return Err(Status::already_exists(format!(
                     "group {group} exists with another address of node {node}, and keeps it: that node's Raft port does not answer at {address}"
                 )));
@@ -53,7 +53,7 @@ impl Operations {
             ..ConfChange::new(Transition::Auto, updates)
         };
         let changing = self.change(group, change, |now| now.members == wanted.members);
-        match tokio::time::timeout(patience.min(QUORUM_PATIENCE), changing).await {
+        match tokio::time::timeout(timeout.min(QUORUM_TIMEOUT), changing).await {
             Ok(changed) => changed.map(drop),
             Err(_) => Err(Status::unavailable(format!(
                 "group {group} needs a quorum to change its addresses: send this call to the other members, and then here again"
@@ -61,7 +61,7 @@ impl Operations {
         }
     }
 
-    async fn answers_at(&self, node: NodeId, address: &PeerAddress) -> bool {
+    async fn responds_at(&self, node: NodeId, address: &PeerAddress) -> bool {
         let about = &self.node.about;
         if address.to_string() == about.raft_address {
             return node == about.node;

@@ -15,7 +15,7 @@ use super::Operations;
 use crate::error::BackendError;
 use crate::groups::{Backend, convert};
 
-const REVISION_PATIENCE: Duration = Duration::from_millis(100);
+const REVISION_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Operations {
     /// Returns the group with this name. If the group has left this node, the error carries its id.
@@ -26,7 +26,7 @@ impl Operations {
             let is_unknown = matches!(error, BackendError::UnknownName(_));
             let refusal = Status::from(error);
             match once.filter(|_| is_unknown) {
-                Some(group) => about(group, refusal),
+                Some(group) => with_group_id(group, refusal),
                 None => refusal,
             }
         })
@@ -42,7 +42,7 @@ impl Operations {
         let is_missing = |id: &&GroupId| !groups.iter().any(|g| g.group == **id);
         if let Some(missing) = wanted.iter().find(is_missing) {
             let refusal = Status::not_found(format!("group {missing} is not on this node"));
-            return Err(about(*missing, refusal));
+            return Err(with_group_id(*missing, refusal));
         }
         let revision = match wanted[..] {
             [group] => self.revision(group).await,
@@ -105,7 +105,7 @@ impl Operations {
             }
             None
         };
-        tokio::time::timeout(REVISION_PATIENCE, known).await.ok()?
+        tokio::time::timeout(REVISION_TIMEOUT, known).await.ok()?
     }
 
     pub fn log_status(&self, space: &LogSpace) -> LogStatus {
@@ -138,7 +138,7 @@ impl Operations {
 }
 
 /// Adds the id of a missing group to an error's metadata, so that `group leave` can be repeated by name.
-fn about(group: GroupId, mut refusal: Status) -> Status {
+fn with_group_id(group: GroupId, mut refusal: Status) -> Status {
     let metadata = refusal.metadata_mut();
     metadata.insert(GROUP_METADATA, group.0.into());
     refusal

@@ -20,7 +20,7 @@ use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 
 /// The number of samples in one retention period.
-const LOOKS: u32 = 10;
+const SAMPLES_PER_RETENTION: u32 = 10;
 /// The minimum time between two samples.
 const MIN_PERIOD: Duration = Duration::from_millis(100);
 /// The time between two samples if the retention is a number of revisions.
@@ -28,14 +28,14 @@ const COUNT_PERIOD: Duration = Duration::from_secs(300);
 /// The longest time until a new policy is noticed.
 const POLICY_PERIOD: Duration = Duration::from_secs(5);
 /// The maximum number of groups that are compacted concurrently.
-const TOGETHER: usize = 32;
+const MAX_CONCURRENT: usize = 32;
 /// The revision of an empty store. A compaction up to it would discard nothing.
 const FIRST_REVISION: i64 = 1;
 
 /// The sampled revisions of one group, beginning with the oldest sample that is still needed.
 #[derive(Debug, Default)]
 struct RevisionSamples {
-    looks: VecDeque<(Instant, i64)>,
+    samples: VecDeque<(Instant, i64)>,
     compacted: i64,
     /// The retention and the time of the last sample.
     last: Option<(Retention, Instant)>,
@@ -43,22 +43,22 @@ struct RevisionSamples {
 
 impl RevisionSamples {
     /// Records a sample. Returns the revision up to which the group should be compacted, if that has advanced.
-    fn look(&mut self, retention: Retention, now: Instant, revision: i64) -> Option<i64> {
-        if revision < self.compacted || self.looks.back().is_some_and(|last| revision < last.1) {
+    fn sample(&mut self, retention: Retention, now: Instant, revision: i64) -> Option<i64> {
+        if revision < self.compacted || self.samples.back().is_some_and(|last| revision < last.1) {
             *self = Self::default(); // the id belongs to a new group
         }
         let first = match retention {
             Retention::Revisions(kept) => revision - kept,
             Retention::Time(kept) => {
-                if self.looks.back().is_none_or(|last| last.1 != revision) {
-                    self.looks.push_back((now, revision));
+                if self.samples.back().is_none_or(|last| last.1 != revision) {
+                    self.samples.push_back((now, revision));
                 }
-                let is_old = |look: &(Instant, i64)| now - look.0 >= kept;
-                while self.looks.get(1).is_some_and(is_old) {
-                    self.looks.pop_front();
+                let is_old = |sample: &(Instant, i64)| now - sample.0 >= kept;
+                while self.samples.get(1).is_some_and(is_old) {
+                    self.samples.pop_front();
                 }
-                let oldest = self.looks.front().filter(|look| is_old(look));
-                oldest.map_or(0, |look| look.1)
+                let oldest = self.samples.front().filter(|sample| is_old(sample));
+                oldest.map_or(0, |sample| sample.1)
             }
         };
         (first > self.compacted.max(FIRST_REVISION)).then_some(first)
@@ -73,7 +73,7 @@ pub async fn compact<B: Backend>(gate: Gate<B>, retention: Retention) {
 /// As [`compact`], with the retention in each group's policy. `default` applies if a policy sets none.
 pub(crate) async fn compact_by_policy<B: Backend>(gate: Gate<B>, default: Option<Retention>) {
     let period = |retention| match retention {
-        Retention::Time(kept) => (kept / LOOKS).max(MIN_PERIOD),
+        Retention::Time(kept) => (kept / SAMPLES_PER_RETENTION).max(MIN_PERIOD),
         Retention::Revisions(_) => COUNT_PERIOD,
     };
     compact_each(gate, default, period).await;
@@ -121,14 +121,14 @@ async fn compact_each<B: Backend>(
             {
                 continue;
             }
-            let first = known.look(retention, now, revision);
+            let first = known.sample(retention, now, revision);
             known.last = Some((retention, now));
             let first = first.filter(|_| led.contains(&group));
             due.extend(first.map(|first| (group, first)));
         }
-        for some in due.chunks(TOGETHER) {
+        for some in due.chunks(MAX_CONCURRENT) {
             let some = some.iter().copied();
-            let begun = some.map(|(group, first)| begin_history(gate.clone(), group, first));
+            let begun = some.map(|(group, first)| compact_group(gate.clone(), group, first));
             for (group, first) in begun.collect::<JoinSet<_>>().join_all().await {
                 groups.entry(group).or_default().compacted = first;
             }
@@ -137,7 +137,7 @@ async fn compact_each<B: Backend>(
 }
 
 /// Compacts a group up to revision `first`. Returns the group with that revision, or with 0 if the outcome is unknown.
-async fn begin_history<B: Backend>(gate: Gate<B>, group: GroupId, first: i64) -> (GroupId, i64) {
+async fn compact_group<B: Backend>(gate: Gate<B>, group: GroupId, first: i64) -> (GroupId, i64) {
     let request = command::Request::AutoCompact(CompactionRequest {
         revision: first,
         physical: false,
@@ -168,7 +168,7 @@ mod tests {
         let start = Instant::now();
         let kept = Retention::Time(Duration::from_secs(10));
         let mut at = |seconds, revision| {
-            let first = known.look(kept, start + Duration::from_secs(seconds), revision);
+            let first = known.sample(kept, start + Duration::from_secs(seconds), revision);
             if let Some(first) = first {
                 known.compacted = first;
             }

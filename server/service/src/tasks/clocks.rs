@@ -19,13 +19,13 @@ use crate::groups::NodeParts;
 
 /// The number of peers that are asked. With the local clock that makes five, so three correct clocks outvote two wrong ones.
 const PEERS: usize = 4;
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two requests to a peer whose clock differs, or that is connected and has not responded.
-const LOOK_PERIOD: Duration = Duration::from_secs(1);
+const RETRY_PERIOD: Duration = Duration::from_secs(1);
 /// The pause between two requests to any other peer.
 const PERIOD: Duration = Duration::from_secs(30);
 /// How long the last reading of a silent peer still counts. Two clocks drift apart by much less than the tolerance in this time.
-const READING_LIFE: Duration = Duration::from_secs(600);
+const MAX_READING_AGE: Duration = Duration::from_secs(600);
 
 /// The polling state of one peer.
 #[derive(Default)]
@@ -55,7 +55,7 @@ async fn compare(node: NodeParts, first_round: oneshot::Sender<()>) {
     round(&node, &mut peers).await;
     drop(first_round);
     loop {
-        tokio::time::sleep(LOOK_PERIOD).await;
+        tokio::time::sleep(RETRY_PERIOD).await;
         round(&node, &mut peers).await;
     }
 }
@@ -64,7 +64,8 @@ async fn round(node: &NodeParts, peers: &mut BTreeMap<NodeId, Peer>) {
     let connected = &node.events.connected();
     let asking = choose(node, connected).into_iter().map(|(id, address)| {
         let mut peer = peers.remove(&id).unwrap_or_default();
-        peer.reading.take_if(|it| it.asked.elapsed() > READING_LIFE);
+        peer.reading
+            .take_if(|it| it.asked.elapsed() > MAX_READING_AGE);
         let is_due = peer.asked.is_none_or(|at| at.elapsed() > PERIOD)
             || peer.reading.is_some_and(|it| !it.agrees())
             || (!peer.has_responded && connected.contains(&id));
@@ -102,7 +103,7 @@ impl Peer {
         let (request, asked) = (request.encode_to_vec(), Instant::now());
         let response = node
             .transport
-            .inquire(id, address, &request, PATIENCE)
+            .inquire(id, address, &request, REQUEST_TIMEOUT)
             .await;
         (self.asked, self.has_responded) = (Some(asked), response.is_ok());
         if let Ok(response) = response {

@@ -32,7 +32,7 @@ const PHASES: u32 = 20;
 /// The shortest phase, whatever the period.
 const MIN_PHASE: Duration = Duration::from_millis(10);
 /// How long a comparison waits for absent members, if the connected ones differ and have no majority.
-const ABSENCE: Duration = Duration::from_secs(30);
+const ABSENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Takes part in the comparisons of this node's groups. Never returns.
 ///
@@ -46,13 +46,13 @@ pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
     let mut node = Comparing {
         missed: gate.backend().machine().take_missed_checks(),
         gate,
-        comparisons: Comparisons::new(member, ABSENCE),
+        comparisons: Comparisons::new(member, ABSENCE_TIMEOUT),
         proposals: JoinSet::new(),
     };
     loop {
         tokio::select! {
             applied = checks.recv() => match applied {
-                Ok(applied) => node.answer(applied).await,
+                Ok(applied) => node.on_check(applied).await,
                 Err(RecvError::Lagged(_)) => {} // there will be others
                 Err(RecvError::Closed) => return,
             },
@@ -77,7 +77,7 @@ struct Comparing<B> {
 
 impl<B: Backend> Comparing<B> {
     /// Handles an applied check, in which a member (possibly this one) reports its digest.
-    async fn answer(&mut self, applied: AppliedCheck) {
+    async fn on_check(&mut self, applied: AppliedCheck) {
         let group = applied.group;
         if applied.check.begun_by == 0 {
             self.missed.remove(&group);
@@ -107,7 +107,7 @@ impl<B: Backend> Comparing<B> {
                     "the members of the group have different data, and no majority agrees: it is refused until one of \
                      them is removed, and joins again"
                 );
-                self.alarm_of(own, group, AlarmAction::Activate);
+                self.propose_alarm(own, group, AlarmAction::Activate);
             }
             Decision::Yield => {
                 tracing::error!(
@@ -115,11 +115,11 @@ impl<B: Backend> Comparing<B> {
                     "this member's data is not that of the majority: it is refused here until this node has left the \
                      group and joined again"
                 );
-                self.alarm_of(own, group, AlarmAction::Activate);
+                self.propose_alarm(own, group, AlarmAction::Activate);
             }
             Decision::End => {
                 tracing::info!(%group, "this member's data is that of the majority again");
-                self.alarm_of(own, group, AlarmAction::Deactivate);
+                self.propose_alarm(own, group, AlarmAction::Deactivate);
             }
         }
     }
@@ -159,7 +159,7 @@ impl<B: Backend> Comparing<B> {
         let backend = Arc::clone(self.gate.backend());
         let is_gone = |member: &&u64| leads && !backend.is_member(group, **member);
         for &gone in alarmed.iter().filter(is_gone) {
-            self.alarm_of(gone, group, AlarmAction::Deactivate);
+            self.propose_alarm(gone, group, AlarmAction::Deactivate);
         }
         // A member without connected peers compares only if there is an alarm that the comparison could end.
         let attendance = backend.attendance(group);
@@ -179,7 +179,7 @@ impl<B: Backend> Comparing<B> {
         alarmed.await.ok()
     }
 
-    fn alarm_of(&mut self, member_id: u64, group: GroupId, action: AlarmAction) {
+    fn propose_alarm(&mut self, member_id: u64, group: GroupId, action: AlarmAction) {
         let alarm = AlarmRequest {
             action: action.into(),
             member_id,

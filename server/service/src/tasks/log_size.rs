@@ -26,7 +26,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 const THRESHOLDS: u64 = 4;
 const BYTES_PER_GROUP: u64 = 256 << 10;
 /// The default per-group threshold. It is scaled down on a small volume.
-const USUAL_THRESHOLD_BYTES: u64 = 64 << 20;
+const DEFAULT_THRESHOLD_BYTES: u64 = 64 << 20;
 /// On a nearly full disk, each log of at least this size is emptied.
 const SMALL_BYTES: u64 = 1 << 20;
 /// A group's log is emptied when its state has shrunk to half its size, and by at least this much.
@@ -53,12 +53,12 @@ struct Planner {
 
 impl Planner {
     /// Returns the groups to shorten, each with the number of entries to keep.
-    /// `room_bytes` is the free space that puts may still use.
-    fn plan(&mut self, mut sizes: Vec<Size>, room_bytes: u64) -> Vec<(GroupId, u64)> {
-        let lacks_room = room_bytes == 0;
+    /// `free_bytes` is the free space that puts may still use.
+    fn plan(&mut self, mut sizes: Vec<Size>, free_bytes: u64) -> Vec<(GroupId, u64)> {
+        let is_disk_full = free_bytes == 0;
         // Entries take up to twice their size on disk. They should leave the rest of a filling disk to the store.
         let limit = (self.threshold_bytes.saturating_mul(THRESHOLDS))
-            .min(room_bytes / 2)
+            .min(free_bytes / 2)
             .saturating_add(BYTES_PER_GROUP * sizes.len() as u64);
         let (mut plan, peaks) = (Vec::new(), std::mem::take(&mut self.peaks));
         sizes.retain(|size| {
@@ -68,7 +68,7 @@ impl Planner {
                 .max(size.state_bytes);
             let has_shrunk = size.state_bytes + size.state_bytes.max(SHRUNK_BYTES) <= peak;
             let is_cheap = !size.is_alone || is_worth_saving(size.log_bytes, size.state_bytes);
-            let is_emptied = has_shrunk || (lacks_room && size.log_bytes >= SMALL_BYTES);
+            let is_emptied = has_shrunk || (is_disk_full && size.log_bytes >= SMALL_BYTES);
             self.peaks
                 .insert(size.group, if is_emptied { 0 } else { peak });
             plan.extend(is_emptied.then_some((size.group, 0)));
@@ -91,7 +91,7 @@ impl Planner {
 /// Returns the log size at which the engine compacts one group.
 pub(crate) fn threshold(setting_bytes: u64, log: &LogDb) -> u64 {
     let volume = log.account().volume();
-    volume.limit(setting_bytes, USUAL_THRESHOLD_BYTES)
+    volume.limit(setting_bytes, DEFAULT_THRESHOLD_BYTES)
 }
 
 /// Shortens logs periodically. Never returns.
@@ -123,8 +123,8 @@ pub(crate) async fn bound(
             }),
         };
         let sizes = log.sizes().into_iter().map(size).collect();
-        let room_bytes = log.account().room(Priority::Puts);
-        for (group, kept) in planner.plan(sizes, room_bytes.min(host.machine().room_to_grow())) {
+        let free_bytes = log.account().room(Priority::Puts);
+        for (group, kept) in planner.plan(sizes, free_bytes.min(host.machine().room_to_grow())) {
             host.shorten_log(group, kept);
         }
     }

@@ -19,10 +19,10 @@ use crate::telemetry::cgroup::MemoryLimit;
 
 /// The assumed maximum growth of the indexes. The next measurement is due before they could use up the free memory at this rate.
 const GROWTH_BYTES_PER_MILLISECOND: u64 = 512 << 10;
-const SHORTEST_INTERVAL: Duration = Duration::from_millis(50);
-const LONGEST_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of groups that one log line names.
-const MOST_NAMED: usize = 8;
+const MAX_NAMED: usize = 8;
 
 fn measure(limit: &MemoryLimit, index_bytes: u64) -> Memory {
     Memory {
@@ -59,7 +59,7 @@ pub(crate) async fn watch(node: NodeParts) {
         admission.resize(&shares);
 
         let interval = Duration::from_millis(memory.room_bytes() / GROWTH_BYTES_PER_MILLISECOND);
-        tokio::time::sleep(interval.clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL)).await;
+        tokio::time::sleep(interval.clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
     }
 }
 
@@ -87,7 +87,7 @@ fn log_stops(node: NodeId, stops: &Stops) {
         tracing::info!(%node, "a node's memory stops no group any more");
         return;
     }
-    let groups: Vec<_> = stops.keys().take(MOST_NAMED).map(|group| group.0).collect();
+    let groups: Vec<_> = stops.keys().take(MAX_NAMED).map(|group| group.0).collect();
     tracing::warn!(
         %node,
         count = stops.len(),

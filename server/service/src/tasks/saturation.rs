@@ -16,11 +16,11 @@ use crate::telemetry::process;
 const SATURATED: f64 = 0.8;
 /// A busy machine counts only if this node uses at least this share of its processors.
 /// Throttling the node would otherwise not help.
-const LEAST_OWN_SHARE: f64 = 0.1;
+const MIN_OWN_SHARE: f64 = 0.1;
 /// The disk counts as fully used when large batches take this share of the time. The store writes their bytes once more.
 const FULL_LOG_SHARE: f64 = 0.5;
 /// The maximum age of the previous sample. An older one says nothing about the current load.
-const STALE: Duration = Duration::from_secs(1);
+const MAX_SAMPLE_AGE: Duration = Duration::from_secs(1);
 
 /// Counters at one moment.
 struct Sample {
@@ -54,7 +54,7 @@ impl Sample {
             .fold(0.0, f64::max);
         [
             own,
-            if own >= LEAST_OWN_SHARE { busiest } else { 0.0 },
+            if own >= MIN_OWN_SHARE { busiest } else { 0.0 },
             share(self.large_batch_time, before.large_batch_time) / FULL_LOG_SHARE,
         ]
         .into_iter()
@@ -81,7 +81,7 @@ pub(crate) fn probe(host: Arc<Host<KvMachine>>, log: &LogDb) -> impl FnMut() -> 
         };
         let before = last
             .take()
-            .filter(|before: &Sample| now.at - before.at < STALE);
+            .filter(|before: &Sample| now.at - before.at < MAX_SAMPLE_AGE);
         let is_saturated = before.is_some_and(|before| now.utilisation(&before, cores) > SATURATED);
         last = Some(now);
         is_saturated

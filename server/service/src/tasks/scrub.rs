@@ -8,7 +8,7 @@ use crate::groups::backend::Backend;
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Scrubs the store once in each `interval`. Zero disables the scrub.
-pub(crate) async fn mend<B: Backend>(backend: Arc<B>, interval: Duration) {
+pub(crate) async fn run<B: Backend>(backend: Arc<B>, interval: Duration) {
     if interval.is_zero() {
         return;
     }

@@ -8,7 +8,7 @@ use multiraft_kv::KvMachine;
 
 const PERIOD: Duration = Duration::from_secs(5);
 /// The maximum number of groups that one log line names.
-const MOST_NAMED: usize = 10;
+const MAX_NAMED: usize = 10;
 
 /// Checks for waiting snapshots periodically. Never returns.
 pub(crate) async fn report(host: Arc<Host<KvMachine>>) {
@@ -21,7 +21,7 @@ pub(crate) async fn report(host: Arc<Host<KvMachine>>) {
         match largest {
             Some(bytes) if !was_waiting => tracing::warn!(
                 count = waiting.len(),
-                groups = ?waiting.iter().take(MOST_NAMED).map(|it| it.0).collect::<Vec<_>>(),
+                groups = ?waiting.iter().take(MAX_NAMED).map(|it| it.0).collect::<Vec<_>>(),
                 largest_mib = bytes.div_ceil(1 << 20),
                 free_mib = machine.account().volume().free_bytes >> 20,
                 "snapshots wait for disk space: lagging peers stay behind, and sole voters may have no second copy"

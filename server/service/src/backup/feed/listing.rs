@@ -10,7 +10,7 @@ use multiraft_server_backup::name::Timeline;
 use multiraft_server_backup::ship::Position;
 
 use super::{Feed, Outcome, Progress};
-use crate::backup::{QUORUM_PATIENCE, Shipper};
+use crate::backup::{QUORUM_TIMEOUT, Shipper};
 
 impl Feed {
     /// Sets the timeline and the progress. Returns the round's outcome instead if a later round has to decide.
@@ -30,7 +30,7 @@ impl Feed {
             self.descent(shipper, archive, &mut tip, streams)?
         };
         let (timeline, position, unproven) = match descent {
-            None => return Ok(Some(Outcome::Early)),
+            None => return Ok(Some(Outcome::NotReady)),
             Some(Descent::NeedsJoin) => {
                 self.has_gap.store(true, SeqCst);
                 self.base_is_due.notify_one();
@@ -61,17 +61,17 @@ impl Feed {
         streams: Streams,
     ) -> Result<Option<Descent>, Error> {
         let host = &shipper.node.host;
-        let judge = || -> Result<(Descent, Cut), Error> {
+        let compare = || -> Result<(Descent, Cut), Error> {
             let cut = host.machine().cut_with_digest(self.group, tip.revision());
             let cut = cut.map_err(|error| Error::Replica(error.into()))?;
             Ok((tip.descent(&cut)?, cut))
         };
-        let (mut descent, mut cut) = judge()?;
+        let (mut descent, mut cut) = compare()?;
         if descent == Descent::Behind {
             let confirmed = archive
                 .bucket
-                .wait(host.read_index_within(self.group, QUORUM_PATIENCE))?;
-            (descent, cut) = judge()?;
+                .wait(host.read_index_within(self.group, QUORUM_TIMEOUT))?;
+            (descent, cut) = compare()?;
             if !confirmed.is_ok_and(|index| index.0 <= cut.end().1) {
                 return Ok(None);
             }
@@ -92,7 +92,7 @@ impl Feed {
     /// Otherwise: 1. the members that were declared lost start again; 2. they elect a leader among themselves; 3. their
     /// old data becomes the tenant's newest restore point.
     fn branch(&self, shipper: &Shipper, tip: &Tip) -> Result<Timeline, Error> {
-        if tip.follows_recovery_after(self.term.0) && !shipper.is_vouched_for(self.group) {
+        if tip.follows_recovery_after(self.term.0) && !shipper.is_confirmed_member(self.group) {
             return Err(Error::Ahead {
                 group: self.group.0,
                 index: tip.index(),

@@ -15,7 +15,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 /// The number of ticks in an election timeout. A peer that is silent for longer counts as down.
 const OVERDUE_TICKS: u32 = 4;
 /// The number of silent ticks after which the tunnel is closed. The peer's groups have other leaders by then.
-const LOST_TICKS: u32 = 2 * OVERDUE_TICKS;
+const CLOSE_TICKS: u32 = 2 * OVERDUE_TICKS;
 
 pub(super) struct Monitored<S> {
     stream: S,
@@ -49,7 +49,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Monitored<S> {
             }
             return Poll::Ready(read);
         }
-        while self.silent_ticks <= LOST_TICKS {
+        while self.silent_ticks <= CLOSE_TICKS {
             ready!(self.ticks.poll_tick(cx));
             self.silent_ticks += 1;
             if self.silent_ticks > OVERDUE_TICKS {

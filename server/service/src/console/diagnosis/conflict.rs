@@ -3,7 +3,7 @@
 use multiraft_engine::state_machine::Withdrawal;
 use multiraft_proto::console::{Health, Node, Problem};
 
-use super::{MOST_LISTED, about, endpoints, label, last_resort, list, problem, remedy};
+use super::{MAX_LISTED, about, endpoints, label, last_resort, list, problem, remedy};
 use crate::console::identity::Conflict;
 
 /// Inserts the first few conflicts into `problems`, which is sorted worst first.
@@ -13,9 +13,9 @@ pub fn add_conflicts<'a>(
     nodes: &[Node],
 ) {
     let count = conflicts.clone().count();
-    let found = conflicts.take(MOST_LISTED).map(|conflict| {
+    let found = conflicts.take(MAX_LISTED).map(|conflict| {
         let mut problem = describe(conflict, nodes);
-        if count > MOST_LISTED {
+        if count > MAX_LISTED {
             problem.cause = format!("{} It is one of {count} such conflicts.", problem.cause);
         }
         problem
@@ -64,7 +64,7 @@ pub(super) fn of_node(node: &Node) -> Vec<Problem> {
 
 fn describe(conflict: &Conflict, nodes: &[Node]) -> Problem {
     let group_id = conflict.groups()[0];
-    let reach = endpoints(nodes, |id| match conflict {
+    let endpoint_flag = endpoints(nodes, |id| match conflict {
         Conflict::Histories { nodes, .. } => nodes.contains(&id),
         Conflict::Name { nodes, .. } => nodes.contains(&id),
     });
@@ -79,11 +79,11 @@ fn describe(conflict: &Conflict, nodes: &[Node]) -> Problem {
             vec![
                 remedy(
                     "Compare the replicas, and decide which data to keep. Export both sides if both have taken writes.",
-                    format!("multiraft group status {group_id} {reach}"),
+                    format!("multiraft group status {group_id} {endpoint_flag}"),
                 ),
                 last_resort(
                     "Delete each replica of the wrong side, then add its node to the group again.",
-                    format!("multiraft group leave {group_id} --node NODE {reach}"),
+                    format!("multiraft group leave {group_id} --node NODE {endpoint_flag}"),
                 ),
             ],
         ),
@@ -92,7 +92,7 @@ fn describe(conflict: &Conflict, nodes: &[Node]) -> Problem {
             "A client that uses the name reaches one group or the other, depending on the node that it asks.".to_owned(),
             vec![remedy(
                 "Rename all of them but one.",
-                format!("multiraft group rename {} NEW-NAME {reach}", groups.last().unwrap_or(&group_id)),
+                format!("multiraft group rename {} NEW-NAME {endpoint_flag}", groups.last().unwrap_or(&group_id)),
             )],
         ),
     };

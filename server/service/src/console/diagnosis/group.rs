@@ -34,7 +34,7 @@ pub fn of_group(
     if directory.is_some_and(|directory| directory.is_gone(best.group_id)) {
         return Vec::new();
     }
-    let reach = endpoints(nodes, |id| {
+    let endpoint_flag = endpoints(nodes, |id| {
         replicas.iter().any(|replica| replica.node_id == id)
     });
     let group = Group {
@@ -42,7 +42,7 @@ pub fn of_group(
         replicas,
         nodes,
         directory,
-        reach,
+        endpoint_flag,
     };
     let mut problems: Vec<_> = match group.leader() {
         Some(problem) => vec![problem],
@@ -71,7 +71,7 @@ struct Group<'a> {
     nodes: &'a [Node],
     directory: Option<&'a Directory>,
     /// The `--endpoint` flag for the nodes that have the replicas.
-    reach: String,
+    endpoint_flag: String,
 }
 
 impl Group<'_> {
@@ -95,7 +95,7 @@ impl Group<'_> {
     /// Returns the remedy that makes the planner replace a member. A retired member of a managed group is replaced without one.
     fn replacement(&self, record: &GroupRecord, node: u32, when: &str) -> Option<Remedy> {
         let id = record.group_id;
-        let (text, verb) = if record.is_pinned {
+        let (text, subcommand) = if record.is_pinned {
             (
                 format!(
                     "{when}: hand the group to the planner, which replaces dead and retired members."
@@ -118,7 +118,7 @@ impl Group<'_> {
         } else {
             return Some(planner::retirement(node, self.nodes));
         };
-        Some(remedy(text, command(&verb, self.nodes)))
+        Some(remedy(text, command(&subcommand, self.nodes)))
     }
 
     fn is_retired(&self, node: u32) -> bool {
@@ -176,7 +176,7 @@ impl Group<'_> {
             }
             let command = format!(
                 "multiraft group add {} --new {} {}",
-                self.best.group_id, node.api_address, self.reach
+                self.best.group_id, node.api_address, self.endpoint_flag
             );
             (
                 cause,
@@ -189,7 +189,7 @@ impl Group<'_> {
     }
 
     fn leader(&self) -> Option<Problem> {
-        let (id, reach) = (self.best.group_id, &self.reach);
+        let (id, endpoint_flag) = (self.best.group_id, &self.endpoint_flag);
         if let Some(directory) = self.directory.filter(|_| is_directory(id)) {
             return (directory.survey.leader == 0)
                 .then(|| planner::without_leader(directory, self.nodes));
@@ -224,17 +224,17 @@ impl Group<'_> {
                     ""
                 }
             );
-            let look = remedy(
+            let check_network = remedy(
                 "An election takes a few seconds. If it takes longer, look whether the nodes reach each other.",
-                format!("multiraft node status {reach}"),
+                format!("multiraft node status {endpoint_flag}"),
             );
-            return (!is_led).then(|| self.problem(Health::NoLeader, cause, vec![look]));
+            return (!is_led).then(|| self.problem(Health::NoLeader, cause, vec![check_network]));
         }
         let members = self.best.members.iter().map(|member| member.node_id);
         let survivors = list(members.filter(|node| self.absence(*node).is_none()), ",");
         remedies.push(last_resort(
             "Only if the missing voters are lost for good, and not just out of reach: go on without them. Acknowledged writes can be lost. The command shows a plan first.",
-            format!("multiraft group recover-quorum {id} --survivors {survivors} {reach}"),
+            format!("multiraft group recover-quorum {id} --survivors {survivors} {endpoint_flag}"),
         ));
         let cause = format!(
             "It needs {needed} of its {all} voters and has {left}, because {}. Its clients cannot write.",
@@ -257,7 +257,7 @@ impl Group<'_> {
             format!("{when}: take it out of the group."),
             format!(
                 "multiraft group remove {} --node {node} {}",
-                self.best.group_id, self.reach
+                self.best.group_id, self.endpoint_flag
             ),
         )
     }
@@ -372,7 +372,7 @@ impl Group<'_> {
             .iter()
             .filter(|replica| is_near_quota(replica.bytes, replica.quota))
             .max_by_key(|replica| is_at_quota(replica.bytes, replica.quota))?;
-        let (id, reach) = (self.best.group_id, &self.reach);
+        let (id, endpoint_flag) = (self.best.group_id, &self.endpoint_flag);
         let double = (quota.max(bytes) >> 19).max(1);
         let raise = if self.record().is_some() {
             remedy(
@@ -391,7 +391,7 @@ impl Group<'_> {
             raise,
             last_resort(
                 "Forget its history. The newest value of each key stays.",
-                format!("multiraft kv compact --group {id} {reach}"),
+                format!("multiraft kv compact --group {id} {endpoint_flag}"),
             ),
         ];
         let cause = format!(

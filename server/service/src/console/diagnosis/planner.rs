@@ -11,7 +11,7 @@ use multiraft_server_client::text::groups;
 use multiraft_server_cluster::internal::seats::share_seat;
 use multiraft_server_cluster::is_live;
 
-use super::{MOST_LISTED, command, is_up, label, last_resort, list, problem, remedy, start};
+use super::{MAX_LISTED, command, is_up, label, last_resort, list, problem, remedy, start};
 use crate::console::directory::Directory;
 
 /// Returns the problems in a survey, which is the cluster's state as the directory's leader sees it.
@@ -35,8 +35,8 @@ pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {
     problems.extend(blocked(survey, nodes));
     let live = directory.catalog.groups().filter(|group| is_live(group));
     let weak = live.filter(|group| group.voters < group.former_voters);
-    problems.extend(weak.take(MOST_LISTED).map(|group| weakened(group, nodes)));
-    problems.extend(survey.conflicts.iter().take(MOST_LISTED).map(|conflict| {
+    problems.extend(weak.take(MAX_LISTED).map(|group| weakened(group, nodes)));
+    problems.extend(survey.conflicts.iter().take(MAX_LISTED).map(|conflict| {
         problem(
             Health::Damaged,
             "Several groups have one name or port".to_owned(),
@@ -116,7 +116,7 @@ fn blocked(survey: &SurveyResponse, nodes: &[Node]) -> Vec<Problem> {
     }
     let is_cut = survey.blocked_count as usize > survey.blocked.len();
     let describe = |((is_healing, obstacle), these): (_, Vec<&Blocked>)| {
-        let (health, verb) = if is_healing {
+        let (health, action) = if is_healing {
             (Health::Lagging, "be healed")
         } else {
             (Health::Degraded, "move")
@@ -128,7 +128,7 @@ fn blocked(survey: &SurveyResponse, nodes: &[Node]) -> Vec<Problem> {
         };
         problem(
             health,
-            format!("{subject} cannot {verb}"),
+            format!("{subject} cannot {action}"),
             format!("The planner reports: {obstacle}."),
             vec![remedy(
                 "List the blocked groups.",
@@ -153,8 +153,11 @@ pub(super) fn retirement(id: u32, nodes: &[Node]) -> Remedy {
 pub(super) fn healing_seat(id: u32, directory: &Directory, nodes: &[Node]) -> Option<Problem> {
     let former = directory.catalog.node(id)?;
     let mut later = directory.catalog.nodes().filter(|it| it.node_id > id);
-    let heir = later.find(|it| share_seat(former, it) && is_up(it.node_id, nodes))?;
-    let title = format!("Node {id} lost its disk, and heals as {}", heir.node_id);
+    let successor = later.find(|it| share_seat(former, it) && is_up(it.node_id, nodes))?;
+    let title = format!(
+        "Node {id} lost its disk, and heals as {}",
+        successor.node_id
+    );
     let cause = "Its replicas are replaced once it counts as dead. It is retired then.";
     let remedies = vec![retirement(id, nodes)];
     Some(problem(Health::Degraded, title, cause, remedies))

@@ -6,7 +6,7 @@ use multiraft_proto::console::{Health, Node, Problem, Report};
 use multiraft_server_client::text::groups;
 use multiraft_server_cluster::list;
 
-use super::{MOST_LISTED, about, command, label, problem, remedy};
+use super::{MAX_LISTED, about, command, label, problem, remedy};
 
 const CHECK_NETWORK: &str =
     "Check the network between the nodes, their certificates, and their logs.";
@@ -113,7 +113,7 @@ pub(super) fn of_node(node: &Node, nodes: &[Node]) -> Vec<Problem> {
 pub(super) fn failing(nodes: &[Node], name: impl Fn(u32) -> Option<String>) -> Vec<Problem> {
     let live = nodes.iter().filter(|node| node.silence.is_empty());
     let all = live.flat_map(|node| node.failing.iter().map(|group| (node.node_id, group)));
-    let problems = all.take(MOST_LISTED).map(|(node, group)| {
+    let problems = all.take(MAX_LISTED).map(|(node, group)| {
         let title = format!(
             "{} keeps failing at node {node}",
             label(group.group_id, &name(group.group_id).unwrap_or_default())
@@ -172,7 +172,7 @@ pub(super) fn without_progress(nodes: &[Node]) -> Vec<Problem> {
     nodes
         .iter()
         .filter_map(|node| problem_of(node.node_id))
-        .take(MOST_LISTED)
+        .take(MAX_LISTED)
         .collect()
 }
 
@@ -194,7 +194,7 @@ pub fn broken_links(reports: &BTreeMap<u32, Report>) -> Vec<Problem> {
         .flat_map(|&node| misses(node).map(move |peer| (node, peer)));
     let mutual =
         pairs.filter(|&(node, peer)| node < peer && misses(peer).any(|other| other == node));
-    let problems = mutual.take(MOST_LISTED).map(|(node, peer)| {
+    let problems = mutual.take(MAX_LISTED).map(|(node, peer)| {
         let title = format!("Node {node} has no connection with node {peer}");
         about(
             node,

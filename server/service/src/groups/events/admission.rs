@@ -38,41 +38,41 @@ impl EventHub {
     /// Handles a replica that has loaded its state. Its events are withheld if the membership does not record its incarnation.
     pub(super) fn on_loaded(
         &self,
-        present: &mut NodeState,
+        node_state: &mut NodeState,
         group: GroupId,
         membership: &Membership,
     ) {
-        present.withdrawn.remove(&group);
+        node_state.withdrawn.remove(&group);
         if !self.is_recorded_in(membership) && membership.members.len() > 1 {
-            present.unadmitted.insert(group, Admission::Withheld);
+            node_state.unadmitted.insert(group, Admission::Withheld);
         }
     }
 
     /// Handles a replica that the group has admitted: it leads, has got a read index, or has applied the
     /// record of its incarnation.
-    pub(super) fn on_admitted(&self, present: &mut NodeState, group: GroupId, now: SystemTime) {
-        self.release(present, group, now);
-        present.unadmitted.remove(&group);
+    pub(super) fn on_admitted(&self, node_state: &mut NodeState, group: GroupId, now: SystemTime) {
+        self.release(node_state, group, now);
+        node_state.unadmitted.remove(&group);
     }
 
     /// Publishes the withheld events of each of these replicas that still has no leader.
     pub(crate) fn announce(&self, groups: &[GroupId]) {
-        let mut present = self.present.lock();
+        let mut node_state = self.node_state.lock();
         for &group in groups {
-            if present.leader(group).is_none() {
-                self.release(&mut present, group, SystemTime::now());
+            if node_state.leader(group).is_none() {
+                self.release(&mut node_state, group, SystemTime::now());
             }
         }
     }
 
     /// Whether the replica has stopped because its peers have another history.
     pub(crate) fn is_in_conflict(&self, group: GroupId) -> bool {
-        self.present.lock().withdrawn.get(&group) == Some(&Withdrawal::Conflict)
+        self.node_state.lock().withdrawn.get(&group) == Some(&Withdrawal::Conflict)
     }
 
     pub(crate) fn count_withdrawn(&self, reason: Withdrawal) -> usize {
-        let present = self.present.lock();
-        present
+        let node_state = self.node_state.lock();
+        node_state
             .withdrawn
             .values()
             .filter(|it| **it == reason)
@@ -80,16 +80,16 @@ impl EventHub {
     }
 
     /// Publishes an event about a replica's members or leader. A withheld event is published later, by [`Self::release`].
-    pub(super) fn publish_state(&self, present: &NodeState, group: GroupId, event: Event) {
-        if !present.withholds(group) {
+    pub(super) fn publish_state(&self, node_state: &NodeState, group: GroupId, event: Event) {
+        if !node_state.withholds(group) {
             self.feed.publish(event);
         }
     }
 
-    pub(super) fn release(&self, present: &mut NodeState, group: GroupId, now: SystemTime) {
-        if let Some(admission) = present.unadmitted.get_mut(&group)
+    pub(super) fn release(&self, node_state: &mut NodeState, group: GroupId, now: SystemTime) {
+        if let Some(admission) = node_state.unadmitted.get_mut(&group)
             && std::mem::replace(admission, Admission::Announced) == Admission::Withheld
-            && let Some(state) = present.groups.get_mut(&group)
+            && let Some(state) = node_state.groups.get_mut(&group)
         {
             let leader = state.leader.iter_mut().map(|leader| &mut leader.2);
             for event in state.members.iter_mut().chain(leader) {

@@ -63,7 +63,7 @@ pub struct Watcher {
     /// The sequence number of the first event that was not taken yet.
     next: u64,
     taken: std::vec::IntoIter<Event>,
-    place: Option<WaiterSlot>,
+    slot: Option<WaiterSlot>,
     has_lost: bool,
 }
 
@@ -86,14 +86,14 @@ impl Feed {
         self.published.notify_one();
     }
 
-    /// Returns up to `most` recent events, the newest first.
-    pub fn newest(&self, most: usize) -> Vec<Event> {
+    /// Returns up to `limit` recent events, the newest first.
+    pub fn newest(&self, limit: usize) -> Vec<Event> {
         self.ring
             .lock()
             .events
             .iter()
             .rev()
-            .take(most)
+            .take(limit)
             .cloned()
             .collect()
     }
@@ -104,7 +104,7 @@ impl Feed {
             feed: Arc::clone(self),
             next: self.ring.lock().end,
             taken: Vec::new().into_iter(),
-            place: None,
+            slot: None,
             has_lost: false,
         }
     }
@@ -112,12 +112,12 @@ impl Feed {
     /// Wakes the watchers that have new events, until the future is dropped. Watchers wait for ever unless it runs.
     pub async fn wake_watchers(&self) {
         loop {
-            let lot = self.ring.lock().take_lot();
-            if lot.is_empty() {
+            let batch = self.ring.lock().take_batch();
+            if batch.is_empty() {
                 self.published.notified().await; // returns at once if an event was published meanwhile
                 continue;
             }
-            for wake in lot {
+            for wake in batch {
                 if wake.send(()).is_err() {
                     tracing::trace!("a watcher left before its turn");
                 }
@@ -129,15 +129,15 @@ impl Feed {
 
 impl Ring {
     /// Removes and returns the next batch: the watchers with new events that have waited longest.
-    fn take_lot(&mut self) -> Vec<oneshot::Sender<()>> {
-        let mut lot = Vec::new();
-        while lot.len() < LOT {
+    fn take_batch(&mut self) -> Vec<oneshot::Sender<()>> {
+        let mut batch = Vec::new();
+        while batch.len() < LOT {
             match self.waiting.first_entry() {
-                Some(first) if first.get().seen < self.end => lot.push(first.remove().wake),
+                Some(first) if first.get().seen < self.end => batch.push(first.remove().wake),
                 _ => break,
             }
         }
-        lot
+        batch
     }
 
     fn wait(&mut self) -> WaiterSlot {
@@ -158,11 +158,11 @@ impl Stream for Watcher {
             if let Some(event) = this.taken.next() {
                 return Poll::Ready(Some(Ok(event)));
             }
-            if let Some(place) = &mut this.place {
+            if let Some(slot) = &mut this.slot {
                 // A sender is never dropped unused, because only the watcher itself cancels its wait.
-                let woken = ready!(Pin::new(&mut place.woken).poll(cx));
+                let woken = ready!(Pin::new(&mut slot.woken).poll(cx));
                 assert_eq!(woken, Ok(()));
-                this.place = None;
+                this.slot = None;
             }
             let mut ring = this.feed.ring.lock();
             let first = ring.end - ring.events.len() as u64;
@@ -171,7 +171,7 @@ impl Stream for Watcher {
                 return Poll::Ready(Some(Err(Lost(first - this.next))));
             }
             if this.next == ring.end {
-                this.place = Some(ring.wait());
+                this.slot = Some(ring.wait());
                 continue;
             }
             let skipped = usize::try_from(this.next - first).expect("it is within the ring");
@@ -185,8 +185,8 @@ impl Stream for Watcher {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        if let Some(place) = &self.place {
-            self.feed.ring.lock().waiting.remove(&place.ticket);
+        if let Some(slot) = &self.slot {
+            self.feed.ring.lock().waiting.remove(&slot.ticket);
         }
     }
 }
@@ -223,8 +223,9 @@ mod tests {
     }
 
     fn wake_lot(feed: &Feed) -> usize {
-        let lot = feed.ring.lock().take_lot();
-        lot.into_iter()
+        let batch = feed.ring.lock().take_batch();
+        batch
+            .into_iter()
             .filter_map(|wake| wake.send(()).ok())
             .count()
     }
@@ -257,8 +258,8 @@ mod tests {
         assert_eq!(wake_lot(&feed), 0, "nothing has happened");
         feed.publish(event(1));
         assert_eq!(wake_lot(&feed), LOT);
-        let (last, lot) = watchers.split_last_mut().expect("there are some");
-        for watcher in &mut *lot {
+        let (last, batch) = watchers.split_last_mut().expect("there are some");
+        for watcher in &mut *batch {
             assert_eq!(look(watcher), has(event(1)));
             assert_eq!(look(watcher), Poll::Pending);
         }
@@ -271,12 +272,12 @@ mod tests {
         );
         assert_eq!(look(last), has(event(2)));
         assert_eq!(
-            look(&mut lot[LOT - 1]),
+            look(&mut batch[LOT - 1]),
             Poll::Pending,
             "the next lot has it"
         );
         assert_eq!(wake_lot(&feed), 1);
-        assert_eq!(look(&mut lot[LOT - 1]), has(event(2)));
+        assert_eq!(look(&mut batch[LOT - 1]), has(event(2)));
         assert_eq!(wake_lot(&feed), 0, "all are told");
     }
 

@@ -22,7 +22,7 @@ use super::{EventHub, NodeState};
 pub(crate) struct Replay(u64);
 
 impl NodeState {
-    pub(super) fn note_leader(&mut self, group: GroupId, leader: Option<NodeId>) {
+    pub(super) fn record_leader(&mut self, group: GroupId, leader: Option<NodeId>) {
         if leader.is_some() {
             self.leaderless.remove(&group);
         } else {
@@ -47,8 +47,8 @@ impl EventHub {
     }
 
     pub(crate) fn standing_and_leader(&self, group: GroupId) -> (Standing, Option<NodeId>) {
-        let present = self.present.lock();
-        let Some(replica) = present.groups.get(&group) else {
+        let node_state = self.node_state.lock();
+        let Some(replica) = node_state.groups.get(&group) else {
             return (Standing::Absent, None);
         };
         let own = replica.membership.members.get(&self.node);
@@ -56,7 +56,7 @@ impl EventHub {
             Standing::Witness
         } else if !replica.is_ready() {
             Standing::Stateless
-        } else if present.replays.contains_key(&group) {
+        } else if node_state.replays.contains_key(&group) {
             Standing::Replaying
         } else {
             Standing::Current
@@ -69,28 +69,28 @@ impl EventHub {
 
     /// Returns the replay of a replica that is [`Standing::Replaying`].
     pub(crate) fn replay(&self, group: GroupId) -> Option<Replay> {
-        let replay = self.present.lock().replays.get(&group).copied();
+        let replay = self.node_state.lock().replays.get(&group).copied();
         replay.filter(|_| self.standing(group) == Standing::Replaying)
     }
 
     pub(crate) fn unsettled(&self) -> Unsettled {
-        let present = self.present.lock();
+        let node_state = self.node_state.lock();
         Unsettled {
-            leaderless: present.leaderless.clone(),
-            led_replays: present.led_replays().map(|(group, _)| group).collect(),
-            withdrawn: present.withdrawn.clone(),
-            unadmitted: present.unadmitted.clone(),
-            has_admitted: present.groups.len() > present.unadmitted.len(),
-            knows_leader: present
+            leaderless: node_state.leaderless.clone(),
+            led_replays: node_state.led_replays().map(|(group, _)| group).collect(),
+            withdrawn: node_state.withdrawn.clone(),
+            unadmitted: node_state.unadmitted.clone(),
+            has_admitted: node_state.groups.len() > node_state.unadmitted.len(),
+            knows_leader: node_state
                 .groups
                 .keys()
-                .any(|group| present.leader(*group).is_some()),
+                .any(|group| node_state.leader(*group).is_some()),
         }
     }
 
     /// Returns the replays of the replicas that know a leader.
     pub(crate) fn led_replays(&self) -> Vec<(GroupId, Replay)> {
-        self.present.lock().led_replays().collect()
+        self.node_state.lock().led_replays().collect()
     }
 
     /// Returns when [`Self::led_replays`] may have grown.
@@ -101,11 +101,11 @@ impl EventHub {
     /// Ends a replay, after the replica has applied a read index that was requested during it.
     pub(crate) fn end_replay(&self, group: GroupId, replay: Replay) {
         let is_witness = self.standing(group) == Standing::Witness; // a witness has asked no leader
-        let mut present = self.present.lock();
-        if present.replays.get(&group) == Some(&replay) {
-            present.replays.remove(&group);
+        let mut node_state = self.node_state.lock();
+        if node_state.replays.get(&group) == Some(&replay) {
+            node_state.replays.remove(&group);
             if !is_witness {
-                self.on_admitted(&mut present, group, SystemTime::now());
+                self.on_admitted(&mut node_state, group, SystemTime::now());
             }
         }
     }

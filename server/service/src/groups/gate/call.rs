@@ -44,7 +44,7 @@ impl<B: Backend> Gate<B> {
         if let Some(call) = carried.filter(|call| !call.is_expired.load(Relaxed)) {
             return Ok(Arc::clone(call));
         }
-        let (group, name) = self.reach(metadata, extensions, on_refusal)?;
+        let (group, name) = self.authorise_group(metadata, extensions, on_refusal)?;
         Ok(Arc::new(ResolvedCall {
             group,
             name,

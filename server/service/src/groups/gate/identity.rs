@@ -38,7 +38,7 @@ impl<B: Backend> Gate<B> {
         Ok(self.resolve(metadata, extensions, audit)?.group)
     }
 
-    pub(super) fn reach(
+    pub(super) fn authorise_group(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,

@@ -13,8 +13,8 @@ use crate::groups::status::refused;
 use crate::telemetry::traces::Kind;
 
 /// How long the members of a new group may take to report their command formats.
-const FORMAT_PATIENCE: Duration = Duration::from_secs(4);
-const LOOK_PERIOD: Duration = Duration::from_millis(20);
+const FORMAT_TIMEOUT: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl<B: Backend> Gate<B> {
     /// Waits until all members of a group support this command format.
@@ -22,11 +22,11 @@ impl<B: Backend> Gate<B> {
         let agreed = async {
             while self.backend.command_format(group) < format {
                 self.backend.check_local(group)?;
-                tokio::time::sleep(LOOK_PERIOD).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(())
         };
-        tokio::time::timeout(FORMAT_PATIENCE, agreed).await.unwrap_or_else(|_| {
+        tokio::time::timeout(FORMAT_TIMEOUT, agreed).await.unwrap_or_else(|_| {
             Err(Status::failed_precondition(format!(
                 "multiraft: this needs command format {format}, which not all members of group {group} have reported: start \
                  or upgrade them (`multiraft cluster version`)"

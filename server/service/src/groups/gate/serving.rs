@@ -15,7 +15,7 @@ use crate::groups::backend::Backend;
 use crate::groups::outage::Outage;
 
 /// How long an export or a new watch waits for an election.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(3);
+const ELECTION_WAIT: Duration = Duration::from_secs(3);
 
 /// The index that an export of a group must have applied.
 pub(crate) struct CopyPoint {
@@ -76,7 +76,7 @@ impl<B: Backend> Gate<B> {
         is_serializable: bool,
     ) -> Result<Option<Index>, Status> {
         let barrier = || self.barrier(group, is_serializable);
-        match tokio::time::timeout(ELECTION_PATIENCE, barrier()).await {
+        match tokio::time::timeout(ELECTION_WAIT, barrier()).await {
             Ok(index) => index.map(Some),
             Err(_) if self.backend.has_leader(group) => barrier().await.map(Some),
             Err(_) => Ok(None),

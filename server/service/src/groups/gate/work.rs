@@ -24,10 +24,10 @@ use crate::admission::{Cost, Permit};
 use crate::groups::backend::Backend;
 
 /// How much older than its request the state may be on which an estimate is based.
-const MOST_AGE: Duration = Duration::from_secs(1);
+const MAX_STATE_AGE: Duration = Duration::from_secs(1);
 
 /// The concurrency permit of an expensive request. `None` for any other request.
-pub(super) type Heavy = Option<Arc<OwnedSemaphorePermit>>;
+pub(super) type ExpensivePermit = Option<Arc<OwnedSemaphorePermit>>;
 
 impl<B: Backend> Gate<B> {
     /// Estimates the work of a request. Fails if that work exceeds the limits.
@@ -64,12 +64,12 @@ impl<B: Backend> Gate<B> {
         check().await
     }
 
-    /// Waits until the local state is at most [`MOST_AGE`] old.
+    /// Waits until the local state is at most [`MAX_STATE_AGE`] old.
     /// A replica that catches up after a restart would estimate from stale keys.
     async fn catch_up(&self, group: GroupId) -> Result<(), Status> {
         let (tenant, begin) = (self.tenant(group), Instant::now());
         let confirmed = *tenant.confirmed.lock();
-        if confirmed.is_none_or(|at| begin - at > MOST_AGE) {
+        if confirmed.is_none_or(|at| begin - at > MAX_STATE_AGE) {
             self.barrier(group, false).await?;
             *tenant.confirmed.lock() = Some(begin);
         }
@@ -78,13 +78,13 @@ impl<B: Backend> Gate<B> {
 
     /// Charges the work, and waits for the rate limit and for the permit of an expensive request.
     /// The work is estimated again after each wait.
-    pub(super) async fn pay_for(
+    pub(super) async fn charge_work(
         &self,
         group: GroupId,
-        ticket: &Permit<'_>,
+        permit: &Permit<'_>,
         reach: &Reach,
-    ) -> Result<Heavy, Status> {
-        let (mut paid, mut heavy) = (Cost::default(), None);
+    ) -> Result<ExpensivePermit, Status> {
+        let (mut paid, mut expensive) = (Cost::default(), None);
         loop {
             self.catch_up(group).await?;
             let work = self.work(group, reach).await?;
@@ -93,13 +93,13 @@ impl<B: Backend> Gate<B> {
             let due = cost.beyond(paid);
             // A request does not wait again for a small increase. A growing group would otherwise delay it for ever.
             if due >= Cost::HEAVY && due > paid {
-                ticket.pay(due).await?;
+                permit.pay(due).await?;
                 paid = cost;
-            } else if heavy.is_none() && (cost >= Cost::HEAVY || reach.multiplies()) {
-                heavy = Some(Arc::new(self.admission.expensive_writes.take(group).await));
+            } else if expensive.is_none() && (cost >= Cost::HEAVY || reach.multiplies()) {
+                expensive = Some(Arc::new(self.admission.expensive_writes.take(group).await));
             } else {
-                ticket.charge(due);
-                return Ok(heavy);
+                permit.charge(due);
+                return Ok(expensive);
             }
         }
     }
@@ -109,18 +109,18 @@ impl<B: Backend> Gate<B> {
         let Some(highest) = reach.most_previous_bytes() else {
             return Ok(());
         };
-        let most = highest.min(self.answers().most());
-        if work.read_bytes <= most as u64 {
+        let max_bytes = highest.min(self.answers().most());
+        if work.read_bytes <= max_bytes as u64 {
             return Ok(());
         }
-        let raise = if most < highest {
+        let raise = if max_bytes < highest {
             ", or raise the node's --answer-memory"
         } else {
             ""
         };
         Err(Status::resource_exhausted(format!(
             "multiraft: the previous values would have more than {}: delete without them or in parts{raise}",
-            ByteSize(most as u64)
+            ByteSize(max_bytes as u64)
         )))
     }
 
@@ -129,16 +129,16 @@ impl<B: Backend> Gate<B> {
         &self,
         group: GroupId,
         command: Bytes,
-        ticket: &Permit<'_>,
-        heavy: &Heavy,
+        permit: &Permit<'_>,
+        expensive: &ExpensivePermit,
     ) -> Result<ApplyOutcome, Status> {
-        let Some(turn) = heavy.clone() else {
-            let timeline = Some(&ticket.timeline);
+        let Some(concurrency_permit) = expensive.clone() else {
+            let timeline = Some(&permit.timeline);
             return Ok(self.backend.propose(group, command, timeline).await?);
         };
-        let (backend, timeline) = (Arc::clone(&self.backend), Arc::clone(&ticket.timeline));
+        let (backend, timeline) = (Arc::clone(&self.backend), Arc::clone(&permit.timeline));
         let proposed = tokio::spawn(async move {
-            let _turn = turn;
+            let _permit = concurrency_permit;
             backend.propose(group, command, Some(&timeline)).await
         });
         let lost = |error| Status::internal(format!("the request did not end: {error}"));
@@ -158,7 +158,7 @@ mod tests {
     use crate::config::ClientLimits;
     use crate::groups::testing::{GROUPS, GroupOfOne};
 
-    /// Puts so many bytes; without any the put keeps the value.
+    /// Puts a value of this size. With size 0, the put keeps the existing value.
     async fn put(gate: Gate<GroupOfOne>, bytes: usize) {
         let put = Request::Put(PutRequest {
             key: "k".into(),
@@ -177,7 +177,7 @@ mod tests {
         *gate.tenant(GROUPS[0]).confirmed.lock() = Some(far);
     }
 
-    /// Waits for so many proposals, none of which is applied.
+    /// Waits for this number of proposals, none of which is applied.
     async fn proposed(backend: &GroupOfOne, count: usize) {
         while backend.late.lock().unwrap().as_ref().unwrap().len() < count {
             tokio::task::yield_now().await;

@@ -26,7 +26,7 @@ use crate::groups::checked_file;
 /// The file in the data directory. It holds an encoded [`PeerResponse`], followed by its CRC-32.
 const FILE: &str = "client-addresses";
 /// Above this number of entries, those of nodes that share no group with this one are dropped.
-const MOST_ENTRIES: usize = 1024;
+const MAX_ENTRIES: usize = 1024;
 /// The number of attempts to ask a peer. The pauses between them double, and take about a minute in all.
 const ATTEMPTS: usize = 10;
 const FIRST_PAUSE: Duration = Duration::from_millis(64);
@@ -40,13 +40,13 @@ pub(crate) fn client_address(entry: &Entry) -> Option<PeerAddress> {
     Some(PeerAddress { host, port })
 }
 
-pub(super) struct Directory {
+pub(super) struct AddressBook {
     own: Entry,
     peers: Mutex<BTreeMap<u32, Entry>>,
     path: PathBuf,
 }
 
-impl Directory {
+impl AddressBook {
     pub fn open(config: &Config) -> Self {
         let path = config.data_dir.join(FILE);
         let stored = checked_file::read(&path).map(|stored: PeerResponse| stored.directory);
@@ -89,7 +89,7 @@ impl Directory {
     }
 
     /// Records the addresses of the connected peers.
-    fn note_addresses(&self, transport: &TcpTransport) {
+    fn record_addresses(&self, transport: &TcpTransport) {
         let addresses = transport.client_addresses();
         let mut peers = self.peers.lock();
         for (node, address) in addresses {
@@ -100,10 +100,10 @@ impl Directory {
     }
 
     /// Records a peer's response. Its entries for other nodes only fill gaps, because they may be older than the local ones.
-    fn note_answer(&self, from: NodeId, answer: PeerResponse) {
+    fn record_response(&self, from: NodeId, response: PeerResponse) {
         let mut peers = self.peers.lock();
         if let Some(known) = peers.get_mut(&from.get()) {
-            let mut entries = answer.directory.iter();
+            let mut entries = response.directory.iter();
             let own = entries.find(|entry| entry.node == from.get());
             let own = own.cloned().unwrap_or_default();
             let (node, host, port) = (known.node, known.host.clone(), known.port);
@@ -114,7 +114,7 @@ impl Directory {
                 ..own
             };
         }
-        for entry in answer.directory {
+        for entry in response.directory {
             if entry.node != self.own.node && client_address(&entry).is_some() {
                 peers.entry(entry.node).or_insert(entry);
             }
@@ -124,7 +124,7 @@ impl Directory {
     fn prune(&self, transport: &TcpTransport) {
         let named = transport.peers();
         let mut peers = self.peers.lock();
-        if peers.len() > MOST_ENTRIES {
+        if peers.len() > MAX_ENTRIES {
             peers.retain(|&node, _| NodeId::new(node).is_some_and(|id| named.contains_key(&id)));
         }
     }
@@ -145,9 +145,9 @@ impl HostBackend {
     /// Returns the entries of all peers, connected or not.
     pub(crate) fn peer_entries(&self) -> BTreeMap<u32, Entry> {
         if let Some(transport) = &self.transport {
-            self.directory.note_addresses(transport);
+            self.address_book.record_addresses(transport);
         }
-        self.directory.peers.lock().clone()
+        self.address_book.peers.lock().clone()
     }
 
     /// Returns this node's entry. `None` if the node listens on all addresses and advertises none.
@@ -158,35 +158,35 @@ impl HostBackend {
         (!is_unspecified).then_some(Entry {
             host: host.to_owned(),
             port: port.parse().ok()?,
-            ..self.directory.own.clone()
+            ..self.address_book.own.clone()
         })
     }
 
     /// Keeps the address book and its file up to date, until the future is dropped.
-    pub(crate) async fn keep_directory(&self) {
+    pub(crate) async fn maintain_address_book(&self) {
         let Some(transport) = &self.transport else {
             return;
         };
-        let (directory, mut asking) = (&self.directory, JoinSet::new());
-        let mut saved = directory.peers.lock().values().cloned().collect();
+        let (book, mut asking) = (&self.address_book, JoinSet::new());
+        let mut saved = book.peers.lock().values().cloned().collect();
         let mut is_saved = true;
         loop {
             tokio::select! {
                 connected = self.events.take_newly_connected() => {
-                    directory.note_addresses(transport);
+                    book.record_addresses(transport);
                     for (node, address) in connected {
                         asking.spawn(ask(Arc::clone(transport), node, address));
                     }
                 }
-                Some(asked) = asking.join_next() => if let Ok(Some((node, answer))) = asked {
-                    directory.note_answer(node, answer);
+                Some(asked) = asking.join_next() => if let Ok(Some((node, response))) = asked {
+                    book.record_response(node, response);
                 },
                 () = tokio::time::sleep(RETRY_INTERVAL), if !is_saved => {}
             }
-            directory.prune(transport);
-            let result = directory.save(&mut saved).await;
+            book.prune(transport);
+            let result = book.save(&mut saved).await;
             if let (Err(error), true) = (&result, is_saved) {
-                tracing::warn!(path = %directory.path.display(), %error, "the client addresses of peers are not saved");
+                tracing::warn!(path = %book.path.display(), %error, "the client addresses of peers are not saved");
             }
             is_saved = result.is_ok();
         }
@@ -199,14 +199,14 @@ async fn ask(
     node: NodeId,
     address: PeerAddress,
 ) -> Option<(NodeId, PeerResponse)> {
-    let question = PeerRequest {
+    let request = PeerRequest {
         directory: true,
         ..PeerRequest::default()
     };
     let mut pause = FIRST_PAUSE;
     for _ in 0..ATTEMPTS {
-        match inquire(&transport, node, &address, &question).await {
-            Ok(answer) => return Some((node, answer)),
+        match inquire(&transport, node, &address, &request).await {
+            Ok(response) => return Some((node, response)),
             Err(error) => tracing::debug!(%node, %error, "the peer's group domains are unknown"),
         }
         tokio::time::sleep(pause).await;
@@ -216,9 +216,9 @@ async fn ask(
 }
 
 fn write(path: &Path, directory: Vec<Entry>) -> io::Result<()> {
-    let answer = PeerResponse {
+    let response = PeerResponse {
         directory,
         ..PeerResponse::default()
     };
-    checked_file::write(path, &answer)
+    checked_file::write(path, &response)
 }

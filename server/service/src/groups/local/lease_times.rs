@@ -60,16 +60,16 @@ impl Batches {
     /// Sends batches until none is left. The senders of a failed batch are dropped.
     async fn send(self: Arc<Self>, transport: Arc<TcpTransport>, node: NodeId) {
         while let Some(batch) = self.take(node) {
-            let question = PeerRequest {
-                leases: batch.iter().map(|(question, _)| *question).collect(),
+            let request = PeerRequest {
+                leases: batch.iter().map(|(request, _)| *request).collect(),
                 ..PeerRequest::default()
             };
             if let Some(address) = transport.peers().get(&node)
-                && let Ok(answer) = inquire(&transport, node, address, &question).await
+                && let Ok(response) = inquire(&transport, node, address, &request).await
             {
-                let mut answers = answer.leases.into_iter();
+                let mut responses = response.leases.into_iter();
                 for (_, sender) in batch {
-                    sender.send(answers.next()).ok();
+                    sender.send(responses.next()).ok();
                 }
             }
             tokio::time::sleep(INTERVAL).await;
@@ -94,8 +94,8 @@ impl HostBackend {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
-        let answer = tokio::time::timeout(self.patience, asking).await;
-        answer.unwrap_or(Err(BackendError::Timeout))
+        let response = tokio::time::timeout(self.request_timeout, asking).await;
+        response.unwrap_or(Err(BackendError::Timeout))
     }
 
     async fn ask_leader(&self, group: GroupId, needed: Index, id: i64) -> Option<Duration> {
@@ -103,21 +103,21 @@ impl HostBackend {
         if leader == self.about.node {
             return self.remaining_as_leader(group, needed, id);
         }
-        let (asked, (sender, answer)) = (Instant::now(), oneshot::channel());
+        let (asked, (sender, response)) = (Instant::now(), oneshot::channel());
         if let Some(transport) = &self.transport {
             let (GroupId(group), Index(needed)) = (group, needed);
-            let question = LeaseRequest { group, needed, id };
+            let request = LeaseRequest { group, needed, id };
             self.lease_batches
-                .push(transport, leader, (question, sender));
+                .push(transport, leader, (request, sender));
         } else {
             sender.send(None).ok();
         }
-        let Some(answer) = answer.await.ok()? else {
+        let Some(response) = response.await.ok()? else {
             // A leader of an earlier version counts all time since the renewal.
             let time = self.machine().lease_time_now(group, needed, id)?;
             return Some(time.remaining_without_pauses);
         };
-        let remaining = Duration::from_millis(answer.remaining_millis?);
+        let remaining = Duration::from_millis(response.remaining_millis?);
         Some(remaining.saturating_sub(asked.elapsed()))
     }
 
@@ -130,9 +130,9 @@ impl HostBackend {
     }
 
     /// Serves a peer's request. Only a member of the group is told the time.
-    pub(super) fn answer_lease(&self, from: NodeId, question: &LeaseRequest) -> LeaseResponse {
-        let (group, needed) = (GroupId(question.group), Index(question.needed));
-        let remaining = self.remaining_as_leader(group, needed, question.id);
+    pub(super) fn respond_to_lease(&self, from: NodeId, request: &LeaseRequest) -> LeaseResponse {
+        let (group, needed) = (GroupId(request.group), Index(request.needed));
+        let remaining = self.remaining_as_leader(group, needed, request.id);
         let remaining = remaining.filter(|_| self.is_member(group, from.get().into()));
         LeaseResponse {
             remaining_millis: remaining.and_then(|time| time.as_millis().try_into().ok()),

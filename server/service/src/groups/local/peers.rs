@@ -37,17 +37,17 @@ pub(crate) async fn members_at(
     address: &PeerAddress,
     group: GroupId,
 ) -> Result<(u64, Membership), String> {
-    let question = PeerRequest {
+    let request = PeerRequest {
         members_of: group.0,
         ..PeerRequest::default()
     };
-    let question = question.encode_to_vec();
-    let asked = tokio::time::timeout(TIMEOUT, visit(visitor, guess, address, &question));
+    let request = request.encode_to_vec();
+    let asked = tokio::time::timeout(TIMEOUT, visit(visitor, guess, address, &request));
     let asked = asked.await.unwrap_or(Err(Error::Silent));
-    let (cluster_id, answer) = asked.map_err(|error| error.to_string())?;
-    let answer = PeerResponse::decode(&answer[..]).unwrap_or_default();
+    let (cluster_id, response) = asked.map_err(|error| error.to_string())?;
+    let response = PeerResponse::decode(&response[..]).unwrap_or_default();
     let membership =
-        Membership::decode(&answer.membership).map_err(|_| "it knows no members yet")?;
+        Membership::decode(&response.membership).map_err(|_| "it knows no members yet")?;
     Ok((cluster_id, membership))
 }
 
@@ -58,12 +58,15 @@ pub(crate) async fn view_of(
     address: &PeerAddress,
     group: GroupId,
 ) -> Option<(u64, Membership)> {
-    let question = PeerRequest {
+    let request = PeerRequest {
         members_of: group.0,
         ..PeerRequest::default()
     };
-    let answer = inquire(transport, peer, address, &question).await.ok()?;
-    Some((answer.term, Membership::decode(&answer.membership).ok()?))
+    let response = inquire(transport, peer, address, &request).await.ok()?;
+    Some((
+        response.term,
+        Membership::decode(&response.membership).ok()?,
+    ))
 }
 
 impl HostBackend {
@@ -81,27 +84,29 @@ impl HostBackend {
     }
 
     /// Serves a request whose `subject` is unset. Each of its other fields asks for one part of the response.
-    pub(crate) fn answer_peer(&self, from: NodeId, question: &PeerRequest) -> PeerResponse {
-        let mut answer = PeerResponse::default();
-        if question.lacks_room.is_some() {
-            self.on_notice(from, question);
+    pub(crate) fn respond_to_peer(&self, from: NodeId, request: &PeerRequest) -> PeerResponse {
+        let mut response = PeerResponse::default();
+        if request.lacks_room.is_some() {
+            self.on_notice(from, request);
         }
-        answer.health = question.health.then(|| self.health_for_peer());
-        answer.padding = padding_for(question);
-        if question.directory {
-            answer.directory = self.directory.entries();
+        response.health = request.health.then(|| self.health_for_peer());
+        response.padding = padding_for(request);
+        if request.directory {
+            response.directory = self.address_book.entries();
         }
-        let asked_for = GroupId(question.members_of);
+        let asked_for = GroupId(request.members_of);
         if let Some(membership) = self
             .events
             .membership(asked_for)
             .filter(|_| self.events.is_ready(asked_for))
         {
-            answer.membership = membership.encode().into();
-            answer.term = self.events.term(asked_for).map_or(0, |term| term.0);
+            response.membership = membership.encode().into();
+            response.term = self.events.term(asked_for).map_or(0, |term| term.0);
         }
-        let leases = question.leases.iter();
-        answer.leases = leases.map(|lease| self.answer_lease(from, lease)).collect();
-        answer
+        let leases = request.leases.iter();
+        response.leases = leases
+            .map(|lease| self.respond_to_lease(from, lease))
+            .collect();
+        response
     }
 }

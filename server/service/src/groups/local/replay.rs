@@ -18,7 +18,7 @@ use crate::error::BackendError;
 use crate::groups::events::replays::Replay;
 
 /// The maximum number of read indexes that the task awaits at a time. They share the shards' inboxes with clients' requests.
-const MOST_OPEN: usize = 512;
+const MAX_IN_FLIGHT: usize = 512;
 /// The minimum time between two searches for replays.
 const SEARCH_PERIOD: Duration = Duration::from_millis(20);
 
@@ -33,7 +33,7 @@ impl HostBackend {
                 Some(group) = open.next() => is_due |= asked.remove(&group),
                 () = sleep_until(next_search), if is_due => {
                     let new = self.events.led_replays().into_iter().filter(|(group, _)| asked.insert(*group));
-                    for (group, replay) in new.take(MOST_OPEN - open.len()) {
+                    for (group, replay) in new.take(MAX_IN_FLIGHT - open.len()) {
                         open.push(this.try_to_end(group, replay));
                     }
                     (next_search, is_due) = (Instant::now() + SEARCH_PERIOD, false);
@@ -54,10 +54,14 @@ impl HostBackend {
         group: GroupId,
         replay: Replay,
     ) -> Result<(), BackendError> {
-        match self.host.read_index_within(group, self.patience).await {
+        match self
+            .host
+            .read_index_within(group, self.request_timeout)
+            .await
+        {
             // A witness has no state. It begins another replay if it gets one.
             Ok(_) | Err(ReadError::Witness(_)) => self.events.end_replay(group, replay),
-            Err(error) => return Err(self.placed(read_error(error))),
+            Err(error) => return Err(self.locate_error(read_error(error))),
         }
         Ok(())
     }

@@ -57,7 +57,7 @@ impl SnapshotView for Upload {
     fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()> {
         let (incoming, framing) = self.receive()?;
         let done = self.done.take().expect("a view is written once");
-        let (imported, backup) = incoming.import(self.bump, &mut Awaited { out, by: &done })?;
+        let (imported, backup) = incoming.import(self.bump, &mut Cancellable { out, by: &done })?;
         let is_full = self.check_quota(imported.restored)?;
         self.claim
             .extend(Priority::Accepted, imported.restored.bytes)?;
@@ -70,7 +70,7 @@ impl SnapshotView for Upload {
             oversized_keys: listed.map(|key| key.to_vec()).collect(),
             is_full,
         };
-        done.send(response).map_err(|_| unwanted())
+        done.send(response).map_err(|_| client_left())
     }
 }
 
@@ -127,15 +127,15 @@ impl Upload {
 }
 
 /// A snapshot writer that fails as soon as the importing client has left.
-struct Awaited<'a> {
+struct Cancellable<'a> {
     out: &'a mut dyn SnapshotOut,
     by: &'a oneshot::Sender<ImportResponse>,
 }
 
-impl Write for Awaited<'_> {
+impl Write for Cancellable<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.by.is_closed() {
-            return Err(unwanted());
+            return Err(client_left());
         }
         self.out.write(bytes)
     }
@@ -145,13 +145,13 @@ impl Write for Awaited<'_> {
     }
 }
 
-impl SnapshotOut for Awaited<'_> {
+impl SnapshotOut for Cancellable<'_> {
     fn begin_file(&mut self, name: &str) -> io::Result<()> {
         self.out.begin_file(name)
     }
 }
 
-fn unwanted() -> io::Error {
+fn client_left() -> io::Error {
     io::Error::other("the client has left")
 }
 

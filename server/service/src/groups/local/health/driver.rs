@@ -54,7 +54,9 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
                 Action::Visit(scope) => drop(tasks.spawn_boxed(visit(node.clone(), scope))),
                 Action::Test(group) => drop(tasks.spawn_boxed(test(node.clone(), group))),
                 Action::Shift(shift) => host.shift(shift).await,
-                Action::Transfer(group, heir) => node.host.transfer_leadership(group, heir),
+                Action::Transfer(group, successor) => {
+                    node.host.transfer_leadership(group, successor)
+                }
                 Action::Decline(groups) => node.host.decline_entries(&groups),
                 Action::Announce(groups) => node.events.announce(&groups),
                 Action::Log(change) => host.report(&change).await,
@@ -101,8 +103,8 @@ async fn send(node: &NodeParts, peer: NodeId, request: &PeerRequest) -> Option<P
 }
 
 async fn test(node: NodeParts, group: GroupId) -> Input {
-    let patience = node.gate.backend().patience;
-    match node.host.read_index_within(group, patience).await {
+    let request_timeout = node.gate.backend().request_timeout;
+    match node.host.read_index_within(group, request_timeout).await {
         Ok(_) => Input::TestPassed(group),
         Err(_) => Input::TestFailed(group),
     }

@@ -41,7 +41,7 @@ pub(crate) struct HostDriver {
     host: Arc<Host<KvMachine>>,
     service: HealthReporter,
     room: Probe<()>,
-    hand_over: JoinSet<()>,
+    transfers: JoinSet<()>,
 }
 
 impl HostDriver {
@@ -50,7 +50,7 @@ impl HostDriver {
             host,
             service,
             room: Probe::default(),
-            hand_over: JoinSet::new(),
+            transfers: JoinSet::new(),
         }
     }
 
@@ -81,15 +81,15 @@ impl HostDriver {
     ///
     /// An empty set of successors permits any voter. It comes from a caller that does not query the health of peers.
     pub async fn shift(&mut self, shift: Shift) {
-        self.hand_over.shutdown().await;
+        self.transfers.shutdown().await;
         match shift {
             Shift::GiveWay => self.host.give_way(),
             Shift::LeadAgain => self.host.lead_again(),
-            Shift::HandOver(heirs) => {
+            Shift::HandOver(successors) => {
                 let host = Arc::clone(&self.host);
-                self.hand_over.spawn(async move {
-                    let is_heir = |node| heirs.is_empty() || heirs.contains(&node);
-                    host.hand_over_to(is_heir, HAND_OVER_TIME).await;
+                self.transfers.spawn(async move {
+                    let is_successor = |node| successors.is_empty() || successors.contains(&node);
+                    host.hand_over_to(is_successor, HAND_OVER_TIME).await;
                 });
             }
         }

@@ -18,7 +18,7 @@ use super::{Agent, no_leader};
 use crate::groups::convert::role_of;
 
 /// How long a call waits for the directory if the call can also succeed without it.
-const COURTESY: Duration = Duration::from_secs(1);
+const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Agent {
     fn check_not_joining(&self) -> Result<(), Status> {
@@ -56,14 +56,18 @@ impl Agent {
     }
 
     /// Wakes the steward (the task that reconciles replicas with the records), so that it registers manually started groups.
-    pub fn note_new_groups(&self) {
+    pub fn wake_steward(&self) {
         self.new_replicas.notify_one();
     }
 
     /// Registers a group that was just bootstrapped, if the directory has a leader, so that every node routes it at once.
     ///
     /// Fails if other nodes have registered the same id first.
-    pub async fn note_new(&self, group: GroupId, membership: &Membership) -> Result<(), Status> {
+    pub async fn register_new(
+        &self,
+        group: GroupId,
+        membership: &Membership,
+    ) -> Result<(), Status> {
         let sighting = self.sighting(group, membership);
         let is_recorded = (self.records().read().group(group.0))
             .is_some_and(|record| same_group(record, &sighting));
@@ -74,7 +78,7 @@ impl Agent {
                 Err(error) => tracing::warn!(%group, %error, "the new group gets its record later"),
             }
         }
-        self.note_new_groups();
+        self.wake_steward();
         Ok(())
     }
 
@@ -146,8 +150,14 @@ impl Agent {
                 .group(group.0)
                 .map(|record| members(record).eq([self.id()]))
         };
-        self.note_new_groups();
-        drop(timeout(COURTESY, self.until(|| is_alone() != Some(false))).await);
+        self.wake_steward();
+        drop(
+            timeout(
+                BEST_EFFORT_TIMEOUT,
+                self.until(|| is_alone() != Some(false)),
+            )
+            .await,
+        );
         is_alone() == Some(true)
     }
 
@@ -161,13 +171,13 @@ impl Agent {
                 .flat_map(|record| &record.nodes);
             voters.all(|node| survivors.iter().any(|survivor| survivor.get() == *node))
         };
-        self.note_new_groups();
-        drop(timeout(COURTESY, self.until(is_recorded)).await);
+        self.wake_steward();
+        drop(timeout(BEST_EFFORT_TIMEOUT, self.until(is_recorded)).await);
     }
 
     /// Marks a group as deleted after its last member has left.
     /// If the directory is unavailable, `group delete` must do that later.
-    pub async fn note_end(&self, group: GroupId) {
+    pub async fn record_deletion(&self, group: GroupId) {
         let request = DeleteGroupRequest {
             group: group.to_string(),
             is_immediate: true,
@@ -179,7 +189,7 @@ impl Agent {
     }
 
     async fn submit_briefly(&self, order: Order) -> Result<(), Status> {
-        let outcome = timeout(COURTESY, self.submit(order)).await;
+        let outcome = timeout(BEST_EFFORT_TIMEOUT, self.submit(order)).await;
         outcome.map_err(|_| no_leader())?.map(drop)
     }
 }

@@ -22,7 +22,8 @@ impl Operations {
         }
         let applied = status.applied;
         let ask = || self.node.host.make_snapshot(group);
-        self.insist(group, ask, |s| s.snapshot >= applied).await
+        self.request_until(group, ask, |s| s.snapshot >= applied)
+            .await
     }
 
     /// Takes a snapshot, and compacts the group's log up to it. A witness has no snapshot, and compacts all applied entries.
@@ -36,7 +37,7 @@ impl Operations {
             self.snapshot_of(group).await?.snapshot
         };
         let ask = || self.node.host.compact(group, end);
-        let status = self.insist(group, ask, |s| s.first > end).await?;
+        let status = self.request_until(group, ask, |s| s.first > end).await?;
         Ok(status.first)
     }
 
@@ -65,6 +66,6 @@ impl Operations {
                 "node {to} cannot lead group {group}: it is no voter with data there"
             )));
         }
-        self.hand_over(group, to).await
+        self.transfer_and_wait(group, to).await
     }
 }

@@ -13,36 +13,36 @@ use super::{EventHub, GroupState};
 impl EventHub {
     /// Returns the newest known term of a group, or `None` if it has no local replica.
     pub fn term(&self, group: GroupId) -> Option<Term> {
-        let present = self.present.lock();
-        let group = present.groups.get(&group)?;
+        let node_state = self.node_state.lock();
+        let group = node_state.groups.get(&group)?;
         Some(group.leader.as_ref().map_or(Term::ZERO, |leader| leader.0))
     }
 
     /// Whether this node has left a group that continues on other nodes, and has not joined it again.
     pub fn is_elsewhere(&self, group: GroupId) -> bool {
-        let present = self.present.lock();
-        present.left.contains_key(&group) && !present.groups.contains_key(&group)
+        let node_state = self.node_state.lock();
+        node_state.left.contains_key(&group) && !node_state.groups.contains_key(&group)
     }
 
     /// Whether this node has ever left the group while other members remained.
     pub(crate) fn has_left(&self, group: GroupId) -> bool {
-        self.present.lock().left.contains_key(&group)
+        self.node_state.lock().left.contains_key(&group)
     }
 
     /// Returns the groups that have a local replica.
     pub(crate) fn groups(&self) -> Vec<GroupId> {
-        self.present.lock().groups.keys().copied().collect()
+        self.node_state.lock().groups.keys().copied().collect()
     }
 
     /// Whether the node has no replicas.
     pub(crate) fn is_empty(&self) -> bool {
-        self.present.lock().groups.is_empty()
+        self.node_state.lock().groups.is_empty()
     }
 
     /// Returns the members and the leader of a group that has a local replica.
     pub(crate) fn replica(&self, group: GroupId) -> Option<(Arc<Membership>, Option<NodeId>)> {
-        let present = self.present.lock();
-        let group = present.groups.get(&group)?;
+        let node_state = self.node_state.lock();
+        let group = node_state.groups.get(&group)?;
         let leader = group.leader.as_ref().and_then(|leader| leader.1);
         Some((Arc::clone(&group.membership), leader))
     }
@@ -53,12 +53,12 @@ impl EventHub {
 
     /// Returns a group's leader, as known on this node.
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
-        self.present.lock().leader(group)
+        self.node_state.lock().leader(group)
     }
 
     /// Returns the recent leaders of a group, the newest first.
     pub fn leaders(&self, group: GroupId) -> Vec<Leadership> {
-        self.present
+        self.node_state
             .lock()
             .groups
             .get(&group)
@@ -68,8 +68,8 @@ impl EventHub {
 
     /// Returns how many leaders of a group were seen since the node's start.
     pub(crate) fn leader_changes(&self, group: GroupId) -> u64 {
-        let present = self.present.lock();
-        present
+        let node_state = self.node_state.lock();
+        node_state
             .groups
             .get(&group)
             .map_or(0, |group| group.leader_changes)
@@ -77,29 +77,31 @@ impl EventHub {
 
     /// Returns the command format that `of` reads from a group's membership, or `None` if the group has no local replica.
     pub(crate) fn format(&self, group: GroupId, of: fn(&Membership) -> u32) -> Option<u32> {
-        let present = self.present.lock();
-        Some(of(&present.groups.get(&group)?.membership))
+        let node_state = self.node_state.lock();
+        Some(of(&node_state.groups.get(&group)?.membership))
     }
 
     /// Returns the groups that this node leads.
     pub fn led(&self) -> Vec<GroupId> {
-        let present = self.present.lock();
+        let node_state = self.node_state.lock();
         let leader = |group: &GroupState| group.leader.as_ref()?.1;
-        let groups = present.groups.iter();
+        let groups = node_state.groups.iter();
         let led = groups.filter(|(_, group)| leader(group) == Some(self.node));
         led.map(|(group, _)| *group).collect()
     }
 
     /// Returns the members of a group, or `None` if it has no local replica.
     pub fn membership(&self, group: GroupId) -> Option<Membership> {
-        let present = self.present.lock();
-        Some(Membership::clone(&present.groups.get(&group)?.membership))
+        let node_state = self.node_state.lock();
+        Some(Membership::clone(
+            &node_state.groups.get(&group)?.membership,
+        ))
     }
 
     /// Returns the node that has this Raft address in any local group.
     pub fn node_at(&self, address: &PeerAddress) -> Option<NodeId> {
-        let present = self.present.lock();
-        let groups = present.groups.values();
+        let node_state = self.node_state.lock();
+        let groups = node_state.groups.values();
         let mut members = groups.flat_map(|group| &group.membership.members);
         let found = members.find(|(_, member)| member.address == *address);
         found.map(|(node, _)| *node)
@@ -107,19 +109,22 @@ impl EventHub {
 
     /// Whether the group has a local replica with a usable state.
     pub fn is_ready(&self, group: GroupId) -> bool {
-        let present = self.present.lock();
-        present.groups.get(&group).is_some_and(GroupState::is_ready)
+        let node_state = self.node_state.lock();
+        node_state
+            .groups
+            .get(&group)
+            .is_some_and(GroupState::is_ready)
     }
 
     /// Returns the other members that store a group's data, the leader first.
     /// For a group that this node has left, they are the last known ones.
     pub(crate) fn other_data_members(&self, group: GroupId) -> Vec<(NodeId, PeerAddress)> {
-        let present = self.present.lock();
-        let here = present.groups.get(&group);
+        let node_state = self.node_state.lock();
+        let here = node_state.groups.get(&group);
         let leader = here.and_then(|group| group.leader.as_ref()?.1);
         let membership = here
             .map(|group| &group.membership)
-            .or(present.left.get(&group));
+            .or(node_state.left.get(&group));
         let mut members = self.with_data(membership.into_iter());
         members.sort_by_key(|(node, _)| Some(*node) != leader);
         members
@@ -127,22 +132,22 @@ impl EventHub {
 
     /// Returns the members that store the data of any group that this node has left, or whose current state it lacks.
     pub(crate) fn remote_data_members(&self) -> Vec<(NodeId, PeerAddress)> {
-        let present = self.present.lock();
-        let groups = present.groups.values();
+        let node_state = self.node_state.lock();
+        let groups = node_state.groups.values();
         let stateless = groups.filter(|group| self.is_stateless(group));
-        let replaying = present
+        let replaying = node_state
             .replays
             .keys()
-            .filter_map(|group| present.groups.get(group));
+            .filter_map(|group| node_state.groups.get(group));
         let stateless = stateless.chain(replaying).map(|group| &group.membership);
-        self.with_data(present.left.values().chain(stateless))
+        self.with_data(node_state.left.values().chain(stateless))
     }
 
     /// Whether any local replica is a witness, awaits a snapshot, or is still catching up.
     pub(crate) fn has_stateless(&self) -> bool {
-        let present = self.present.lock();
-        let mut groups = present.groups.values();
-        !present.replays.is_empty() || groups.any(|group| self.is_stateless(group))
+        let node_state = self.node_state.lock();
+        let mut groups = node_state.groups.values();
+        !node_state.replays.is_empty() || groups.any(|group| self.is_stateless(group))
     }
 
     fn is_stateless(&self, group: &GroupState) -> bool {
@@ -168,8 +173,8 @@ impl EventHub {
 
     /// Returns the members that store a group's data, if the local replica is a witness and so stores none.
     pub fn data_elsewhere(&self, group: GroupId) -> Option<DataMembers> {
-        let present = self.present.lock();
-        let group = present.groups.get(&group)?;
+        let node_state = self.node_state.lock();
+        let group = node_state.groups.get(&group)?;
         let own = group.membership.members.get(&self.node)?;
         let leader = group.leader.as_ref().and_then(|leader| leader.1);
         let members = || group.membership.data_members(leader);
