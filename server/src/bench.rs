@@ -1,4 +1,4 @@
-//! `multiraft bench`. The benchmarks are in the crate `multiraft-server-bench`, which is optimised more than this one.
+//! Runs `multiraft bench`. The benchmarks are in the crate `multiraft-server-bench`, which has a higher optimisation level.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use multiraft_transport::Authentication;
 use crate::certs;
 use crate::cli::{BenchArgs, BenchCommand, ConnectionArgs, Failure, print_note};
 
-/// Runs a benchmark until it is done or told to stop: SIGINT or SIGTERM.
+/// Runs a benchmark until it finishes, or until the process receives SIGINT or SIGTERM.
 pub async fn run(args: BenchArgs) -> Result<(), Failure> {
     let issuer = |dir: &Path, node| certificates(dir, node).map_err(|error| error.to_string());
     internal::run_local(args, issuer).await.map_err(failure)
@@ -53,7 +53,7 @@ fn failure(error: Error) -> Failure {
     }
 }
 
-/// Those of a node, made at its first start.
+/// Returns the peer certificates of a benchmark node. The first call for a node creates them below `dir`.
 fn certificates(dir: &Path, node: u32) -> Result<Authentication, Failure> {
     let dir = dir.join("certs");
     if !dir.exists() {

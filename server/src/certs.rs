@@ -1,12 +1,12 @@
-//! Makes certificates for a start: a cluster's authorities, and what they sign.
+//! A minimal certificate authority (CA) for getting started: creates a cluster's two CAs, and the certificates that they sign.
 //!
 //! ```text
-//! ca.pem        ca.key           signs  node-1.pem        what a node shows its clients
-//!                                       client-alice.pem  what a client shows the nodes
-//! peer-ca.pem   peer-ca.key      signs  node-1-peer.pem   what a node shows the other nodes, and nothing else
+//! ca.pem        ca.key           signs  node-1.pem        a node's server certificate for its clients
+//!                                       client-alice.pem  a client certificate
+//! peer-ca.pem   peer-ca.key      signs  node-1-peer.pem   a node's certificate for connections between nodes
 //! ```
-//! Two authorities, so that nobody who signs for clients can let a node in. Each certificate has its key beside it. No key or
-//! certificate is ever written over, and only its owner can read it.
+//! The CAs are separate, so that the key that signs client certificates cannot admit a node to the cluster. Each certificate
+//! is stored beside its private key. An existing key or certificate is never overwritten, and only the owner can read the files.
 
 pub(crate) mod credentials;
 pub(crate) mod ignore;
@@ -35,13 +35,13 @@ use crate::cli::{
 };
 pub use crate::compat::certs_command::run;
 
-/// Signs for clients, and what nodes show them.
+/// The file stem of the CA that signs client certificates and the nodes' server certificates.
 const CLIENTS: &str = "ca";
-/// Signs for nodes among each other.
+/// The file stem of the CA that signs the certificates for connections between nodes.
 const PEERS: &str = "peer-ca";
-/// How long the authorities are good.
+/// The validity period of a CA, in days.
 pub(crate) const AUTHORITY_DAYS: u16 = 3650;
-/// Clocks may differ.
+/// A certificate is backdated by this time, because the clocks of hosts can differ.
 const BEFORE: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -67,13 +67,13 @@ fn init(InitCertsArgs { dir, cluster }: &InitCertsArgs) -> Result<(), Failure> {
     ))
 }
 
-/// Makes both authorities of a cluster.
+/// Creates both CAs of a cluster in `dir`: one for clients and one for peers.
 pub fn make_authorities(dir: &Path, cluster: u64) -> Result<(), Failure> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     made.map_err(|source| Failure::file(dir, source))?;
     let mut files = Vec::new();
     for (name, whose) in [(CLIENTS, "clients"), (PEERS, "nodes")] {
-        // While an authority is replaced, revocation lists tell the two apart by their names.
+        // The name is random, because revocation lists distinguish the old CA from the new one by name during a rotation.
         let mut params = authority_params(
             &format!("multiraft {whose} {:08x}", rand::random::<u32>()),
             AUTHORITY_DAYS,
@@ -87,16 +87,16 @@ pub fn make_authorities(dir: &Path, cluster: u64) -> Result<(), Failure> {
     save(dir, &files)
 }
 
-/// Whom the certificates of a node identify.
+/// The identity that a node's certificates prove.
 #[derive(Clone, Copy)]
 enum Holder {
     Node(u32),
-    /// All node ids of the seats from the first to the last.
+    /// All node ids of an inclusive range of seats. A seat is a machine's fixed number, under which each new disk gets a new id.
     Seats((u32, u32)),
 }
 
 impl Holder {
-    /// As in `node 1`.
+    /// Returns the name for messages, such as `node 1`.
     fn title(self) -> String {
         match self {
             Self::Node(node) => format!("node {node}"),
@@ -105,7 +105,7 @@ impl Holder {
         }
     }
 
-    /// The names of its files for clients and for peers.
+    /// Returns the file stems of the server certificate and of the peer certificate.
     fn file_names(self) -> [String; 2] {
         let own = self.title().replace(' ', "-");
         [own.clone(), format!("{own}-peer")]
@@ -123,7 +123,7 @@ impl Holder {
     }
 }
 
-/// `certs node`. A seat takes the place of the node's id.
+/// Runs `certs node`, for a node id or for a range of seats.
 fn node(args: &HolderArgs) -> Result<(), Failure> {
     let (dir, seat) = (&args.dir, args.seat);
     let holder = seat.map(Holder::Seats).or(args.node.map(Holder::Node));
@@ -150,7 +150,7 @@ fn node(args: &HolderArgs) -> Result<(), Failure> {
     ))
 }
 
-/// Makes a node's certificates for its clients and for the other nodes; returns its cluster.
+/// Issues a node's server certificate and peer certificate. Returns the cluster id that is stored in the CA.
 pub fn make_node(dir: &Path, node: u32, hosts: &[String], days: u16) -> Result<u64, Failure> {
     make_for(Holder::Node(node), dir, hosts, days)
 }
@@ -179,7 +179,7 @@ fn make_for(holder: Holder, dir: &Path, hosts: &[String], days: u16) -> Result<u
     Ok(peers.cluster)
 }
 
-/// What a node of [`make_node`] shows the other nodes.
+/// Returns the paths of the peer certificate, key and CA for a node whose certificates [`make_node`] has issued.
 pub fn peer_files(dir: &Path, node: u32) -> CertificateFiles {
     let [_, peer] = Holder::Node(node).file_names();
     let file = |end| path(dir, &peer, end);
@@ -206,7 +206,7 @@ fn client(args: &ClientCertArgs) -> Result<(), Failure> {
     ))
 }
 
-/// An authority from its files.
+/// A CA that was loaded from its certificate file and key file.
 struct Authority {
     issuer: Issuer<'static, KeyPair>,
     cluster: u64,
@@ -244,10 +244,10 @@ impl Authority {
     }
 }
 
-/// The name of its files, a certificate and its key.
+/// A file stem, a certificate and its private key.
 type Signed = (String, Certificate, KeyPair);
 
-/// What an authority remembers of its cluster.
+/// Returns the URI with which a CA's certificate stores the cluster id, as a subject alternative name.
 fn cluster_uri(cluster: u64) -> String {
     format!("multiraft://{cluster}")
 }
@@ -284,7 +284,7 @@ fn authority_params(name: &str, days: u16) -> Result<CertificateParams, Failure>
     Ok(params)
 }
 
-/// Writes a certificate that its own key has signed, and beside it that key.
+/// Writes a self-signed certificate to `file`, and its private key beside it.
 pub(crate) fn self_sign(file: &Path, hosts: &[String], days: u16) -> Result<(), Failure> {
     let (dir, name) = (
         file.parent().unwrap_or(file),
@@ -311,7 +311,7 @@ fn path(dir: &Path, name: &str, end: &str) -> PathBuf {
     dir.join(format!("{name}.{end}"))
 }
 
-/// Writes all certificates and keys, or none.
+/// Writes the certificates and their keys. If a write fails, the files that were already written are removed.
 fn save(dir: &Path, signed: &[Signed]) -> Result<(), Failure> {
     let files = signed.iter().flat_map(|(name, certificate, key)| {
         let certificate = (path(dir, name, "pem"), certificate.pem());
@@ -328,7 +328,7 @@ fn save(dir: &Path, signed: &[Signed]) -> Result<(), Failure> {
         ignore::ignore_if_secret(path);
         if let Err(source) = write_new(path, text) {
             for (path, _) in &files[..at] {
-                std::fs::remove_file(path).ok(); // the failure below says what is wrong there
+                std::fs::remove_file(path).ok(); // best effort; the write error is reported below
             }
             return Err(Failure::file(path, source));
         }
@@ -347,7 +347,7 @@ fn write_new(path: &Path, text: &str) -> std::io::Result<()> {
     file.write_all(text.as_bytes())
         .and_then(|()| file.sync_all())
         .inspect_err(|_| {
-            std::fs::remove_file(path).ok(); // the half of a file is in the way of the next try
+            std::fs::remove_file(path).ok(); // a partial file would block the next attempt
         })
 }
 
@@ -356,7 +356,7 @@ fn refused(message: String) -> Failure {
     Failure::Refused { what, message }
 }
 
-/// The library's default curve is P-384, whose handshakes take many times the CPU time.
+/// Generates a P-256 key. The library's default curve is P-384, whose handshakes take many times the CPU time.
 fn new_key() -> Result<KeyPair, Failure> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failure)
 }

@@ -1,9 +1,10 @@
-//! The command line: `tree.rs` lists the nouns, and each noun that talks to running nodes has a folder.
+//! The command line. `tree.rs` lists the top-level subcommands. `backup`, `cluster`, `group`, `kv` and `node` each have a folder.
 //!
 //! Invariants:
-//! - Exit code 0: done; 1: it did not work; 2: the command line or configuration is wrong.
-//! - Results go to standard output, errors and advice to standard error.
-//! - A closed pipe ends the output quietly; nothing from a node is printed unescaped.
+//! - The exit code is 0 for success, 1 for a failure, and 2 for an invalid command line or configuration.
+//! - Results go to standard output. Errors and advice go to standard error.
+//! - A closed pipe ends the output without an error message.
+//! - Text from a node is escaped before it is printed.
 
 mod advice;
 mod aliases;

@@ -1,12 +1,12 @@
-//! The released Rust API of this crate: its module paths, its type names, and adapters to the present code.
+//! Keeps the released Rust API of this crate working: its module paths, its type names, and adapters to the current code.
 //!
-//! Each item is listed by name. A module that was re-exported whole would publish all that it gains later.
+//! Each item is re-exported by name. Re-exporting a whole module would also publish every item that is added to it later.
 
 pub(crate) mod certs_command;
 pub(crate) mod command_line;
 pub(crate) mod new_member;
 
-/// Roles on a node.
+/// Role-based access control on a node.
 pub mod access {
     pub use multiraft_server_service::access::{Access, SharedAccess as Guarded};
     pub use multiraft_server_service::config::{Role, Roles};
@@ -130,12 +130,12 @@ pub mod etcd {
         pub use multiraft_server_service::api::etcd::watch::WatchService;
     }
 
-    /// The responses of the state machine.
+    /// The responses ("answers") of the state machine.
     pub mod answer {
         pub use multiraft_server_service::groups::outcome::Answer;
     }
 
-    /// What the services need of a node.
+    /// The interface through which the etcd services use a node.
     pub mod backend {
         pub use multiraft_server_service::groups::backend::{Backend, BackendError, HeaderInfo};
     }
@@ -147,12 +147,12 @@ pub mod etcd {
         };
     }
 
-    /// The comparison of replicas.
+    /// The periodic comparison of replicas that detects corruption.
     pub mod corruption {
         pub use multiraft_server_service::groups::corruption::watch;
     }
 
-    /// The entry of requests into their groups.
+    /// The checks that a request passes before it reaches its group.
     pub mod gate {
         pub use multiraft_server_service::groups::gate::{Gate, needs_leader};
     }
@@ -162,12 +162,12 @@ pub mod etcd {
         pub use multiraft_server_service::api::http::health::router;
     }
 
-    /// Errors as etcd's clients know them.
+    /// The gRPC statuses that etcd's clients expect for each error.
     pub mod status {
         pub use multiraft_server_service::groups::status::{failed, refused};
     }
 
-    /// The memory budget of responses.
+    /// The memory budget for responses ("answers").
     pub mod answers {
         pub use multiraft_server_service::admission::responses::{
             PartialResponse as Growing, ResponseBudget as Answers, ResponseReservation as Held,
@@ -181,7 +181,7 @@ pub mod etcd {
         pub use multiraft_server_service::groups::auto_compaction::compact;
     }
 
-    /// The choice of a request's group.
+    /// The routing of a request to its group.
     pub mod route {
         pub use multiraft_server_client::{GROUP_METADATA, GroupRef as Named};
         pub use multiraft_server_service::groups::route::{
@@ -189,7 +189,7 @@ pub mod etcd {
         };
     }
 
-    /// Concurrency limits.
+    /// Concurrency limits, whose permits are called "turns".
     pub mod turns {
         pub use multiraft_server_service::admission::concurrency::ConcurrencyLimit as Turns;
     }
@@ -216,7 +216,7 @@ pub mod metrics_http {
 pub mod node {
     pub use multiraft_server_service::node::{Node, NodeError};
 
-    /// A node in place of an etcd member.
+    /// A node that replaces an etcd member.
     pub mod member {
         pub use multiraft_server_service::node::member::{Entry, ask_for_members};
     }

@@ -1,4 +1,4 @@
-//! A whole cluster in this process, to try things out: real nodes, real files, real gRPC.
+//! Runs `multiraft dev`: a whole cluster in this process, for experiments. The nodes use real files and real gRPC.
 
 mod backup;
 
@@ -33,15 +33,15 @@ use crate::cli::{
 };
 use crate::stop::StopSignals;
 
-/// Groups that are listed at the start; the others are there all the same.
+/// Upper bound for the groups in the table that is printed at the start.
 const LISTED_GROUPS: u32 = 16;
-/// How long all groups may take to get a leader.
+/// Upper bound for the wait until all groups have a leader.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Node i serves group 1 alone on the base port + this + i.
+/// Node i serves the dedicated port of group 1 at the base port + this offset + i.
 const GROUP_PORT_OFFSET: u16 = 50;
-/// The zones of the nodes, in turn.
+/// The zones, which are assigned to the nodes round-robin.
 const ZONES: [&str; 3] = ["a", "b", "c"];
-/// Groups that one call bootstraps.
+/// Upper bound for the groups that one call bootstraps.
 const GROUPS_A_CALL: usize = 5_000;
 
 /// Runs a cluster until Ctrl-C.
@@ -64,7 +64,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
             &format!("{stored} nodes: give --nodes {stored}, or begin anew with --fresh"),
         );
     }
-    // The data of an earlier release may have no directory, which a backup needs.
+    // A backup needs the cluster's directory (its metadata group), which the data of an earlier release may lack.
     let has_directory = stored == 0 || args.data_dir.join("node-1/cluster").exists();
     let backup = has_directory
         .then(|| backup::prepare(&args.data_dir))
@@ -85,7 +85,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
                 if stored == 0 {
                     let ours = stored_nodes(&args.data_dir)?.into_iter();
                     for node in ours.filter(|node| !is_open(node)) {
-                        std::fs::remove_dir_all(&node)?; // nothing is in it yet
+                        std::fs::remove_dir_all(&node)?; // this run has created the directory, so it has no data
                     }
                 }
                 return Err(not_started(error, &args));
@@ -100,7 +100,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
         found_directory(&nodes).await?;
     }
     bar.finish_and_clear();
-    // Before it is said how to stop: else one that comes while an event is printed is lost.
+    // The handlers are installed before the summary mentions Ctrl-C, and stay installed, so that no signal is lost during output.
     let mut signals = StopSignals::new()?;
     let shown_at = SystemTime::now();
     greet(&args, &formed, port, began.elapsed())?;
@@ -136,7 +136,7 @@ async fn stop(nodes: Vec<Node>) {
     }
 }
 
-/// Why there is no cluster, in words of this verb's flags.
+/// Converts a node's startup error into a failure that names the flags of `dev`.
 fn not_started(error: NodeError, args: &DevArgs) -> Failure {
     let is_port = matches!(error, NodeError::RaftPort(_) | NodeError::Port { .. });
     let is_log = matches!(error, NodeError::Log(multiraft_logdb::Error::Locked { .. }));
@@ -164,13 +164,13 @@ fn progress(groups: u64) -> ProgressBar {
     bar
 }
 
-/// Whether a node is at work there.
+/// Whether a running node holds the lock of the log in this data directory.
 fn is_open(node: &Path) -> bool {
     let lock = File::open(node.join("log").join("LOCK"));
     lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
-/// What earlier runs left, and nothing else that may be in the directory.
+/// Returns the nodes' data directories from earlier runs. Other entries of `data_dir` are ignored.
 fn stored_nodes(data_dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     let Ok(entries) = std::fs::read_dir(data_dir) else {
         return Ok(Vec::new());
@@ -219,7 +219,7 @@ async fn connect(nodes: &[Node]) -> Result<Vec<Channel>, Failure> {
     Ok(channels)
 }
 
-/// Bootstraps every group on every node, as any client would, and waits for the leaders.
+/// Bootstraps every group on every node through the public API, and waits for the leaders. Returns the status of each node.
 async fn form(
     args: &DevArgs,
     clients: &[Channel],
@@ -256,7 +256,7 @@ async fn form(
     }
 }
 
-/// Enrols all nodes. The groups that they have become pinned.
+/// Creates the cluster's directory, and enrols all nodes. Their existing groups become pinned, so the planner never moves them.
 async fn found_directory(nodes: &[Node]) -> Result<(), Failure> {
     let mut options = Options::default();
     options.endpoints = nodes
@@ -271,7 +271,9 @@ async fn found_directory(nodes: &[Node]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The port of group 1 on node 1. The group gets one if it has none, and if the ports of all nodes fit below the Raft ports.
+/// Returns the dedicated port of group 1 on node 1.
+///
+/// If the group has no port, it gets one, provided that the ports of all nodes fit below the Raft ports.
 async fn first_group_port(
     args: &DevArgs,
     nodes: &[StatusResponse],
@@ -302,9 +304,10 @@ fn refuse_data(args: &DevArgs, what: &str) -> Result<(), Failure> {
     })
 }
 
-/// Data of an earlier run is served by the same nodes at the same ports, or not at all.
+/// Fails if the data of an earlier run was created with other Raft ports.
 ///
-/// The directory tells those ports, or without one the first group. A user's own group may have any addresses.
+/// The former ports are read from the members of the directory, or of the first group if there is no directory. Other groups
+/// are not checked, because a user can create them with any addresses.
 fn check_known(
     args: &DevArgs,
     nodes: &[StatusResponse],
@@ -327,8 +330,10 @@ fn check_known(
     Ok(())
 }
 
-/// What each node is to begin: groups that nobody has, and those with the wished members that it lacks, for an earlier run may
-/// have been cut off. A group with other members is as somebody has made it.
+/// Returns the groups that each node has to bootstrap.
+///
+/// These include groups that only some nodes have, because an earlier run may have been interrupted. A group whose members
+/// differ from the desired ones was changed by a user, and is skipped.
 fn missing(groups: u32, nodes: &[StatusResponse], wished: &[MemberConfig]) -> Vec<Vec<u32>> {
     let replicas = nodes.iter().flat_map(|node| &node.groups);
     let changed = replicas.filter(|group| group.members != wished);
@@ -356,7 +361,7 @@ fn admin(channel: &Channel) -> AdminClient<Channel> {
     AdminClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES)
 }
 
-/// Groups whose leader all their members know, and all groups that somebody has.
+/// Returns the number of groups in which every replica knows a leader, and the number of groups that exist on any node.
 fn led(nodes: &[StatusResponse], groups: u32) -> (u32, u32) {
     let mut has_leader = BTreeMap::new();
     for group in nodes.iter().flat_map(|node| &node.groups) {
@@ -369,7 +374,7 @@ fn led(nodes: &[StatusResponse], groups: u32) -> (u32, u32) {
     (count(ready), count(has_leader.len()))
 }
 
-/// Begins groups on one node. A group that the node has left, or that is deleted, is skipped.
+/// Bootstraps groups on one node. A group that the node has left, or that is deleted, is skipped.
 async fn bootstrap(
     channel: Channel,
     groups: Vec<u32>,
@@ -403,7 +408,7 @@ fn refused(what: &'static str, status: tonic::Status) -> Failure {
     }
 }
 
-/// Tables, and what to try next.
+/// Prints the tables of nodes and groups, and some commands to try.
 fn greet(
     args: &DevArgs,
     nodes: &[StatusResponse],
@@ -450,14 +455,14 @@ fn greet(
     ))
 }
 
-/// This program as it can be typed here.
+/// Returns the path of this program, relative to the current directory if it lies below that.
 fn program() -> PathBuf {
     let path = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("multiraft"));
     let here = std::env::current_dir().unwrap_or_default();
     path.strip_prefix(&here).map(Path::to_owned).unwrap_or(path)
 }
 
-/// Passes on what happens after the tables were shown: each watch begins with what they said.
+/// Forwards a node's events from `shown_at` on. A watch starts with the current state, which the tables have already shown.
 async fn watch(
     node: NodeId,
     channel: Channel,

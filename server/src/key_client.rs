@@ -1,9 +1,9 @@
 //! The connection of a `kv` command: group selection, authentication and failover.
 //!
 //! Invariants:
-//! - Without `--group` no metadata is sent. The node then chooses by certificate, host name or default, as for any client.
-//! - A write goes to a second endpoint only if the first one has stated that it did not accept it.
-//! - Without `--group` a write does not fail over between a dotted host name, which may select a group, and any other host.
+//! - Without `--group`, no group metadata is sent. The node then selects the group by certificate, host name or its default.
+//! - A write goes to a second endpoint only if the first one has stated that it did not accept the write.
+//! - Without `--group`, a write does not fail over between a dotted host name, which may select a group, and any other host.
 
 use std::net::IpAddr;
 
@@ -21,7 +21,7 @@ use tonic::{Code, Request, Response, Status};
 
 /// A connection to one group, through one endpoint at a time.
 pub(crate) struct KeyClient<'a> {
-    /// The current endpoint.
+    /// The connection to the current endpoint.
     pub client: Client,
     failover: Failover,
     group: GroupRef,
@@ -51,7 +51,7 @@ impl<'a> KeyClient<'a> {
         Ok(keys)
     }
 
-    /// A request to the group.
+    /// Wraps a message in a request that is addressed to the group.
     pub fn request<T>(&self, message: T) -> Request<T> {
         self.client.group_request(&self.group, message)
     }
@@ -88,7 +88,9 @@ impl<'a> KeyClient<'a> {
         }
     }
 
-    /// Refuses the current endpoint if it may select another group than the first one. Only the nodes know the group domains.
+    /// Fails if the current endpoint may select another group than the first endpoint.
+    ///
+    /// The client cannot be sure, because only the nodes know the domains below which a host name selects a group.
     fn check_same_group(&self) -> Result<(), Error> {
         match self.failover.tried() {
             [first, .., current]
@@ -105,14 +107,14 @@ impl<'a> KeyClient<'a> {
         }
     }
 
-    /// Moves to the first endpoint that serves a linearizable read, or else to the last one.
+    /// Fails over to the first endpoint that serves a linearizable read, or else to the last endpoint.
     ///
-    /// A write that times out cannot be repeated, so a read has to find the nodes that hang or lack a quorum.
+    /// A write that times out cannot be retried safely, so a read first detects the nodes that hang or lack a quorum.
     pub async fn find_serving(&mut self, what: &'static str) -> Result<(), Error> {
         while self.failover.has_more() {
             match self.read_here(what, revision_request()).await {
                 Err(failure) if failure.is_node_specific() => self.fail_over(failure).await?,
-                // A user may be allowed to write a key and not to read this one.
+                // Other errors are ignored: a user may have permission for the write, but not for this read.
                 Ok(_) | Err(_) => break,
             }
         }
@@ -137,7 +139,8 @@ impl<'a> KeyClient<'a> {
 
     async fn fail_over(&mut self, mut failure: Error) -> Result<(), Error> {
         loop {
-            // The next endpoint may be an address, which would select the default group.
+            // The group from the host name is made explicit. The next endpoint may be an IP address, which selects the default
+            // group.
             if self.group.is_unspecified()
                 && let Some(group) = missing_group_of_host(&failure)
             {
@@ -153,7 +156,7 @@ impl<'a> KeyClient<'a> {
     }
 }
 
-/// The cheapest linearizable read. Its response header has the group's revision.
+/// Returns the cheapest linearizable read. Its response header has the group's current revision.
 pub(crate) fn revision_request() -> RangeRequest {
     RangeRequest {
         key: Bytes::from_static(b"\0"),
@@ -174,7 +177,7 @@ fn was_not_accepted(failure: &Error) -> bool {
     is_refusal || status.metadata().contains_key(ELSEWHERE)
 }
 
-/// Refuses endpoints that are known to select different groups.
+/// Fails if the endpoints are known to select different groups.
 fn check_one_group(endpoints: &[String]) -> Result<(), Error> {
     let mut known = endpoints.iter().filter_map(|endpoint| {
         if !may_name_group(endpoint) {
@@ -196,14 +199,14 @@ fn check_one_group(endpoints: &[String]) -> Result<(), Error> {
     }
 }
 
-/// Whether an endpoint has a host name that can be below a group domain.
+/// Whether an endpoint's host name can select a group, as `orders.localhost` does. That needs a dot, and excludes IP addresses.
 pub(crate) fn may_name_group(endpoint: &str) -> bool {
     host(endpoint).is_some_and(|host| {
         host.contains('.') && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
     })
 }
 
-/// The group in the endpoint's host name, if the node has responded that it lacks that group.
+/// Returns the group that the endpoint's host name selects, if the node has responded that it lacks that group.
 fn missing_group_of_host(failure: &Error) -> Option<GroupRef> {
     let Error::Status {
         endpoint, status, ..
@@ -217,7 +220,7 @@ fn missing_group_of_host(failure: &Error) -> Option<GroupRef> {
     (status.code() == Code::NotFound && is_named).then_some(group)
 }
 
-/// The group that a host name selects on a node with this group domain.
+/// Returns the group that a host name selects on a node whose `--group-domain` is `domain`.
 fn group_below(host: &str, domain: &str) -> Option<GroupRef> {
     let routes = Routes {
         default: GroupId(DEFAULT_GROUP),

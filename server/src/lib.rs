@@ -1,4 +1,4 @@
-//! The `multiraft` program, as a library below a thin `main`: the command line, the benchmarks and the offline tools.
+//! The `multiraft` program as a library, which a thin `main` calls: the command line, the benchmarks and the offline tools.
 //!
 //! The running node is the crate `multiraft-server-service`, and its client is `multiraft-server-client`.
 
@@ -20,5 +20,5 @@ pub mod stop;
 
 pub use compat::*;
 
-/// The release, and the commit if `build.rs` has found one.
+/// The release number, with the commit if `build.rs` has found one.
 const VERSION: &str = env!("PROGRAM_VERSION");

@@ -1,4 +1,4 @@
-//! What the `log` subcommands share: finding the log, and printing what they found in it.
+//! Helpers that the `log` subcommands share, to locate the Raft log and to print reports about it.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::cli::{Failure, print_line};
 use crate::drop_in::node_dir;
 
-/// The log in a node's data directory, or the directory itself.
+/// Returns the log directory inside a node's data directory, or `dir` itself if it is not a data directory.
 pub(crate) fn log_dir(dir: &Path) -> PathBuf {
     let inner = node_dir(dir).join("log");
     if inner.is_dir() && !dir.join("IDENTITY").exists() {

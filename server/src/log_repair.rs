@@ -1,4 +1,6 @@
-//! Gives up the groups that the damaged log of a stopped node has lost something of.
+//! Runs `log repair`, which quarantines the groups that have lost data in the damaged log of a stopped node.
+//!
+//! The node can then start with its other groups. A quarantined replica has to rejoin its group.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -16,21 +18,21 @@ use crate::log_files::{log_dir, place, print_json};
 
 const WHAT: &str = "log repair";
 
-/// What was found, and what was done.
+/// The damage that was found, and the repair that was made. This is also the JSON output.
 #[derive(Serialize)]
 struct Outcome {
     #[serde(flatten)]
     plan: RepairPlan,
-    /// Where the damaged segments were copied to; none: nothing was done.
+    /// The directory with the copies of the damaged segments. `None` if nothing was changed.
     copies: Option<PathBuf>,
-    /// The groups of which nobody is known here any more: the node does not find them by itself.
+    /// The quarantined groups whose membership was lost too. The node cannot contact them, so an operator must add it again.
     strangers: Vec<u32>,
 }
 
-/// Does what the arguments ask for.
+/// Reports the damage, and repairs the log if `--quarantine` is given.
 ///
 /// # Errors
-/// What failed, ready to be reported.
+/// The log cannot be read or repaired, or the report cannot be printed.
 pub fn run(args: &RepairArgs) -> Result<(), Failure> {
     let dir = &log_dir(&args.log.dir);
     let outcome = match &args.quarantine {

@@ -1,4 +1,4 @@
-//! Looks into the log of a stopped node.
+//! Runs `log inspect`, `log verify` and `log dump`, which read the Raft log of a stopped node.
 
 use comfy_table::Table;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
@@ -16,12 +16,12 @@ use crate::cli::{
 use crate::log_files::{log_dir, place, print_json};
 use crate::log_repair;
 
-/// Bytes of entries that a dump reads at a time.
+/// The number of bytes of entries that `log dump` reads at a time.
 const DUMP_BYTES: usize = 1 << 20;
-/// Bytes of a payload that a line shows; JSON has all of them.
+/// Upper bound for the payload bytes in a line of text. The JSON output has the whole payload.
 const SHOWN_BYTES: usize = 64;
 
-/// Does what the arguments ask for.
+/// Runs a subcommand of `multiraft log`.
 pub fn run(args: LogArgs) -> Result<(), Failure> {
     match args.command {
         LogCommand::Inspect(LogDirArgs { dir, json }) => {
@@ -51,7 +51,7 @@ pub fn run(args: LogArgs) -> Result<(), Failure> {
     }
 }
 
-/// One entry in JSON.
+/// One log entry in the JSON output of `log dump`.
 #[derive(Serialize)]
 struct DumpedEntry {
     group: u32,
@@ -78,7 +78,7 @@ fn dump(args: &LogDumpArgs) -> Result<(), Failure> {
         let last = stored.terms.last().map(|run| run.1);
         let mut next = args.from.map(Index).or(first).unwrap_or(Index(1));
         let Some(to) = args.to.map(Index).or(last) else {
-            continue; // it has no entries
+            continue; // the group has no entries
         };
         while next <= to {
             let blocks = log.read(stored.group, next, to, DUMP_BYTES);

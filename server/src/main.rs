@@ -4,7 +4,7 @@
 
 use std::process::ExitCode;
 
-/// Messages are made on one thread and freed on another all the time, which this one is good at.
+/// Messages are constantly allocated on one thread and freed on another, which mimalloc handles well.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

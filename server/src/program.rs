@@ -1,5 +1,6 @@
-//! The `multiraft` program: reads the command line, does it, reports what failed. A function, so that a tool
-//! that runs nodes of its own build can be the node's process as well.
+//! The entry point of the `multiraft` program: parses the command line, runs the subcommand and reports its failure.
+//!
+//! It is a library function, so that a tool that starts nodes can use its own executable as the node process.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
@@ -14,11 +15,13 @@ use multiraft_server_service::telemetry::log_queue::LogQueue;
 use crate::cli::{Failure, tree};
 use crate::drop_in;
 
-/// Idle blocking threads take tasks in turn. With tokio's 10 s, a few reads per second would keep all threads of the
-/// largest burst alive, each with a heap of its own.
+/// How long an idle thread of the blocking pool is kept.
+///
+/// Idle threads take tasks round-robin. With tokio's default of 10 s, a few reads per second would keep all threads of the
+/// largest burst alive, each with its own heap.
 const IDLE_THREAD_LIFE: Duration = Duration::from_millis(100);
 
-/// All that the program does, from its arguments to its exit code.
+/// Runs the program with the process's arguments, and returns its exit code.
 pub fn run() -> ExitCode {
     abort_on_panic();
     let arguments = drop_in::with_subcommand(std::env::args_os());
@@ -28,7 +31,7 @@ pub fn run() -> ExitCode {
     code
 }
 
-/// A node's failure follows its log lines.
+/// Prints the failure, and returns its exit code. If a log queue exists, the message is printed after the queued log lines.
 fn report(failure: Failure) -> ExitCode {
     let code = ExitCode::from(failure.exit_code());
     match LogQueue::of_process() {
@@ -38,9 +41,10 @@ fn report(failure: Failure) -> ExitCode {
     code
 }
 
-/// A broken invariant ends the whole process: all groups share memory and log, and a thread that is
-/// missing would be silence where peers and clients wait. But one that is met while an entry is applied
-/// ends the replica of that group alone.
+/// Installs a panic hook that aborts the whole process.
+///
+/// All groups share the memory and the log, and a dead thread would leave peers and clients waiting without a response. The
+/// exception is a panic while an entry is applied, which stops only the replica of that group.
 fn abort_on_panic() {
     let show = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -58,7 +62,7 @@ fn abort_on_panic() {
     }));
 }
 
-/// The message of the standard hook, which itself would wait for a blocked standard error.
+/// Formats a panic like the standard hook. That hook is not called, because it would hang if standard error is blocked.
 fn describe(panic: &PanicHookInfo<'_>) -> String {
     let thread = std::thread::current();
     let message = format!("thread '{}' {panic}", thread.name().unwrap_or("<unnamed>"));
@@ -69,7 +73,7 @@ fn describe(panic: &PanicHookInfo<'_>) -> String {
     }
 }
 
-/// Call it before the process ends or is replaced.
+/// Writes the queued log lines. It must be called before the process exits or is replaced by `exec`.
 pub(crate) fn flush_log() {
     if let Some(queue) = LogQueue::of_process() {
         queue.flush();
@@ -78,7 +82,7 @@ pub(crate) fn flush_log() {
 
 fn execute(matches: &ArgMatches) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .on_thread_park(std::thread::yield_now) // as the engine's threads do: see its `mailbox`
+        .on_thread_park(std::thread::yield_now) // yields before sleeping, for the reason in the engine's `mailbox`
         .thread_keep_alive(IDLE_THREAD_LIFE)
         .enable_all()
         .build();

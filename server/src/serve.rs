@@ -1,4 +1,4 @@
-//! One node in this process: its signals, and what it tells systemd.
+//! Runs `multiraft serve`: one node in this process, with its signal handling and its notifications to systemd.
 
 mod greeting;
 mod restart;
@@ -14,7 +14,7 @@ use crate::cli::{Failure, Logging, start_logging};
 use crate::drop_in::node_dir;
 use crate::stop::StopSignals;
 
-/// Runs a node until it is told to stop: SIGINT or SIGTERM. SIGHUP reads the settings again.
+/// Runs a node until the process receives SIGINT or SIGTERM. SIGHUP reloads the settings.
 pub async fn run(given: &Given) -> Result<(), Failure> {
     let (mut signals, mut hang_up) = (StopSignals::new()?, signal(SignalKind::hangup())?);
     let mut settings = given.load()?;
@@ -22,7 +22,7 @@ pub async fn run(given: &Given) -> Result<(), Failure> {
     let logging = start_logging(&settings.logging, LevelFilter::INFO)?;
     raise_file_limit();
     let is_blank = matches!(stored_identity(&settings.config.log_dir()), Ok(None));
-    // A blank seat may wait for ever, and has nothing to hand over.
+    // A new node with `--wait-for-cluster` may wait for ever. A signal can cancel that start, as the node leads no group yet.
     let is_waiting = settings.tuning.waits_for_cluster && is_blank;
     let started = tokio::select! {
         started = Node::start_tuned(&settings.config, settings.tuning.clone()) => started,
@@ -89,7 +89,7 @@ fn reload(given: &Given, first: &Settings, node: &Node, logging: &Logging) -> Re
     Ok(())
 }
 
-/// A node whose runtime or shards hang gives no sign of life.
+/// Notifies systemd's watchdog periodically. The notifications stop if the node's runtime or one of its shard threads hangs.
 pub(crate) async fn feed_watchdog(node: &Node) {
     let Some(timeout) = sd_notify::watchdog_enabled() else {
         return;

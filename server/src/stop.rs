@@ -1,10 +1,10 @@
-//! The signals that end a process in good order.
+//! Listens for the signals that request a graceful shutdown.
 
 use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// SIGINT (Ctrl-C) and SIGTERM, from the moment this is made: one that comes while nobody waits is not lost.
+/// A listener for SIGINT (Ctrl-C) and SIGTERM. A signal that arrives while no task waits in [`Self::recv`] is not lost.
 #[derive(Debug)]
 pub struct StopSignals {
     interrupt: Signal,
@@ -12,10 +12,10 @@ pub struct StopSignals {
 }
 
 impl StopSignals {
-    /// From now on these signals no longer end the process by themselves.
+    /// Installs the signal handlers. Afterwards these signals do not terminate the process by themselves.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// The operating system cannot install a handler.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
@@ -23,7 +23,7 @@ impl StopSignals {
         })
     }
 
-    /// Returns when one has come. Dropping the future loses nothing.
+    /// Waits for one of the signals. The future is cancel safe: dropping it loses no signal.
     pub async fn recv(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}

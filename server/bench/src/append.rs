@@ -1,8 +1,7 @@
-//! The append workload: threads that append to their groups in turn, each waiting until its append
-//! is durable. All concurrency comes from their number.
+//! The append workload. Each writer thread appends to its groups round-robin, and waits until each append is durable.
 //!
-//! The thread that samples the syncs also tells the writers when to count. On a busy machine it runs late, and both
-//! counts then still cover the same time.
+//! The concurrency therefore depends only on the number of threads. The thread that samples the sync counter also opens and
+//! closes the writers' measurement window. Even if it runs late on a busy machine, both counts cover the same time.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,49 +14,49 @@ use super::measure::{Spent, count_f64, new_histogram};
 use super::store::{Append, Store, Writer};
 use super::{BenchError, Stop};
 
-/// Stack of a thread that appends: there may be many.
+/// The stack size of a writer thread. It is small, because there can be thousands of writers.
 const STACK_BYTES: usize = 256 << 10;
-/// From the first thread's start to its first append, and what each further thread adds.
+/// The writers start together, after this delay plus [`THREAD_DELAY`] for each thread that has to be spawned.
 const START_DELAY: Duration = Duration::from_millis(50);
 const THREAD_DELAY: Duration = Duration::from_micros(50);
-/// Groups that compact their logs do so at each of so many appends, and keep as many.
+/// With steady compaction, a group compacts its log once in this many appends, and keeps the entries of as many appends.
 const COMPACT_EACH: u64 = 64;
 
-/// Who appends how much, and how long it is measured.
+/// The parameters of one run of the append workload.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Plan {
     pub(super) groups: u32,
     pub(super) writers: u32,
-    /// The writers are shards, which leave the writing to the log's thread.
+    /// Whether the writers behave like a node's shards, which leave the disk writes to the log's own thread.
     pub(super) is_asynchronous: bool,
-    /// Entries of an append.
+    /// The number of entries in one append.
     pub(super) batch: u64,
-    /// Groups that a thread appends to at a time.
+    /// The number of groups to which a thread appends before it waits. These appends form one round.
     pub(super) depth: u32,
     pub(super) warmup: Duration,
     pub(super) seconds: Duration,
-    /// Whether groups compact their logs behind them.
+    /// Whether the groups compact their logs during the run.
     pub(super) compaction: Compaction,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Compaction {
-    /// The log grows, as that of the peers that it is compared with.
+    /// The log only grows, as in the benchmarks of the other log stores.
     Never,
-    /// The log stays small and its segments are used again, as in a running node.
+    /// The log stays small and its segments are reused, as in a running node.
     Steady,
 }
 
-/// What was seen in the time that counts.
+/// The results of the measurement window, which excludes the warm-up.
 pub(super) struct Seen {
-    /// How long it was: at least [`Plan::seconds`].
+    /// The actual length of the window. It is at least [`Plan::seconds`].
     pub(super) time: Duration,
     /// Bytes written, as the store counts them.
     pub(super) log_bytes: u64,
-    /// Nanoseconds of an append.
+    /// The latencies of the appends, in nanoseconds.
     pub(super) latency: Histogram<u64>,
     pub(super) spent: Spent,
-    /// First and last entry of each group that was appended to.
+    /// The id, first index and last index of each group that was appended to.
     pub(super) bounds: Vec<(u32, u64, u64)>,
 }
 
@@ -67,14 +66,14 @@ impl Seen {
     }
 }
 
-/// The time that counts.
+/// The state of the measurement window, which the writers poll.
 #[derive(Default)]
 struct Window {
     has_begun: AtomicBool,
     has_ended: AtomicBool,
 }
 
-/// A group, as the thread that appends to it knows it.
+/// The state that a writer keeps for one of its groups.
 #[derive(Debug, Clone, Copy)]
 struct Own {
     group: u32,
@@ -104,7 +103,7 @@ impl Own {
     }
 }
 
-/// Runs the workload. The costs on the disk of `dir` are sampled when the time that counts begins and ends.
+/// Runs the workload. The counters of the disk that holds `dir` are sampled at the start and the end of the measurement window.
 pub(super) fn run(
     store: &impl Store,
     plan: &Plan,
@@ -142,7 +141,7 @@ pub(super) fn run(
         let ended = stop.sleep_until(start + plan.warmup, watch).and_then(|()| {
             let (bytes, mut before) = (store.written_bytes(), Spent::now(dir, 0));
             let began = Instant::now();
-            before.syncs = store.syncs(); // after the slow part of the sample
+            before.syncs = store.syncs(); // read last, because sampling the other counters is slow
             window.has_begun.store(true, Ordering::Relaxed);
             stop.sleep_until(began + plan.seconds, watch)?;
             window.has_ended.store(true, Ordering::Relaxed);
@@ -170,20 +169,21 @@ pub(super) fn run(
                     seen.bounds
                         .extend(own.map(|own| (own.group, own.compacted + 1, own.last)));
                 }
-                // The first cause counts; the others only stopped because of it.
+                // Only the original error is reported. The other threads have stopped because of it.
                 Err(BenchError::Stopped) => {}
                 Err(error) => failed = failed.or(Some(error)),
             }
         }
         failed.map_or(Ok(()), Err)?;
         (seen.time, seen.log_bytes, seen.spent) = ended?;
-        // Each round of a writer needs a sync of its own. That of its first round may have begun before the window.
+        // Each round of a writer needs its own sync. The counter can miss that of the first round, which may start before the
+        // window.
         seen.spent.syncs = seen.spent.syncs.max(most_rounds);
         Ok(seen)
     })
 }
 
-/// One thread's work: what its appends took, and its groups in the end.
+/// Runs one writer until the window ends. Returns the latencies of its appends, and the final state of its groups.
 fn append_until(
     out: &mut impl Writer,
     plan: &Plan,

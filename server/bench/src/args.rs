@@ -9,7 +9,7 @@ use multiraft_logdb::Writes;
 
 use crate::MAX_PAYLOAD_BYTES;
 
-/// The most threads that append.
+/// Upper bound for the number of writer threads.
 pub(crate) const MAX_WRITERS: i64 = 4096;
 
 /// The arguments of `multiraft bench`.
@@ -45,7 +45,7 @@ pub enum GroupsCommand {
     Restart(GroupsBenchArgs),
 }
 
-/// Which one.
+/// The workload of a [`GroupsCommand`], without its arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "see GroupsCommand")]
 pub enum GroupsWorkload {
@@ -57,7 +57,7 @@ pub enum GroupsWorkload {
 }
 
 impl GroupsWorkload {
-    /// As in the command line.
+    /// Returns the name of the workload's subcommand.
     pub fn name(self) -> &'static str {
         match self {
             Self::Replicate => "replicate",
@@ -70,7 +70,7 @@ impl GroupsWorkload {
 }
 
 impl GroupsCommand {
-    /// Which one, and how.
+    /// Splits the subcommand into its workload and its arguments.
     pub fn split(self) -> (GroupsWorkload, GroupsBenchArgs) {
         match self {
             Self::Replicate(args) => (GroupsWorkload::Replicate, args),
@@ -410,7 +410,7 @@ pub struct CompactBenchArgs {
     pub load: LoadArgs,
 }
 
-/// Seconds, with decimals, from a thousandth to a day.
+/// Parses a decimal number of seconds, between one millisecond and one day.
 pub(crate) fn seconds(text: &str) -> Result<Duration, String> {
     let number: f64 = text.parse().map_err(|_| format!("`{text}` is no number"))?;
     if !(0.001..=86_400.0).contains(&number) {

@@ -1,9 +1,9 @@
-//! Why a benchmark ended without a figure.
+//! The errors with which a benchmark can end.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// What stopped a benchmark; whatever it was, the benchmark's own files are gone.
+/// Why a benchmark has ended without a result. Its files are removed in every case, unless `--keep` is given.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum BenchError {
@@ -11,7 +11,7 @@ pub enum BenchError {
     NoDirectory { dir: PathBuf },
     #[error("{} is not a directory", dir.display())]
     NotADirectory { dir: PathBuf },
-    /// Make room, or measure another disk.
+    /// The disk has too little free space. Free some, or measure another disk.
     #[error("no space in {}: {free_mib} MiB are free, the benchmark needs {needed_mib} MiB", dir.display())]
     NoSpace {
         dir: PathBuf,
@@ -33,12 +33,12 @@ pub enum BenchError {
     Log(#[from] multiraft_logdb::Error),
     #[error(transparent)]
     Refused(#[from] multiraft_engine::traits::LogError),
-    /// By a signal.
+    /// A signal has stopped the benchmark.
     #[error("stopped")]
     Stopped,
     #[error("the run took longer than --limit: raise it, or measure less")]
     Limit,
-    /// What was written is not what is there: a bug, and no figure.
+    /// The data that was read back differs from the data that was written. This is a bug, so no result is reported.
     #[error("{wrong} of {of} {what} are not as they were written")]
     Wrong {
         what: &'static str,
@@ -47,7 +47,7 @@ pub enum BenchError {
     },
     #[error("a child process failed: {0}")]
     Child(std::process::ExitStatus),
-    /// The figures would say nothing of a disk.
+    /// The directory is on an in-memory file system, so the results would not describe a disk.
     #[error("{} is in memory: give --dir on a disk, or --allow-tmpfs", dir.display())]
     InMemory { dir: PathBuf },
     #[error("a node: {0}")]
@@ -57,13 +57,13 @@ pub enum BenchError {
 }
 
 impl BenchError {
-    /// Wraps an IO error with what was being done to which file, for `map_err`.
+    /// Returns a function for `map_err` that adds the operation and the path to an I/O error.
     pub(super) fn file(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::File { what, path, source }
     }
 
-    /// The same without a file.
+    /// Returns a function for `map_err` that adds the operation to an I/O error.
     pub(super) fn io(what: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { what, source }
     }

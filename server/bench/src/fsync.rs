@@ -1,4 +1,6 @@
-//! `multiraft bench fsync`: the append workload with a thread for each group, on the shared log and on a file for each group.
+//! Runs `multiraft bench fsync`, which compares the shared log with a separate file for each group.
+//!
+//! Both sides run the append workload, with one writer thread for each group.
 
 mod files;
 mod other_load;
@@ -95,7 +97,7 @@ fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
         bar.inc(1);
     }
     bar.finish_and_clear();
-    // A closed pipe does not cost the plot, nor a wrong path the table.
+    // The two outputs are independent: a closed pipe does not prevent the plot, and a bad plot path does not prevent the table.
     let printed = if args.json {
         rows.iter().try_for_each(|row| print(Form::Json, row, ""))
     } else {
@@ -113,7 +115,7 @@ fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
     printed
 }
 
-/// The median time of a sync that has the disk to itself.
+/// Returns the median time of a sync without concurrent syncs, in milliseconds.
 fn sync_ms(rows: &[Row], args: &FsyncArgs, stop: &Stop) -> Result<f64, BenchError> {
     let of = |row: &Row| row.unbatched.latency_us.p50.0 / 1e3;
     match rows.iter().find(|row| row.groups == 1) {
@@ -196,7 +198,7 @@ fn plot(rows: &[Row]) -> Result<String, BenchError> {
                 .map(|row| (f64::from(row.groups), figure(side(row))));
             Curve {
                 name: name.to_owned(),
-                // A logarithmic axis has no place for a measurement without appends.
+                // A measurement without appends is omitted, because a logarithmic axis cannot show zero.
                 points: points.filter(|point| point.1.is_normal()).collect(),
             }
         };

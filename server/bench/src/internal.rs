@@ -1,4 +1,4 @@
-//! The entry points of the `multiraft` program. They may change in any release.
+//! The entry points through which the `multiraft` program runs benchmarks. They may change in any release.
 
 use std::pin::Pin;
 
@@ -8,9 +8,10 @@ use multiraft_server_client::{Error as ClientError, Options};
 use crate::args::BenchArgs;
 use crate::{BenchError, Form, Issuer, fsync, kv, tenants};
 
-/// A benchmark that prints its report.
+/// A future that runs a benchmark and prints its report.
 ///
-/// The box has the future compiled here. A bare one would be compiled in the caller's crate, at that crate's optimisation level.
+/// Boxing makes the future compile in this crate. An unboxed one would compile in the caller's, at that crate's optimisation
+/// level.
 pub type Running = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
 // `Connection` has the program's flags for endpoints and credentials. A doc comment would become the help of `bench`.
@@ -52,7 +53,7 @@ pub enum Command<Connection: Args> {
 }
 
 impl<Connection: Args> Command<Connection> {
-    /// `read` returns the client's options, and whether the output is JSON.
+    /// Starts the benchmark. `read` converts the connection flags into the client's options, and whether the output is JSON.
     pub fn run(self, read: fn(&Connection) -> (Options, bool)) -> Running {
         match self {
             Self::Fsync(args) => fsync::start(args),
@@ -68,13 +69,13 @@ impl<Connection: Args> Command<Connection> {
     }
 }
 
-/// A benchmark of the log or the engine, in this process.
+/// Starts a benchmark of the log or the engine, which runs in this process and needs no server.
 #[inline(never)]
 pub fn run_local(args: BenchArgs, issuer: Issuer) -> Running {
     Box::pin(crate::run_until_stopped(args, issuer))
 }
 
-/// The part that has failed.
+/// Why a benchmark has failed: in the benchmark itself, in a call to a server, or while printing.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]

@@ -1,4 +1,6 @@
-//! `multiraft bench kv`: puts and gets at any etcd v3 endpoint. Each worker starts a call when its last one has ended.
+//! Runs `multiraft bench kv`, which measures puts and gets at any etcd v3 endpoint.
+//!
+//! The load is a closed loop: each worker starts a call when its previous call has ended.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,7 +25,7 @@ use crate::usage::{Servers, Usage};
 use crate::{Figure, Form, Latency, print, print_line, spinner};
 
 const WHAT: &str = "bench kv";
-/// The workers that write each key once, before the measurement.
+/// The number of workers that write each key once, before the measurement.
 const FILL_WORKERS: u32 = 64;
 
 /// The flags of `multiraft bench kv`.
@@ -65,7 +67,7 @@ enum Call {
     Get,
 }
 
-/// One measurement.
+/// The result for one kind of call and one number of calls in flight.
 #[derive(Serialize)]
 struct Row {
     call: &'static str,
@@ -92,7 +94,7 @@ pub(crate) fn start(args: KvBenchArgs, options: Options, form: Form) -> Running 
             prefix,
             stop: Stop::default(),
         });
-        // A wrong group or credential shows before anything is written.
+        // A read detects a wrong group or wrong credentials before anything is written.
         for client in &load.clients {
             load.get(client, 0).await?;
         }
@@ -128,7 +130,9 @@ impl Load {
         rows.iter().try_for_each(|row| print(form, row, ""))
     }
 
-    /// The first failure stops the other workers. Their calls are awaited, because a cancelled put could follow the deletion.
+    /// Runs `count` workers, and waits for all of them. The first failure tells the others to stop.
+    ///
+    /// Their calls are awaited and not cancelled, because a cancelled put could take effect after the final deletion of the keys.
     async fn run_workers<F>(&self, count: u32, work: impl Fn(u32) -> F) -> Result<(), Error>
     where
         F: Future<Output = Result<(), Error>> + Send + 'static,
@@ -174,7 +178,7 @@ impl Load {
         })
     }
 
-    /// The worker rotates through the endpoints, so that its figures do not depend on which node leads.
+    /// Runs one worker until `end`. It rotates through the endpoints, so that its results do not depend on which node leads.
     async fn work(
         self: Arc<Self>,
         worker: u32,

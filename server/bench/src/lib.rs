@@ -1,20 +1,22 @@
-//! `multiraft bench`: loads for any etcd endpoint (`kv`, `tenants`), groups on three nodes in this process (`groups/`), and the log alone, beside what the disk itself can do.
+//! The benchmarks of `multiraft bench`.
+//!
+//! `kv` and `tenants` put load on any etcd endpoint. `groups/` measures the engine with three nodes in this process. The
+//! remaining benchmarks measure the log alone, and compare it with plain files on the same disk.
 //!
 //! **This crate is internal to the `multiraft` program.** Its released items keep working, but it gains no new public ones.
 //!
 //! ```text
-//! append            threads ─▶ store.rs ─▶ log_store.rs (the log) or raw.rs (a bare file, the ceiling)
-//! fsync             append for several numbers of groups, beside a file for each group (fsync.rs)
-//! --shards          the same through shards.rs: asynchronous appends, as in a node
-//! recover, read,    a child process loads ─▶ stored.rs measures
+//! append            threads ─▶ store.rs ─▶ log_store.rs (the log) or raw.rs (a plain file, the upper bound)
+//! fsync             append for several numbers of groups, compared with a file for each group (fsync.rs)
+//! --shards          append through shards.rs, which is asynchronous, as in a node
+//! recover, read,    a child process loads the data ─▶ stored.rs measures
 //! compact
-//! --sweep           append in many cells ─▶ table and curves (sweep.rs, plot.rs), a page (page.rs)
+//! --sweep           append for many combinations ─▶ a table and charts (sweep.rs, plot.rs), or an HTML page (page.rs)
 //! ```
-//! The workloads, flags and fields are those of the stores that the log is compared with, so that
-//! one script runs all of them.
+//! The workloads, flags and output fields match those of the benchmarks of other log stores, so that one script runs all.
 //!
-//! Invariant: a benchmark works in a directory of its own (`work_dir.rs`) and removes it, also when it is stopped or fails,
-//! unless the data is to be kept.
+//! Invariant: a benchmark works in its own new directory (`work_dir.rs`). It removes that directory even after a signal or a
+//! failure, unless `--keep` is given.
 
 #![forbid(unsafe_code)]
 
@@ -82,10 +84,10 @@ const WHAT: &str = "bench log";
 /// The operations in flight of `--latency-curve`.
 const LATENCY_CURVE: [u32; 6] = [1, 8, 64, 512, 4096, 32_768];
 
-/// Gives the peer certificates of a node for `--tls`, and creates them in this directory at the first call.
+/// A function that returns a node's peer certificates for `--tls`. Its first call creates them in the given directory.
 pub type Issuer = fn(&Path, u32) -> Result<Authentication, String>;
 
-/// Runs a benchmark until it is done or told to stop: SIGINT or SIGTERM.
+/// Runs a benchmark until it finishes, or until the process receives SIGINT or SIGTERM.
 pub fn run(
     args: BenchArgs,
     issuer: Issuer,
@@ -110,7 +112,7 @@ async fn run_until_stopped(args: BenchArgs, issuer: Issuer) -> Result<(), Error>
     signals.run_blocking(move |stop| work(&args, stop)).await
 }
 
-/// Groups on three nodes: one run in this process, or many, each in its own.
+/// Runs a benchmark of groups. A single run happens in this process, and a sweep starts a child process for each run.
 async fn run_groups(
     command: GroupsCommand,
     issuer: Issuer,
@@ -178,7 +180,7 @@ async fn run_groups(
     }
 }
 
-/// Refuses a page that is there already, before anything is measured.
+/// Fails if the output file exists already. This is checked before anything is measured.
 fn check_new(path: &Path) -> Result<(), Error> {
     if path.exists() {
         let path = path.display();
@@ -188,7 +190,7 @@ fn check_new(path: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// What clap cannot see.
+/// Checks the constraints between flags that clap cannot express.
 fn check(workload: &LogWorkload) -> Result<(), Error> {
     let refused = |message: &str| Err(Error::usage(message));
     let load = match workload {
@@ -222,11 +224,11 @@ fn check(workload: &LogWorkload) -> Result<(), Error> {
 /// How a report is printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
-    /// A line, or a table and curves, for people.
+    /// A summary line, or a table and charts.
     Text,
-    /// An object with all figures.
+    /// A JSON object with all results, on one line.
     Json,
-    /// The same, indented.
+    /// An indented JSON object with all results.
     PrettyJson,
 }
 
@@ -276,7 +278,7 @@ fn print_line(text: &str) -> Result<(), Error> {
     writeln!(std::io::stdout(), "{text}").map_err(Error::Output)
 }
 
-/// Fails if what was read is not what was written.
+/// Fails if the data that was read back differs from the data that was written.
 fn check_held(is_held: bool) -> Result<(), Error> {
     if is_held {
         return Ok(());
@@ -303,7 +305,7 @@ fn plan(args: &AppendBenchArgs, warmup: Duration, seconds: Duration) -> Plan {
     }
 }
 
-/// The append workload on a new log, and then on a bare file in the same directory.
+/// Runs the append workload on a new log, and then on a plain file in the same directory.
 fn append_once(args: &AppendBenchArgs, stop: &Stop) -> Result<AppendReport, BenchError> {
     let plan = plan(args, Duration::from_secs(1), Duration::from_secs(5));
     let raw_bytes = args.raw_file_mib << 20;
@@ -323,7 +325,7 @@ fn append_once(args: &AppendBenchArgs, stop: &Stop) -> Result<AppendReport, Benc
     Ok(report)
 }
 
-/// Many cells: a table and curves, or an object for each cell, and a page if one is asked for.
+/// Runs the append sweep, and prints a table and charts or one JSON object for each run. `--html` also writes a page.
 fn append_sweep(args: &AppendBenchArgs, form: Form, stop: &Stop) -> Result<(), Error> {
     let plan = plan(args, Duration::from_millis(200), Duration::from_secs(1));
     let sweep = sweep::run(args, &plan, stop)?;
@@ -346,7 +348,7 @@ fn write_page(path: &Path, page: &str) -> Result<(), Error> {
     Ok(file.map_err(BenchError::file("writing", path))?)
 }
 
-/// The report, and the sync calls of the log's whole life.
+/// Runs the append workload on a new log. Returns the report, and the number of syncs from the log's creation to its close.
 fn append_to_log(
     writes: Writes,
     payload: u32,
@@ -376,7 +378,7 @@ fn append_to_log(
     Ok((report, store.syncs() + NEW_LOG_SYNCS))
 }
 
-/// Shows on a terminal that it works, and on what.
+/// Returns a spinner that shows the elapsed time and the message on a terminal.
 fn spinner(message: &str) -> ProgressBar {
     let bar = styled(ProgressBar::new_spinner(), "{spinner} {elapsed} {msg}");
     bar.set_message(message.to_owned());

@@ -1,5 +1,4 @@
-//! The log, as the workloads drive it: each thread encodes its own entries, appends them, and waits
-//! until they are durable.
+//! Adapts the shared log to the workloads. Each thread encodes its own entries, appends them, and waits until they are durable.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,7 +16,7 @@ use super::work_dir::check_room;
 use super::{BenchError, Stop};
 
 const TERM: Term = Term(1);
-/// Bytes that a load lets wait for the disk before it waits itself.
+/// [`LogStore::load`] waits for the disk each time it has appended this many bytes of payload.
 const LOAD_WINDOW_BYTES: u64 = 16 << 20;
 
 /// An open log in a benchmark's directory.
@@ -56,14 +55,14 @@ impl LogStore {
         })
     }
 
-    /// Whether the segments in use exceed the size that the log promises for its live bytes.
+    /// Whether the segments in use exceed the log's bound on space amplification for its current live bytes.
     pub(super) fn is_too_large(&self) -> bool {
         let space = self.log.space();
         let allowance = multiraft_logdb::SPACE_SEGMENTS * self.options.segment_bytes;
         space.file_bytes > space.live_bytes * multiraft_logdb::SPACE_FACTOR + allowance
     }
 
-    /// First and last index of each group, as found when the log was opened.
+    /// Returns the first and last index of each group, as found when the log was opened.
     pub(super) fn stored_bounds(&self) -> BTreeMap<u32, (u64, u64)> {
         let groups = self.log.take_stored_groups();
         let bounds = groups.iter().filter_map(|group| {
@@ -73,7 +72,7 @@ impl LogStore {
         bounds.collect()
     }
 
-    /// Whether these are the first and last index of a group now.
+    /// Whether `first` and `last` are currently the first and last index of the group.
     pub(super) fn has_bounds(&self, group: u32, first: u64, last: u64) -> bool {
         let read = |first, last| self.log.read(GroupId(group), Index(first), Index(last), 1);
         read(first, last).is_ok()
@@ -84,8 +83,8 @@ impl LogStore {
             && matches!(read(last + 1, last + 1), Err(LogError::NotFound { .. }))
     }
 
-    /// Entries from `first` to `last`, in pieces of about `max_bytes`; counts those that are not as
-    /// they were written.
+    /// Reads the entries from `first` to `last`, about `max_bytes` at a time. Returns the number that differ from what was
+    /// written.
     pub(super) fn read_checked(
         &self,
         group: u32,
@@ -106,7 +105,7 @@ impl LogStore {
         Ok(wrong)
     }
 
-    /// Appends many writes without waiting for each; all are durable when it returns.
+    /// Appends all rounds without waiting for each one. All of them are durable when the call returns.
     pub(super) fn load(
         &self,
         rounds: impl Iterator<Item = Vec<Append>>,
@@ -134,7 +133,7 @@ impl LogStore {
         Ok(self.log.append_durable(&[])?)
     }
 
-    /// Tells the log that entries up to these indexes are not needed; durable when it returns.
+    /// Compacts each group's log up to the given index. The compaction is durable when the call returns.
     pub(super) fn compact(&self, compact_to: &[(u32, u64)]) -> Result<(), BenchError> {
         let writes = compact_to.iter().map(|(group, index)| GroupWrite {
             compact_to: Some(Index(*index)),
@@ -144,7 +143,7 @@ impl LogStore {
         Ok(self.log.append_durable(&writes)?)
     }
 
-    /// Writes what is pending and gives the directory up.
+    /// Flushes the pending writes, and releases the log's directory.
     pub(super) fn close(&self) {
         self.log.close();
     }

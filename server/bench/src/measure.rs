@@ -1,4 +1,4 @@
-//! What a process and its disk have spent so far, and the figures made of it.
+//! Reads the resource counters of this process and its disk, and defines the number types of the reports.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -9,20 +9,20 @@ use serde::{Serialize, Serializer};
 
 use super::BenchError;
 
-/// Bytes of a MiB, to calculate with.
+/// The bytes in a MiB, as a float.
 pub(super) const MIB: f64 = 1_048_576.0;
 
-/// Counters at one moment.
+/// The values of the resource counters at one moment, or their increase between two moments.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Spent {
-    /// User and system time of this process, seconds.
+    /// The user and system time of this process, in seconds.
     pub(super) cpu_s: f64,
-    /// `write_bytes` of /proc/self/io; zero where it cannot be read.
+    /// The value of `write_bytes` in `/proc/self/io`, or zero if it cannot be read.
     pub(super) write_bytes: u64,
-    /// Bytes and flushes of the whole block device, all processes and the journal included.
+    /// The bytes written to the whole block device. Like `device_flushes`, it includes all processes and the journal.
     pub(super) device_bytes: u64,
     pub(super) device_flushes: u64,
-    /// Of the store.
+    /// The number of syncs of the measured store.
     pub(super) syncs: u64,
 }
 
@@ -38,7 +38,7 @@ impl Spent {
         }
     }
 
-    /// What was spent since `before`.
+    /// Returns the increase of each counter since `before`.
     pub(super) fn since(&self, before: &Self) -> Self {
         Self {
             cpu_s: self.cpu_s - before.cpu_s,
@@ -55,12 +55,12 @@ pub(super) fn cpu_s() -> f64 {
     count_f64(time.tv_sec.unsigned_abs()) + count_f64(time.tv_nsec.unsigned_abs()) * 1e-9
 }
 
-/// Peak resident memory of this process.
+/// Returns the peak resident memory of this process.
 pub(super) fn max_rss_mib() -> f64 {
     count_f64(proc_number("/proc/self/status", "VmHWM:")) / 1024.0
 }
 
-/// The number behind a name in a file of /proc; zero if it is not there.
+/// Returns the number that follows `name` in a file in `/proc`, or zero if there is none.
 pub(super) fn proc_number(path: &str, name: &str) -> u64 {
     number_behind(&std::fs::read_to_string(path).unwrap_or_default(), name)
 }
@@ -71,7 +71,7 @@ pub(super) fn number_behind(text: &str, name: &str) -> u64 {
     number.unwrap_or(0)
 }
 
-/// Bytes written and flushes so far of the block device below `dir`; zeros where there is none.
+/// Returns the written bytes and the flushes of the block device that holds `dir`, or zeros if there is no such device.
 fn device(dir: &Path) -> (u64, u64) {
     const SECTOR_BYTES: u64 = 512;
     let Ok(found) = std::fs::metadata(dir) else {
@@ -90,7 +90,7 @@ fn device(dir: &Path) -> (u64, u64) {
     (field(6) * SECTOR_BYTES, field(15))
 }
 
-/// Allocated and apparent bytes of all files below `dir`. A file that goes meanwhile is not there.
+/// Returns the allocated and the apparent bytes of all files below `dir`. A file that is deleted meanwhile is skipped.
 pub(super) fn disk_usage(dir: &Path) -> (u64, u64) {
     const BLOCK_BYTES: u64 = 512;
     let (mut allocated, mut apparent) = (0, 0);
@@ -103,7 +103,7 @@ pub(super) fn disk_usage(dir: &Path) -> (u64, u64) {
     (allocated, apparent)
 }
 
-/// Writes back and forgets the page cache of all files below `dir`.
+/// Syncs all files below `dir`, and evicts them from the page cache.
 pub(super) fn drop_cache(dir: &Path) -> Result<(), BenchError> {
     let mut result = Ok(());
     for_each_file(dir, &mut |path| {
@@ -119,7 +119,7 @@ pub(super) fn drop_cache(dir: &Path) -> Result<(), BenchError> {
     result
 }
 
-/// Writes back what the file system of `dir` holds.
+/// Syncs the whole file system that holds `dir`.
 pub(super) fn sync_file_system(dir: &Path) -> Result<(), BenchError> {
     let synced = std::fs::File::open(dir).and_then(|file| Ok(rustix::fs::syncfs(&file)?));
     synced.map_err(BenchError::file("syncing the file system of", dir))
@@ -135,7 +135,7 @@ pub(super) fn for_each_file(dir: &Path, visit: &mut dyn FnMut(&Path)) {
     }
 }
 
-/// A count as a number to calculate with.
+/// Converts a count to a float.
 #[expect(
     clippy::cast_precision_loss,
     reason = "no count of a benchmark has more than 52 bits that matter"
@@ -144,7 +144,7 @@ pub(super) fn count_f64(count: u64) -> f64 {
     count as f64
 }
 
-/// A figure with four decimals in JSON; null if there is none.
+/// A measured number. In JSON it is rounded to four decimals, and is null if it is not finite.
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 pub struct Figure(pub f64);
 
@@ -158,7 +158,7 @@ impl Serialize for Figure {
     }
 }
 
-/// Microseconds of one append call.
+/// The latency distribution of an operation, in microseconds.
 #[derive(Debug, Clone, Copy, Serialize)]
 #[expect(missing_docs, reason = "the names of the percentiles")]
 pub struct Latency {
@@ -170,7 +170,7 @@ pub struct Latency {
 }
 
 impl Latency {
-    /// Of nanoseconds.
+    /// Summarises a histogram of nanoseconds.
     pub(super) fn of(histogram: &Histogram<u64>) -> Self {
         let at = |quantile| Figure(count_f64(histogram.value_at_quantile(quantile)) / 1e3);
         Self {
@@ -183,7 +183,7 @@ impl Latency {
     }
 }
 
-/// Nanoseconds to within one part in a thousand.
+/// Returns a histogram for nanoseconds, with a precision of one part in a thousand.
 pub(super) fn new_histogram() -> Histogram<u64> {
     Histogram::new(3).expect("three figures are allowed")
 }

@@ -1,4 +1,4 @@
-//! A sweep as one page for a browser: curves, a table and the data; nothing is loaded from anywhere.
+//! Renders benchmark results as SVG charts, and as a self-contained HTML page with charts, a table and the raw data.
 
 use plotters::coord::Shift;
 use plotters::prelude::*;
@@ -12,7 +12,7 @@ use super::sweep::Sweep;
 const CHART_PIXELS: (u32, u32) = (720, 400);
 const PANEL_PIXELS: (u32, u32) = (400, 340);
 const LABEL_PIXELS: u32 = 14;
-/// A colour for each number of groups; they begin anew if there are more.
+/// The colours of a chart's curves. They repeat if there are more curves.
 const COLOURS: [RGBColor; 6] = [
     RGBColor(31, 119, 180),
     RGBColor(214, 39, 40),
@@ -32,11 +32,11 @@ pub(super) struct Curve {
     pub(super) points: Vec<(f64, f64)>,
 }
 
-/// What a chart's figures are measured over.
+/// The label of a chart's x-axis.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Axis(pub(super) &'static str);
 
-/// A page with a chart for each figure, the table as text, and the data.
+/// Renders an HTML page with the given charts, the table as preformatted text, and the data.
 pub(super) fn figures(
     title: &str,
     axis: Axis,
@@ -52,7 +52,7 @@ pub(super) fn figures(
     document(title, &body, data)
 }
 
-/// The lines of the body, followed by the data, for whoever wants to draw something else.
+/// Renders an HTML document from the lines of its body. The data is embedded as JSON, for readers who want other charts.
 fn document(title: &str, body: &[String], data: &impl Serialize) -> Result<String, BenchError> {
     let (body, data) = (body.join("\n"), serde_json::to_string(data));
     let data = data.map_err(|error| BenchError::Drawing(error.to_string()))?;
@@ -63,7 +63,7 @@ fn document(title: &str, body: &[String], data: &impl Serialize) -> Result<Strin
     ))
 }
 
-/// The page.
+/// Renders the HTML page for a sweep of the append workload.
 pub(super) fn page(sweep: &Sweep) -> Result<String, BenchError> {
     let mut body = vec![format!("<p>{}</p>", description(sweep))];
     let mut rates = curves(sweep, |cell| cell.appends_per_s.0);
@@ -115,7 +115,7 @@ fn description(sweep: &Sweep) -> String {
     })
 }
 
-/// A curve for each number of groups.
+/// Returns one curve for each number of groups, over the number of writers.
 fn curves(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> Vec<Curve> {
     let curve = |groups| {
         let row = sweep.row(groups);
@@ -143,11 +143,11 @@ fn figure(
     let area = SVGBackend::with_string(&mut svg, CHART_PIXELS).into_drawing_area();
     let drawn = draw(&area, title, axis, legend, curves);
     drawn.map_err(|error| BenchError::Drawing(error.to_string()))?;
-    drop(area); // ends the document
+    drop(area); // completes the SVG document
     Ok(format!("<figure>{svg}</figure>"))
 }
 
-/// An SVG image of three charts side by side.
+/// Renders an SVG image of three charts side by side.
 pub(super) fn panels(axis: Axis, charts: &[(&str, [Curve; 2]); 3]) -> Result<String, BenchError> {
     let (mut svg, (width, height)) = (String::new(), PANEL_PIXELS);
     let area = SVGBackend::with_string(&mut svg, (3 * width, height)).into_drawing_area();
@@ -155,7 +155,7 @@ pub(super) fn panels(axis: Axis, charts: &[(&str, [Curve; 2]); 3]) -> Result<Str
         let drawn = draw(panel, title, axis, SeriesLabelPosition::UpperLeft, curves);
         drawn.map_err(|error| BenchError::Drawing(error.to_string()))?;
     }
-    drop(area); // ends the document
+    drop(area); // completes the SVG document
     Ok(svg)
 }
 
@@ -207,7 +207,7 @@ fn draw(
     Ok(())
 }
 
-/// Labels on all ticks of a logarithmic axis would overlap.
+/// Labels only the ticks that start with 1, 2 or 5. Labels on all ticks of a logarithmic axis would overlap.
 fn tick_label(figure: f64) -> String {
     if format!("{figure:.0e}").starts_with(['1', '2', '5']) {
         readable(figure)
@@ -216,7 +216,7 @@ fn tick_label(figure: f64) -> String {
     }
 }
 
-/// Smallest and largest, not the same.
+/// Returns the range of an axis for these values. The upper end is at least twice the lower end.
 fn range(figures: impl Iterator<Item = f64>) -> (f64, f64) {
     let (low, high) = figures.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), figure| {
         (low.min(figure), high.max(figure))

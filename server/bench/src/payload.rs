@@ -1,4 +1,4 @@
-//! Incompressible payloads that cost nothing to make and that a reader can check.
+//! Generates incompressible payloads. They are deterministic, so a reader can verify them, and need no allocation.
 
 use std::sync::LazyLock;
 
@@ -6,12 +6,11 @@ use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
-/// The largest payload of a benchmark, bytes.
+/// The largest payload of a benchmark, in bytes.
 pub const MAX_PAYLOAD_BYTES: u32 = 1 << 20;
 const POOL_BYTES: usize = 4 << 20;
 
-/// The payload of entry `index` of `group`: a slice of one random pool, at a place that both
-/// numbers decide.
+/// Returns the payload of entry `index` of `group`. It is a slice of one random pool, at an offset derived from both numbers.
 pub(super) fn payload(group: u32, index: u64, bytes: u32) -> Bytes {
     let bytes = bytes.min(MAX_PAYLOAD_BYTES) as usize;
     let mut hash = u64::from(group)

@@ -1,4 +1,4 @@
-//! A sweep in the terminal: a table, and two curves.
+//! Renders a sweep of the append workload for the terminal, as a table and two charts.
 
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
@@ -7,10 +7,10 @@ use textplots::{Chart, LabelBuilder, LabelFormat, Plot, Shape};
 use super::report::AppendReport;
 use super::sweep::Sweep;
 
-/// Size of a chart in dots; a character is two by four.
+/// The width and height of a chart, in Braille dots. One character has two by four dots.
 const CHART_DOTS: (u32, u32) = (140, 60);
 
-/// The whole text.
+/// Renders the table and both charts.
 pub(super) fn text(sweep: &Sweep) -> String {
     let part = |title: &str, figure: fn(&AppendReport) -> f64| {
         let order = order(sweep, figure);
@@ -24,7 +24,7 @@ pub(super) fn text(sweep: &Sweep) -> String {
     )
 }
 
-/// Which line is which, where there are several.
+/// Returns a legend that lists the curves from top to bottom. It is empty if there is only one curve.
 fn order(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
     let groups = sweep.groups().into_iter();
     let ends = groups.filter_map(|groups| Some((figure(sweep.row(groups).last()?), groups)));
@@ -40,7 +40,7 @@ fn order(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
     }
 }
 
-/// An empty table with right-aligned columns.
+/// Returns an empty table with right-aligned columns.
 pub(super) fn figure_table<'a>(header: impl IntoIterator<Item = &'a str>) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_HORIZONTAL_ONLY);
@@ -83,7 +83,7 @@ fn table(sweep: &Sweep) -> Table {
     table
 }
 
-/// Curves over the logarithm of the number of threads.
+/// Draws one curve for each number of groups, over the number of writers.
 fn chart(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
     let curve = |groups| {
         let row = sweep.row(groups);
@@ -93,7 +93,7 @@ fn chart(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
     over_powers_of_two(&sweep.groups().into_iter().map(curve).collect::<Vec<_>>())
 }
 
-/// Curves over a logarithmic horizontal axis.
+/// Draws curves over a logarithmic x-axis.
 pub(super) fn over_powers_of_two(curves: &[Vec<(f64, f64)>]) -> String {
     let dots = |curve: &Vec<(f64, f64)>| {
         curve

@@ -1,8 +1,8 @@
-//! The ceiling: the same appends into one bare file, with one flusher, one `pwrite` and one
-//! `fdatasync` for all that waits; no index, no recovery, nothing given back.
+//! The upper bound for the log's throughput: the same appends, written to one plain ("raw") file.
 //!
-//! The file is filled with zeros and synced first, then overwritten round and round, so that a sync
-//! writes no metadata.
+//! One flusher thread writes all pending appends with one `pwrite` and one `fdatasync`. The file has no index, no recovery and
+//! no space reclamation. It is first filled with zeros and synced, and then overwritten as a ring, so that a sync writes no
+//! metadata.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufReader, Read};
@@ -21,16 +21,16 @@ use super::sync_counter::SyncCounter;
 use super::{BenchError, Stop};
 
 const PAGE_BYTES: usize = 4096;
-/// Checksum and length before each record.
+/// The size of the checksum and the length that precede each record.
 const RECORD_HEADER_BYTES: usize = 8;
-/// What recovery reads at a time.
+/// The number of bytes that [`scan`] reads at a time.
 const SCAN_BYTES: usize = 1 << 20;
 
-/// What waits for the flusher.
+/// The records that wait for the flusher.
 #[derive(Default)]
 struct Pending {
     buffer: Vec<u8>,
-    /// Rises with each buffer that the flusher takes.
+    /// The number of buffers that the flusher has taken. The current buffer becomes epoch `epoch + 1`.
     epoch: u64,
 }
 
@@ -38,20 +38,20 @@ struct Shared {
     file: File,
     file_bytes: u64,
     pending: Mutex<Pending>,
-    /// Epochs that are durable.
+    /// The highest durable epoch.
     durable: AtomicU64,
-    /// Changes when an even, or an odd, epoch is durable: its neighbours sleep on.
+    /// The futex words for even and odd epochs. With two words, a completed epoch does not wake the writers of the next one.
     done: [AtomicU32; 2],
-    /// 1 when there may be work.
+    /// The futex word on which the flusher sleeps. It is 1 when the buffer may have records.
     work: AtomicU32,
     syncs: SyncCounter,
     failed: Mutex<Option<BenchError>>,
-    /// Ends the flusher.
+    /// Tells the flusher to exit.
     end: Stop,
     stop: Stop,
 }
 
-/// See the module's documentation.
+/// A raw file and its flusher thread.
 pub(super) struct Raw {
     shared: Arc<Shared>,
     flusher: Option<JoinHandle<()>>,
@@ -59,7 +59,7 @@ pub(super) struct Raw {
 }
 
 impl Raw {
-    /// A new file of `file_bytes` at `path`.
+    /// Creates a file of `file_bytes` at `path`, and starts its flusher.
     pub(super) fn create(
         path: &Path,
         file_bytes: u64,
@@ -67,8 +67,8 @@ impl Raw {
         stop: &Stop,
     ) -> Result<Self, BenchError> {
         let file = create(path)?;
-        // In small steps: big writes fill the page cache with large folios, and the kernel's
-        // `write_bytes` then counts a whole folio for every small overwrite.
+        // The file is filled page by page. Large writes would fill the page cache with large folios, and the kernel's
+        // `write_bytes` would then count a whole folio for every small overwrite.
         let page = [0; PAGE_BYTES];
         for offset in (0..file_bytes).step_by(PAGE_BYTES) {
             stop.check()?;
@@ -152,7 +152,7 @@ impl Shared {
         }
     }
 
-    /// One system call a batch: who finds the flusher called already calls it no more.
+    /// Wakes the flusher. Only the first writer of a batch makes the system call.
     fn call_flusher(&self) {
         if self.work.swap(1, Ordering::SeqCst) == 0 {
             wake_all(&raw const self.work);
@@ -214,7 +214,7 @@ impl Writer for RawWriter<'_> {
     }
 }
 
-/// Changes a word and wakes who sleeps on it.
+/// Increments a futex word, and wakes all threads that wait on it.
 fn change(word: &AtomicU32) {
     word.fetch_add(1, Ordering::SeqCst);
     wake_all(word);
@@ -226,7 +226,7 @@ pub(super) fn create(path: &Path) -> Result<File, BenchError> {
     file.map_err(BenchError::file("creating", path))
 }
 
-/// One record: checksum, length, the append's numbers, its payloads.
+/// Encodes one record: a checksum, the length, the append's group and indexes, and its payloads.
 pub(super) fn encode(out: &mut Vec<u8>, append: &Append, payload_bytes: u32) {
     let start = out.len();
     out.extend_from_slice(&[0; RECORD_HEADER_BYTES]);
@@ -245,7 +245,7 @@ pub(super) fn encode(out: &mut Vec<u8>, append: &Append, payload_bytes: u32) {
     out[start + 4..start + 8].copy_from_slice(&length.to_le_bytes());
 }
 
-/// Writes all rounds into a new file that grows, synced at the end: what [`scan`] reads.
+/// Appends all rounds to a new file, and syncs it once at the end. [`scan`] reads such a file.
 pub(super) fn load(
     path: &Path,
     rounds: impl Iterator<Item = Vec<Append>>,
@@ -273,7 +273,7 @@ pub(super) fn load(
     file.sync_all().map_err(BenchError::file("syncing", path))
 }
 
-/// Reads a file from front to end, checks every record, and returns how many entries it holds.
+/// Reads a whole file, verifies the checksum of every record, and returns the number of entries.
 pub(super) fn scan(path: &Path) -> Result<u64, BenchError> {
     let file = File::open(path).map_err(BenchError::file("opening", path))?;
     let mut file = BufReader::with_capacity(SCAN_BYTES, file);

@@ -1,5 +1,4 @@
-//! What the benchmarks print: one JSON object a run, with the same fields for every store that is
-//! compared.
+//! The reports of the log benchmarks. Each run prints one JSON object, with the same fields for every log store that is compared.
 
 use std::path::Path;
 
@@ -8,13 +7,13 @@ use serde::Serialize;
 use super::append::{Compaction, Plan, Seen};
 use super::measure::{Figure, Latency, MIB, count_f64, disk_usage, max_rss_mib};
 
-/// The name of this log among those it is compared with.
+/// The name of this log store in comparisons with others.
 pub(super) const BACKEND: &str = "multiraft";
 pub(super) const DEFAULT_VARIANT: &str = "default";
 const FSYNC_COUNTER: &str =
     "the log's Disk interface: syncs, and writes that are durable by themselves (O_DSYNC)";
 
-/// Of `append`. The figures cover the seconds after the warm-up.
+/// The report of `bench log append`. The results exclude the warm-up.
 #[derive(Debug, Clone, Serialize)]
 #[expect(missing_docs, reason = "names with their units")]
 pub struct AppendReport {
@@ -46,15 +45,15 @@ pub struct AppendReport {
     pub file_bytes_apparent: u64,
     pub device_bytes_written_per_payload_byte: Figure,
     pub device_flushes_per_s: Figure,
-    /// Bytes that the log wrote into its segments, padding included.
+    /// The bytes that the log wrote into its segments for each append, including padding.
     pub log_bytes_per_append: Figure,
-    /// Sync calls of the whole process, warm-up and the raw file included.
+    /// The sync calls of the whole process, including the warm-up and the raw file.
     pub fsyncs_of_run: u64,
-    /// The bare file in the same directory.
+    /// The results for a plain file in the same directory, unless `--no-raw` is given.
     pub raw: Option<RawAppend>,
 }
 
-/// The same appends into a bare file.
+/// The results of the same append workload on a plain ("raw") file.
 #[derive(Debug, Clone, Serialize)]
 #[expect(missing_docs, reason = "names with their units")]
 pub struct RawAppend {
@@ -63,7 +62,7 @@ pub struct RawAppend {
     pub fsyncs: u64,
     pub appends_per_fsync: Figure,
     pub cpu_s_per_million_appends: Figure,
-    /// How close the log comes: 1 is all that the file can do.
+    /// The log's throughput divided by the raw file's. 1 means that the log is as fast as the file.
     pub log_per_raw: Figure,
 }
 
@@ -114,7 +113,7 @@ impl AppendReport {
         }
     }
 
-    /// Puts the ceiling beside it.
+    /// Adds the results of the raw file to the report.
     pub(super) fn compare(&mut self, raw: &Seen) {
         let appends = count_f64(raw.latency.len());
         let per_s = raw.appends_per_s();
@@ -128,7 +127,7 @@ impl AppendReport {
         });
     }
 
-    /// One line for people.
+    /// Returns a one-line summary.
     pub fn summary(&self) -> String {
         let latency = &self.latency_us;
         let line = format!(
@@ -146,7 +145,7 @@ impl AppendReport {
     }
 }
 
-/// What all workloads on loaded data say.
+/// The fields that the reports of `recover`, `read` and `compact` share. They describe the data that was loaded first.
 #[derive(Debug, Clone, Serialize)]
 #[expect(missing_docs, reason = "names with their units")]
 pub struct LoadFields {
@@ -161,7 +160,7 @@ pub struct LoadFields {
     pub load_s: Figure,
 }
 
-/// Of `recover`.
+/// The report of `bench log recover`.
 #[derive(Debug, Clone, Serialize)]
 #[expect(missing_docs, reason = "names with their units")]
 pub struct RecoverReport {
@@ -181,18 +180,18 @@ pub struct RecoverReport {
     pub raw: Option<RawRecovery>,
 }
 
-/// The same entries scanned in a bare file.
+/// The results of scanning the same entries in a plain ("raw") file.
 #[derive(Debug, Clone, Serialize)]
 #[expect(missing_docs, reason = "names with their units")]
 pub struct RawRecovery {
     pub recovery_s: Figure,
     pub mib_per_s: Figure,
-    /// How close the log comes: 1 is as fast as the scan.
+    /// The time of the scan divided by the log's recovery time. 1 means that the recovery is as fast as the scan.
     pub raw_time_per_log_time: Figure,
 }
 
 impl RecoverReport {
-    /// One line for people.
+    /// Returns a one-line summary.
     pub fn summary(&self) -> String {
         let line = format!(
             "{:.3} s, {:.0} MiB/s of payload",
@@ -208,7 +207,7 @@ impl RecoverReport {
     }
 }
 
-/// Of `read`.
+/// The report of `bench log read`.
 #[derive(Debug, Clone, Serialize)]
 #[expect(missing_docs, reason = "names with their units")]
 pub struct ReadReport {
@@ -226,7 +225,7 @@ pub struct ReadReport {
 }
 
 impl ReadReport {
-    /// One line for people.
+    /// Returns a one-line summary.
     pub fn summary(&self) -> String {
         format!(
             "{:.0} entries/s, {:.0} MiB/s of payload",
@@ -235,7 +234,7 @@ impl ReadReport {
     }
 }
 
-/// Of `compact`.
+/// The report of `bench log compact`.
 #[derive(Debug, Clone, Serialize)]
 #[expect(missing_docs, reason = "names with their units")]
 pub struct CompactReport {
@@ -259,7 +258,7 @@ pub struct CompactReport {
 }
 
 impl CompactReport {
-    /// One line for people.
+    /// Returns a one-line summary.
     pub fn summary(&self) -> String {
         let mib = |bytes: u64| bytes >> 20;
         format!(

@@ -1,4 +1,6 @@
-//! The log as a node drives it: a shard appends one batch a turn, and the log's thread reports when it is durable.
+//! Drives the log asynchronously, as a node does.
+//!
+//! A shard is a thread that runs many groups. It submits one batch at a time, and the log's thread reports when that is durable.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use super::store::{Append, Store, Writer};
 /// How often a waiting shard checks whether the benchmark was stopped.
 const STOP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A durable ticket, or the failure of the log.
+/// The sequence number ("ticket") of a batch that is durable, or the failure of the log.
 type Outcome = Result<u64, LogError>;
 
 /// The inbox of each shard.

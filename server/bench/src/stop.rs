@@ -1,4 +1,4 @@
-//! The end that comes from outside: Ctrl-C, or a failure in another thread.
+//! Stops a benchmark early, after a signal or after a failure in one of its threads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,20 +8,20 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::{BenchError, Error};
 
-/// How often who waits looks whether it should go on.
+/// The interval at which a waiting thread checks whether it must stop.
 pub(super) const POLL: Duration = Duration::from_millis(50);
 
-/// Told once, seen by all threads of a benchmark.
+/// A stop flag that all threads of a benchmark share. Once set, it stays set.
 #[derive(Debug, Clone, Default)]
 pub struct Stop(Arc<AtomicBool>);
 
 impl Stop {
-    /// Everything ends soon.
+    /// Tells all threads of the benchmark to stop.
     pub fn set(&self) {
         self.0.store(true, Ordering::Release);
     }
 
-    /// Refuses when everything is to end.
+    /// Returns [`BenchError::Stopped`] if the flag is set.
     pub(super) fn check(&self) -> Result<(), BenchError> {
         if self.0.load(Ordering::Acquire) {
             return Err(BenchError::Stopped);
@@ -29,7 +29,7 @@ impl Stop {
         Ok(())
     }
 
-    /// Sleeps until `end`, or until `check` or somebody else says that it should stop.
+    /// Sleeps until `end`. Returns an error earlier if the flag is set or `check` fails.
     pub(super) fn sleep_until(
         &self,
         end: Instant,
@@ -47,7 +47,7 @@ impl Stop {
     }
 }
 
-/// SIGINT and SIGTERM. They no longer end the process, so that a benchmark can clean up.
+/// A listener for SIGINT and SIGTERM. It keeps them from terminating the process, so that a benchmark can clean up.
 pub(super) struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -69,7 +69,7 @@ impl Signals {
         }
     }
 
-    /// A signal cancels the work.
+    /// Awaits `work`, and cancels it if a signal arrives.
     pub(super) async fn run<T>(
         &mut self,
         work: impl Future<Output = Result<T, Error>>,
@@ -80,7 +80,9 @@ impl Signals {
         }
     }
 
-    /// Removes what a benchmark has `left` on servers. The benchmark's own failure comes first.
+    /// Runs `removal`, which deletes the benchmark's data from the servers. If it fails, a warning names that data as `left`.
+    ///
+    /// An error in `done`, the benchmark's own result, takes precedence over an error of the removal.
     pub(super) async fn clean_up(
         &mut self,
         done: Result<(), Error>,
@@ -94,7 +96,7 @@ impl Signals {
         done.and(removed)
     }
 
-    /// The work gets a thread, and a signal sets its [`Stop`].
+    /// Runs `work` on a blocking thread. A signal sets the [`Stop`] flag that `work` receives.
     pub(super) async fn run_blocking<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&Stop) -> T + Send + 'static,
@@ -106,7 +108,7 @@ impl Signals {
         done.expect("a benchmark does not panic")
     }
 
-    /// A signal sets `stop`, and the work ends by itself.
+    /// Awaits `work` without cancelling it. A signal sets `stop`, which `work` must check.
     pub(super) async fn run_to_end<T>(&mut self, stop: &Stop, work: impl Future<Output = T>) -> T {
         tokio::pin!(work);
         tokio::select! {

@@ -1,50 +1,50 @@
-//! What the append workload needs of what it measures: the log, or a bare file.
+//! The interface between the append workload and the store that it measures: the log, or plain files.
 
 use super::BenchError;
 
-/// Entries of a group that one append makes durable, with its hard state.
+/// One append to a group: consecutive entries, which become durable together with the group's hard state.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Append {
     pub(super) group: u32,
-    /// Index of its first entry.
+    /// The index of the first entry.
     pub(super) first: u64,
-    /// Number of entries.
+    /// The number of entries.
     pub(super) count: u64,
-    /// The last entry that the group no longer needs, if it says so with this append.
+    /// The index up to which this append also compacts the group's log, if it does.
     pub(super) compact_to: Option<u64>,
 }
 
 impl Append {
-    /// Index of its last entry.
+    /// Returns the index of the last entry.
     pub(super) fn last(&self) -> u64 {
         self.first + self.count - 1
     }
 
-    /// The commit index of its hard state: all before it.
+    /// Returns the commit index for the hard state. All entries before this append count as committed.
     pub(super) fn commit(&self) -> u64 {
         self.first - 1
     }
 }
 
-/// Something that makes appends of many threads durable.
+/// A store to which many threads append durably.
 pub(super) trait Store: Sync {
-    /// What one thread appends with.
+    /// Returns the handle through which the writer thread with this number appends.
     fn writer(&self, number: u32) -> impl Writer;
 
-    /// Sync calls so far.
+    /// Returns the number of sync calls so far.
     fn syncs(&self) -> u64;
 
-    /// Bytes written so far, if the store counts them.
+    /// Returns the bytes written so far, or zero if the store does not count them.
     fn written_bytes(&self) -> u64 {
         0
     }
 
-    /// Refuses when it cannot go on.
+    /// Returns an error if the store cannot continue, for example because its disk is full.
     fn check(&self) -> Result<(), BenchError>;
 }
 
-/// One thread's way in.
+/// One thread's handle to a [`Store`].
 pub(super) trait Writer {
-    /// Appends all; they are durable when it returns.
+    /// Writes all appends of the round, and returns when they are durable.
     fn append(&mut self, round: &[Append]) -> Result<(), BenchError>;
 }

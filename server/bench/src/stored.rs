@@ -1,6 +1,6 @@
-//! The workloads on data that is there: loading it, and recovering, reading and compacting it.
+//! The log workloads on existing data: `load` writes the data, and `recover`, `read` and `compact` measure it.
 //!
-//! The data is loaded by a child process, so that the one that measures starts out empty.
+//! A child process loads the data, so that the measuring process starts without memory or state from the load.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -24,23 +24,23 @@ use crate::args::{CompactBenchArgs, LoadArgs, LoadBenchArgs, ReadBenchArgs, Reco
 
 const LOG: &str = "log";
 const RAW: &str = "raw.log";
-/// What an entry takes beside its payload, at most, when each is appended alone.
+/// Upper bound for the bytes that an entry occupies in addition to its payload. It is reached if each entry is appended alone.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
-/// One part in so many is kept by a compaction.
+/// The compaction keeps one in this many entries of each group.
 const KEPT_SHARE: u64 = 10;
-/// The files are said to change no more when they did not for so long.
+/// Space reclamation counts as finished once the file sizes have not changed for this long.
 const SETTLED: Duration = Duration::from_secs(1);
-/// The longest wait for that.
+/// Upper bound for the wait until space reclamation has finished.
 const SETTLE_LIMIT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
 
-/// Index of the last entry of a group.
+/// Returns the index that a group's last entry has after the load.
 fn expected_last(args: &LoadArgs, group: u32) -> u64 {
     let groups = u64::from(args.groups);
     args.entries / groups + u64::from(u64::from(group - 1) < args.entries % groups)
 }
 
-/// All that is loaded, write by write: groups interleaved, a few entries of a group at a time.
+/// Returns the appends of the load, with one round for each write. The groups are interleaved, a few entries at a time.
 fn rounds(args: &LoadArgs) -> impl Iterator<Item = Vec<Append>> {
     let passes = expected_last(args, 1).div_ceil(args.batch);
     let appends = (0..passes).flat_map(|pass| (1..=args.groups).map(move |group| (pass, group)));
@@ -60,7 +60,7 @@ fn rounds(args: &LoadArgs) -> impl Iterator<Item = Vec<Append>> {
     })
 }
 
-/// What the data takes on the disk, and some room.
+/// Returns the disk space that the data needs, including a margin.
 fn needed_bytes(args: &LoadArgs) -> u64 {
     let entry = u64::from(args.payload) + ENTRY_OVERHEAD_BYTES;
     args.entries.saturating_mul(entry) + MARGIN_BYTES
@@ -70,7 +70,7 @@ fn payload_bytes(args: &LoadArgs) -> f64 {
     count_f64(args.entries) * f64::from(args.payload)
 }
 
-/// Writes all entries; durable when it returns. Prints the seconds that it took.
+/// Writes all entries durably, and prints the elapsed seconds.
 pub(super) fn load(args: &LoadBenchArgs, stop: &Stop) -> Result<(), BenchError> {
     let own;
     let dir = if let Some(dir) = &args.into {
@@ -92,12 +92,12 @@ pub(super) fn load(args: &LoadBenchArgs, stop: &Stop) -> Result<(), BenchError> 
         raw::load(&dir.join(RAW), rounds(&args.load), args.load.payload, stop)?;
     }
     if args.crash {
-        std::process::exit(0); // not a word to the log
+        std::process::exit(0); // simulates a crash: the log is not closed
     }
     Ok(())
 }
 
-/// Loads in a child process; returns the seconds that it took.
+/// Loads the data in a child process. Returns the seconds that the load took.
 fn load_in_child(
     args: &LoadArgs,
     dir: &Path,
@@ -123,7 +123,7 @@ fn load_in_child(
     Ok(output.trim().parse().unwrap_or(f64::NAN))
 }
 
-/// Runs a child, and returns what it printed. It ends when everything is to stop.
+/// Runs a child process, and returns its standard output. The child is killed if `stop` is set.
 pub(super) fn run_child(
     mut command: Command,
     what: &'static str,
@@ -169,7 +169,7 @@ fn fields(args: &LoadArgs, bench: &'static str, is_cold: bool, load_s: f64) -> L
     }
 }
 
-/// Opens the log again and asks it for the last index of each group.
+/// Loads the data, and measures how long the log takes to reopen. Then checks the last index of each group.
 pub(super) fn recover(args: &RecoverBenchArgs, stop: &Stop) -> Result<RecoverReport, BenchError> {
     let load = &args.load;
     let needed = needed_bytes(load) * if args.no_raw { 1 } else { 2 };
@@ -213,7 +213,7 @@ pub(super) fn recover(args: &RecoverBenchArgs, stop: &Stop) -> Result<RecoverRep
     })
 }
 
-/// The same entries from a bare file, checked from front to end.
+/// Measures a scan of the same entries in a plain file, for comparison.
 fn recover_raw(args: &LoadArgs, work: &WorkDir, log_s: f64) -> Result<RawRecovery, BenchError> {
     let started = Instant::now();
     let entries = raw::scan(&work.path().join(RAW))?;
@@ -232,7 +232,7 @@ fn recover_raw(args: &LoadArgs, work: &WorkDir, log_s: f64) -> Result<RawRecover
     })
 }
 
-/// What the threads that read have read.
+/// The counts of the reader threads: groups read, entries read, and entries with wrong content.
 #[derive(Default)]
 struct Read {
     groups: u64,
@@ -240,7 +240,7 @@ struct Read {
     wrong: u64,
 }
 
-/// Threads read random groups from their first to their last entry, and check every entry.
+/// Measures reads. Each thread reads random groups from their first to their last entry, and verifies every entry.
 pub(super) fn read(args: &ReadBenchArgs, stop: &Stop) -> Result<ReadReport, BenchError> {
     let load = &args.load;
     let work = WorkDir::create(&args.place.dir, needed_bytes(load), args.place.keep)?;
@@ -310,7 +310,7 @@ fn read_until(
     Ok(read)
 }
 
-/// Compacts each group to its last tenth and waits until the log has given the space back.
+/// Compacts each group to its last tenth, and measures how long the log takes to reclaim the space.
 pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactReport, BenchError> {
     let load = &args.load;
     let work = WorkDir::create(&args.place.dir, needed_bytes(load), args.place.keep)?;
@@ -320,7 +320,7 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
     let before_files = disk_usage(&log);
     let before = Spent::now(work.path(), store.syncs());
     let started = Instant::now();
-    // First and last entry that stay.
+    // Returns the first and last index that a group keeps.
     let kept = |group: u32| {
         let last = expected_last(load, group);
         (last - (last / KEPT_SHARE).max(1) + 1, last)

@@ -1,4 +1,4 @@
-//! The append workload for many numbers of threads and groups, a short time each.
+//! Runs the append workload briefly for each combination ("cell") of a number of groups and a number of writer threads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,31 +11,32 @@ use super::work_dir::{MARGIN_BYTES, WorkDir};
 use super::{BenchError, Stop, append_to_log};
 use crate::args::AppendBenchArgs;
 
-/// All that was measured.
+/// The results of a sweep.
 #[derive(Default)]
 pub(super) struct Sweep {
-    /// By groups, then by threads.
+    /// The reports, sorted by the number of groups and then by the number of threads.
     pub(super) cells: Vec<AppendReport>,
-    /// The appends per second that a bare file takes, by threads; empty if it was not measured.
+    /// The appends per second of a plain file, by the number of threads. It is empty with `--no-raw`.
     pub(super) raw: BTreeMap<u32, f64>,
 }
 
 impl Sweep {
-    /// The numbers of groups, rising.
+    /// Returns the measured numbers of groups, in ascending order.
     pub(super) fn groups(&self) -> Vec<u32> {
         let mut groups: Vec<u32> = self.cells.iter().map(|cell| cell.groups).collect();
         groups.dedup();
         groups
     }
 
-    /// The cells with so many groups, by threads.
+    /// Returns the reports for this number of groups, sorted by the number of threads.
     pub(super) fn row(&self, groups: u32) -> impl Iterator<Item = &AppendReport> {
         self.cells.iter().filter(move |cell| cell.groups == groups)
     }
 }
 
-/// The numbers of groups and threads to measure: a group always has the same thread, so there are
-/// never more threads than groups.
+/// Returns the combinations of groups and threads to measure.
+///
+/// Each group belongs to one thread, so a combination is skipped if it has fewer than `--depth` groups for each thread.
 pub(super) fn cells(args: &AppendBenchArgs) -> Vec<(u32, u32)> {
     let rising = |numbers: &[u32]| numbers.iter().copied().collect::<BTreeSet<_>>();
     let (groups, writers) = (rising(&args.sweep_groups), rising(&args.sweep_writers));
@@ -47,7 +48,7 @@ pub(super) fn cells(args: &AppendBenchArgs) -> Vec<(u32, u32)> {
         .collect()
 }
 
-/// Measures every cell on a new log, and the bare file for every number of threads.
+/// Measures each combination on a new log, and then a plain file for each number of threads.
 pub(super) fn run(args: &AppendBenchArgs, plan: &Plan, stop: &Stop) -> Result<Sweep, BenchError> {
     let cells = cells(args);
     let most_groups = cells.iter().map(|cell| cell.0).max().unwrap_or(1);

@@ -1,13 +1,12 @@
-//! The count of a benchmark's own syncs. The log's disk counts by itself.
+//! Counts the syncs that a benchmark makes itself. The log's `Disk` has its own counter.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// What a new log syncs beside its disk: its directory's name, its identity's bytes and its
-/// identity's name.
+/// The syncs of a new log that bypass its `Disk`: its directory's entry, and the content and the entry of its identity file.
 pub(super) const NEW_LOG_SYNCS: u64 = 3;
 
-/// Sync calls so far; clones share the count.
+/// A counter of sync calls. Its clones share the count.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SyncCounter(Arc<AtomicU64>);
 
@@ -16,7 +15,7 @@ impl SyncCounter {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Counts a call, whatever comes of it.
+    /// Counts one sync call, whether or not it succeeds.
     pub(super) fn count(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }

@@ -1,7 +1,7 @@
-//! `multiraft bench tenants`: many small Kubernetes control planes against any etcd v3 endpoint.
+//! Runs `multiraft bench tenants`, which simulates many small Kubernetes control planes against any etcd v3 endpoint.
 //!
-//! Each tenant has objects of several kinds, one watch for each kind, and an open loop of an API server's calls. A latency
-//! counts from the moment when the call was due, so a stall is not hidden.
+//! Each control plane ("tenant") has objects of several kinds, and one watch for each kind. It makes an API server's calls in an
+//! open loop. Latency is measured from the time at which a call was scheduled, so that a stall is not hidden.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -34,9 +34,9 @@ mod tenant;
 mod watch;
 
 const WHAT: &str = "bench tenants";
-/// Tenants that are set up at a time.
+/// Upper bound for the tenants that are set up concurrently.
 const AT_ONCE: usize = 8;
-/// How long the last events may take.
+/// How long the benchmark waits for outstanding watch events after the load has ended.
 const EVENT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Runs the benchmark, and prints its report.
@@ -65,7 +65,7 @@ pub(crate) fn start(args: TenantsArgs, options: Options, form: Form) -> Running 
         let mut scratch = Scratch::connect(&options).await?;
         let mut signals = Signals::listen()?;
         let done = async {
-            // A cancelled creation could take effect after the deletion, so a signal waits for it.
+            // A signal does not cancel the creation, because a cancelled request could take effect after the final deletion.
             let groups = scratch.create(args.tenants).await?;
             signals.run(publish(&args, &groups, &options, form)).await
         };
@@ -93,7 +93,7 @@ async fn publish(
     print(form, &report, &report.text())
 }
 
-/// `groups` has the group of each tenant, or is empty if groups do not separate them.
+/// Runs one measurement with `count` tenants. `groups` has each tenant's group id, or is empty without `--isolation group`.
 async fn measure(
     count: u32,
     args: &Arc<TenantsArgs>,

@@ -1,4 +1,4 @@
-//! What the servers' processes spend, from `/proc`.
+//! Reads the CPU time, disk writes and memory of the server processes from `/proc`.
 
 use std::fs::read_to_string;
 
@@ -10,7 +10,7 @@ use crate::{BenchError, Figure};
 /// Linux reports CPU time in hundredths of a second.
 pub(super) const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Sums over processes.
+/// The resource counters at one moment, summed over the processes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Usage {
     cpu_ticks: u64,
@@ -18,7 +18,7 @@ pub(super) struct Usage {
     pss_kib: u64,
 }
 
-/// The servers during the measurement.
+/// The servers' resource usage during the measurement.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct Servers {
     pub cores: Figure,
@@ -34,7 +34,7 @@ impl Usage {
                 let path = format!("/proc/{pid}/{name}");
                 read_to_string(&path).map_err(BenchError::file("reading", path.as_ref()))
             };
-            // The process's name may hold spaces.
+            // The fields are counted from the end of the process's name, which may contain spaces.
             let stat = read("stat")?;
             let fields = stat
                 .rsplit(')')

@@ -1,8 +1,8 @@
-//! A benchmark's own new directory, and how it goes away.
+//! Creates and removes the directory in which a benchmark works.
 //!
 //! Invariants:
-//! - Nothing is written, emptied or deleted outside of it, and it never was there before.
-//! - It goes when the benchmark ends, in whatever way short of `kill -9`, unless it is to be kept.
+//! - The directory is always new. Nothing outside it is written, truncated or deleted.
+//! - The directory is removed however the benchmark ends, except after `kill -9` or with `--keep`.
 
 use std::fs::DirBuilder;
 use std::io;
@@ -13,17 +13,17 @@ use multiraft_kv::disk_space::free_bytes;
 
 use super::BenchError;
 
-/// What a log needs beside its data: segments made ahead of need, and its reserve.
+/// The disk space that a log needs in addition to its data, for preallocated segments and its reserve of free space.
 pub(super) const MARGIN_BYTES: u64 = 768 << 20;
 
-/// The magic number of a file system in memory.
+/// The file system type of tmpfs, as `statfs` reports it.
 const TMPFS: i64 = 0x0102_1994;
 
-/// Attempts to remove a directory in which somebody still writes, and the pause between two.
+/// The number of attempts to remove a directory in which another thread still creates files.
 const REMOVALS: u32 = 50;
 const REMOVAL_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
 
-/// See the module's documentation.
+/// A benchmark's directory. Dropping the value removes the directory, unless `keep` is set.
 #[derive(Debug)]
 pub(super) struct WorkDir {
     path: PathBuf,
@@ -31,7 +31,7 @@ pub(super) struct WorkDir {
 }
 
 impl WorkDir {
-    /// A new directory in `dir`, which exists and has room for `needed_bytes`.
+    /// Creates a new directory in `dir`. Fails unless `dir` exists and has `needed_bytes` of free space.
     pub(super) fn create(dir: &Path, needed_bytes: u64, keep: bool) -> Result<Self, BenchError> {
         match std::fs::metadata(dir) {
             Ok(found) if found.is_dir() => {}
@@ -60,7 +60,7 @@ impl Drop for WorkDir {
             eprintln!("kept {}", self.path.display());
             return;
         }
-        // Whoever was stopped in the middle may still close its files.
+        // The removal is retried, because an interrupted thread may still be closing its files.
         for _ in 0..REMOVALS {
             match std::fs::remove_dir_all(&self.path) {
                 Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
@@ -77,7 +77,7 @@ impl Drop for WorkDir {
     }
 }
 
-/// Refuses a file system in memory.
+/// Fails if `dir` is on an in-memory file system.
 pub(super) fn check_disk(dir: &Path) -> Result<(), BenchError> {
     let found = rustix::fs::statfs(dir).map_err(io::Error::from);
     if found.map_err(BenchError::file("looking at", dir))?.f_type == TMPFS {
@@ -86,7 +86,7 @@ pub(super) fn check_disk(dir: &Path) -> Result<(), BenchError> {
     Ok(())
 }
 
-/// Refuses when the file system of `dir` has less than this left.
+/// Fails if the file system of `dir` has less than `needed_bytes` of free space.
 pub(super) fn check_room(dir: &Path, needed_bytes: u64) -> Result<(), BenchError> {
     let free_bytes = free_bytes(dir);
     let free_bytes = free_bytes.map_err(BenchError::file("asking for the free space of", dir))?;

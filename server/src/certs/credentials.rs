@@ -1,9 +1,13 @@
 //! The procedure that issues and revokes the credentials of a tenant. It parses no command line and prints nothing.
 //!
+//! A tenant is the user of one group. Its credentials have a generation number, which rises with each rotation. The cluster's
+//! directory (its metadata group) records the newest generation, and the oldest one that the nodes still accept.
+//!
 //! ```text
-//! check the authority ─▶ sign ─▶ stage the files ─▶ raise the generation ─▶ publish the files ─▶ revoke older generations
+//! check the CA ─▶ sign ─▶ stage the files ─▶ raise the generation ─▶ publish the files ─▶ revoke older generations
 //! ```
-//! In this order no failure leaves a tenant without a valid certificate: the former ones end only after the new one is delivered.
+//! With this order, no failure leaves a tenant without a valid certificate: the old ones are revoked only after the new one
+//! is delivered.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -22,13 +26,13 @@ use crate::cli::Failure;
 use crate::key_client::revision_request;
 
 const WHAT: &str = "credentials";
-/// The validity of a certificate from the cluster's authority.
+/// The default validity period of a certificate that the cluster's CA signs, in days.
 const DAYS: u16 = 365;
 
-/// What signs a tenant's certificate.
+/// The certificate authority (CA) that signs a tenant's certificate.
 pub(crate) enum Signer {
     Cluster(Box<ClusterAuthority>),
-    /// A new authority of the tenant. The file has the CA of the nodes.
+    /// A new CA for this tenant alone. The path names the file with the CA that verifies the nodes.
     Own(PathBuf),
 }
 
@@ -43,7 +47,7 @@ pub(crate) struct Request {
     pub on_warnings: fn(&[String]),
 }
 
-/// A tenant's certificate, the file with the CA of the nodes, and the new authority if there is one.
+/// A tenant's new certificate, the file with the CA that verifies the nodes, and the tenant's own new CA if it has one.
 pub(crate) struct Signed {
     pub client: KeyAndCertificate,
     pub ca: PathBuf,
@@ -51,9 +55,10 @@ pub(crate) struct Signed {
 }
 
 impl Request {
-    /// Returns the group's former record and the newest generation. Without a signer, no certificate is issued.
+    /// Performs the change. Returns the group's record from before the change, and the newest generation.
     ///
-    /// `stage` does the part of the delivery that is likely to fail. It runs before the cluster is changed.
+    /// Without a signer, no certificate is issued. `stage` does the part of the delivery that is likely to fail, and runs before
+    /// the cluster is changed. `publish` completes the delivery.
     pub async fn run<S>(
         &self,
         signer: Option<Signer>,
@@ -77,7 +82,7 @@ impl Request {
             let staged = stage(&group, issued)?;
             if let Some(public_key) = own_key {
                 if self.revokes_older {
-                    // The group may have no room for another authority.
+                    // A group's record holds a limited number of CAs. Revoking the older generations first frees their slots.
                     self.raise(&directory, &group, present, present).await?;
                 }
                 let authority = TenantAuthority {
@@ -120,7 +125,7 @@ impl Request {
                 let probe = sign(group.policy.unwrap_or_default().credential_generation)?;
                 let endpoint = directory.client().endpoint();
                 self.check_trusted(&probe, endpoint, &authority.dir).await?;
-                // The tenant verifies the nodes as this client has done.
+                // The tenant gets the same CA with which this client has verified the nodes.
                 let ca = self.options.cacert.clone();
                 let ca = ca.unwrap_or_else(|| authority.certificate_file());
                 (sign(generation)?, ca, None)
@@ -129,7 +134,9 @@ impl Request {
         Ok(Signed { client, ca, own })
     }
 
-    /// Two clusters often have the same id, so only a connection shows that the nodes trust the authority in `dir`.
+    /// Checks that the nodes trust the CA in `dir`, by connecting with a certificate that it has signed.
+    ///
+    /// Comparing cluster ids is not enough, because two clusters often have the same id.
     async fn check_trusted(
         &self,
         client: &KeyAndCertificate,
@@ -154,7 +161,7 @@ impl Request {
             tenant.answer(WHAT, tenant.kv().range(range)).await
         };
         match tried.await {
-            // Any response of the node comes after a handshake that has succeeded.
+            // Any response from the node, even an error, proves that the TLS handshake has succeeded.
             Err(Error::Status { status, .. }) if std::error::Error::source(&status).is_none() => {
                 Ok(())
             }
@@ -210,7 +217,7 @@ impl Request {
     }
 }
 
-/// A durable file with the mode 0600, which is deleted with its path.
+/// Writes and syncs a temporary file with mode 0600. Dropping the returned path deletes the file.
 pub(crate) fn private_file(dir: &Path, text: &str) -> io::Result<TempPath> {
     let mut file = NamedTempFile::new_in(dir)?;
     file.write_all(text.as_bytes())?;

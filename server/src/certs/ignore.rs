@@ -12,14 +12,14 @@ use crate::cli::print_note;
 /// The file with the Kubernetes Secrets of `group credentials`.
 pub(crate) const SECRETS_FILE: &str = "secrets.yaml";
 
-/// [`ignore_secret`] for a file whose name shows that it holds a private key.
+/// Calls [`ignore_secret`] if the file's name shows that it holds a private key.
 pub(crate) fn ignore_if_secret(file: &Path) {
     if usual_rule(file).is_some() {
         ignore_secret(file);
     }
 }
 
-/// Adds a rule to the `.gitignore` beside a file. A failure is only a warning.
+/// Adds a rule for the file to the `.gitignore` in its directory. A failure only prints a warning.
 pub(crate) fn ignore_secret(file: &Path) {
     let rule = usual_rule(file).map_or_else(|| exact_rule(file), str::to_owned);
     let rules = file.with_file_name(".gitignore");

@@ -1,4 +1,4 @@
-//! The revocation lists of both authorities: `ca.crl` and `peer-ca.crl`.
+//! Runs `certs revoke`, which maintains the certificate revocation lists (CRLs) of both CAs: `ca.crl` and `peer-ca.crl`.
 
 use std::error::Error;
 use std::io::Write;
@@ -46,7 +46,7 @@ fn read(file: &Path) -> Result<Pem, Box<dyn Error>> {
         .1)
 }
 
-/// The authority and the serial number of a certificate.
+/// Returns the file stem of the CA that signed a certificate, and the certificate's serial number.
 fn identify(dir: &Path, file: &Path) -> Result<(&'static str, SerialNumber), Box<dyn Error>> {
     let pem = read(file)?;
     let certificate = pem.parse_x509().map_err(|_| "this is no certificate")?;
@@ -62,7 +62,7 @@ fn identify(dir: &Path, file: &Path) -> Result<(&'static str, SerialNumber), Box
     Err(format!("no authority in {} has signed it", dir.display()).into())
 }
 
-/// A block of PEM, and its text.
+/// A parsed PEM block, and its original text.
 type Block = (Pem, String);
 
 fn read_all(file: &Path) -> Result<Vec<Block>, Box<dyn Error>> {
@@ -77,7 +77,9 @@ fn read_all(file: &Path) -> Result<Vec<Block>, Box<dyn Error>> {
     Ok(blocks)
 }
 
-/// The newest list of each authority in `NAME.pem`, which has several while they are rotated. The first is the one that signs here.
+/// Returns the newest CRL of each CA in `NAME.pem`.
+///
+/// That file holds several CAs during a rotation. The first one is the CA that signs in this directory.
 fn lists(dir: &Path, name: &str) -> Result<Vec<Option<Block>>, Box<dyn Error>> {
     let file = path(dir, name, "crl");
     let exists = file.try_exists()?;
@@ -101,7 +103,7 @@ fn lists(dir: &Path, name: &str) -> Result<Vec<Option<Block>>, Box<dyn Error>> {
     Ok(newest)
 }
 
-/// Replaces an authority's list by a longer one, at once. The lists of the other authorities that are trusted stay.
+/// Adds serial numbers to a CA's CRL, and replaces the file atomically. The CRLs of the other trusted CAs stay in the file.
 fn extend(
     dir: &Path,
     name: &str,

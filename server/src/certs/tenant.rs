@@ -1,7 +1,7 @@
-//! Client certificates that name a tenant and a generation of its credentials.
+//! Issues client certificates that name a tenant (the user of one group) and a generation of its credentials.
 //!
-//! The URI that names the tenant also has the directory's random id. Every directory numbers its groups from the same first id,
-//! so a group id alone could name a tenant of another cluster.
+//! The URI that names the tenant also has the random id of the cluster's directory, which is its metadata group. Every directory
+//! numbers its groups from the same first id, so a group id alone could name a tenant of another cluster.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ impl KeyAndCertificate {
     }
 }
 
-/// A new authority for one generation of a tenant's credentials. It counts once the group's record has its public key.
+/// A new CA for one generation of a tenant's credentials. The nodes trust it once the group's record has its public key.
 pub(crate) struct OwnAuthority {
     pub files: KeyAndCertificate,
     issuer: Issuer<'static, KeyPair>,
@@ -70,25 +70,26 @@ impl OwnAuthority {
     }
 }
 
-/// A key as `EC PRIVATE KEY`. Most releases of Kamaji cannot sign with a key in PKCS #8.
+/// Encodes a key as `EC PRIVATE KEY` (SEC 1). Most releases of Kamaji cannot sign with a key in PKCS #8.
 fn sec1_pem(key: &KeyPair) -> Result<String, Box<dyn Error + Send + Sync>> {
     let outer = PrivateKeyInfoRef::try_from(key.serialized_der())?;
     let mut inner = EcPrivateKey::try_from(outer.private_key.as_bytes())?;
-    // PKCS #8 names the curve outside the key.
+    // PKCS #8 stores the curve outside the key structure, and SEC 1 needs it inside.
     inner.parameters = Some(EcParameters::NamedCurve(outer.algorithm.parameters_oid()?));
     let block = Pem::new("EC PRIVATE KEY", inner.to_der()?);
     let lines = EncodeConfig::new().set_line_ending(LineEnding::LF);
     Ok(pem::encode_config(&block, lines))
 }
 
-/// The cluster's authority for clients.
+/// The cluster's CA for client certificates.
 pub(crate) struct ClusterAuthority {
     authority: Authority,
     pub dir: PathBuf,
 }
 
 impl ClusterAuthority {
-    /// Refuses a key that does not belong to the authority's certificate. No node would accept what it signs.
+    /// Loads the CA from `dir`. Fails if the key does not match the CA's certificate, because no node would accept its
+    /// signatures.
     pub fn open(dir: &Path) -> Result<Self, Failure> {
         let authority = Authority::open(dir, CLIENTS)?;
         let [key, certificate] = ["key", "pem"].map(|end| path(dir, CLIENTS, end));
@@ -107,7 +108,7 @@ impl ClusterAuthority {
         path(&self.dir, CLIENTS, "pem")
     }
 
-    /// Refuses the authority of another cluster.
+    /// Fails if the CA belongs to another cluster.
     pub fn check_cluster(&self, cluster: u64) -> Result<(), Failure> {
         if self.authority.cluster == cluster {
             return Ok(());
@@ -119,7 +120,9 @@ impl ClusterAuthority {
         )))
     }
 
-    /// The certificate has no host name. [`TENANT_URI`] makes a node without a directory refuse it.
+    /// Issues a tenant's client certificate, which has no host name.
+    ///
+    /// The certificate includes [`TENANT_URI`], so that a node without a directory rejects it.
     pub fn sign(
         &self,
         name: &str,

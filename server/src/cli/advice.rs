@@ -1,6 +1,6 @@
-//! What to try after a failed call.
+//! Chooses the advice that is printed after a failed call.
 //!
-//! One gRPC code has many causes, so the message decides first. An unknown cause gets no advice rather than a guess.
+//! One gRPC code has many causes, so specific causes are checked before the code. An unknown cause gets no advice.
 
 use std::error::Error as _;
 
@@ -19,7 +19,7 @@ const OTHER_NODE: &str = "name another node in --endpoint";
 const WRONG_PROTOCOL: &str = "check that --endpoint is the address of the node's API, not that for Raft; a node with TLS needs --cacert";
 const REFUSED_CERTIFICATE: &str = "the node has refused the client's certificate: check that --cert is given, is signed by a CA \
     that the node trusts, and is neither expired nor revoked";
-/// The node's TLS alert is lost if the client is still writing when the connection closes.
+/// This advice mentions certificates, because a node's TLS alert is lost if the connection closes while the client is writing.
 const CLOSED: &str = "the connection was closed. A node with TLS does that without --cacert, or if it refuses the certificate in \
     --cert. Also check that --endpoint is the address of the node's API, not that for Raft";
 const CLOSED_DURING_WRITE: &str = "the connection was closed, so a write may have taken effect: read before you repeat it. A node \
@@ -27,7 +27,7 @@ const CLOSED_DURING_WRITE: &str = "the connection was closed, so a write may hav
     of the node's API, not that for Raft";
 const NO_TLS: &str = "the endpoint does not use TLS: write it without https://, and omit --cacert and MULTIRAFT_CACERT";
 const LOG_IN: &str = "the group has authentication enabled: give a valid --user NAME:PASSWORD";
-/// etcd's API has one error for the quota, the disk and the memory.
+/// etcd's API has one error for an exhausted quota, a full disk and a lack of memory.
 const NO_SPACE: &str = "the group is at its quota, unless `multiraft cluster status` shows a full disk, a lack of memory or an alarm. Delete keys and run \
     `multiraft kv compact`, or raise the quota with `multiraft group set GROUP --quota SIZE` (without a directory: \
     `serve --group-quota`)";
@@ -38,7 +38,7 @@ pub(super) fn for_connection(cause: &str) -> &'static str {
     if is_refused_certificate(cause) {
         return REFUSED_CERTIFICATE;
     }
-    // The first byte of the response begins no TLS record.
+    // The first byte of the response is not the start of a TLS record.
     if cause.contains("InvalidContentType") {
         return NO_TLS;
     }
@@ -77,7 +77,7 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
     {
         return Some(REFUSED_CERTIFICATE);
     }
-    // The node's message has the advice already.
+    // The node's message already includes advice.
     if message.contains("`multiraft ") || message.ends_with("replaced: try again") {
         return None;
     }
@@ -89,7 +89,7 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
             OTHER_NODE
         }
         Code::Unavailable | Code::NotFound if concerns_directory => "look at `multiraft node list`",
-        // These codes come from the connection: the other end has stopped, is no node, or speaks Raft or TLS there.
+        // These codes come from the transport: the server has stopped, is not a node, or expects Raft or TLS on that port.
         Code::Unknown | Code::Cancelled if is_write(what) => CLOSED_DURING_WRITE,
         Code::Unknown | Code::Cancelled => CLOSED,
         _ if message.contains("frame with invalid size") => WRONG_PROTOCOL,
@@ -110,7 +110,7 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
     })
 }
 
-/// etcd's clients compare these messages, so a node cannot add advice to them.
+/// Returns the advice for an error of etcd's API. A node cannot add advice itself, because etcd's clients compare the exact text.
 fn for_etcd_error(what: &str, error: EtcdError) -> Option<&'static str> {
     Some(match error {
         EtcdError::NoSpace => NO_SPACE,

@@ -249,7 +249,7 @@ async fn replica(group: Group) -> Result<ReplicaArgs, Failure> {
     Ok(ReplicaArgs { group, node })
 }
 
-/// The first release had no `--node`: a command about one node used the first reachable endpoint.
+/// Selects the first reachable endpoint as the target node. The first release did this, because it had no `--node`.
 async fn first_reachable(mut connection: ConnectionArgs) -> Result<NodeArgs, Failure> {
     if connection.endpoint.len() > 1 {
         let client = Client::connect_any(&connection.options()).await?;
@@ -261,8 +261,9 @@ async fn first_reachable(mut connection: ConnectionArgs) -> Result<NodeArgs, Fai
     })
 }
 
-/// The first release used group 1, whatever the node's default group was. A host name or a certificate that can select
-/// a group takes precedence, because group 1 would be the wrong group then.
+/// Selects group 1 if `--group` is absent, as the first release did regardless of the node's default group.
+///
+/// A host name or a certificate that can select a group takes precedence, because group 1 would then be the wrong group.
 fn default_to_group_1(keys: &mut KeyArgs) {
     let ConnectionArgs { endpoint, cert, .. } = &keys.connection;
     let may_select = cert.is_some() || endpoint.iter().any(|endpoint| may_name_group(endpoint));
@@ -285,7 +286,7 @@ async fn bootstrap(Members { members, group }: Members) -> Result<(), Failure> {
     .await
 }
 
-/// The file is an etcd snapshot, because the old format has no place for leases and users.
+/// Exports a group. The file is an etcd snapshot, because the first release's format cannot hold leases and users.
 async fn export(BackupFile { file, group }: BackupFile) -> Result<(), Failure> {
     let (group, connection) = group.split();
     let args = ExportArgs {
@@ -367,7 +368,7 @@ fn old_fields(mut status: StatusResponse) -> StatusResponse {
     status
 }
 
-/// The tables of nodes and of replicas, without the later columns. Their "size" is that of the log.
+/// Renders the tables of nodes and replicas without the columns of later releases. Their column "size" is the size of the log.
 fn old_tables(nodes: &[StatusResponse]) -> String {
     let old = |mut table: Table| {
         let cells = table.header().into_iter().flat_map(Row::cell_iter);
@@ -383,7 +384,7 @@ fn old_tables(nodes: &[StatusResponse]) -> String {
     [node_rows(nodes), replica_rows(nodes)].map(old).join("\n")
 }
 
-/// Unlike `kv get`, it escapes the value and ends it with a newline, also in a pipe.
+/// Prints the value of one key. Unlike `kv get`, it escapes the value and appends a newline even if the output is a pipe.
 async fn get(key: OsString, mut keys: KeyArgs) -> Result<(), Failure> {
     default_to_group_1(&mut keys);
     let key = kv_verbs::bytes_of(key);
@@ -407,7 +408,7 @@ async fn get(key: OsString, mut keys: KeyArgs) -> Result<(), Failure> {
 
 async fn range(mut args: GetArgs) -> Result<(), Failure> {
     default_to_group_1(&mut args.keys);
-    args.end.get_or_insert_with(|| "\0".into()); // in etcd's API, a range without an end
+    args.end.get_or_insert_with(|| "\0".into()); // in etcd's API, this end means no upper bound
     let answer = kv_verbs::read("range", &args.keys, kv_verbs::range_request(&args)).await?;
     kv_verbs::print_range(&args, &answer)
 }

@@ -1,4 +1,6 @@
-//! `multiraft backup`, and the two restores from its bucket.
+//! The subcommands of `multiraft backup`, which work on the continuous backup in an object storage bucket.
+//!
+//! `group restore` and `cluster restore` are also in this folder, because they read the same bucket.
 
 mod args;
 mod bucket_verbs;
@@ -19,7 +21,7 @@ use self::now_verb::NowArgs;
 use super::Failure;
 use super::output::print_either;
 
-/// In task order: set up, inspect and leave.
+/// The subcommands of `multiraft backup`, in the order of an operator's tasks: set up, inspect and erase.
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupVerb {
     /// Append a random key to a key file, or create the file.

@@ -8,7 +8,9 @@ use multiraft_transport::credentials::SEAT_STRIDE;
 
 use super::parsers::{parse_file_name, parse_host_name};
 
-/// A certificate with more names would approach the size limit of a TLS handshake.
+/// Upper bound for the seats in one certificate. More names would approach the size limit of a TLS handshake.
+///
+/// A seat is a machine's fixed number, under which each new disk gets a new node id.
 const MOST_SEATS: u32 = 1000;
 
 /// The subcommands of `multiraft certs`.
@@ -107,7 +109,7 @@ pub struct ClientCertArgs {
     pub days: u16,
 }
 
-/// The first and the last seat.
+/// Parses one seat, or a range such as `1-30`. Returns the first and the last seat.
 fn parse_seats(text: &str) -> Result<(u32, u32), String> {
     let seat = |text: &str| match text.parse() {
         Ok(seat @ 1..SEAT_STRIDE) => Ok(seat),

@@ -1,4 +1,4 @@
-//! How the verbs reach running nodes.
+//! The flags with which subcommands connect to running nodes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -87,7 +87,7 @@ pub struct ConnectionArgs {
 }
 
 impl ConnectionArgs {
-    /// The same for the client library. Its warnings go to standard error.
+    /// Converts the flags into options for the client library. The library's warnings go to standard error.
     pub(crate) fn options(&self) -> Options {
         let mut options = Options::default();
         options.endpoints.clone_from(&self.endpoint);
@@ -115,7 +115,7 @@ pub struct NodeArgs {
 }
 
 impl NodeArgs {
-    /// Connects to that node.
+    /// Connects to the selected node. `what` names the operation in error messages.
     pub(super) async fn connect(&self, what: &'static str) -> Result<Client, Error> {
         Client::connect_to(what, self.id, &self.connection.options()).await
     }

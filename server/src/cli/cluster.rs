@@ -1,4 +1,7 @@
-//! `multiraft cluster` and `multiraft top`.
+//! The subcommands of `multiraft cluster`, and `multiraft top`.
+//!
+//! Most of them call the cluster's directory: the Raft group that records all nodes and groups. Its planner places and moves
+//! replicas.
 
 mod cluster_verbs;
 mod plan_verb;
@@ -19,7 +22,7 @@ use super::parsers::{Address, parse_address, parse_voters};
 use super::record_text::parse_millis;
 use super::{ConnectionArgs, Failure, TopArgs};
 
-/// In task order: found, inspect, steer and recover.
+/// The subcommands of `multiraft cluster`, in the order of an operator's tasks: create, inspect, control and recover.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterVerb {
     /// Found the cluster's directory, which places, routes and heals groups.

@@ -1,4 +1,4 @@
-//! `multiraft config print`.
+//! Runs `config print`, which validates and prints the effective settings of `serve`.
 
 use std::fs::File;
 use std::io;
@@ -8,7 +8,9 @@ use multiraft_server_service::config::Given;
 
 use super::{Failure, print_line, print_note};
 
-/// An unreadable file is only a warning, because the node may run on another machine or as another user.
+/// Prints the settings, and checks the files that they name.
+///
+/// An unreadable file only causes a warning, because the node may run on another machine or as another user.
 pub(super) fn print(given: &Given) -> Result<(), Failure> {
     let settings = given.load()?;
     let printed = print_line(&settings.to_string());
@@ -23,7 +25,7 @@ pub(super) fn print(given: &Given) -> Result<(), Failure> {
     printed
 }
 
-/// A named pipe stays closed, because opening it would wait for its writer.
+/// Checks that this user can read the file. A named pipe is not opened, because that would block until it has a writer.
 fn check_readable(path: &Path) -> io::Result<()> {
     match path.metadata()? {
         found if found.is_dir() => Err(io::ErrorKind::IsADirectory.into()),

@@ -1,4 +1,4 @@
-//! The warning of a verb that lowers redundancy or costs a quorum, and its question on a terminal.
+//! Warns before a subcommand reduces a group's redundancy or destroys its quorum, and asks for confirmation on a terminal.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, stderr, stdin};
@@ -13,7 +13,7 @@ use multiraft_server_client::{Client, GroupRef};
 
 use super::{Failure, print_note};
 
-/// Prints the risks. Fails if there is one, and a person does not accept it.
+/// Prints the risks as warnings. If there are any and the session is interactive, fails unless the user confirms.
 pub(super) fn ask(what: &'static str, risks: &BTreeSet<String>) -> Result<(), Failure> {
     warn(risks);
     if risks.is_empty() || !stdin().is_terminal() || !stderr().is_terminal() {
@@ -34,7 +34,9 @@ pub(super) fn warn(risks: &BTreeSet<String>) {
     }
 }
 
-/// A fourth or sixth voter or zone survives no further failure, so its loss is no risk.
+/// Whether going from `before` to `after` voters or zones reduces fault tolerance.
+///
+/// A fourth or sixth voter or zone tolerates no additional failure, so losing it is no risk.
 fn is_weaker(before: usize, after: usize) -> bool {
     after < before && (after < 3 || after.div_ceil(2) < before.div_ceil(2))
 }
@@ -48,7 +50,7 @@ fn count_zones(directory: &Directory, ids: &[u32]) -> usize {
     nodes.map(|node| &node.zone).collect::<BTreeSet<_>>().len()
 }
 
-/// The risks of another number of voters. An empty `destination` leaves their nodes to the planner.
+/// Returns the risks of changing a group's voters. `destination` lists their nodes, or is empty if the planner chooses them.
 pub(super) async fn placement(
     directory: &Directory,
     group: &GroupRef,
@@ -63,7 +65,7 @@ pub(super) async fn placement(
     Ok(count.or(spread).into_iter().collect())
 }
 
-/// The risk that a node's groups find fewer zones without it.
+/// Returns a risk if the groups of `node` would be spread over fewer zones without that node.
 pub(super) async fn lost_zone(
     directory: &Directory,
     node: u32,
@@ -101,7 +103,7 @@ pub(super) async fn lost_zone(
     .into())
 }
 
-/// The risk of taking a node's vote in a group.
+/// Returns a risk if the group tolerates fewer failures once `node` is not a voter.
 pub(super) fn lost_vote(group: &GroupStatus, node: u32) -> Option<String> {
     let name = group_label(group.group_id, &group.name);
     let voters = (group.members.iter()).filter(|it| it.role() != Role::Observer);
@@ -109,14 +111,16 @@ pub(super) fn lost_vote(group: &GroupStatus, node: u32) -> Option<String> {
     fewer(&name, "voters", voters.count(), staying).filter(|_| staying > 0)
 }
 
-/// The same at a replica, for its own node unless another is named. The change itself reports an unknown group.
+/// Fetches the group's members from a replica, and returns the risk of [`lost_vote`]. `node` defaults to that replica's node.
+///
+/// An unknown group yields no risk, because the membership change itself reports that error.
 pub(super) async fn removal(client: &Client, group: u32, node: Option<u32>) -> BTreeSet<String> {
     let status = client.status(&[group.into()]).await.unwrap_or_default();
     let risk = |group| lost_vote(group, node.unwrap_or(status.node_id));
     status.groups.iter().filter_map(risk).collect()
 }
 
-/// The groups of these nodes that have no quorum without them and the nodes that are down or retired.
+/// Returns a risk for each group on `nodes` that has no quorum without them. Nodes that are down or retired count as absent.
 pub(super) async fn retirement(
     directory: &Directory,
     nodes: &[u32],

@@ -1,4 +1,4 @@
-//! The arguments of `dev`.
+//! The arguments of `multiraft dev`.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use clap::Args;
 
 use super::LoggingArgs;
 
-/// In `dev`, a node's Raft port is this much above its API port.
+/// The difference between a node's Raft port and its API port in `multiraft dev`.
 pub const RAFT_PORT_OFFSET: u16 = 100;
 
 /// The arguments of `multiraft dev`.

@@ -43,7 +43,7 @@ impl Documentation {
 fn print_completions(program: Command, shell: Shell) -> Result<(), Failure> {
     let mut program = map_flags(program, without_optional_value);
     let name = program.get_name().to_owned();
-    // The generator panics if a write fails, so it must not write to a pipe.
+    // The generator panics if a write fails, so it writes to a buffer and not to standard output, which may be a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut program, name, &mut script);
     print_line(String::from_utf8_lossy(&script).trim_end())
@@ -73,7 +73,7 @@ fn map_flags(command: Command, change: fn(Arg) -> Arg) -> Command {
         .mut_subcommands(|subcommand| map_flags(subcommand, change))
 }
 
-/// A switch accepts `=BOOL`, which a shell would complete as if the next word were its value.
+/// Removes the optional `=BOOL` from a boolean flag. Otherwise a shell would complete the next word as the flag's value.
 fn without_optional_value(flag: Arg) -> Arg {
     if !matches!(flag.get_action(), ArgAction::SetTrue) {
         return flag;
@@ -84,7 +84,7 @@ fn without_optional_value(flag: Arg) -> Arg {
         .hide_default_value(false)
 }
 
-/// Names the flag's environment variable, and omits what depends on the caller's environment.
+/// Adds the flag's environment variable to its help, and hides the values that depend on the current environment.
 fn for_man_page(flag: Arg) -> Arg {
     if flag.get_default_values() == [std::env::temp_dir().as_os_str()] {
         return flag.hide_default_value(true);

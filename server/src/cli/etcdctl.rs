@@ -1,12 +1,12 @@
-//! etcdctl's spellings of arguments that the program has under another name.
+//! Accepts etcdctl's spellings for arguments that this program has under other names.
 //!
-//! Each is a hidden flag that supplies the default of the program's own argument, so no subcommand reads it.
+//! Each spelling is a hidden flag that sets the default value of the program's own argument, so no subcommand has to read it.
 
 use clap::{Arg, ArgAction, Command};
 
-/// The command and its subcommands with these spellings.
+/// Adds etcdctl's spellings to the command and to all its subcommands.
 pub(super) fn with_etcdctl_spellings(mut command: Command) -> Command {
-    // A global flag is copied into subcommands, where the hidden flag would be missing.
+    // A global `--json` is skipped: clap copies it into subcommands, which would lack the hidden flag that it refers to.
     if find(&command, "json").is_some_and(|json| !json.is_global_set()) {
         let flag = choice("write-out", ["simple", "table", "json"]).short('w');
         command = supply(command, flag, "json", ("json", "true"));
@@ -17,13 +17,13 @@ pub(super) fn with_etcdctl_spellings(mut command: Command) -> Command {
     }
     if find(&command, "end").is_some() && find(&command, "prefix").is_some() {
         let flag = switch("from-key").conflicts_with("prefix");
-        command = supply(command, flag, "true", ("end", "\0")); // in etcd's API, a range without an end
+        command = supply(command, flag, "true", ("end", "\0")); // in etcd's API, this end means no upper bound
     }
     if command.get_name() == "add" && find(&command, "role").is_some() {
         command = supply(command, switch("learner"), "true", ("role", "observer"));
     }
     if command.get_name() == "get" && find(&command, "key").is_some() {
-        // The output for one key is its value anyway. No such output exists for a range.
+        // The flag needs no effect, because the output for one key is already only its value. It is rejected for a range.
         let mut others = vec!["end", "prefix", "from-key", "keys_only", "count_only"];
         others.retain(|id| find(&command, id).is_some());
         let flag = switch("print-value-only").requires("key");
@@ -45,7 +45,7 @@ fn choice<const N: usize>(name: &'static str, values: [&'static str; N]) -> Arg 
     Arg::new(name).long(name).hide(true).value_parser(values)
 }
 
-/// It takes only `true` and `false`, because [`supply`] compares the value as it was typed.
+/// Returns a hidden boolean flag. It accepts only `true` and `false`, because [`supply`] compares the value as it was typed.
 fn switch(name: &'static str) -> Arg {
     let flag = Arg::new(name).long(name).hide(true);
     flag.action(ArgAction::SetTrue)
@@ -53,7 +53,7 @@ fn switch(name: &'static str) -> Arg {
         .require_equals(true)
 }
 
-/// Adds a flag. If its value is `typed`, the argument `own` gets `value`.
+/// Adds `flag` to the command. If the user gives it the value `typed`, the argument with the id `own` defaults to `value`.
 fn supply(
     command: Command,
     flag: Arg,
@@ -77,7 +77,7 @@ mod tests {
 
     use crate::cli::tree::{Tree, with_aliases};
 
-    /// All arguments that the subcommand receives.
+    /// Returns the `Debug` text of all arguments that the subcommand receives.
     fn parse(line: &str) -> Result<String, clap::Error> {
         let words = std::iter::once("multiraft").chain(line.split(' '));
         let matches = with_aliases().try_get_matches_from(words)?;

@@ -1,4 +1,4 @@
-//! The file of an export, which gets its name only when it is whole.
+//! Writes an export file atomically: the data goes to a temporary file, which is renamed when it is complete.
 
 use std::ffi::OsString;
 use std::io;
@@ -9,7 +9,7 @@ use tokio::fs::File;
 
 use super::Failure;
 
-/// The directory in which a file is.
+/// Returns the directory that contains the file.
 fn directory(path: &Path) -> &Path {
     let parent = path
         .parent()
@@ -17,8 +17,10 @@ fn directory(path: &Path) -> &Path {
     parent.unwrap_or(Path::new("."))
 }
 
-/// A file under another name until it is whole: nobody else's, so that two copies to one place do not mix. It has all that
-/// the group has, passwords' hashes too, so nobody else may read it. Where it does not become whole it goes.
+/// Creates the temporary file for an export to `path`. Dropping the returned path deletes the file.
+///
+/// The name is unique, so that two exports to the same path do not mix. Only the owner can read the file, because it holds all
+/// data of the group, including password hashes.
 pub(super) fn partial_file(path: &Path) -> io::Result<(File, TempPath)> {
     let mut prefix = path.file_name().map(OsString::from).unwrap_or_default();
     prefix.push(".");
@@ -30,7 +32,7 @@ pub(super) fn partial_file(path: &Path) -> io::Result<(File, TempPath)> {
     Ok((File::from_std(file), name))
 }
 
-/// Makes the names of a directory durable, where the file system knows such a thing.
+/// Syncs a directory, to make a rename durable. Succeeds if the file system does not support that.
 async fn sync_directory(path: &Path) -> io::Result<()> {
     let synced = File::open(path).await?.sync_all().await;
     synced.or_else(|error| match error.kind() {
@@ -39,14 +41,14 @@ async fn sync_directory(path: &Path) -> io::Result<()> {
     })
 }
 
-/// The file of an export.
+/// The final path of an export, and whether an existing file there may be replaced.
 pub(super) struct Destination<'a> {
     pub path: &'a Path,
     pub may_exist: bool,
 }
 
 impl Destination<'_> {
-    /// A file that is there already may be the only good backup.
+    /// Fails if the file exists and may not be replaced. The existing file may be the only good backup.
     pub fn check_absent(&self) -> Result<(), Failure> {
         if self.may_exist || !self.path.exists() {
             return Ok(());
@@ -60,9 +62,9 @@ impl Destination<'_> {
         })
     }
 
-    /// Gives a file that is whole and durable its name.
+    /// Renames the complete and synced temporary file to the final path, and syncs the directory.
     pub async fn finish(&self, partial: TempPath) -> Result<(), Failure> {
-        self.check_absent()?; // it may have come meanwhile
+        self.check_absent()?; // the file may have been created during the export
         let at_target = |source| Failure::file(self.path, source);
         partial
             .persist(self.path)

@@ -1,4 +1,4 @@
-//! How a verb fails: the text, what to try, the exit code.
+//! The error type of all subcommands, with its message, its advice and its exit code.
 
 use std::error::Error;
 use std::io;
@@ -11,12 +11,12 @@ use tonic::Status;
 
 use super::{advice, print_note};
 
-/// Why a verb did not do what it was told.
+/// Why a subcommand has failed. The field `what` names the operation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum Failure {
-    /// The command line is wrong in a way that only shows late.
+    /// The command line is invalid in a way that the argument parser cannot detect.
     #[error("{message}")]
     Usage { message: String },
     #[error("configuration: {0}")]
@@ -26,7 +26,7 @@ pub enum Failure {
         endpoint: String,
         source: tonic::transport::Error,
     },
-    /// The node said no.
+    /// The node has responded with an error.
     #[error("{}", text::call_failure(what, endpoint, status))]
     Status {
         what: &'static str,
@@ -41,16 +41,16 @@ pub enum Failure {
     },
     #[error("get (NOT_FOUND): there is no key {key} in {}", group_text(group))]
     NoSuchKey { key: String, group: GroupRef },
-    /// The node sent what has no JSON form, such as a time before the year 1.
+    /// The response has a value that JSON cannot represent, such as a time before the year 1.
     #[error("{what} (DATA_LOSS): the answer has no JSON form: {source}")]
     Json {
         what: &'static str,
         source: serde_json::Error,
     },
-    /// Some of it was done.
+    /// The operation has partly taken effect. `left` describes the remainder.
     #[error("{what}: {left}")]
     Incomplete { what: &'static str, left: String },
-    /// Nothing was done.
+    /// The operation was rejected, and nothing was changed.
     #[error("{what}: {message}")]
     Refused { what: &'static str, message: String },
     #[error("{}: {source}", path.display())]
@@ -59,7 +59,7 @@ pub enum Failure {
     LogDamaged { problems: usize },
     #[error("standard output: {0}")]
     Output(#[from] io::Error),
-    /// A node in this process, or its files.
+    /// A node that runs in this process has failed, or an operation on its files has.
     #[error("{what}: {}", chain(source.as_ref()))]
     Node {
         what: &'static str,
@@ -108,19 +108,19 @@ pub(super) fn report_warning(warning: Warning) {
 }
 
 impl Failure {
-    /// A mistake in the command line.
+    /// Returns the failure for an invalid command line.
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         let message = message.into();
         Self::Usage { message }
     }
 
-    /// A failure to read or write this file.
+    /// Returns the failure for an I/O error on this file.
     pub(crate) fn file(path: &Path, source: io::Error) -> Self {
         let path = path.to_owned();
         Self::File { path, source }
     }
 
-    /// A failure of a node in this process.
+    /// Returns the failure for an error of a node that runs in this process.
     pub fn node(what: &'static str, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::Node {
             what,
@@ -128,7 +128,9 @@ impl Failure {
         }
     }
 
-    /// The same, but a closed pipe is a failure like any other: for verbs that do more than print.
+    /// Turns a closed pipe, which is normally silent and has exit code 0, into an ordinary failure.
+    ///
+    /// Subcommands that do more than print use this, because a closed pipe may have interrupted their work.
     #[must_use]
     pub fn loud(self) -> Self {
         match self {
@@ -139,7 +141,7 @@ impl Failure {
         }
     }
 
-    /// The exit code of the process.
+    /// Returns the exit code: 2 for an invalid command line or configuration, 0 for a closed pipe, and otherwise 1.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Usage { .. } | Self::Config(_) => 2,
@@ -148,12 +150,12 @@ impl Failure {
         }
     }
 
-    /// The reader of our output has gone, as in `multiraft kv get | head`: it has all it wanted.
+    /// Whether the reader of standard output has exited, as in `multiraft kv get | head`. That is not an error.
     fn is_closed_pipe(&self) -> bool {
         matches!(self, Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe)
     }
 
-    /// Writes the text and the advice to standard error.
+    /// Writes the error message and the advice to standard error. A closed pipe is not reported.
     pub fn report(&self) {
         if self.is_closed_pipe() {
             return;
@@ -196,7 +198,7 @@ fn group_text(group: &GroupRef) -> String {
     }
 }
 
-/// The error and all its causes.
+/// Joins the messages of an error and all its causes, without repeating any.
 pub(super) fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -1,4 +1,4 @@
-//! `multiraft group`.
+//! Declares the subcommands of `multiraft group`, and dispatches each to its module.
 
 pub(super) mod backup_verbs;
 mod create_verb;
@@ -35,7 +35,7 @@ use super::{
     TransferArgs, status_verbs,
 };
 
-/// In task order: a tenant's life, backups, placement, members, upkeep and recovery.
+/// The subcommands of `multiraft group`, ordered by task: lifecycle, backups, placement, membership, maintenance and recovery.
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupVerb {
     /// Create groups.

@@ -1,4 +1,4 @@
-//! `multiraft kv`.
+//! Declares the subcommands of `multiraft kv`, which read, write and watch the keys of a group.
 
 pub(super) mod kv_args;
 pub(super) mod kv_verbs;

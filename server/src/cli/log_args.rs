@@ -1,4 +1,4 @@
-//! The arguments of `log`.
+//! The arguments of `multiraft log`, which inspects and repairs the Raft log of a stopped node.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -59,7 +59,7 @@ pub struct RepairArgs {
     pub quarantine: Option<Quarantine>,
 }
 
-/// The groups that an operator gives up.
+/// The ids of the groups that `log repair` quarantines. The node's replicas of these groups must then rejoin them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quarantine(pub BTreeSet<u32>);
 

@@ -1,4 +1,4 @@
-//! Where log messages go.
+//! Sets up the diagnostic log (`tracing`), which goes to standard error.
 
 use std::io::{self, IsTerminal};
 
@@ -9,7 +9,7 @@ use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
 
 use super::{Failure, LogFormat, LoggingArgs};
 
-/// The process's log. A thread writes its lines, and dropping this waits for those logged so far.
+/// A handle to the diagnostic log. A background thread writes the lines, and dropping the handle waits for the queued ones.
 pub struct Logging {
     filter: reload::Handle<EnvFilter, Registry>,
     audit: LevelFilter,
@@ -23,7 +23,7 @@ impl Drop for Logging {
 }
 
 impl Logging {
-    /// Takes the level of these arguments.
+    /// Changes the log level to the one in these arguments.
     pub fn set_level(&self, args: &LoggingArgs) -> Result<(), Failure> {
         let filter = args.filter(self.audit).map_err(Failure::usage)?;
         self.filter
@@ -32,11 +32,12 @@ impl Logging {
     }
 }
 
-/// Sends the process's log messages to standard error from now on. Call it once. The audit has a level of its own,
-/// unless the arguments name it.
+/// Starts sending the process's log messages to standard error. It must be called only once.
+///
+/// `audit` is the level of the audit messages, unless the arguments set a level for them.
 ///
 /// # Errors
-/// A level that does not exist.
+/// The arguments name an unknown level, or the writer thread cannot be started.
 pub fn start_logging(args: &LoggingArgs, audit: LevelFilter) -> Result<Logging, Failure> {
     let (layer, filter) = reload::Layer::new(args.filter(audit).map_err(Failure::usage)?);
     let subscriber = Registry::default().with(layer);

@@ -1,4 +1,4 @@
-//! `multiraft node`.
+//! Declares the subcommands of `multiraft node`, and dispatches each to its module.
 
 pub(super) mod event_line;
 pub(crate) mod node_args;
@@ -13,7 +13,7 @@ use self::node_verbs::wish;
 use self::watch_verb::Watch;
 use super::{ConnectionArgs, DrainArgs, Failure, NodeStatusArgs, status_verbs};
 
-/// In task order: inspect, maintain and remove.
+/// The subcommands of `multiraft node`, in the order of an operator's tasks: inspect, maintain and remove.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeVerb {
     /// List the nodes of the directory with their zones, health and load.

@@ -1,4 +1,4 @@
-//! Standard output: lines, bytes as text, messages as JSON.
+//! Prints text, values and protobuf messages (as JSON) to standard output, and notes to standard error.
 
 use std::io::{self, IsTerminal, Write as _};
 
@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use super::{Failure, escape, wrap};
 
-/// Writes the text and a line end to standard output.
+/// Writes the text and a newline to standard output.
 ///
 /// # Errors
-/// [`Failure::Output`]; with a closed pipe it is silent and its exit code 0.
+/// Returns [`Failure::Output`] if the write fails. For a closed pipe, that failure prints nothing and has exit code 0.
 pub fn print_line(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     writeln!(stdout, "{text}")?;
@@ -20,7 +20,7 @@ pub fn print_line(text: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes prose to standard output, wrapped for a terminal. Data needs [`print_line`].
+/// Writes prose to standard output, wrapped for a terminal. Data must not be wrapped, and uses [`print_line`].
 pub(crate) fn print_message(text: &str) -> Result<(), Failure> {
     print_line(&wrap::for_stream(&io::stdout(), text))
 }
@@ -30,12 +30,12 @@ pub(crate) fn print_note(text: &str) {
     print_unwrapped_note(&wrap::for_stream(&io::stderr(), text));
 }
 
-/// A closed standard error cannot be reported.
+/// Writes the text to standard error unchanged. A write error is ignored, because it cannot be reported anywhere.
 pub(super) fn print_unwrapped_note(text: &str) {
     writeln!(io::stderr(), "{text}").ok();
 }
 
-/// Prints a value: its bytes and nothing else into a file or a pipe, a readable line on a terminal.
+/// Prints a value. A file or a pipe gets exactly its bytes, and a terminal gets a readable line.
 pub(super) fn print_value(value: &[u8]) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     if stdout.is_terminal() {
@@ -46,7 +46,7 @@ pub(super) fn print_value(value: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints the JSON of the answer, or a message.
+/// Prints the response as JSON if `json` is set. Otherwise prints `text`, wrapped for a terminal.
 pub(super) fn print_answer<M: Message + Name>(
     what: &'static str,
     json: bool,
@@ -56,7 +56,7 @@ pub(super) fn print_answer<M: Message + Name>(
     print_data(what, json, answer, &wrap::for_stream(&io::stdout(), text))
 }
 
-/// Prints the JSON of the answer, or the unchanged text.
+/// Prints the response as JSON if `json` is set. Otherwise prints `text` without wrapping it.
 pub(super) fn print_data<M: Message + Name>(
     what: &'static str,
     json: bool,
@@ -70,10 +70,10 @@ pub(super) fn print_data<M: Message + Name>(
     }
 }
 
-/// The message in proto3 JSON form, on one line.
+/// Formats the message as proto3 JSON, on one line.
 ///
 /// # Errors
-/// A message with a time or duration that proto3 JSON cannot write.
+/// The message has a time or a duration that proto3 JSON cannot represent.
 pub fn json_line<M: Message + Name>(what: &'static str, message: &M) -> Result<String, Failure> {
     let descriptor = descriptor_pool()
         .get_message_by_name(&M::full_name())
@@ -85,8 +85,9 @@ pub fn json_line<M: Message + Name>(what: &'static str, message: &M) -> Result<S
     serde_json::to_string(&dynamic).map_err(|source| Failure::Json { what, source })
 }
 
-/// The bytes as they are if they are plain text, with its line ends and tabs; escaped otherwise,
-/// so that no value can take over a terminal.
+/// Returns the bytes unchanged if they are plain text, which may include newlines and tabs.
+///
+/// Other bytes are escaped, so that a value cannot send control sequences to a terminal.
 pub fn printable(bytes: &[u8]) -> String {
     let plain = |c: char| !c.is_control() || matches!(c, '\n' | '\t' | '\r');
     match std::str::from_utf8(bytes) {
@@ -95,7 +96,7 @@ pub fn printable(bytes: &[u8]) -> String {
     }
 }
 
-/// Prints the JSON with `--json`, and else the text.
+/// Prints `json` if `is_json` is set, and otherwise `text`.
 pub(super) fn print_either(is_json: bool, json: &Value, text: &str) -> Result<(), Failure> {
     if is_json {
         print_line(&json.to_string())

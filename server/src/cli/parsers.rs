@@ -1,4 +1,4 @@
-//! Parsers for the values of flags that `serve` does not have.
+//! Parses and checks the flag values of subcommands other than `serve`.
 
 use std::net::IpAddr;
 
@@ -7,7 +7,7 @@ use multiraft_server_client::address::parse_host;
 
 use super::Failure;
 
-/// Checks the `--confirm` of a replacement.
+/// Checks that `--confirm` names the group whose data is about to be replaced.
 pub(super) fn check_confirmed(
     group: &GroupRef,
     confirmed: Option<&GroupRef>,
@@ -20,13 +20,13 @@ pub(super) fn check_confirmed(
     })
 }
 
-/// A user with a password, as in `root:secret`.
+/// Parses a user name and a password, as in `root:secret`.
 pub(super) fn parse_user(text: &str) -> Result<(String, String), String> {
     let (name, password) = text.split_once(':').ok_or("write NAME:PASSWORD")?;
     Ok((name.to_owned(), password.to_owned()))
 }
 
-/// The name of a host or an address, for a certificate; `*.example.com` stands for all names right below example.com.
+/// Parses a host name or an IP address for a certificate. `*.example.com` stands for all names directly below example.com.
 pub(crate) fn parse_host_name(text: &str) -> Result<String, String> {
     let is_label = |label: &str| {
         let mut bytes = label.bytes();
@@ -43,7 +43,7 @@ pub(crate) fn parse_host_name(text: &str) -> Result<String, String> {
     }
 }
 
-/// A name that a file can have.
+/// Parses a name that is safe to use in a file name.
 pub(super) fn parse_file_name(text: &str) -> Result<String, String> {
     let mut chars = text.chars();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '@');
@@ -54,7 +54,7 @@ pub(super) fn parse_file_name(text: &str) -> Result<String, String> {
     }
 }
 
-/// A name that Kubernetes takes for a namespace, and at the start of other names.
+/// Parses a DNS label, which Kubernetes accepts as a namespace and as the start of other names.
 pub(super) fn parse_dns_label(text: &str) -> Result<String, String> {
     let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     if (1..=63).contains(&text.len())
@@ -74,7 +74,7 @@ pub(super) fn parse_voters(text: &str) -> Result<u32, &'static str> {
         .ok_or("write 1, 3 or 5")
 }
 
-/// A host with its port.
+/// An address in the form `HOST:PORT`.
 #[derive(Debug, Clone)]
 pub(crate) struct Address(pub String);
 

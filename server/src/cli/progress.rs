@@ -1,4 +1,4 @@
-//! The progress of verbs that wait for the planner.
+//! Shows the progress of subcommands that wait while the cluster's planner moves replicas.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +8,10 @@ use multiraft_server_client::cluster::Progress;
 use super::output::print_note;
 use super::record_text::{move_text, under_way};
 
-/// The least time between two lines of progress.
+/// The minimum time between two lines of progress.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 
-/// The flag of verbs that wait for the planner.
+/// The flag `--no-wait` of subcommands that wait for the planner.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct WaitArgs {
     /// Return once the directory has the request, and do not wait for the moves.
@@ -19,7 +19,7 @@ pub(crate) struct WaitArgs {
     pub no_wait: bool,
 }
 
-/// Writes the progress to standard error when it changes.
+/// Returns a callback that writes the progress to standard error when it changes.
 pub(super) fn show_progress(subject: String) -> impl FnMut(&Progress) {
     let mut last: Option<(String, Instant)> = None;
     move |progress| {

@@ -1,4 +1,4 @@
-//! The records of a directory as text.
+//! Formats the records that the directory (the cluster's metadata group) keeps of groups, nodes and replica moves.
 
 use std::time::{Duration, SystemTime};
 
@@ -30,7 +30,7 @@ pub(super) fn print_warnings(warnings: &[String]) {
     }
 }
 
-/// One line for each group.
+/// Formats each group with `line`, and joins the results with newlines.
 pub(super) fn lines(groups: &[GroupRecord], line: impl Fn(&GroupRecord) -> String) -> String {
     groups.iter().map(line).collect::<Vec<_>>().join("\n")
 }
@@ -43,7 +43,7 @@ pub(super) fn runs_on(group: &GroupRecord) -> String {
     )
 }
 
-/// The limits and labels that a group has for itself. Its port is left out.
+/// Returns a text for each limit and label that is set on the group itself. The port is not included.
 pub(super) fn settings(group: &GroupRecord) -> Vec<String> {
     let policy = group.policy.unwrap_or_default();
     let quota = policy.quota_bytes.map(|bytes| match bytes {
@@ -86,7 +86,7 @@ pub(super) fn wish_text(node: &NodeRecord) -> String {
     }
 }
 
-/// As in `3 to 4 (heal)`.
+/// Formats a replica move with its source node, destination node and reason, as in `3 to 4 (heal)`.
 pub(super) fn move_text(step: Option<Move>) -> String {
     let step = step.unwrap_or_default();
     let nodes = match (step.from, step.to) {
@@ -109,7 +109,7 @@ pub(super) fn under_way(step: &MoveState) -> String {
     }
 }
 
-/// A duration in milliseconds; at least one.
+/// Parses a duration, and returns it in milliseconds. The duration must be at least 1 ms.
 pub(super) fn parse_millis(text: &str) -> Result<u64, String> {
     let millis = u64::try_from(parse_duration(text)?.as_millis()).unwrap_or(u64::MAX);
     Some(millis)
@@ -117,7 +117,7 @@ pub(super) fn parse_millis(text: &str) -> Result<u64, String> {
         .ok_or("must be at least 1ms".to_owned())
 }
 
-/// A duration in the syntax of flags, as in `1h30m`.
+/// Formats a duration in the syntax of flags, as in `1h30m`.
 pub(super) fn time_text(millis: u64) -> String {
     if millis == 0 {
         return "0s".to_owned();
@@ -131,7 +131,9 @@ pub(super) fn time_text(millis: u64) -> String {
     parts.into_iter().flatten().collect()
 }
 
-/// The time that is left until a moment in milliseconds since 1970, rounded up to a second or, from an hour on, a minute.
+/// Formats the time that remains until a Unix time in milliseconds.
+///
+/// The result is rounded up to whole seconds, or to whole minutes from about an hour on.
 pub(super) fn time_until(end_millis: u64) -> String {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let seconds = Duration::from_millis(end_millis)
@@ -147,7 +149,7 @@ pub(super) fn time_until(end_millis: u64) -> String {
     )
 }
 
-/// As in `node 1, node 2`.
+/// Formats a list of nodes, as in `node 1, node 2`.
 pub(super) fn nodes_text(nodes: &[u32]) -> String {
     if nodes.is_empty() {
         return "nobody".to_owned();

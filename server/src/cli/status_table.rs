@@ -1,4 +1,4 @@
-//! The state of nodes and groups as tables.
+//! Renders the status of nodes and groups as tables.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,10 @@ use super::table::{fitted, table};
 
 pub(super) const NO_GROUPS: &str =
     "there are no groups here: start one with `multiraft group create`";
-/// The columns of `group list` that a narrow terminal loses. The leader stays, because it shows an outage.
+/// The columns of `group list` that are hidden on a narrow terminal. The leader is always shown, because it reveals an outage.
 pub(super) const OPTIONAL_IN_LIST: [&str; 3] = ["policy", "port", "members"];
 
-/// A row for each node: who it is, where it listens, what it holds, whom it reaches.
+/// Renders a table with a row for each node: its state, addresses, groups, connected peers and disk usage.
 pub fn node_table(nodes: &[StatusResponse]) -> String {
     let optional = [
         "data", "cluster", "log", "Raft", "version", "leads", "groups", "peers up", "free",
@@ -64,7 +64,7 @@ fn state_text(condition: NodeCondition) -> &'static str {
     }
 }
 
-/// The replica of each group that knows most.
+/// Returns the most up-to-date replica of each group, by group id.
 pub(super) fn newest_replicas(nodes: &[StatusResponse]) -> BTreeMap<u32, &GroupStatus> {
     let mut newest: BTreeMap<u32, &GroupStatus> = BTreeMap::new();
     for group in nodes.iter().flat_map(|node| &node.groups) {
@@ -84,7 +84,7 @@ pub(super) fn newest_replicas(nodes: &[StatusResponse]) -> BTreeMap<u32, &GroupS
     newest
 }
 
-/// A row for each group: what it is called, who is in it and leads it.
+/// Renders a table with a row for each group: its name, members, leader, port and size.
 pub(super) fn list_table(nodes: &[StatusResponse]) -> String {
     let newest = newest_replicas(nodes);
     if newest.is_empty() {
@@ -108,7 +108,7 @@ pub(super) fn list_table(nodes: &[StatusResponse]) -> String {
     fitted(table, &OPTIONAL_IN_LIST)
 }
 
-/// A row for each replica, those of one group together.
+/// Renders a table with a row for each replica, sorted by group and then by node.
 pub(super) fn group_table(nodes: &[StatusResponse]) -> String {
     if nodes.iter().all(|node| node.groups.is_empty()) {
         return NO_GROUPS.to_owned();
@@ -173,7 +173,7 @@ pub(super) fn replica_rows(nodes: &[StatusResponse]) -> Table {
     table
 }
 
-/// A row for each group: who is in it, who leads it in which term, and how far it is.
+/// Renders a table with a row for each group from 1 to `groups`: its members, leader, term and commit index.
 pub fn summary_table(nodes: &[StatusResponse], groups: u32) -> String {
     let mut table = table(&["group", "members", "leader", "term", "committed"]);
     for id in 1..=groups {
@@ -194,7 +194,7 @@ pub fn summary_table(nodes: &[StatusResponse], groups: u32) -> String {
     table.to_string()
 }
 
-/// The size and the quota. A witness and an older node report neither.
+/// Returns the cells for the size and the quota. Both are empty for a witness or an older node, which report neither.
 pub(super) fn usage(group: &GroupStatus) -> [String; 2] {
     let size = group.size_bytes.map(|bytes| HumanBytes(bytes).to_string());
     let quota = group.quota_bytes.map(|bytes| match bytes {
@@ -215,7 +215,7 @@ fn number_or_none(number: u64) -> String {
     }
 }
 
-/// An unknown role, of a newer node, as its number.
+/// Returns the name of the replica's role. An unknown role from a newer node is shown as its number.
 pub(super) fn role_text(group: &GroupStatus) -> String {
     match Role::try_from(group.role) {
         Ok(role) => role.as_str_name().to_ascii_lowercase().replace('_', "-"),
@@ -223,8 +223,7 @@ pub(super) fn role_text(group: &GroupStatus) -> String {
     }
 }
 
-/// Live bytes of the node's log, its size, and the group that keeps the oldest segment from being given
-/// back.
+/// Formats the live bytes and the file size of the node's log, and the group that prevents reclaiming the oldest segment.
 fn log_space(log: &LogStatus) -> String {
     let (live, file) = (HumanBytes(log.live_bytes), HumanBytes(log.file_bytes));
     let pin = match log.pinned_by {
@@ -246,8 +245,7 @@ fn free_space(log: &LogStatus) -> String {
     }
 }
 
-/// Why the replica serves nothing, if so; the committed entries that are not applied here, and of a leader the
-/// followers that lack entries.
+/// Formats the column "behind": the replica's failure if any, its unapplied entries, and for a leader its lagging followers.
 fn behind_text(group: &GroupStatus) -> String {
     let failure = (!group.failure.is_empty()).then(|| escape(group.failure.as_bytes()));
     let unapplied = group.commit_index.saturating_sub(group.applied_index);
@@ -346,7 +344,7 @@ mod tests {
         }
     }
 
-    /// The cells of the rows below the header.
+    /// Returns the cells of the rows below the header.
     fn cells(mut table: Table) -> Vec<Vec<String>> {
         let table = table.force_no_tty().to_string();
         let rows = table.lines().filter(|line| line.starts_with('│')).skip(1);

@@ -1,4 +1,4 @@
-//! The verbs that show nodes and groups.
+//! Runs `node status` and `group status`.
 
 use multiraft_proto::admin::StatusResponse;
 use multiraft_server_client::cluster::Directory;
@@ -8,7 +8,7 @@ use super::output::{json_line, print_line, print_message};
 use super::status_table::{group_table, node_table};
 use super::{ConnectionArgs, Failure, GroupStatusArgs, NodeStatusArgs};
 
-/// Shows the nodes with these ids, or without any the endpoints.
+/// Shows the nodes with these ids, or the endpoints if `ids` is empty.
 pub(super) async fn nodes(args: NodeStatusArgs, ids: &[u32]) -> Result<(), Failure> {
     if ids.is_empty() {
         return show(&args.connection, &[], node_table).await;
@@ -23,7 +23,7 @@ pub(super) async fn nodes(args: NodeStatusArgs, ids: &[u32]) -> Result<(), Failu
     show_each(&args.connection, ids, ask, node_table).await
 }
 
-/// Shows all replicas that the directory knows. The endpoints answer for a group that it cannot locate.
+/// Shows all replicas that the directory (the cluster's metadata group) can locate, or else the replicas on the endpoints.
 pub(super) async fn groups(args: GroupStatusArgs) -> Result<(), Failure> {
     if let Some(directory) = Directory::if_any("status", &args.connection.options()).await
         && let Ok(statuses) = directory.statuses(&args.groups).await
@@ -34,7 +34,7 @@ pub(super) async fn groups(args: GroupStatusArgs) -> Result<(), Failure> {
     show(&args.connection, &args.groups, group_table).await
 }
 
-/// Asks every endpoint, and shows what answered even if some did not.
+/// Requests the status of every endpoint, and prints the responses. Fails afterwards if any request has failed.
 pub(super) async fn show(
     args: &ConnectionArgs,
     groups: &[GroupRef],
@@ -43,7 +43,7 @@ pub(super) async fn show(
     show_as(args, groups, |status| status, table).await
 }
 
-/// The same, with each response passed through `select` first.
+/// Works like [`show`], and passes each response through `select` before printing it.
 pub(super) async fn show_as(
     args: &ConnectionArgs,
     groups: &[GroupRef],

@@ -1,4 +1,4 @@
-//! `multiraft store`: the key-value store of a stopped node.
+//! Runs `multiraft store`, which downgrades or salvages the key-value store of a stopped node.
 
 use std::path::{Path, PathBuf};
 

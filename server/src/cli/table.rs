@@ -1,4 +1,4 @@
-//! Tables that fit the terminal. A pipe gets all columns, and one line for each row.
+//! Fits tables to the width of the terminal. Output to a pipe has all columns, and one line for each row.
 
 use comfy_table::presets::UTF8_FULL_CONDENSED;
 use comfy_table::{Cell, ColumnConstraint, ContentArrangement, Table, Width};
@@ -16,7 +16,7 @@ pub(super) fn table(header: &[&str]) -> Table {
     table
 }
 
-/// Renders a table. The `optional` columns are hidden in their order, until no word has to be split.
+/// Renders a table. If it is too wide, the `optional` columns are hidden in the given order, until no word has to be split.
 pub(crate) fn fitted(mut table: Table, optional: &[&str]) -> String {
     let Some(width) = table.width().filter(|width| *width > 0) else {
         return table.force_no_tty().to_string();
@@ -55,9 +55,9 @@ pub(super) fn constrain(table: &mut Table, column: usize, constraint: ColumnCons
 struct Column {
     index: usize,
     title: String,
-    /// The width that splits no word and no short cell.
+    /// The smallest width at which no word is split and no short cell is wrapped.
     least: u16,
-    /// The width that wraps nothing.
+    /// The width at which no cell is wrapped.
     full: u16,
 }
 
@@ -79,7 +79,7 @@ fn columns(table: &Table) -> Vec<Column> {
     widths.into_iter().enumerate().map(column).collect()
 }
 
-/// What the columns and their borders leave of a width. `None`: they do not fit.
+/// Returns the part of `width` that remains after the columns' minimum widths and borders, or `None` if they do not fit.
 fn spare_width(columns: &[Column], width: u16) -> Option<u16> {
     columns.iter().try_fold(width - 1, |left, column| {
         left.checked_sub(column.least)?.checked_sub(PADDING + 1)

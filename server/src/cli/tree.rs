@@ -1,4 +1,4 @@
-//! The program's command line. Each noun declares and runs its verbs in its own module.
+//! The top level of the command line. Each subcommand declares and runs its own subcommands in its module.
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use multiraft_server_service::config::Given;
@@ -18,7 +18,7 @@ use crate::bench::BenchVerb;
 use crate::drop_in::EtcdArgs;
 use crate::{VERSION, dev, log_tool, serve};
 
-// The variants are in task order: run, use, operate, repair and measure.
+// The variants are in the order of an operator's tasks: run, use, operate, repair and measure.
 /// A storage node for thousands of Raft groups over one shared log.
 #[derive(Debug, Parser)]
 #[command(
@@ -118,7 +118,9 @@ impl Tree {
     }
 }
 
-/// All that the program accepts. The aliases are outside [`Tree`], because completion scripts offer hidden subcommands.
+/// Returns the complete command line, with the hidden aliases and etcdctl's spellings.
+///
+/// The aliases are not part of [`Tree`], because completion scripts would offer them although they are hidden.
 pub(crate) fn with_aliases() -> clap::Command {
     let aliases = with_usual_spellings(Alias::augment_subcommands(clap::Command::new("aliases")));
     let aliases = aliases.get_subcommands().cloned();

@@ -1,19 +1,21 @@
-//! Messages that fit the terminal. Lines break between words, but never within a command that a user may paste.
+//! Wraps messages to the width of the terminal. Lines break between words, but never within a command that a user may paste.
 
 use std::io::IsTerminal;
 
 use crossterm::terminal;
 
-/// The first words of a command without backticks. Such a command begins a line or follows a colon, and ends with the line.
+/// The program names that identify a command without backticks.
+///
+/// Such a command starts a line or follows a colon, and extends to the end of the line.
 const PROGRAMS: [&str; 3] = ["multiraft ", "etcdctl ", "kube-apiserver "];
 
-/// `None`: the stream is no terminal, or its width is unknown.
+/// Returns the terminal's width in columns, or `None` if the stream is not a terminal or the width is unknown.
 pub(super) fn terminal_width(stream: &impl IsTerminal) -> Option<usize> {
     let (width, _) = stream.is_terminal().then(terminal::size)?.ok()?;
     (width > 0).then_some(width.into())
 }
 
-/// A pipe gets the text unchanged.
+/// Wraps the text if the stream is a terminal, and otherwise returns it unchanged.
 pub(super) fn for_stream(stream: &impl IsTerminal, text: &str) -> String {
     let Some(width) = terminal_width(stream) else {
         return text.to_owned();
@@ -22,7 +24,7 @@ pub(super) fn for_stream(stream: &impl IsTerminal, text: &str) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Breaks one line, and repeats its indentation. A word or a command that exceeds the width stays whole.
+/// Wraps one line, and repeats its indentation on each new line. A word or a command that exceeds the width is not split.
 pub(crate) fn wrapped(line: &str, width: usize) -> Vec<String> {
     // Table rows and coloured lines have a layout of their own.
     if line.contains(['│', '\x1b']) {
@@ -48,7 +50,7 @@ pub(super) fn filled<'a>(units: impl IntoIterator<Item = &'a str>, width: usize)
     lines
 }
 
-/// The words and the commands of a line.
+/// Splits a line into the units that must not be broken: words and commands.
 fn units(mut rest: &str) -> Vec<&str> {
     let mut units: Vec<&str> = Vec::new();
     while !rest.is_empty() {

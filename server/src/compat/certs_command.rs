@@ -1,4 +1,4 @@
-//! The released types of `multiraft certs`, which know no seats.
+//! The released argument types of `multiraft certs`, and their conversion to the current ones. They lack the flag `--seat`.
 
 use std::path::PathBuf;
 
@@ -47,7 +47,7 @@ pub struct NodeCertArgs {
     pub days: u16,
 }
 
-/// Does what the arguments ask for.
+/// Runs a subcommand of `multiraft certs`.
 pub fn run(command: &CertsCommand) -> Result<(), Failure> {
     let verb = match command.clone() {
         CertsCommand::Init(args) => CertsVerb::Init(args),

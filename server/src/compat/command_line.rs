@@ -1,6 +1,6 @@
-//! The released types of the command line. They cannot gain a verb or a flag, so the program does not use them.
+//! The released types of the command line. A new subcommand or flag would break their users, so the program has its own types.
 //!
-//! [`run_client`] converts them into the verbs of `cli/tree.rs`. Later flags get their defaults.
+//! [`run_client`] converts them into the subcommands of `cli/tree.rs`. Flags that were added later get their default values.
 
 use clap::{Args, Parser, Subcommand};
 use multiraft_server_service::config::Given;
@@ -158,10 +158,10 @@ pub struct WatchArgs {
     pub connection: ConnectionArgs,
 }
 
-/// Does what a client verb asks for.
+/// Runs a subcommand that calls running nodes.
 ///
 /// # Errors
-/// What failed, ready to be reported.
+/// Returns the subcommand's failure, which [`Failure::report`] prints.
 pub async fn run_client(command: ClientCommand) -> Result<(), Failure> {
     match command {
         ClientCommand::Kv(command) => command.run().await,

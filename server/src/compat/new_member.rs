@@ -1,4 +1,4 @@
-//! [`groups::NewMember`] with the argument and error types of the command line.
+//! Wraps [`groups::NewMember`] of the client library, with the argument and error types of the command line.
 
 use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role;
@@ -9,12 +9,12 @@ use crate::cli::{ConnectionArgs, Failure};
 /// A running node that is to become a member of a group.
 pub struct NewMember {
     node: groups::NewMember,
-    /// Its entry in the membership.
+    /// The node's entry in the group's membership.
     pub member: MemberConfig,
 }
 
 impl NewMember {
-    /// See [`groups::NewMember::meet`].
+    /// Connects to the node, and asks it for its id and Raft address, as [`groups::NewMember::meet`] does.
     pub async fn meet(
         endpoint: &str,
         connection: &ConnectionArgs,
@@ -29,7 +29,7 @@ impl NewMember {
         })
     }
 
-    /// See [`groups::NewMember::join`].
+    /// Makes the node join a group with these members, and waits until it has its role, as [`groups::NewMember::join`] does.
     pub async fn join(&self, group_id: u32, members: Vec<MemberConfig>) -> Result<(), Failure> {
         let mut node = self.node.clone();
         node.member.clone_from(&self.member);

@@ -1,4 +1,6 @@
-//! The bucket of `dev`: a folder in its data directory, with a key and a configuration file beside it.
+//! Sets up the continuous backup of `multiraft dev`. A folder in its data directory serves as the bucket.
+//!
+//! The encryption key and a configuration file are stored beside that folder.
 
 use std::path::Path;
 use std::{fs, io};
@@ -12,7 +14,7 @@ use crate::cli::Failure;
 
 const FOLDER: &str = "backup";
 const KEY: &str = "backup.key";
-/// The file that the commands take with `--config`.
+/// The name of the configuration file, which the `backup` subcommands accept as `--config`.
 pub(super) const CONFIG: &str = "backup.toml";
 
 pub(super) fn prepare(data_dir: &Path) -> Result<BackupSettings, Failure> {
@@ -23,7 +25,7 @@ pub(super) fn prepare(data_dir: &Path) -> Result<BackupSettings, Failure> {
         if !key_file.exists() {
             keys::generate(&key_file)?;
         }
-        // A string of JSON is also one of TOML.
+        // A quoted JSON string is also a valid TOML string.
         let (url, key) = (
             json!(format!("file://{}", folder.display())),
             json!(key_file.to_string_lossy()),
@@ -41,7 +43,7 @@ pub(super) fn prepare(data_dir: &Path) -> Result<BackupSettings, Failure> {
     prepare().map_err(|source: io::Error| Failure::file(data_dir, source))
 }
 
-/// Deletes the backups of earlier runs, and nothing else that may be in the folder.
+/// Deletes the backups of earlier runs. Other entries of the folder are kept.
 pub(super) fn clear(data_dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(data_dir.join(FOLDER)).into_iter().flatten() {
         let entry = entry?;

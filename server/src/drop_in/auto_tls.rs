@@ -1,4 +1,4 @@
-//! The self-signed certificates of `--auto-tls` and `--peer-auto-tls`.
+//! Creates the self-signed certificates for etcd's flags `--auto-tls` and `--peer-auto-tls`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,11 +8,11 @@ use multiraft_transport::{CertificateFiles, PemFile};
 use crate::certs;
 use crate::cli::Failure;
 
-/// A certificate that the node makes for itself.
+/// A certificate that the node creates for itself.
 #[derive(Debug)]
 pub(super) struct SelfSigned {
     pub files: CertificateFiles,
-    /// Where the certificate is made, and where release 0.1.2 kept it. It moves to etcd's path when it is whole.
+    /// The path at which the certificate is generated, before it is moved to etcd's path. Release 0.1.2 kept it here permanently.
     source: PathBuf,
     hosts: Vec<String>,
     days: u16,
@@ -47,7 +47,7 @@ impl SelfSigned {
         }
     }
 
-    /// Makes the certificate, unless an earlier start has.
+    /// Creates the certificate and its key, unless an earlier start has done so.
     pub(super) fn make(&self) -> Result<(), Failure> {
         let (certificate, key) = (&self.files.certificate.path, &self.files.key.path);
         let is_written = |path: &Path| path.metadata().is_ok_and(|file| file.len() > 0);
@@ -58,19 +58,20 @@ impl SelfSigned {
         let is_of_release = is_written(&self.source) && is_written(&source_key);
         if !is_of_release {
             for part in [&self.source, &source_key] {
-                fs::remove_file(part).ok(); // of an interrupted start; the next step reports one that stays
+                fs::remove_file(part).ok(); // left by an interrupted start; `self_sign` reports a file that remains
             }
             certs::self_sign(&self.source, &self.hosts, self.days)?;
         }
         let dir = key.parent().unwrap_or(key);
         multiraft_logdb::create_private_dir(dir)
             .map_err(|error| Failure::node(super::NAME, error))?;
-        fs::remove_file(certificate).ok(); // a kill must not leave it beside another key
+        fs::remove_file(certificate).ok(); // a crash must not leave the old certificate beside the new key
         let place = |from: &Path, to: &Path| {
             if !is_of_release {
                 return fs::rename(from, to);
             }
-            // A rollback, and clients with the former path, find the same certificate.
+            // The files of release 0.1.2 stay in place, so that a rollback and clients with the old path find the same
+            // certificate.
             fs::remove_file(to).ok();
             fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop))
         };

@@ -1,6 +1,7 @@
-//! The identity of a member with a new data directory, from `--initial-cluster` or a restore, and from its peers.
+//! Determines the cluster id and node id of an etcd member that starts with a new data directory.
 //!
-//! Founders number themselves in the order of their peer URLs. A later member has the id that `MemberAdd` has drawn.
+//! The inputs are `--initial-cluster` or a restored snapshot, and the responses of the peers. The initial members ("founders")
+//! number themselves in the order of their peer URLs. A member that joins later has the id that `MemberAdd` chose for it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,26 +21,26 @@ use super::url::Url;
 use super::{NAME, in_directory, refused};
 use crate::cli::Failure;
 
-/// How long a joining member waits for a peer that knows it.
+/// How long a joining member waits until a peer lists it in the membership.
 const JOIN_PATIENCE: Duration = Duration::from_secs(10);
 const ASK_PERIOD: Duration = Duration::from_millis(200);
 
-/// What the flags say of the cluster.
+/// The cluster as etcd's `--initial-*` flags describe it.
 #[derive(Debug, Clone)]
 pub(super) struct InitialCluster {
     /// This member's peer URLs in `members`.
     own: Vec<Url>,
-    /// Its peer URLs now, if a flag gives them. They differ after `etcdctl member update`.
+    /// This member's advertised peer URLs, if a flag gives them. They differ from `own` after `etcdctl member update`.
     pub advertised: Vec<Url>,
-    /// The peer URLs of each member, sorted. A membership stores the first one.
+    /// The sorted peer URLs of each member. The Raft membership stores only a member's first URL.
     members: Vec<Vec<Url>>,
     token: Vec<u8>,
     exists: bool,
-    /// What is wrong with `--initial-cluster`. It matters at the first start alone.
+    /// The error in `--initial-cluster`, if any. It is reported only at the first start, because later starts ignore the flag.
     pub fault: Option<String>,
 }
 
-/// Who a member is, and how it gets its group.
+/// The identity of a new member, and how it gets its group: by founding, joining, importing or restoring.
 #[derive(Debug)]
 pub(super) struct Admission {
     pub identity: Identity,
@@ -103,7 +104,7 @@ impl InitialCluster {
         self.members.sort();
     }
 
-    /// The URL that this member tells its peers.
+    /// Returns the peer URL that this member announces to its peers.
     pub(super) fn announced(&self) -> &Url {
         let moved = self
             .advertised
@@ -125,7 +126,7 @@ impl InitialCluster {
         found.await.contains(&true)
     }
 
-    /// Refuses flags that contradict each other. A later start does not, because its data directory has the members.
+    /// Rejects flags that contradict each other. A later start skips this check, because its data directory has the membership.
     async fn check(&self) -> Result<(), Failure> {
         if let Some(fault) = &self.fault {
             return Err(refused(fault.clone()));
@@ -139,7 +140,7 @@ impl InitialCluster {
         Ok(())
     }
 
-    /// The id of the cluster that these members found.
+    /// Returns the id of the new cluster: a hash of the token and the initial members' addresses, which each member can compute.
     fn id(&self) -> u64 {
         let mut hash = Sha256::new_with_prefix(&self.token);
         self.founders()
@@ -176,13 +177,13 @@ fn named_members(flags: &Flags) -> Result<BTreeMap<String, Vec<Url>>, String> {
     Ok(named)
 }
 
-/// `begun` is the cluster id of a first start that was interrupted.
+/// Decides how a member without a group starts. `begun` is the cluster id that an interrupted first start has stored.
 pub(super) async fn admission(setup: &Setup, begun: Option<u64>) -> Result<Admission, Failure> {
     if let Some(restored) = in_directory(setup, setup.directory.restored())? {
         if restored.members.is_some() || !setup.cluster.exists || setup.forces_new_cluster {
             return restoring(setup, restored, begun).await;
         }
-        in_directory(setup, setup.directory.keep_restored())?; // a joiner gets the data of its cluster
+        in_directory(setup, setup.directory.keep_restored())?; // a joining member gets its data from the cluster instead
     }
     let cluster = &setup.cluster;
     cluster.check().await?;
@@ -203,10 +204,10 @@ pub(super) async fn admission(setup: &Setup, begun: Option<u64>) -> Result<Admis
     Ok(Admission { identity, entry })
 }
 
-/// The restore's members count, and not the flags, as in etcd.
+/// Plans the start from a restored snapshot. As in etcd, the members that the restore recorded take precedence over the flags.
 ///
-/// The cluster id covers the restored state. Otherwise: 1. two members are restored from different snapshots; 2. their logs
-/// match; 3. they serve different data for ever.
+/// The cluster id includes a digest of the restored state. Otherwise: 1. two members are restored from different snapshots;
+/// 2. their logs match; 3. they serve different data for ever.
 async fn restoring(
     setup: &Setup,
     Restored { database, members }: Restored,
@@ -257,7 +258,8 @@ async fn founding(
     {
         tracing::warn!("the peers have different schemes: each of them needs a peer certificate");
     }
-    // A sole founder may have run before, and what is left of that cluster must not take it for its member.
+    // A single initial member gets a random cluster id. It may have run before, and the remaining members of that old cluster
+    // must not mistake it for their own member.
     let cluster_id = match cluster.members[..] {
         [_] => begun.unwrap_or_else(|| rand::random_range(2..u64::MAX)),
         _ => cluster.id(),
@@ -265,7 +267,8 @@ async fn founding(
     for (url, answer) in ask_peers(setup, cluster).await? {
         match answer {
             Ok((theirs, members)) if theirs != cluster_id => {
-                // A member that has run there is of an old cluster, which this one may be replacing.
+                // The peer's cluster waits for this member only if no member has run at this address yet. Otherwise it is an old
+                // cluster, which the new one may be replacing.
                 let is_awaited = |(id, member): (_, &Member)| {
                     member.address == own.address() && !members.incarnations.contains_key(id)
                 };
@@ -299,7 +302,7 @@ async fn founding(
     Ok((Identity { cluster_id, node }, members))
 }
 
-/// The new identity of a member that its cluster has removed, and then added again at the same peer URL.
+/// Returns the new identity of a member that was removed from its cluster, if it was added again at the same peer URL.
 pub(super) async fn readmission(setup: &Setup, former: Identity) -> Option<Admission> {
     let asked = joining(setup, Duration::ZERO).await;
     let admission = asked
@@ -344,7 +347,7 @@ async fn joining(setup: &Setup, patience: Duration) -> Result<Admission, Failure
                 causes.join("; ")
             ))
         };
-        // A peer may not have applied the last change yet.
+        // The attempt is repeated, because a peer may not have applied the latest membership change yet.
         if began.elapsed() >= patience {
             return Err(failure);
         }
@@ -352,7 +355,7 @@ async fn joining(setup: &Setup, patience: Duration) -> Result<Admission, Failure
     }
 }
 
-/// Names are resolved only if no address is written like one of this member's.
+/// Finds this member's id in a membership. Literal matches of its addresses are tried first, to avoid resolving host names.
 async fn own_id(cluster: &InitialCluster, membership: &Membership) -> Option<NodeId> {
     let mut members: Vec<_> = membership.members.iter().collect();
     members.sort_by_key(|(_, member)| {
@@ -369,7 +372,9 @@ async fn own_id(cluster: &InitialCluster, membership: &Membership) -> Option<Nod
     None
 }
 
-/// A member that has lost its data has lost its votes too, and could elect a leader that lacks committed writes.
+/// Returns the failure for a member that has run before, but whose data directory is empty.
+///
+/// Such a member has also lost its votes, and could elect a leader that lacks committed writes.
 fn has_run(setup: &Setup) -> Failure {
     refused(format!(
         "the member at {} has already been bootstrapped, but {} does not have its data: run `etcdctl member remove` if it is still \

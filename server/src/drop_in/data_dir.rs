@@ -1,13 +1,13 @@
-//! A member's data directory.
+//! Manages the data directory of a node that replaces an etcd member.
 //!
 //! ```text
 //! fixtures/                        self-signed certificates
 //! member/log, kv, snapshots, …     the node's own data directory
-//!        restored/snap, wal        what `etcdutl snapshot restore` wrote
-//!        snap/db, wal/             placeholders: scripts find a used directory, and an etcd fails to open it
-//!        removed-*/                the remains of a member that was removed and added again
+//!        restored/snap, wal        the output of `etcdutl snapshot restore`
+//!        snap/db, wal/             placeholders: scripts see that the directory is in use, and etcd fails to open it
+//!        removed-*/                the old files of a member that was removed and added again
 //! ```
-//! Each change of the layout is a series of durable renames, which the next start completes after a kill.
+//! Each change of the layout is a series of durable renames. If the process is killed, the next start completes the series.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -18,20 +18,20 @@ use multiraft_kv::backup;
 
 use super::wal::{self, Members};
 
-/// The file in `member/wal`.
+/// The name of the placeholder file in `member/wal`.
 pub(super) const PLACEHOLDER: &str = "multiraft.wal";
 const NOTICE: &str = "This directory has the data of multiraft, which etcd cannot read.\n";
-/// What release 0.1.2 kept beside `member`. The log moves last, so it marks an unfinished move.
+/// The node's files, which release 0.1.2 kept beside `member`. The log moves last, so a log there shows an unfinished move.
 const NODE_FILES: [&str; 4] = ["client-addresses", "snapshots", "kv", "log"];
 const RESTORED: &str = "restored";
 const DATABASE: &str = "snap/db";
-/// The size of the database's placeholder. An etcd reads two pages, and then calls it invalid.
+/// The size of the placeholder for etcd's database. etcd reads two pages, and then rejects the file as invalid.
 const PLACEHOLDER_BYTES: usize = 8 << 10;
 
 #[derive(Debug)]
 pub(super) struct DataDir {
     pub root: PathBuf,
-    /// Where a restore may have put its log.
+    /// The value of `--wal-dir`, where a restore may have written its write-ahead log.
     wal_dir: Option<PathBuf>,
 }
 
@@ -39,7 +39,7 @@ pub(super) struct DataDir {
 #[derive(Debug)]
 pub(super) struct Restored {
     pub database: PathBuf,
-    /// `None`: only the database is there, and the flags name the members.
+    /// The members that the restore recorded. `None` if only the database exists, in which case the flags name the members.
     pub members: Option<Members>,
 }
 
@@ -57,12 +57,12 @@ fn is_placeholder(path: &Path) -> bool {
             .unwrap_or(false)
 }
 
-/// An unreadable file counts as etcd's, so that nothing replaces it.
+/// Whether the path is a real etcd database. An unreadable file counts as one, so that it is never replaced.
 fn is_database(path: &Path) -> bool {
     path.is_file() && !is_placeholder(path)
 }
 
-/// The node's own directory, for other subcommands that are given an etcd member's `--data-dir`.
+/// Returns the node's data directory: `dir/member` if `dir` is an etcd member's `--data-dir`, and otherwise `dir` itself.
 pub(crate) fn node_dir(dir: &Path) -> PathBuf {
     let member = dir.join("member");
     match (has_log(dir), has_log(&member)) {
@@ -75,7 +75,7 @@ fn create(dir: &Path) -> io::Result<()> {
     multiraft_logdb::create_private_dir(dir).map_err(io::Error::other)
 }
 
-/// Does nothing if the entry has moved already.
+/// Moves a directory entry, and syncs both directories. The entry may have been moved already.
 fn move_entry(name: &str, from: &Path, to: &Path) -> io::Result<()> {
     if from.join(name).try_exists()? {
         let moved = fs::rename(from.join(name), to.join(name));
@@ -104,7 +104,7 @@ impl DataDir {
         self.root.join("fixtures")
     }
 
-    /// Moves the data of release 0.1.2 below `member`, and refuses an ambiguous directory. Returns the node's data directory.
+    /// Moves the data of release 0.1.2 into `member`, and rejects an ambiguous layout. Returns the node's data directory.
     pub fn prepare(&self) -> io::Result<PathBuf> {
         let member = self.member();
         let (is_old, is_new) = (has_log(&self.root)?, has_log(&member)?);
@@ -127,7 +127,7 @@ impl DataDir {
                 snapshot restore` with an empty directory",
             ));
         }
-        // A script has saved the placeholder as a backup, and restored it. The member would serve an empty store.
+        // A script has saved the placeholder as a backup, and then restored it. The member would serve an empty store.
         if !(is_old || is_new) && is_placeholder(&member.join(DATABASE)) {
             return Err(io::Error::other(format!(
                 "member/snap/db: {}; delete the file to start without data",
@@ -140,7 +140,7 @@ impl DataDir {
         }
         let _lock = is_old.then(|| self.lock_old_log()).transpose()?;
         if member.is_file() {
-            fs::remove_file(&member)?; // the notice of release 0.1.2
+            fs::remove_file(&member)?; // release 0.1.2 wrote a placeholder file at this path
         }
         if is_old {
             create(&member)?;
@@ -174,7 +174,7 @@ impl DataDir {
         Ok(file)
     }
 
-    /// What a member without a group begins with. The directory of an etcd that has run is an error.
+    /// Returns the restored snapshot from which a new member starts, if there is one. Fails if etcd has run on this directory.
     pub fn restored(&self) -> io::Result<Option<Restored>> {
         let places = [self.member(), self.member().join(RESTORED)];
         let database = places
@@ -200,9 +200,9 @@ impl DataDir {
         Ok(database.map(|database| Restored { database, members }))
     }
 
-    /// Moves a restore's files out of etcd's places, and returns the database's new path.
+    /// Moves the restored files from etcd's paths into `member/restored`, and returns the database's new path.
     ///
-    /// Otherwise an etcd could start on them, or a script could save `member/snap/db` as a current backup.
+    /// Otherwise etcd could start on them, or a script could save the stale `member/snap/db` as a current backup.
     pub fn keep_restored(&self) -> io::Result<PathBuf> {
         let (member, kept) = (self.member(), self.member().join(RESTORED));
         if is_database(&member.join(DATABASE)) {
@@ -214,11 +214,14 @@ impl DataDir {
         Ok(kept.join(DATABASE))
     }
 
-    /// Without the placeholders, an etcd would serve an empty cluster, and a start script would replace the member.
+    /// Writes placeholders at the paths of etcd's database and write-ahead log.
+    ///
+    /// Without them, etcd would start here with an empty cluster, and a start script would consider the member lost and replace
+    /// it.
     pub fn write_placeholders(&self) -> io::Result<()> {
         let (member, notice) = (self.member(), self.member().join("wal").join(PLACEHOLDER));
         if member.is_file() {
-            fs::remove_file(&member)?; // the notice of release 0.1.2
+            fs::remove_file(&member)?; // release 0.1.2 wrote a placeholder file at this path
         }
         create(&member.join("wal"))?;
         if !notice.exists() {
@@ -233,12 +236,12 @@ impl DataDir {
         file.write_all(format!("{:\n<PLACEHOLDER_BYTES$}", backup::PLACEHOLDER).as_bytes())?;
         file.sync_all()?;
         if database.is_dir() {
-            fs::remove_dir(&database)?; // the placeholder of release 0.2.0
+            fs::remove_dir(&database)?; // release 0.2.0 used a directory as the placeholder
         }
         move_entry("db", &member, &snap)
     }
 
-    /// Shows start scripts that the member has no data.
+    /// Removes the placeholder of the database, so that start scripts see that the member has no data.
     pub fn remove_placeholder(&self) -> io::Result<()> {
         let database = self.member().join(DATABASE);
         if is_placeholder(&database) {
@@ -248,7 +251,9 @@ impl DataDir {
         Ok(())
     }
 
-    /// Empties the directory of a stopped node without a replica. Its folders may have foreign files, so they only move.
+    /// Moves the files of a stopped node without a replica into a new folder `removed-*`, and returns that folder.
+    ///
+    /// Nothing is deleted, because the node's folders may contain files of other programs.
     pub fn set_aside(&self, node_dir: &Path) -> io::Result<PathBuf> {
         let aside = tempfile::TempDir::with_prefix_in("removed-", self.member())?.keep();
         move_entry(RESTORED, &self.member(), &aside)?;

@@ -1,4 +1,4 @@
-//! The fields of etcd's configuration file, as flags.
+//! Reads etcd's YAML configuration file, and converts its fields into flags.
 
 use multiraft_server_service::config::decode_text;
 use multiraft_server_service::config::spelling::parse_switch;
@@ -6,10 +6,12 @@ use multiraft_server_service::config::spelling::parse_switch;
 use super::table::{self, EXPERIMENTAL};
 use super::yaml::{self, Fields, Value};
 
-/// An unknown TLS field with one of these words is taken for a misspelt check.
+/// An unknown TLS field that contains one of these words is treated as a misspelt security check, and is rejected.
 const WORDS_OF_CHECKS: [&str; 4] = ["allow", "auth", "crl", "trust"];
 
-/// Names and values. A later one replaces an earlier one. An ignored field of a section is named `SECTION.FIELD`.
+/// Returns the file's settings as flag names and values, where a later pair overrides an earlier one.
+///
+/// A field of a section that has no corresponding flag is named `SECTION.FIELD`.
 pub(super) fn read(path: &str) -> Result<Vec<(String, String)>, String> {
     let text = std::fs::read(path).and_then(|bytes| decode_text(&bytes));
     let fields = yaml::parse(&text.map_err(|error| error.to_string())?)?;
@@ -54,7 +56,7 @@ pub(super) fn read(path: &str) -> Result<Vec<(String, String)>, String> {
     Ok(flags)
 }
 
-/// Go matches names in any case, and a null leaves the default.
+/// Returns the non-null fields, with lowercase names. etcd's Go parser ignores case, and a null leaves the default.
 fn given(fields: &Fields) -> impl Iterator<Item = (String, &Value)> {
     let all = fields
         .iter()
@@ -85,7 +87,9 @@ fn tls_flag(side: &str, field: &str) -> Option<String> {
     table::is_known(&flag).then_some(flag)
 }
 
-/// The name of a flag is no misspelling: etcd's own sample had `peer-client-cert-auth`, which no release reads.
+/// Whether an unknown field looks like a misspelt attempt to enable a security check.
+///
+/// The name of a flag is tolerated, because etcd's own sample file had `peer-client-cert-auth`, which no etcd release reads.
 fn is_misspelt_check(field: &str, value: &Value) -> bool {
     let is_off = value
         .text()

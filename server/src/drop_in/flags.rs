@@ -1,4 +1,6 @@
-//! The settings of etcd from their three sources. A flag overrides a variable. A file replaces both, as in etcd.
+//! Collects etcd's settings from the command line, the environment and the configuration file.
+//!
+//! As in etcd, a flag overrides an environment variable, and a configuration file replaces both.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -10,7 +12,7 @@ use multiraft_server_service::config::values::parse_period;
 use super::url::Url;
 use super::{file, table};
 
-/// What a command line asks for.
+/// The action that a command line requests.
 #[derive(Debug)]
 pub(super) enum Request {
     Run(Flags),
@@ -18,16 +20,16 @@ pub(super) enum Request {
     Version,
 }
 
-/// The values that are not empty, by the names of their flags. An empty `auth-token` is kept: it differs from the default.
+/// The non-empty values, by flag name. An empty `auth-token` is kept too, because it differs from the default.
 #[derive(Debug, Default)]
 pub(super) struct Flags {
     values: BTreeMap<String, String>,
-    /// Settings that another one has replaced.
+    /// The settings that are ignored because `--config-file` replaces them.
     replaced: Vec<String>,
 }
 
 impl Flags {
-    /// Reads the variables and the command line. [`Self::with_file`] completes them.
+    /// Reads the environment variables and the command line. [`Self::with_file`] then applies the configuration file.
     pub(super) fn gather(
         words: &[String],
         variables: impl Iterator<Item = (String, String)>,
@@ -80,7 +82,7 @@ impl Flags {
         Ok(Request::Run(flags))
     }
 
-    /// etcd has an exit code of its own for a malformed value on its command line.
+    /// Checks the syntax of the values. This happens early, because etcd has a separate exit code for a malformed command line.
     fn check_syntax(&self) -> Result<(), String> {
         for name in self.values.keys().filter(|name| table::matters(name)) {
             match &**name {
@@ -136,7 +138,7 @@ impl Flags {
         Ok(())
     }
 
-    /// The names of the given settings that change nothing.
+    /// Returns the names of the given settings that have no effect.
     pub(super) fn without_effect(&self) -> Vec<&str> {
         let idle = self.values.keys().filter(|name| !table::matters(name));
         idle.chain(&self.replaced).map(String::as_str).collect()
@@ -147,7 +149,7 @@ impl Flags {
         self.values.get(name).map(|value| value.trim())
     }
 
-    /// The items of a value with commas.
+    /// Returns the non-empty items of a comma-separated value.
     pub(super) fn list(&self, name: &str) -> Vec<String> {
         let items = self
             .text(name)
@@ -173,7 +175,7 @@ impl Flags {
         Ok(self.read(name, parse_switch)?.unwrap_or(false))
     }
 
-    /// `None` also for 0, which etcd takes for its default. A number above `most` counts as `most`.
+    /// Returns an integer setting, capped at `max`. Returns `None` if it is absent or 0, which means the default in etcd.
     pub(super) fn number<T: TryFrom<i128>>(
         &self,
         name: &str,
@@ -190,7 +192,7 @@ impl Flags {
         Ok(self.read(name, parse)?.flatten())
     }
 
-    /// `None` also for 0 and less. A number means nanoseconds, which is how etcd's file has durations.
+    /// Returns a duration setting, or `None` if it is absent or not positive. A bare number is nanoseconds, as in etcd's file.
     pub(super) fn duration(&self, name: &str) -> Result<Option<Duration>, String> {
         debug_assert!(table::has(table::DURATIONS, name));
         let parse = |text: &str| match (parse_integer(text), text.strip_prefix('-')) {
@@ -202,7 +204,7 @@ impl Flags {
     }
 }
 
-/// An integer as Go and YAML 1.1 write it: `1_000`, `0x10`, `0b10`, the octal `010` or `0o10`, or a whole float such as `8e+09`.
+/// Parses an integer as Go and YAML 1.1 write it: `1_000`, `0x10`, `0b10`, octal `010` or `0o10`, or a whole float like `8e+09`.
 pub(super) fn parse_integer(text: &str) -> Result<i128, &'static str> {
     let text = text.replace('_', "").to_ascii_lowercase();
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(&text);

@@ -1,4 +1,4 @@
-//! The log of a member: etcd's outputs, and the fields of its JSON lines.
+//! Sets up the diagnostic log of `multiraft etcd`, with etcd's `--log-outputs` and the field names of etcd's JSON lines.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -30,7 +30,7 @@ impl Logging {
         let format = flags.read("log-format", |text| LogFormat::from_str(text, true))?;
         let args = LoggingArgs {
             log_level: match flags.text("log-level") {
-                Some("debug") => "info,multiraft=debug", // not each frame of the libraries
+                Some("debug") => "info,multiraft=debug", // the libraries would log every frame at this level
                 level => level.unwrap_or("info"),
             }
             .to_owned(),
@@ -43,7 +43,7 @@ impl Logging {
         })
     }
 
-    /// Standard error stands in for the journal, and for a file that cannot be opened.
+    /// Starts logging. Standard error is used in place of the systemd journal, and in place of a file that cannot be opened.
     pub(super) fn start(&self) -> Result<(), String> {
         let (mut writer, mut faults) = (BoxMakeWriter::new(io::sink), Vec::new());
         let mut has_stderr = self.outputs.is_empty();
@@ -81,7 +81,7 @@ impl Logging {
     }
 }
 
-/// One flat object: `level`, `ts`, `caller`, `msg`, and the event's fields.
+/// Formats an event as one flat JSON object, with `level`, `ts`, `caller`, `msg` and the event's own fields.
 struct JsonLine;
 
 impl<S, N> FormatEvent<S, N> for JsonLine

@@ -1,7 +1,7 @@
-//! `multiraft etcd`: a node that stands in for one etcd member.
+//! Runs `multiraft etcd`: a node that is a drop-in replacement for one etcd member.
 //!
-//! [`flags`] gathers etcd's settings, [`translate`] turns them into a node's, and [`cluster`] finds the member's identity. The
-//! node is the one of `multiraft serve`.
+//! [`flags`] collects etcd's settings, [`translate`] converts them into a node's settings, and [`cluster`] determines the
+//! member's identity. The node itself is the same as in `multiraft serve`.
 
 mod auto_tls;
 mod cluster;
@@ -35,9 +35,9 @@ use crate::cli::{Failure, print_line, print_message};
 use crate::serve;
 use crate::stop::StopSignals;
 
-/// The subcommand, and the program name that stands for it.
+/// The name of the subcommand. A program that is invoked under this name runs the subcommand directly.
 pub(crate) const NAME: &str = "etcd";
-/// Scripts look for these words of etcd's.
+/// etcd's log message for a removed member. Scripts search for this exact text.
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 
 /// The arguments of `multiraft etcd`. They have Go's syntax, so [`flags`] reads them.
@@ -53,7 +53,7 @@ pub(crate) struct EtcdArgs {
     words: Vec<String>,
 }
 
-/// The program's arguments, with the subcommand in front if the program is called `etcd`.
+/// Returns the program's arguments. If the program was invoked as `etcd`, they are rewritten to start with `multiraft etcd`.
 pub(crate) fn with_subcommand(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut arguments: Vec<_> = arguments.collect();
     let called = arguments
@@ -77,7 +77,7 @@ fn in_directory<T>(setup: &Setup, result: std::io::Result<T>) -> Result<T, Failu
 }
 
 impl EtcdArgs {
-    /// Runs the member until SIGINT, SIGTERM or its removal.
+    /// Runs the member until it receives SIGINT or SIGTERM, or is removed from its cluster.
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let variables = std::env::vars_os();
         let variables = variables
@@ -138,9 +138,10 @@ impl EtcdArgs {
     }
 }
 
-/// Runs a member until it is out of its cluster. Returns its new identity if a start script has replaced it while it was down.
+/// Runs a member until it leaves its cluster.
 ///
-/// Only Raft's own removal deletes a replica. The membership of a peer that is behind is no proof of one.
+/// Returns the member's new identity if a start script removed it and added it again while it was down. A replica is deleted
+/// only when Raft itself removes it. A peer's membership does not prove a removal, because that peer may be lagging.
 async fn run_member(
     node: &Node,
     setup: &Setup,
@@ -151,7 +152,7 @@ async fn run_member(
         enter(node, setup, admission).await?;
         node.serving().await;
         is_restarting = false;
-        // Scripts and etcd's own tests wait for these words.
+        // Scripts and etcd's own tests wait for this exact text.
         tracing::info!("ready to serve client requests");
         serve::notify(NotifyState::Ready);
         tokio::join!(serve::feed_watchdog(node), node.log_connections());
@@ -197,7 +198,7 @@ fn identity_of(node: &Node) -> Identity {
     }
 }
 
-/// Starts the node. One with a new data directory has asked its peers who it is.
+/// Starts the node. With a new data directory, the identity is first determined from the flags and the peers.
 async fn start(
     setup: &Setup,
     readmission: Option<Admission>,
@@ -231,7 +232,7 @@ async fn start(
     Ok((node, admission))
 }
 
-/// Gives the member its group.
+/// Resumes the member's group, or creates or joins the group at the first start.
 async fn enter(node: &Node, setup: &Setup, admission: Option<Admission>) -> Result<(), Failure> {
     if node.knows_group() {
         if setup.import.is_some() {

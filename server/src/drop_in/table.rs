@@ -1,10 +1,10 @@
-//! The flags of etcd 3.4 to 3.7, by what becomes of them. A flag with the prefix `experimental-` counts as the one without.
+//! Lists the flags of etcd 3.4 to 3.7, grouped by how they are handled. The prefix `experimental-` of a flag is ignored.
 
 use crate::cli::wrap::wrapped;
 
 pub(super) const EXPERIMENTAL: &str = "experimental-";
 
-/// The flags that are translated.
+/// The flags that are translated into a node's settings.
 pub(super) const TRANSLATED: &str = "advertise-client-urls auth-token auth-token-ttl auto-compaction-mode \
     auto-compaction-retention auto-tls bcrypt-cost cert-file cipher-suites client-cert-allowed-cn client-cert-allowed-hostname \
     client-cert-auth client-crl-file config-file corrupt-check-time data-dir election-timeout enable-grpc-gateway force-new-cluster \
@@ -17,7 +17,7 @@ pub(super) const TRANSLATED: &str = "advertise-client-urls auth-token auth-token
     snapshot-catchup-entries snapshot-count tls-max-version tls-min-version trusted-ca-file \
     warning-unary-request-duration watch-progress-notify-interval";
 
-/// The flags that have no effect.
+/// The flags that are accepted and have no effect.
 const WITHOUT_EFFECT: &str = "backend-batch-interval backend-batch-limit backend-bbolt-freelist-type \
     bootstrap-defrag-threshold-megabytes client-cert-file client-key-file compact-hash-check-enabled \
     compact-hash-check-time compaction-batch-limit compaction-sleep-interval cors debug discovery-cacert discovery-cert \
@@ -36,18 +36,18 @@ const WITHOUT_EFFECT: &str = "backend-batch-interval backend-batch-limit backend
     max-result-buffer max-retry-attempts next-cluster-version-compatible peer-election-timeout peer-heartbeat-interval \
     retry-interval snapshot v vv";
 
-/// The flags of `serve` that this mode takes too.
+/// The flags of `multiraft serve` that `multiraft etcd` also accepts.
 pub(super) const OF_SERVE: &str = "answer-memory client-timeout entry-compression group-guaranteed-rate group-quota group-rate \
     max-calls max-streams memory preallocated-segments queue-size request-memory scrub-interval segment-size \
     snapshot-byte-threshold snapshot-rate spare-segments";
 
-/// The translated flags that take an integer, and those that take a duration.
+/// The translated flags that take an integer.
 pub(super) const NUMBERS: &str = "auth-token-ttl bcrypt-cost election-timeout heartbeat-interval max-concurrent-streams \
     max-request-bytes max-txn-ops quota-backend-bytes self-signed-cert-validity snapshot-catchup-entries snapshot-count";
 pub(super) const DURATIONS: &str =
     "corrupt-check-time warning-unary-request-duration watch-progress-notify-interval";
 
-/// The flags that take a value only after `=`.
+/// The boolean flags, which take a value only after `=`.
 const SWITCHES: &str = "auto-tls client-cert-auth compact-hash-check-enabled debug discovery-insecure-skip-tls-verify \
     discovery-insecure-transport enable-distributed-tracing enable-grpc-gateway enable-lease-checkpoint \
     enable-lease-checkpoint-persist enable-log-rotation enable-pprof enable-v2 force-new-cluster initial-corrupt-check \
@@ -57,7 +57,7 @@ const SWITCHES: &str = "auto-tls client-cert-auth compact-hash-check-enabled deb
 
 const NO_DISCOVERY: &str = "list the members in --initial-cluster";
 
-/// The flags that are refused: the name, a value that is harmless, and what to do instead.
+/// The unsupported flags: the name, the one value that is tolerated, and advice for the error message.
 pub(super) const REFUSED: [(&str, &str, &str); 6] = [
     ("discovery", "", NO_DISCOVERY),
     ("discovery-endpoints", "", NO_DISCOVERY),
@@ -75,7 +75,7 @@ pub(super) const REFUSED: [(&str, &str, &str); 6] = [
     ),
 ];
 
-/// The present name of a flag or field.
+/// Returns the current name of a flag or field, without the prefix `experimental-`.
 pub(super) fn canonical(name: &str) -> &str {
     match name.strip_prefix(EXPERIMENTAL).unwrap_or(name) {
         "snapshot-catch-up-entries" => "snapshot-catchup-entries",
@@ -96,7 +96,7 @@ pub(super) fn is_switch(name: &str) -> bool {
     has(SWITCHES, name)
 }
 
-/// Whether the flag is translated or refused.
+/// Whether the flag is translated or rejected, as opposed to being ignored.
 pub(super) fn matters(name: &str) -> bool {
     has(TRANSLATED, name) || is_of_serve(name) || REFUSED.iter().any(|(known, ..)| *known == name)
 }

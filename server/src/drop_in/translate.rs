@@ -1,4 +1,4 @@
-//! The settings of a node that etcd's settings stand for.
+//! Translates etcd's settings into the settings of a node.
 
 mod listeners;
 
@@ -24,10 +24,10 @@ use super::table;
 use super::url::Url;
 
 pub(super) const PEER_PORT: u16 = 2380;
-/// etcd takes its default for a higher cost.
+/// bcrypt's highest cost. etcd uses its default cost for any higher value.
 const MOST_BCRYPT_COST: u32 = 31;
 
-/// All that a start needs. The ids in `config` are placeholders.
+/// All settings that are needed to start a member. The cluster id and node id in `config` are placeholders.
 #[derive(Debug)]
 pub(super) struct Setup {
     pub config: Config,
@@ -37,7 +37,7 @@ pub(super) struct Setup {
     pub forces_new_cluster: bool,
     pub cluster: InitialCluster,
     pub import: Option<PathBuf>,
-    /// Values that hold only in part.
+    /// Warnings about values that are only partly honoured.
     pub warnings: Vec<String>,
     pub self_signed: Vec<SelfSigned>,
 }
@@ -55,7 +55,7 @@ impl Setup {
             .map_or_else(|| format!("{}.etcd", member.name).into(), PathBuf::from);
         let directory = DataDir::new(root, flags.text("wal-dir").map(PathBuf::from));
         config.data_dir = directory.member();
-        // The group's users are the only access control, and a URL is exposed because its flag says so.
+        // As in etcd, the group's users are the only access control, and the flags alone decide which URLs are exposed.
         (config.roles, config.clients) = (Roles::new(), vec!["*".to_owned()]);
         (config.insecure_clients, config.insecure_peers) = (true, true);
         let peer_urls = urls(flags, "listen-peer-urls", PEER_PORT)?;
@@ -87,7 +87,7 @@ impl Setup {
         self.tuning.etcd.as_ref().expect("`of` has set it")
     }
 
-    /// The parser of `serve` reads these values, so both modes take the same ones.
+    /// Applies the flags that are shared with `serve`. The parser of `serve` reads them, so both modes accept the same values.
     fn set_limits_of_serve(&mut self, flags: &Flags) -> Result<(), String> {
         let word = |name| {
             let text = flags.text(name)?;
@@ -133,7 +133,7 @@ impl Setup {
     fn set_limits(&mut self, flags: &Flags) -> Result<(), String> {
         let (config, tuning) = (&mut self.config, &mut self.tuning);
         if let Some(quota) = flags.number("quota-backend-bytes", i64::MAX)? {
-            config.quotas.bytes.all = quota.try_into().unwrap_or(0); // a negative quota is none
+            config.quotas.bytes.all = quota.try_into().unwrap_or(0); // a negative quota means no limit
         }
         replace(
             &mut config.snapshot_entry_threshold,
@@ -200,7 +200,7 @@ impl Setup {
         let kept = &history.auto_compaction_retention;
         match history.retention() {
             Ok(retention) => config.retention = retention,
-            // etcd counts a duration's nanoseconds as revisions, which no cluster reaches.
+            // In revision mode, etcd reads a duration's nanoseconds as a number of revisions. No cluster ever has that many.
             Err(_) if parse_period(kept).is_ok() || kept.parse::<u64>().is_ok() => {
                 config.retention = None;
                 self.warnings.push(format!(
@@ -219,7 +219,7 @@ fn replace<T>(default: &mut T, given: Option<T>) {
     }
 }
 
-/// At least one URL.
+/// Returns the URLs of a flag, or `localhost` with the default port if the flag has none.
 fn urls(flags: &Flags, name: &str, default_port: u16) -> Result<Vec<Url>, String> {
     let given = Url::all_of(flags, name)?;
     Ok(if given.is_empty() {
@@ -263,7 +263,7 @@ fn tls_policy(flags: &Flags) -> Result<TlsPolicy, String> {
     Ok(policy)
 }
 
-/// An etcd cannot issue tokens without a type of token, or with a public key alone.
+/// Whether `--auth-token` disables password logins. etcd cannot issue tokens without a token type, or with only a public key.
 fn refuses_passwords(flags: &Flags) -> bool {
     let options = flags.list("auth-token");
     let has = |name| {
@@ -280,7 +280,7 @@ fn refuses_passwords(flags: &Flags) -> bool {
     }
 }
 
-/// The keys of `--auth-token` are not read: the group signs its tokens with a key of its own.
+/// Returns the lifetime of auth tokens. The keys in `--auth-token` are ignored, because the group signs tokens with its own key.
 fn token_life(flags: &Flags) -> Result<Option<Duration>, String> {
     let options = flags.list("auth-token");
     match options
@@ -296,7 +296,7 @@ fn token_life(flags: &Flags) -> Result<Option<Duration>, String> {
     }
 }
 
-/// Why a node has not started, without the flags of `multiraft serve`.
+/// Describes a node's startup error in terms of etcd's flags, instead of those of `multiraft serve`.
 pub(super) fn in_etcds_words(error: &NodeError) -> String {
     let cannot_listen = |address: &dyn std::fmt::Display, flag: &str, cause: &std::io::Error| {
         let advice = if cause.kind() == ErrorKind::AddrInUse {

@@ -1,4 +1,4 @@
-//! The URLs in etcd's flags.
+//! Parses and compares the URLs in etcd's flags.
 
 use std::net::SocketAddr;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use multiraft_transport::socket;
 
 use super::flags::Flags;
 
-/// An `http` or `https` URL with a port and no path, or a Unix socket in the form of [`socket`].
+/// An `http` or `https` URL with a port and no path, or a Unix socket, encoded as a host in the way that [`socket`] defines.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Url {
     pub host: String,
@@ -33,7 +33,7 @@ impl FromStr for Url {
             .trim()
             .split_once("://")
             .ok_or("write a URL, as in http://10.0.0.1:2379")?;
-        // Port 0 is any free one. `parse_host` refuses it, and checks the rest of the URL with another port.
+        // Port 0 means any free port. `parse_host` rejects it, so the URL is parsed with port 1 in its place.
         let any_port = rest
             .strip_suffix(":0")
             .map(|host| format!("{scheme}://{host}:1"));
@@ -53,7 +53,7 @@ impl std::fmt::Display for Url {
 }
 
 impl Url {
-    /// The URLs of a flag, each once.
+    /// Returns the URLs of a flag, without duplicates.
     pub(super) fn all_of(flags: &Flags, name: &str) -> Result<Vec<Self>, String> {
         let mut urls = Vec::new();
         for text in flags.list(name) {
@@ -67,7 +67,7 @@ impl Url {
         Ok(urls)
     }
 
-    /// The default of etcd's flags for this port.
+    /// Returns `http://localhost:PORT`, which is the default of etcd's URL flags.
     pub(super) fn local(port: u16) -> Self {
         let host = "localhost".to_owned();
         Self {
@@ -86,7 +86,7 @@ impl Url {
         socket::unix_path(&self.host).is_some()
     }
 
-    /// Whether both are written alike, or resolve to a common address.
+    /// Whether this URL and `other` are literally equal, or resolve to a common socket address.
     pub(super) async fn leads_to(&self, other: &PeerAddress) -> bool {
         let own = self.address();
         if own == *other {
@@ -99,7 +99,7 @@ impl Url {
         own.iter().any(|address| other.contains(address))
     }
 
-    /// `localhost` is the IPv4 address, as in etcd, whatever the resolver lists first.
+    /// Returns the listener for this URL. As in etcd, `localhost` means the IPv4 loopback address, whatever the resolver returns.
     pub(super) fn listen(&self) -> Listen {
         let host = if self.host == "localhost" {
             HOST
@@ -119,7 +119,7 @@ async fn resolve(address: &PeerAddress) -> Vec<SocketAddr> {
     found.into_iter().flatten().collect()
 }
 
-/// The listeners for these URLs, without those that another one covers.
+/// Returns the listeners for these URLs, without duplicates and without those that a wildcard address covers.
 pub(super) fn listeners(urls: &[Url]) -> Vec<Listen> {
     let mut wanted: Vec<_> = urls.iter().map(Url::listen).collect();
     wanted.sort_by_key(|one| !socket::is_wildcard(&one.host));

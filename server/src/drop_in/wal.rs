@@ -1,10 +1,10 @@
-//! The write-ahead log that `etcdutl snapshot restore` leaves. It names the members of the new cluster.
+//! Reads the members of a new cluster from the write-ahead log that `etcdutl snapshot restore` writes.
 //!
 //! ```text
 //! frame: u64 little endian (56 bits of length; the top byte has the padding) | record | padding to 8 bytes
 //! ```
-//! A restore writes one entry of term 1 for each member. An etcd that has seen an election has a higher term, and its log may
-//! have writes that its database lacks.
+//! A restore writes one entry of term 1 for each member. A higher term shows that etcd has run and held an election. Its log may
+//! then contain writes that its database lacks.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, Read};
@@ -18,7 +18,7 @@ const METADATA: u64 = 1;
 const ENTRY: u64 = 2;
 const STATE: u64 = 3;
 const CONF_CHANGE: u64 = 1;
-/// No record of a restore is longer.
+/// Upper bound for the size of a record that a restore writes.
 const MOST_RECORD_BYTES: u64 = 1 << 20;
 
 #[derive(Message)]
@@ -29,14 +29,14 @@ struct Record {
     data: Vec<u8>,
 }
 
-/// The member id of the metadata, or the term of a hard state.
+/// Decodes only field 1 of a message: the member id in the metadata, or the term in a hard state.
 #[derive(Message)]
 struct FirstNumber {
     #[prost(uint64, tag = "1")]
     number: u64,
 }
 
-/// An entry, or the configuration change in it, whose data is a member in JSON.
+/// Decodes a log entry, or the configuration change inside it. The data of a configuration change is a member in JSON.
 #[derive(Message)]
 struct Wrapper {
     #[prost(uint64, tag = "1")]
@@ -57,11 +57,11 @@ struct Member {
 pub(super) struct Members {
     pub own: Vec<Url>,
     pub others: Vec<Vec<Url>>,
-    /// A hash of this member's URLs and the cluster's token is its id. This sum is therefore equal on all members of one restore.
+    /// The sum of all member ids. An id is a hash of the member's URLs and the cluster's token, so all members get the same sum.
     pub sum_of_ids: u64,
 }
 
-/// etcd's log files in a directory, which may be missing.
+/// Returns etcd's write-ahead log files in a directory. A missing directory has none.
 pub(super) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
@@ -79,7 +79,7 @@ pub(super) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// `None`: an etcd has run on this log.
+/// Returns the members that a restore has written to the log, or `None` if etcd has run on this log since.
 pub(super) fn restored_members(files: &[PathBuf]) -> io::Result<Option<Members>> {
     let [file] = files else {
         return Ok(None);

@@ -1,6 +1,6 @@
-//! YAML as etcd reads it: only the first document counts, `<<` merges mappings, and a repeated key replaces the earlier one.
+//! Parses YAML as etcd does: only the first document is read, `<<` merges mappings, and a repeated key replaces the earlier one.
 //!
-//! A scalar stays text, because its field decides its type.
+//! Scalars are kept as text, because the type of a value depends on its field.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -36,7 +36,7 @@ impl Value {
         }
     }
 
-    /// A scalar or a list of scalars, as the value of a flag.
+    /// Returns a scalar, or a list of scalars joined with commas, as the value of a flag. Returns `None` for other values.
     pub fn text(&self) -> Option<String> {
         if let Self::List(items) = self {
             let items: Option<Vec<_>> = items.iter().map(|item| item.scalar()).collect();
@@ -66,7 +66,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// `None`: the enclosing collection has ended.
+    /// Parses the next value. Returns `None` at the end of the enclosing collection.
     fn next(&mut self, depth: usize) -> Result<Option<Rc<Value>>, String> {
         if depth > MOST_DEPTH {
             return Err(format!("it is nested more than {MOST_DEPTH} levels deep"));

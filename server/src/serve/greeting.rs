@@ -1,13 +1,13 @@
-//! The console's address and a next step, which a node logs once it serves.
+//! Logs the address of the web console and a suggested next command, once a node has started.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use multiraft_server_service::groups::NodeInfo;
 
-/// The step for a new node that joins no cluster.
+/// The suggestion for a new node that is not configured to join a cluster.
 pub(super) const FOUND: &str =
     "to found a new cluster, list all its nodes in: multiraft cluster init";
-/// The step for any other node.
+/// The suggestion for any other node.
 pub(super) const INSPECT: &str = "to see the cluster's health, run: multiraft cluster status";
 
 pub(super) fn log(node: &NodeInfo, next: &str) {
@@ -21,7 +21,7 @@ pub(super) fn log(node: &NodeInfo, next: &str) {
     tracing::info!("{next} --endpoint {address}{flags}");
 }
 
-/// Browsers refuse a wildcard address.
+/// Replaces a wildcard address with the loopback address, because browsers reject a wildcard.
 fn reachable(address: &str) -> String {
     match address.parse() {
         Ok(SocketAddr::V4(all)) if all.ip().is_unspecified() => {

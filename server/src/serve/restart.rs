@@ -1,6 +1,7 @@
-//! A failed node restarts itself once its disk works again.
+//! Restarts a node that has failed on a disk error, once its disk works again.
 //!
-//! A failed sync is never repeated, because it may have dropped pages. Only the recovery at a start finds out what is durable.
+//! A failed sync is never retried, because the kernel may have dropped the dirty pages. Only the recovery at startup can
+//! determine which data is durable.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -14,14 +15,16 @@ use multiraft_server_service::node::Node;
 use crate::program::flush_log;
 
 const PROBE_PERIOD: Duration = Duration::from_secs(1);
-/// The probes in a row that must succeed.
+/// The minimum number of consecutive disk probes that must succeed before a restart.
 const LEAST_PROBES: u32 = 3;
-/// A node that fails so soon after such a restart needs twice as many as before. The planner can then replace it.
+/// A node that fails again within this time after a restart needs twice as many probes as before.
+///
+/// The growing delay gives the cluster's planner time to replace the node.
 const RELAPSE: Duration = Duration::from_secs(60);
-/// Passes that number on to the next start.
+/// The environment variable that passes the number of required probes to the restarted process.
 const VARIABLE: &str = "PROBES_BEFORE_RESTART";
 
-/// Returns the number of probes when the node has failed, and the disk of its log works.
+/// Waits until the node has failed and the disk of its log works again. Returns the number of probes that were required.
 pub(super) async fn due(node: &Node, log_dir: &Path) -> u32 {
     let started = Instant::now();
     while !node.has_failed() {
@@ -45,7 +48,7 @@ pub(super) async fn due(node: &Node, log_dir: &Path) -> u32 {
     needed
 }
 
-/// Replaces the process by a new one with its id and its arguments, which is a crash to the node. Returns only on failure.
+/// Replaces the process with `exec`, which keeps its id and arguments. To the node this is a crash. Returns only on failure.
 pub(super) fn run(probes: u32) -> io::Error {
     tracing::warn!("the disk works again: the failed node restarts");
     flush_log();

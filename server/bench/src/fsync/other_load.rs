@@ -1,6 +1,7 @@
-//! The load of other processes, which distorts the comparison.
+//! Detects CPU and disk load from other processes, which would distort the comparison.
 //!
-//! The disk is sampled before the run. During the run, the journal's writes for this process would look like other load.
+//! The disk is sampled before the run. During the run, the file system's journal writes for this process would look like other
+//! load.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,12 +11,12 @@ use crate::usage::TICKS_PER_SECOND;
 use crate::{BenchError, Stop};
 
 const DISK_SAMPLE: Duration = Duration::from_millis(500);
-/// An idle machine stays below these limits. The share includes the kernel's threads that work for the benchmark.
+/// An idle machine stays below these three limits. The CPU share includes the kernel threads that work for the benchmark.
 const IDLE_CPU_SHARE: f64 = 0.25;
 const IDLE_MIB_PER_S: f64 = 4.0;
 const IDLE_FLUSHES_PER_S: f64 = 20.0;
 
-/// Seconds of all cores so far.
+/// Cumulative times over all cores, in seconds: the busy time of other processes, and the total time.
 #[derive(Clone, Copy)]
 pub(super) struct CpuTimes {
     others: f64,
@@ -41,14 +42,14 @@ impl CpuTimes {
         }
     }
 
-    /// Describes the load since `before`, unless the machine was otherwise idle.
+    /// Describes the CPU load of other processes since `before`. Returns `None` if the machine was otherwise idle.
     pub fn load_since(self, before: Self) -> Option<String> {
         let share = (self.others - before.others) / (self.all - before.all);
         (share > IDLE_CPU_SHARE).then(|| format!("used {:.0} % of the CPU", share * 100.0))
     }
 }
 
-/// Describes the load on the disk of `dir`, unless it is idle.
+/// Samples and describes the load on the disk that holds `dir`. Returns `None` if the disk is idle.
 pub(super) fn on_disk(dir: &Path, stop: &Stop) -> Result<Option<String>, BenchError> {
     let (began, before) = (Instant::now(), Spent::now(dir, 0));
     stop.sleep_until(began + DISK_SAMPLE, || Ok(()))?;

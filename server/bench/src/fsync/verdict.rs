@@ -1,12 +1,12 @@
-//! The sentence about the disk with which `bench fsync` ends.
+//! Writes the closing sentence of `bench fsync`, which says from how many groups on the shared log is faster.
 
 use super::Row;
 use crate::groups::readable;
 
-/// A smaller gain is within the noise of a short measurement.
+/// The minimum speedup that counts as a gain. A smaller one is within the noise of a short measurement.
 const LEAST_GAIN: f64 = 1.5;
 
-/// `rows` are in the order of their groups.
+/// Returns the sentence. `rows` must be sorted by their number of groups.
 pub(super) fn sentence(rows: &[Row], sync_ms: f64) -> String {
     let gain = |row: &Row| row.batched.appends_per_s.0 / row.unbatched.appends_per_s.0;
     let gains: Vec<_> = rows.iter().map(|row| (row.groups, gain(row))).collect();
@@ -22,7 +22,9 @@ pub(super) fn sentence(rows: &[Row], sync_ms: f64) -> String {
     )
 }
 
-/// The fewest groups from which every measurement has a gain. One group has nobody to share with.
+/// Returns the smallest number of groups from which on every measurement shows a gain, and the gain at that number.
+///
+/// A single group never counts, because it shares its syncs with no other group.
 fn first_paying(gains: &[(u32, f64)]) -> Option<(u32, f64)> {
     let measured = gains.iter().copied().filter(|(_, gain)| gain.is_finite());
     let pays = |&(groups, gain): &(u32, f64)| groups > 1 && gain >= LEAST_GAIN;

@@ -1,4 +1,4 @@
-//! Three nodes in this process, and who leads which group.
+//! Runs the three nodes of a benchmark in this process, and tracks the leader of each group.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use super::window::resident_kib;
 use super::{Plan, node_dir};
 
 pub(super) const NODES: usize = 3;
-/// How long all groups together may take to elect.
+/// Upper bound for the time until all groups have a leader.
 const MOST_SETUP: Duration = Duration::from_secs(120);
 
-/// What a group replicates: how many entries there were, and the last one.
+/// The replicated state machine of a group: the number of applied entries, and the last one.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     entries: u64,
@@ -53,10 +53,10 @@ impl State for Tally {
     }
 }
 
-/// Of each group the newest term with a leader, and that.
+/// The latest known leader of each group. An element of `known` packs the term into the high bits and the node id below it.
 pub(super) struct Leaders {
     known: Vec<AtomicU64>,
-    /// Clients that wait for a leader of the group.
+    /// Wakes the clients that wait for a leader, by group id.
     elected: Vec<Notify>,
 }
 
@@ -95,12 +95,12 @@ impl EventSink for Leaders {
     }
 }
 
-/// How long it took until all groups had a leader.
+/// The durations of the startup phases: opening the nodes, starting the replicas, and electing all leaders.
 pub(super) struct Setup {
     pub opened: Duration,
     pub started: Duration,
     pub elected: Duration,
-    /// Before there was any group.
+    /// The resident memory of the process after the nodes were opened, and before the groups were created.
     pub resident_kib: u64,
 }
 
@@ -108,16 +108,16 @@ type BenchNode = Node<InMemory<Tally>>;
 pub(super) type BenchHost = Host<InMemory<Tally>>;
 
 pub(super) struct Cluster {
-    /// `None`: it is dead.
+    /// The nodes by position. A node that was killed is `None`.
     nodes: RwLock<Vec<Option<Arc<BenchNode>>>>,
     leaders: Arc<Leaders>,
-    /// The node that has died; [`NODES`]: none has.
+    /// The position of the node that was killed, or [`NODES`] if none was.
     dead: AtomicUsize,
     groups: u32,
 }
 
 impl Cluster {
-    /// Starts the nodes, and the groups if they are new.
+    /// Starts the nodes, creates the groups that do not exist yet, and waits until each group has a leader.
     pub async fn start(dir: &Path, plan: &Plan) -> Result<(Self, Setup), BenchError> {
         let begin = Instant::now();
         let known = (0..=plan.groups).map(|_| AtomicU64::new(0)).collect();
@@ -127,14 +127,14 @@ impl Cluster {
         });
         let shards = plan.shards;
         let configure = move |config: &mut Config| {
-            config.snapshot_entries = u64::MAX; // as the others that are measured
+            config.snapshot_entries = u64::MAX; // no snapshots, as in the other libraries' benchmarks
             config.snapshot_bytes = u64::MAX;
             config.shards = shards.unwrap_or(config.shards);
         };
         let mut nodes = Vec::new();
         for (at, id) in (1..).take(NODES).enumerate() {
             let _opening = plan.opening.lock().await;
-            let port_file = node_dir(dir, at).join("port"); // the others know it by that one
+            let port_file = node_dir(dir, at).join("port"); // a restarted node must listen on the same port
             let port = std::fs::read_to_string(&port_file).unwrap_or_else(|_| "0".to_owned());
             let authentication = if let Some(issue) = plan.tls {
                 issue(dir, id).map_err(BenchError::Node)?
@@ -193,14 +193,16 @@ impl Cluster {
         Ok((cluster, setup))
     }
 
-    /// Who leads, if it lives.
+    /// Returns the position of the group's leader, or `None` if the leader is unknown or was killed.
     pub fn leader(&self, group: u32) -> Option<usize> {
         let leader = self.leaders.get(group);
         leader.filter(|&leader| leader != self.dead.load(Ordering::Relaxed))
     }
 
-    /// Waits until the group has a leader, for a second at most. Thousands of clients that look each millisecond would
-    /// take the processor from the elections.
+    /// Waits until the group has a leader, for at most a second.
+    ///
+    /// The wait uses a notification, because thousands of clients that poll each millisecond would starve the elections of CPU
+    /// time.
     pub async fn wait_for_leader(&self, group: u32) {
         let elected = self.leaders.elected[group as usize].notified();
         if self.leader(group).is_none() {
@@ -208,7 +210,7 @@ impl Cluster {
         }
     }
 
-    /// How many groups each node leads.
+    /// Returns the number of groups that each node leads.
     pub fn leaders_by_node(&self) -> [u32; NODES] {
         let mut led = [0; NODES];
         for at in (1..=self.groups).filter_map(|group| self.leader(group)) {
@@ -217,21 +219,21 @@ impl Cluster {
         led
     }
 
-    /// The nodes' hosts, to be asked without a lock.
+    /// Returns the hosts of the running nodes, so that callers can use them without taking the lock.
     pub fn hosts(&self) -> Vec<Arc<BenchHost>> {
         let nodes = self.nodes.read();
         let living = nodes.iter().flatten();
         living.map(|node| Arc::clone(node.host())).collect()
     }
 
-    /// Syncs of all logs so far.
+    /// Returns the total number of syncs of the running nodes' logs.
     pub fn syncs(&self) -> u64 {
         let nodes = self.nodes.read();
         let living = nodes.iter().flatten();
         living.map(|node| node.log().metrics().syncs.get()).sum()
     }
 
-    /// Stops a node; it hands nothing over.
+    /// Stops the node at this position without transferring its leaderships.
     pub async fn kill(&self, at: usize) {
         self.dead.store(at, Ordering::Relaxed);
         let node = self.nodes.write()[at].take();
@@ -244,7 +246,7 @@ impl Cluster {
             }
             node.log().close();
         });
-        drop(stopped.await); // the runtime stops: so does the benchmark
+        drop(stopped.await); // the task is cancelled only if the runtime is shutting down
     }
 
     pub async fn shut_down(&self) {
@@ -253,7 +255,7 @@ impl Cluster {
         }
     }
 
-    /// Commits one entry in each group; gives when each had, from `begin` on.
+    /// Commits one entry in each group. Returns the time from `begin` until each commit.
     pub async fn probe(&self, payload: u32, begin: Instant) -> Result<Vec<Duration>, BenchError> {
         let payload = Bytes::from(vec![7; payload as usize]);
         let mut probes = JoinSet::new();
@@ -274,7 +276,7 @@ impl Cluster {
         Ok(ready)
     }
 
-    /// Entries that the leaders' state machines have, without those of [`Self::probe`].
+    /// Returns the total number of entries in the leaders' state machines, without those of [`Self::probe`].
     pub fn entries(&self) -> u64 {
         let hosts = self.hosts();
         let of = |group: u32| {

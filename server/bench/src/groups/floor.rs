@@ -1,4 +1,4 @@
-//! The floor of a commit's latency on this machine: one sync of a bare file, and one round trip over loopback.
+//! Measures the lower bound ("floor") for commit latency on this machine: one sync of a plain file, and one loopback round trip.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -13,10 +13,10 @@ use super::super::measure::Figure;
 
 const SAMPLES: u64 = 201;
 const PAGE: [u8; 4096] = [7; 4096];
-/// About the size of an append with one small entry.
+/// The approximate size of an append message with one small entry.
 const MESSAGE_BYTES: usize = 128;
 
-/// Medians, in microseconds.
+/// The median times of a sync and of a round trip, in microseconds.
 #[derive(Serialize)]
 pub(super) struct Floor {
     sync: Figure,
@@ -24,7 +24,7 @@ pub(super) struct Floor {
 }
 
 impl Floor {
-    /// Measures both, with a new file in `dir`. It blocks.
+    /// Measures both times, with a new file in `dir`. The call blocks.
     pub fn measure(dir: &Path) -> io::Result<Self> {
         Ok(Self {
             sync: sync(dir)?,
@@ -44,7 +44,7 @@ fn median(mut operation: impl FnMut(u64) -> io::Result<()>) -> io::Result<Figure
     Ok(Figure(times[times.len() / 2].as_secs_f64() * 1e6))
 }
 
-/// Overwrites pages as the log does, so that a sync writes no metadata.
+/// Returns the median time of a sync. Like the log, it overwrites existing pages, so that a sync writes no metadata.
 fn sync(dir: &Path) -> io::Result<Figure> {
     let file = File::create_new(dir.join("floor"))?;
     let write = |page| file.write_all_at(&PAGE, page * PAGE.len() as u64);
@@ -60,7 +60,7 @@ fn round_trip() -> io::Result<Figure> {
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
     let mut message = [0; MESSAGE_BYTES];
-    // The echo ends when the client is dropped.
+    // The echo thread ends when the client's socket is dropped.
     std::thread::Builder::new().spawn(move || {
         while server.read_exact(&mut message).is_ok() && server.write_all(&message).is_ok() {}
     })?;

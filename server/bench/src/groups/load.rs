@@ -1,4 +1,4 @@
-//! Clients in a closed loop, each a task with some operations in flight at the leader of its group.
+//! Generates closed-loop load. Each client is a task that keeps a fixed number of operations in flight at its group's leader.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -23,15 +23,15 @@ use super::Plan;
 use super::cluster::{BenchHost, Cluster};
 use super::tracks::Tracks;
 
-/// Clients of one part share what they have seen: a histogram for each would take more memory than the groups.
+/// The number of shared [`Part`]s in which clients record results. A histogram for each client would outweigh the groups' memory.
 const PARTS: usize = 16;
-/// After a failure.
+/// The pause before a client retries a failed operation. It is also the polling interval of [`Load::until`].
 const PAUSE: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Kind {
     Propose,
-    /// Linearizable: asks the leader, then looks at the state.
+    /// A linearizable read: gets a read index from the leader, and then reads the state machine.
     Read,
 }
 
@@ -42,20 +42,20 @@ enum Phase {
     Stop = 2,
 }
 
-/// What clients have seen.
+/// The results of one subset of the clients.
 #[derive(Debug)]
 struct Part {
     latency: Histogram<u64>,
-    /// Failed attempts by kind, warm-up included.
+    /// The number of failed attempts for each error message, including the warm-up.
     errors: BTreeMap<String, u64>,
 }
 
-/// All of it.
+/// The combined results of all clients.
 pub(super) struct Seen {
     pub latency: Histogram<u64>,
     pub errors: BTreeMap<String, u64>,
     pub tracks: Arc<Tracks>,
-    /// Operations that were done, warm-up included.
+    /// The number of completed operations, including the warm-up.
     pub done: u64,
 }
 
@@ -120,17 +120,17 @@ impl Load {
         self.shared.phase.store(phase as u8, Ordering::Relaxed);
     }
 
-    /// From now on it counts.
+    /// Ends the warm-up, and starts recording latencies.
     pub fn measure(&self) {
         self.set(Phase::Measure);
     }
 
-    /// No client begins anything more.
+    /// Stops the clients from starting new operations.
     pub fn stop(&self) {
         self.set(Phase::Stop);
     }
 
-    /// Waits until so many operations are done.
+    /// Waits until `done` operations have completed. Fails if a node's disk is full.
     pub async fn until(&self, done: u64) -> Result<(), BenchError> {
         while self.shared.done.load(Ordering::Relaxed) < done {
             if self.shared.is_full.load(Ordering::Relaxed) {
@@ -141,7 +141,7 @@ impl Load {
         Ok(())
     }
 
-    /// Waits for what is in flight.
+    /// Waits for the operations in flight, and returns the combined results.
     pub async fn finish(mut self) -> Seen {
         while self.clients.join_next().await.is_some() {}
         let mut seen = Seen {
@@ -161,8 +161,9 @@ impl Load {
     }
 }
 
-/// The groups and the operations in flight of each client. With fewer operations than groups a client goes round a share of
-/// the groups.
+/// Divides the load among clients. Returns each client's groups, and its number of operations in flight.
+///
+/// With fewer operations than groups, each client cycles through a share of the groups.
 fn deal(plan: &Plan) -> Vec<(Vec<u32>, usize)> {
     let (groups, inflight, chunk) = (plan.groups, plan.inflight, plan.chunk);
     if inflight < groups {
@@ -177,7 +178,7 @@ fn deal(plan: &Plan) -> Vec<(Vec<u32>, usize)> {
     (1..=groups).flat_map(of_group).collect()
 }
 
-/// What the leader was asked for.
+/// The pending result of a request to the leader.
 enum Asked {
     Propose(Pending<Option<()>, ProposeError>),
     Read(Pending<Index, ReadError>),
@@ -186,21 +187,21 @@ enum Asked {
 /// An operation in flight.
 struct Operation {
     group: u32,
-    /// Also what was refused, or had no leader, has made its client wait.
+    /// The start of the first attempt. The latency thus includes rejected attempts and the wait for a leader.
     begin: Instant,
     leader: usize,
     asked: Asked,
 }
 
-/// One client.
+/// One client task, which keeps up to `window` operations in flight.
 struct Client {
     shared: Arc<Shared>,
     part: usize,
     groups: std::iter::Cycle<std::vec::IntoIter<u32>>,
     window: usize,
-    /// Oldest first.
+    /// The pending operations, oldest first.
     in_flight: VecDeque<Operation>,
-    /// What has failed, by group and beginning.
+    /// The operations to retry: the group, and the start of the first attempt.
     again: Vec<(u32, Instant)>,
 }
 
@@ -220,7 +221,7 @@ impl Client {
         }
     }
 
-    /// Begins as much as the window takes.
+    /// Starts operations until the window is full, or until a group has no leader.
     fn fill(&mut self) {
         let now = Instant::now();
         while self.in_flight.len() < self.window {
@@ -240,7 +241,7 @@ impl Client {
         }
     }
 
-    /// Waits for the oldest operation, and takes with it those behind it that are done: a group does them in their order.
+    /// Waits for the oldest operation, and also collects the completed ones after it. A group completes operations in order.
     fn poll_collect(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut is_first = true;
         while let Some(oldest) = self.in_flight.front_mut() {
@@ -308,7 +309,7 @@ impl Shared {
         self.tracks.note(operation.group, operation.leader, end);
         if self.is_in(Phase::Measure) {
             let nanos = (end - operation.begin).as_nanos();
-            self.parts[part].lock().latency += u64::try_from(nanos).unwrap_or(u64::MAX); // grows as it has to
+            self.parts[part].lock().latency += u64::try_from(nanos).unwrap_or(u64::MAX); // the histogram resizes itself
         }
     }
 }

@@ -1,10 +1,9 @@
-//! `multiraft bench replicate`, `read`, `idle`, `failover`, `restart`: the engine with many groups, without gRPC.
+//! Runs `multiraft bench replicate`, `read`, `idle`, `failover` and `restart`, which measure the engine without gRPC.
 //!
 //! ```text
 //! clients (tasks) ─▶ the group's leader ─ TCP ─▶ the two other nodes; all three in this process, each with a log on the disk
 //! ```
-//! The workloads, flags and fields are those of the programs that measure other libraries, so that one script runs all of
-//! them.
+//! The workloads, flags and output fields match those of the benchmarks of other Raft libraries, so that one script runs all.
 
 mod cluster;
 mod floor;
@@ -32,22 +31,22 @@ use super::work_dir::{MARGIN_BYTES, WorkDir, check_disk};
 use crate::Issuer;
 use crate::args::{GroupsBenchArgs, GroupsWorkload};
 
-/// How long is measured where nobody says.
+/// The default duration of a measurement under load.
 const LOAD_SECONDS: Duration = Duration::from_secs(10);
 const IDLE_SECONDS: Duration = Duration::from_secs(30);
-/// What an entry takes in a log beside its payload, at most.
+/// Upper bound for the bytes that an entry occupies in the log in addition to its payload.
 const ENTRY_BYTES: u64 = 128;
-/// How long groups may take to commit something after a node has died.
+/// Upper bound for the time until all groups commit again after a node was killed.
 const MOST_RECOVERY: Duration = Duration::from_secs(60);
-/// Looks at the groups while they recover.
+/// The interval at which the groups are polled while they recover.
 const LOOK_PERIOD: Duration = Duration::from_millis(1);
 
-/// The fields of one run, in their order.
+/// The fields of one run's JSON report.
 type Fields = Map<String, Value>;
 
 pub(super) use self::sweep::{Cells, readable, sweep};
 
-/// One run.
+/// The parameters of one run.
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
     groups: u32,
@@ -60,11 +59,11 @@ pub(super) struct Plan {
     entries: u64,
     shards: Option<u32>,
     tls: Option<Issuer>,
-    /// Held while a node opens its directory.
+    /// A lock that is held while a node opens its data directory.
     opening: Arc<Mutex<()>>,
 }
 
-/// Runs one workload; gives its figures, and a line for people.
+/// Runs one workload. Returns its JSON report, and a one-line summary.
 pub(super) async fn run(
     workload: GroupsWorkload,
     args: &GroupsBenchArgs,
@@ -119,14 +118,15 @@ pub(super) async fn run(
             GroupsWorkload::Restart => restart(&plan, &work, &mut fields).await,
         }
     };
-    // A node opens its directory in a thread that cannot be cancelled, and would create it again after the removal.
+    // An interruption waits for the lock. A node opens its data directory in a thread that cannot be cancelled, and that thread
+    // would create the directory again after its removal.
     let interrupted = async { (interruption.await, plan.opening.lock().await) };
     let mut line = tokio::select! {
         line = measured => line?,
         (error, _) = interrupted => return Err(error),
     };
     if workload == GroupsWorkload::Replicate && plan.inflight == 1 {
-        // The nodes have stopped, so this blocks no task.
+        // The nodes have stopped, so this blocking call delays no task.
         let floor = Floor::measure(work.path());
         let floor = floor.map_err(BenchError::io("measuring a sync and a round trip"))?;
         put(&mut fields, "floor_us", &floor);
@@ -165,7 +165,7 @@ fn tell_setup(fields: &mut Fields, setup: &Setup) {
     seconds(fields, "setup_elections_s", setup.elected);
 }
 
-/// A closed loop: so many operations are always in flight.
+/// Measures proposals or reads in a closed loop, which keeps a fixed number of operations in flight.
 async fn load(
     kind: Kind,
     plan: &Plan,
@@ -216,7 +216,7 @@ async fn load(
     ))
 }
 
-/// Groups that nobody uses.
+/// Measures the CPU time, network traffic and memory of groups without clients.
 async fn idle(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<String, BenchError> {
     let (cluster, setup) = Cluster::start(work.path(), plan).await?;
     sleep(plan.warmup).await;
@@ -277,7 +277,7 @@ impl Spread {
     }
 }
 
-/// A node dies under load, without handing over what it leads.
+/// Kills a node under load without a leadership transfer, and measures how long its groups take to commit again.
 async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<String, BenchError> {
     let (cluster, setup) = Cluster::start(work.path(), plan).await?;
     let cluster = Arc::new(cluster);
@@ -360,7 +360,7 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
     ))
 }
 
-/// Writes, stops all nodes, and opens them again.
+/// Writes entries, stops all nodes, and measures how long they take to restart and commit again.
 async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<String, BenchError> {
     let (cluster, _) = Cluster::start(work.path(), plan).await?;
     let cluster = Arc::new(cluster);
@@ -414,7 +414,7 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     ))
 }
 
-/// The directory of one node.
+/// Returns the data directory of the node at position `at`.
 fn node_dir(work: &Path, at: usize) -> std::path::PathBuf {
     work.join((at + 1).to_string())
 }

@@ -1,6 +1,7 @@
-//! One workload for many numbers of groups and of operations in flight: a table, and a page of curves.
+//! Runs one workload for each combination of a number of groups and a number of operations in flight.
 //!
-//! Each cell is a process of its own, so that none inherits memory from the one before.
+//! The result is a table, or an HTML page with charts. Each combination ("cell") runs in its own process, so that it does not
+//! inherit memory from the previous one.
 
 use std::process::Command;
 
@@ -12,17 +13,18 @@ use super::super::work_dir::WorkDir;
 use super::super::{BenchError, Stop, stored};
 use crate::args::{GroupsBenchArgs, GroupsWorkload};
 
-/// A figure of a run: how it is called, where it is in its object, what it is divided by.
+/// A column of the table: its title, the JSON pointer to its value in a run's report, and a divisor for the unit.
 type Column = (&'static str, &'static str, f64);
 
-/// What was measured, by groups, then by operations in flight.
+/// The reports of a sweep, ordered by the number of groups and then by the operations in flight.
 pub(crate) struct Cells {
     pub workload: GroupsWorkload,
     pub runs: Vec<Value>,
 }
 
-/// Runs the workload for each number of groups with each number of operations in flight, and tells each run. What was measured
-/// before a failure stays in `cells`.
+/// Runs the workload for each combination, and passes each report to `on_report`.
+///
+/// After a failure, `cells` still holds the reports of the earlier runs.
 pub(crate) fn sweep(
     cells: &mut Cells,
     args: &GroupsBenchArgs,
@@ -30,7 +32,7 @@ pub(crate) fn sweep(
     tell: &dyn Fn(&Value),
 ) -> Result<(), BenchError> {
     let program = std::env::current_exe().map_err(BenchError::io("finding this program"))?;
-    let work = WorkDir::create(&args.dir, 0, args.keep)?; // a child that is killed removes nothing
+    let work = WorkDir::create(&args.dir, 0, args.keep)?; // a killed child cannot remove its own files
     for groups in &args.groups {
         for inflight in &args.inflight {
             let mut command = Command::new(&program);
@@ -109,7 +111,7 @@ impl Cells {
         }
     }
 
-    /// For people.
+    /// Renders the results as a text table.
     pub fn table(&self) -> String {
         let names = self.columns().iter().map(|(name, ..)| *name);
         let mut table = figure_table(["groups", "in flight"].into_iter().chain(names));
@@ -123,7 +125,7 @@ impl Cells {
         table.to_string()
     }
 
-    /// For a browser: each figure over the operations in flight, or over the groups if there is only one number of those.
+    /// Renders the results as an HTML page. The x-axis shows the operations in flight, or the groups if only those vary.
     pub fn page(&self) -> Result<String, BenchError> {
         let of = |at| {
             let mut all: Vec<f64> = self.runs.iter().map(|run| number(run, at, 1.0)).collect();
@@ -162,7 +164,7 @@ fn number(run: &Value, at: &str, unit: f64) -> f64 {
     found.map_or(f64::NAN, |number| number / unit)
 }
 
-/// Three figures that matter.
+/// Formats a number with about three significant digits. NaN becomes an empty string.
 pub(crate) fn readable(number: f64) -> String {
     match number {
         _ if number.is_nan() => String::new(),

@@ -1,18 +1,18 @@
-//! How long groups paused when a node died.
+//! Tracks each group's commits, to measure how long the groups stall when a node is killed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Of each group, what it has committed since a node died.
+/// The commit times of each group. All times are nanoseconds since `epoch`.
 pub(super) struct Tracks {
     epoch: Instant,
-    /// When the node died, and which; zero: none did.
+    /// The time at which the node at position `victim` was killed, or zero if none was.
     died: AtomicU64,
     victim: AtomicU64,
     groups: Vec<Track>,
 }
 
-/// Nanoseconds since the epoch.
+/// One group's first commit at another node after the kill, its latest commit, and its longest gap between two commits.
 #[derive(Default)]
 struct Track {
     first: AtomicU64,
@@ -34,7 +34,7 @@ impl Tracks {
         u64::try_from((at - self.epoch).as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// The node dies now.
+    /// Records that the node at position `victim` is killed at this moment, and returns the moment.
     pub fn begin(&self, victim: usize) -> Instant {
         let now = Instant::now();
         self.victim.store(victim as u64, Ordering::Relaxed);
@@ -60,7 +60,7 @@ impl Tracks {
         }
     }
 
-    /// Nothing more counts: who has committed nothing since has paused until now.
+    /// Ends the measurement. The time since each group's latest commit counts as a gap too.
     pub fn end(&self) {
         let (now, died) = (
             self.nanos(Instant::now()),
@@ -74,14 +74,14 @@ impl Tracks {
         }
     }
 
-    /// From the death until the group committed something at another node.
+    /// Returns the time from the kill until the group's first commit at another node, or `None` if it has had none.
     pub fn first(&self, group: u32) -> Option<Duration> {
         let first = self.groups[group as usize].first.load(Ordering::Relaxed);
         let since = first.checked_sub(self.died.load(Ordering::Relaxed))?;
         (first > 0).then(|| Duration::from_nanos(since))
     }
 
-    /// The longest time between two commits since then.
+    /// Returns the group's longest time between two commits since the kill.
     pub fn gap(&self, group: u32) -> Duration {
         Duration::from_nanos(self.groups[group as usize].gap.load(Ordering::Relaxed))
     }

@@ -1,4 +1,4 @@
-//! What this process has used between two moments: all three nodes, and the clients.
+//! Measures the resources that this process uses between two samples. They include all three nodes and the clients.
 
 use std::path::Path;
 use std::time::Instant;
@@ -8,14 +8,14 @@ use serde_json::json;
 use super::super::measure::{Figure, Spent, count_f64, max_rss_mib, proc_number};
 use super::{Fields, put};
 
-/// The unit of processor times in /proc (`USER_HZ`).
+/// The clock ticks per second of the CPU times in `/proc` (`USER_HZ`).
 const TICKS_PER_S: f64 = 100.0;
 
-/// The counters of one moment.
+/// The values of all counters at one moment.
 pub(super) struct Sample {
     pub at: Instant,
     spent: Spent,
-    /// Bytes and packets that the loopback interface has received, other programs' among them.
+    /// The bytes and packets that the loopback interface has received, including those of other programs.
     loopback: [u64; 2],
     /// User and system time of this process.
     own_ticks: [u64; 2],
@@ -24,7 +24,7 @@ pub(super) struct Sample {
     switches: u64,
 }
 
-/// What lies between two.
+/// The differences between two samples, and the rates that follow from them.
 pub(super) struct Window {
     seconds: f64,
     spent: Spent,
@@ -124,7 +124,7 @@ pub(super) fn resident_kib() -> u64 {
     proc_number("/proc/self/status", "VmRSS:")
 }
 
-/// The numbers that begin `skipped` words after a label in a file of /proc; zeros if they are not there.
+/// Reads `N` numbers from a file in `/proc`, starting `skipped` words after `label`. A missing number is zero.
 fn counters<const N: usize>(path: &str, label: &str, skipped: usize) -> [u64; N] {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let (_, rest) = text.rsplit_once(label).unwrap_or_default();
@@ -136,7 +136,7 @@ fn increase<const N: usize>(before: [u64; N], after: [u64; N]) -> [f64; N] {
     std::array::from_fn(|at| count_f64(after[at].saturating_sub(before[at])))
 }
 
-/// How often the threads have given their processor to somebody else.
+/// Returns the total number of context switches of this process's threads.
 fn switches() -> u64 {
     let tasks = std::fs::read_dir("/proc/self/task").into_iter().flatten();
     let of = |status: &str| {

@@ -1,6 +1,6 @@
-//! The entries that share an fsync in the nodes' logs.
+//! Measures how many entries share one fsync in the nodes' logs.
 //!
-//! A status holds up a node's log, so the counters are read before the warm-up and after the last call.
+//! A status request briefly blocks a node's log, so the counters are read only before the warm-up and after the last call.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,12 @@ use super::WHAT;
 use crate::Figure;
 use crate::measure::count_f64;
 
-/// The durable entries and the fsyncs of each node that reports them.
+/// The numbers of durable entries and of fsyncs, by the id of each node that reports them.
 pub(super) struct LogCounters(BTreeMap<u32, (u64, u64)>);
 
 impl LogCounters {
-    /// The result is empty for etcd, for older nodes, and for a client that may not read a status.
+    /// Reads the counters of all nodes. The result is empty for etcd, for older nodes, and for a client that may not read a
+    /// status.
     pub async fn read(options: &Options) -> Self {
         let (nodes, _) = all_statuses(WHAT, &options.quiet())
             .await
@@ -26,7 +27,7 @@ impl LogCounters {
         Self(counters.collect())
     }
 
-    /// A node whose counters have fallen has restarted, and is left out.
+    /// Returns the entries per fsync since `before`. A node whose counters have fallen has restarted, and is left out.
     pub fn entries_per_fsync(&self, before: &Self) -> Option<Figure> {
         let growth = self.0.iter().filter_map(|(id, now)| {
             let then = before.0.get(id)?;

@@ -1,4 +1,4 @@
-//! `--find-capacity`: the most tenants whose write p99 stays within a bound.
+//! Runs `--find-capacity`, which searches for the largest number of tenants whose p99 write latency stays within a bound.
 
 use std::time::Duration;
 
@@ -7,18 +7,21 @@ use serde::Serialize;
 use super::report::Report;
 use crate::internal::Error;
 
-/// The search ends when it knows the capacity to one part in so many.
+/// The search ends when the remaining uncertainty is at most the capacity divided by this number.
 const PRECISION: u32 = 16;
 
 #[derive(Serialize)]
 pub(super) struct Search {
     capacity: u32,
-    /// The fewest tenants that failed. `None`: the capacity is at least `--tenants`.
+    /// The smallest number of tenants whose run failed. `None` means that the capacity is at least `--tenants`.
     exceeded_at: Option<u32>,
     runs: Vec<Report>,
 }
 
-/// Doubles the tenants up to `most`, and bisects after the first failure. An overload at the start would spoil later runs.
+/// Returns the number of tenants for the next run, or `None` when the search is complete.
+///
+/// The number doubles up to `max`, and is bisected after the first failure. It starts low, because an overload in the first run
+/// would distort the later ones.
 fn next(passed: u32, failed: Option<u32>, most: u32) -> Option<u32> {
     match failed {
         None => (passed < most).then(|| (2 * passed).clamp(most.div_ceil(8), most)),

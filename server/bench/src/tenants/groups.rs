@@ -1,4 +1,4 @@
-//! The tenants' groups: existing ones, or scratch groups for one run.
+//! Provides a group for each simulated tenant: either existing groups, or temporary ("scratch") groups for one run.
 
 use std::sync::Arc;
 
@@ -12,11 +12,13 @@ use tonic::Code;
 use super::{TenantsArgs, WHAT, progress};
 use crate::internal::Error;
 
-/// The groups in one call of the directory.
+/// Upper bound for the groups that one request creates.
 const CREATED_AT_ONCE: usize = 500;
 const DELETED_AT_ONCE: usize = 32;
 
-/// The groups from `--first-group` on, if each serves a read. `None`: the flag is absent, and so is a group.
+/// Returns the ids of the tenants' groups, from `--first-group` on, after checking that each serves a read.
+///
+/// Returns `None` if a group is missing and the flag was not given.
 pub(super) async fn existing(
     args: &TenantsArgs,
     options: &Options,
@@ -41,11 +43,12 @@ pub(super) async fn existing(
     Ok(Some(groups.collect()))
 }
 
-/// Groups that the planner places. Without a directory, they run on the endpoints' nodes.
+/// Temporary groups. If the cluster has a directory (a metadata group), its planner places them. Otherwise they run on the
+/// endpoints.
 pub(super) struct Scratch {
-    /// The start of their names. It is random, so that no other group is used or deleted.
+    /// The prefix of the groups' names. It is random, so that no other group is used or deleted.
     pub prefix: String,
-    /// The groups whose creation has begun.
+    /// The names of the groups whose creation was attempted.
     names: Vec<String>,
     directory: Option<Directory>,
     options: Options,
@@ -61,7 +64,7 @@ impl Scratch {
         })
     }
 
-    /// Returns the ids.
+    /// Creates `count` groups, and returns their ids.
     pub async fn create(&mut self, count: u32) -> Result<Vec<u32>, Error> {
         let bar = progress("creating scratch groups", count.into());
         let names: Vec<_> = (1..=count)
@@ -131,7 +134,7 @@ impl Scratch {
             groups::delete(&GroupRef::Name(name), &self.options, |_| ()).await
         };
         match deleted {
-            // Its creation has failed.
+            // The group does not exist if its creation has failed.
             Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
             deleted => Ok(deleted?),
         }

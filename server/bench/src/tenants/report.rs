@@ -1,4 +1,4 @@
-//! What the tenants have felt: a table, plots and JSON.
+//! Collects the latencies and failures of the simulated tenants, and reports them as a table, charts or JSON.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -28,10 +28,10 @@ pub(super) struct Tally {
 
 #[derive(Debug, Default, Clone, Serialize)]
 struct Problems {
-    /// The failed calls in each second since 1970.
+    /// The number of failed calls, by Unix time in seconds.
     errors: BTreeMap<u64, u64>,
     first_error: Option<String>,
-    /// Events that were skipped, repeated or never sent.
+    /// The number of watch events that were skipped, repeated or never sent.
     wrong_events: u64,
 }
 
@@ -91,7 +91,7 @@ impl Tally {
 struct Figures {
     count: u64,
     latency_us: Latency,
-    /// The microseconds that one call in 2, 4, 8 and so on exceeds.
+    /// The points of the tail latency curve: N = 2, 4, 8 and so on, with the microseconds that one call in N exceeds.
     #[serde(skip)]
     tail: Vec<(f64, f64)>,
 }
@@ -130,7 +130,7 @@ impl Report {
         Some(Duration::from_secs_f64(micros / 1e6))
     }
 
-    /// Failed calls, and lost or repeated events.
+    /// Returns the number of failed calls plus the number of lost or repeated events.
     pub fn failures(&self) -> u64 {
         self.problems.errors.values().sum::<u64>() + self.problems.wrong_events
     }
@@ -186,7 +186,7 @@ impl Report {
             points: figures.tail.clone(),
         });
         let charts = vec![("latency, µs", curves.collect())];
-        // A server's error text is not trusted as markup.
+        // The table can quote a server's error message, so it is escaped for HTML.
         let table = self.table().replace('&', "&amp;").replace('<', "&lt;");
         page::figures(
             "multiraft bench tenants",

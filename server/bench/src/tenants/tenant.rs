@@ -1,4 +1,4 @@
-//! One tenant: its connections, its objects and its calls.
+//! Simulates one tenant, which is a Kubernetes control plane with its connections, objects and calls.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,7 +24,7 @@ use super::report::Tally;
 use crate::internal::Error;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The objects of one transaction of the set-up, and their bytes.
+/// Upper bounds for the objects and the bytes in one transaction of the initial load.
 const FILL_KEYS: usize = 50;
 const FILL_BYTES: usize = 1 << 20;
 
@@ -44,12 +44,12 @@ impl Call {
     }
 }
 
-/// What is known of one object.
+/// The revisions that the tenant has observed for one object.
 #[derive(Default)]
 pub(super) struct Object {
-    /// The newest revision that a response has named.
+    /// The object's newest revision according to the responses.
     pub written: AtomicI64,
-    /// The revision of the last event, or of the set-up.
+    /// The revision of the object's last watch event, or of the initial load.
     pub seen: AtomicI64,
 }
 
@@ -57,15 +57,15 @@ pub(super) struct Tenant {
     pub args: Arc<TenantsArgs>,
     pub tally: Arc<Tally>,
     pub objects: Vec<Object>,
-    /// One for the tenant, or one for each kind.
+    /// The connections: a single one, or one for each kind with `--client-per-kind`.
     pub clients: Vec<Mutex<Client>>,
-    /// Values begin with the nanoseconds from here to the moment when their write was due.
+    /// The origin of timestamps. Each value starts with the scheduled time of its write, in nanoseconds since this instant.
     pub epoch: Instant,
     number: u32,
     group: Option<u32>,
     options: Options,
     next_endpoint: AtomicUsize,
-    /// The revision at the last compaction.
+    /// The revision that was current at the previous compaction. The next compaction discards the history before it.
     compactable: AtomicI64,
 }
 
@@ -86,7 +86,7 @@ impl Tenant {
             objects: (0..args.keys).map(|_| Object::default()).collect(),
             clients: Vec::new(),
             epoch: Instant::now(),
-            // A tenant's endpoint may or may not be its leader's.
+            // The first endpoint is random, so only some tenants are connected to their group's leader.
             next_endpoint: rand::random_range(0..options.endpoints.len()).into(),
             compactable: AtomicI64::new(0),
             args,
@@ -141,7 +141,7 @@ impl Tenant {
         format!("/multiraft-bench/{}/", self.number + 1)
     }
 
-    /// The first key and the end of a kind's keys.
+    /// Returns the key and the range end that select all objects of a kind.
     pub fn range_of_kind(&self, kind: usize) -> (Bytes, Bytes) {
         let bound = |last: char| format!("{}kind{kind:03}{last}", self.prefix()).into();
         (bound('/'), bound('0'))
@@ -216,7 +216,7 @@ impl Tenant {
         Ok(())
     }
 
-    /// The newest revision that a response has named.
+    /// Returns the newest revision of any object, according to the responses.
     pub fn revision(&self) -> i64 {
         let written = self
             .objects
@@ -225,7 +225,7 @@ impl Tenant {
         written.max().unwrap_or(0)
     }
 
-    /// The objects whose last acknowledged write has had no event.
+    /// Returns the number of objects whose last acknowledged write has not produced a watch event yet.
     pub fn unseen_writes(&self) -> u64 {
         let is_unseen = |object: &&Object| object.seen.load(Relaxed) < object.written.load(Relaxed);
         self.objects.iter().filter(is_unseen).count() as u64
@@ -302,7 +302,7 @@ impl Tenant {
         Ok(())
     }
 
-    /// Repeats on a conflict, as an API server does.
+    /// Updates an object with compare-and-swap. Like an API server, it retries after a conflict.
     async fn update(&self, client: &Client, object: usize, due: Instant) -> Result<(), Status> {
         let written = &self.objects[object].written;
         loop {

@@ -1,5 +1,6 @@
-//! A tenant's watches: one stream on each connection. A stream that ends resumes at the next endpoint, and takes the
-//! connection's calls with it.
+//! Runs a simulated tenant's watches, with one stream on each connection, and checks the order of their events.
+//!
+//! If a stream ends, the connection moves to the next endpoint. The watches resume there, and later calls go there too.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,11 +21,11 @@ use crate::internal::Error;
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 
-/// The watches of one connection. A watch's id is its position here, plus one.
+/// The watches of one connection. A watch's id is its position in `kinds`, plus one.
 struct Watches {
     tenant: Arc<Tenant>,
     connection: usize,
-    /// Each kind, and the revision from which its watch goes on.
+    /// Each watched kind of object, and the revision from which its watch resumes.
     kinds: Vec<(usize, i64)>,
 }
 
@@ -47,7 +48,7 @@ pub(super) async fn start(tenant: &Arc<Tenant>, tasks: &mut JoinSet<()>) -> Resu
     Ok(())
 }
 
-/// A drop ends both directions. A request stream without an end would keep the watches and their connection open.
+/// Both directions of a watch stream. Dropping it also ends the requests, which would otherwise keep the connection open.
 struct WatchStream {
     responses: Streaming<WatchResponse>,
     _requests: mpsc::Sender<WatchRequest>,
@@ -97,7 +98,7 @@ impl Watches {
         }
     }
 
-    /// Gives the reason why the stream has ended.
+    /// Processes responses until the stream ends, and returns the reason.
     async fn read(&mut self, mut stream: WatchStream) -> Status {
         loop {
             let response = match stream.responses.message().await {
@@ -129,7 +130,7 @@ impl Watches {
     }
 }
 
-/// Gives the revision of an event that follows the last one of its object.
+/// Records an event's latency. Returns its revision, or `None` unless it directly follows the previous event of its object.
 fn see(tenant: &Tenant, event: &Event) -> Option<i64> {
     let kv = event.kv.as_ref()?;
     let last = tenant
@@ -138,7 +139,7 @@ fn see(tenant: &Tenant, event: &Event) -> Option<i64> {
         .swap(kv.mod_revision, Relaxed);
     let due = Duration::from_nanos(u64::from_le_bytes(*kv.value.first_chunk()?));
     tenant.tally.record("event", tenant.epoch.checked_add(due)?);
-    // A compaction may have taken the previous value.
+    // The previous value is missing if it was compacted.
     let follows = event
         .prev_kv
         .as_ref()

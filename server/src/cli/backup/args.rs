@@ -1,4 +1,4 @@
-//! The flags that name a bucket, and a point in it.
+//! The flags that select a backup bucket, and a point in time or a revision to read from it.
 
 use std::path::PathBuf;
 
@@ -65,7 +65,7 @@ pub(super) struct PointArgs {
 }
 
 impl PointArgs {
-    /// The point, and its timeline.
+    /// Returns the selected point, and its timeline if one is given. A timeline is a group's history between two recoveries.
     pub fn point(self) -> (Point, Option<u64>) {
         let point = (self.at.map(Point::At)).or(self.revision.map(Point::Revision));
         (point.unwrap_or(Point::Newest), self.timeline)

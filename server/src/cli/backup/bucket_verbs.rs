@@ -1,4 +1,4 @@
-//! `backup keygen`, `verify`, `export` and `forget`. They need no running node.
+//! Runs `backup keygen`, `verify`, `export` and `forget`. These subcommands need no running node.
 
 use std::collections::BTreeSet;
 use std::io::BufWriter;

@@ -1,4 +1,4 @@
-//! `cluster restore`.
+//! Runs `cluster restore`, which restores all groups of a continuous backup into a new cluster.
 
 use clap::Args;
 use futures_util::StreamExt;

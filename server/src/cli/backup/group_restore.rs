@@ -1,4 +1,4 @@
-//! `group restore`.
+//! Runs `group restore`, which restores one group from the continuous backup, in place or as a clone.
 
 use clap::{ArgGroup, Args};
 use multiraft_proto::cluster::GroupRecord;

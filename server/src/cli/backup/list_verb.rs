@@ -1,4 +1,6 @@
-//! `backup list`
+//! Runs `backup list`, which shows the ranges of revisions that can be restored, and the gaps between them.
+//!
+//! The output has one entry for each timeline, which is a group's history between two quorum recoveries or rollbacks.
 
 use std::io::{IsTerminal, stdout};
 
@@ -83,7 +85,7 @@ fn describe(source: &Source, group: &GroupRecord, line: &[Listed]) -> (Value, St
         HumanBytes(bytes),
         line.len()
     )];
-    // Both ends together exceed 80 columns.
+    // On a terminal, each end of a range gets its own line, because both together exceed 80 columns.
     let between = if stdout().is_terminal() {
         "\n    "
     } else {

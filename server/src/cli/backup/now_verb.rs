@@ -1,4 +1,4 @@
-//! `backup now`.
+//! Runs `backup now`, which makes the nodes upload all acknowledged writes to the bucket, and waits for the uploads.
 
 use clap::Args;
 use multiraft_proto::cluster::ListGroupsRequest;

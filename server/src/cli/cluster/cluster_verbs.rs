@@ -1,4 +1,6 @@
-//! The verbs for a cluster's directory as a whole.
+//! Runs the subcommands that create or configure the cluster's directory (its metadata group), and that enrol nodes in it.
+//!
+//! They are `cluster init`, `adopt`, `set`, `pause`, `resume` and `confirm`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,10 +16,12 @@ use crate::cli::record_text::{print_changed, print_warnings, time_text};
 use crate::cli::{ConnectionArgs, Failure, escape};
 
 const NO_WAY_BACK: &str = "note: an enrolled disk cannot go back to release 0.1.1 or earlier";
-/// The other seats may still be starting, and their names may not resolve yet.
+/// The default timeout of `--waiting-seat`. The other nodes may still be starting, and their names may not resolve yet.
 const FOUNDING_PATIENCE: Duration = Duration::from_secs(120);
 
-/// `seat` is the data directory of a waiting seat, which takes the place of the endpoints.
+/// Creates the directory through the endpoints, or through a local node if `seat` is given.
+///
+/// `seat` is the data directory of a node that was started with `serve --wait-for-cluster`.
 pub(super) async fn init(
     request: InitRequest,
     seat: Option<&Path>,
@@ -53,7 +57,7 @@ pub(super) async fn adopt(
     print_adoption("cluster adopt", request.is_dry_run, &found, connection)
 }
 
-/// A dry run that finds obstacles fails, as the real one would.
+/// Prints which nodes were enrolled, or would be. Obstacles make a dry run fail, as they would a real run.
 fn print_adoption(
     what: &'static str,
     is_dry_run: bool,
@@ -64,7 +68,8 @@ fn print_adoption(
     let are = if nodes.len() == 1 { "is" } else { "are" };
     let (nodes, count) = (nodes_phrase(&nodes), groups(found.groups as usize));
     let text = match (found.was_done, is_dry_run) {
-        // A repeated adoption leaves out the endpoint, and the groups of enrolled nodes.
+        // No nodes or groups are listed here, because the response to a repeated request omits the endpoint and the enrolled
+        // groups.
         (true, _) => "the nodes are enrolled already".to_owned(),
         (false, true) => format!("{nodes} would be enrolled, with {count}"),
         (false, false) => format!("{nodes} {are} enrolled, with {count}"),

@@ -1,4 +1,4 @@
-//! `cluster plan`.
+//! Runs `cluster plan`, which shows the replica moves that are in progress, planned or blocked.
 
 use clap::{Args, value_parser};
 use indicatif::HumanBytes;

@@ -1,4 +1,6 @@
-//! `cluster recover`: prints a plan, or executes one that is confirmed.
+//! Runs `cluster recover`, which rebuilds the directory (the cluster's metadata group) after it has lost its quorum.
+//!
+//! Without `--confirm` the subcommand only prints a plan. With the plan's confirmation code, it executes that plan.
 
 use clap::{Args, value_parser};
 use multiraft_server_client::cluster::Directory;

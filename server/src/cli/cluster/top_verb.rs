@@ -1,4 +1,4 @@
-//! `multiraft top`: the console's first screen in a terminal.
+//! Runs `multiraft top`, which shows the overview page of the web console in a terminal.
 
 mod check;
 mod directory;
@@ -26,14 +26,14 @@ use crate::cli::{ConnectionArgs, Failure, escape};
 use crate::stop::StopSignals;
 
 const PERIOD: Duration = Duration::from_secs(2);
-/// Lines of the map at most. A cell shows the worst of its groups.
+/// Upper bound for the lines of the map of groups. If one character stands for several groups, it shows the worst state.
 const MAP_LINES: usize = 4;
-/// The width of the screen in a pipe, and the least one in a terminal.
+/// The width of the screen when the output is a pipe, in columns.
 const PIPE_WIDTH: usize = 100;
 const LEAST_WIDTH: usize = 40;
 /// The width of a node's line without the directory's columns.
 const NODE_LINE_WIDTH: usize = 78;
-/// Sign, colour and name of each [`Health`].
+/// The symbol, colour and name of each [`Health`], indexed by its value.
 const LOOKS: [(&str, AnsiColors, &str); 6] = [
     ("·", AnsiColors::Green, "well"),
     ("m", AnsiColors::Cyan, "member missing"),
@@ -56,10 +56,10 @@ pub struct TopArgs {
     pub connection: ConnectionArgs,
 }
 
-/// What one screen shows.
+/// The data for one screen.
 struct Seen {
     overview: OverviewResponse,
-    /// A node that is not enrolled has none.
+    /// The cluster's state according to its directory (its metadata group). `None` if the node is not enrolled in one.
     survey: Option<SurveyResponse>,
 }
 
@@ -213,7 +213,7 @@ fn problems(problems: &[Problem], width: usize) -> Vec<String> {
     lines
 }
 
-/// `None`: no node that answers has a bucket.
+/// Returns the line with the backup's lag, or `None` if no responding node has a backup configured.
 fn backup_line(nodes: &[Node]) -> Option<String> {
     let all = nodes
         .iter()
@@ -234,7 +234,7 @@ fn node_head(columns: &str, width: usize) -> String {
     format!("NODE  {columns}STATE     GROUPS   LEADS    CPU{sizes}   DISK FREE  CERT")
 }
 
-/// The cells that a narrow terminal loses.
+/// Formats the memory and log columns. Returns an empty string if the terminal is too narrow for them.
 fn optional_sizes([memory, log]: [&str; 2], columns: &str, width: usize) -> String {
     if NODE_LINE_WIDTH + columns.len() > width {
         return String::new();
@@ -242,7 +242,7 @@ fn optional_sizes([memory, log]: [&str; 2], columns: &str, width: usize) -> Stri
     format!("{memory:>11}{log:>11}")
 }
 
-/// The `columns` stand after the node's id.
+/// Formats a node's line. `columns` is inserted after the node's id.
 fn node_line(node: &Node, columns: &str, width: usize) -> String {
     if !node.silence.is_empty() {
         return paint(

@@ -1,4 +1,4 @@
-//! `multiraft cluster version`.
+//! Runs `cluster version`, which shows the nodes' versions and whether an upgrade is complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::cli::table::{fitted, table};
 use crate::cli::{ConnectionArgs, Failure, escape, print_line, print_message};
 
-/// The exit code is 1 if a node does not answer.
+/// Prints the versions of all nodes that respond. Fails afterwards if any node did not respond.
 pub(super) async fn version(args: &ConnectionArgs) -> Result<(), Failure> {
     let (nodes, silent) = all_statuses("cluster version", &args.options()).await?;
     show(&nodes, args)?;
@@ -32,7 +32,7 @@ fn show(nodes: &BTreeMap<u32, StatusResponse>, args: &ConnectionArgs) -> Result<
     ]);
     let (mut versions, mut waiting) = (BTreeSet::new(), 0);
     for (id, node) in nodes {
-        // Nodes up to peer protocol 2.5 tell neither.
+        // Nodes up to peer protocol 2.5 report neither their command format nor their protocol version.
         let format = node.command_format.max(1);
         let protocol = if node.peer_protocol.is_empty() {
             "2.5 or older"

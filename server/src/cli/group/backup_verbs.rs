@@ -1,4 +1,4 @@
-//! `export` and `import`: a group as a snapshot of an etcd, and a group from one.
+//! Runs `group export`, which writes a group as an etcd snapshot, and `group import`, which creates a group from etcd's data.
 
 mod input;
 
@@ -28,7 +28,7 @@ pub(super) async fn export(args: ExportArgs) -> Result<(), Failure> {
     print_answer("export", args.connection.json, &backup, &text)
 }
 
-/// Writes the file, which gets its name only when it is whole.
+/// Downloads the snapshot into a temporary file, and renames that file when it is complete.
 pub(in crate::cli) async fn export_file(args: &ExportArgs) -> Result<Backup, Failure> {
     let destination = Destination {
         path: &args.file,
@@ -43,7 +43,7 @@ pub(in crate::cli) async fn export_file(args: &ExportArgs) -> Result<Backup, Fai
     }
 }
 
-/// The flags of `group import` that [`ImportArgs`] cannot gain without breaking its users.
+/// Further flags of `group import`. They are separate, because a new field in the public [`ImportArgs`] would break its users.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct BumpArgs {
     /// The amount to add to the snapshot's revision.
@@ -65,7 +65,7 @@ pub(crate) struct BumpArgs {
 }
 
 impl BumpArgs {
-    /// The amount to add. As in `etcdutl`, each flag needs the other.
+    /// Returns the amount to add to the revision. As in `etcdutl`, each of the two flags requires the other.
     pub(super) fn amount(self) -> Result<u64, Failure> {
         let message = match (self.bump_revision, self.mark_compacted) {
             (0, true) => "--mark-compacted needs a --bump-revision above 0",
@@ -78,7 +78,7 @@ impl BumpArgs {
     }
 }
 
-/// Prints that an imported group runs. The text is the first half of a sentence.
+/// A function that prints the result once the imported group runs. It receives the start of the message, and appends details.
 pub(in crate::cli) type Announce = fn(&ImportArgs, &str, &ImportResponse) -> Result<(), Failure>;
 
 pub(in crate::cli) async fn import(
@@ -118,7 +118,7 @@ async fn import_and_follow(
     let (group, first) = (&args.group, new.client.endpoint());
     let text = format!("group {group} runs at {first} with the state of {from}");
     let on_started = |response: &ImportResponse| announce(&args, &text, response);
-    // The nodes join, and the group follows, also when nobody reads the output.
+    // Output errors are ignored: the import must continue even if standard output is closed.
     let on_joined = |node_id| {
         if !args.connection.json {
             print_line(&format!("node {node_id} is in group {group}")).ok();
@@ -128,10 +128,10 @@ async fn import_and_follow(
     let following =
         async |target, leases, from| follow(&args, target, source.clone(), leases, from).await;
     let following = args.follow.then_some((user, following));
-    Box::pin(new.run(fill, on_started, on_joined, following)).await // it is large
+    Box::pin(new.run(fill, on_started, on_joined, following)).await // the future is large
 }
 
-/// Follows the etcd until a signal comes. A second signal gives up.
+/// Copies the source etcd's changes until a signal arrives and the group has caught up. A second signal aborts.
 async fn follow(
     args: &ImportArgs,
     target: Target,
@@ -143,7 +143,7 @@ async fn follow(
     let (group, json) = (&args.group, args.connection.json);
     let mut follower = Follower::new(target, group.clone(), source, leases).await?;
     if !json {
-        // The group needs its changes also when nobody reads the output.
+        // Output errors are ignored: the group needs the changes even if standard output is closed.
         follower.on_progress = |at, behind| match behind {
             0 => drop(print_line(&format!("revision {at}, nothing behind"))),
             _ => drop(print_line(&format!("revision {at}, {behind} behind"))),
@@ -167,7 +167,7 @@ async fn follow(
     print_answer("import", json, &agreed, &text)
 }
 
-/// Starts a group on one node from the file, or else from the source.
+/// Starts a group on one node, with a snapshot from the file, or from the live etcd if no file is given.
 pub(super) async fn upload(
     importer: &Importer,
     group_id: u32,

@@ -1,4 +1,6 @@
-//! `group create`: the planner places the groups, or the operator does.
+//! Runs `group create`. A new group's nodes are chosen either by the operator ("by hand") or by the planner.
+//!
+//! The planner is part of the directory, which is the cluster's metadata group. A cluster without one places all groups by hand.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +18,7 @@ use crate::cli::output::{print_answer, print_message, print_note};
 use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, runs_on};
 use crate::cli::{CreateArgs, Failure};
 
-/// The arguments of `multiraft group create` that [`CreateArgs`] cannot gain.
+/// Further flags of `group create`. They are separate, because a new field in the public [`CreateArgs`] would break its users.
 #[derive(Debug, Default, Args)]
 pub(crate) struct CreateFlags {
     /// Further groups with the same settings.
@@ -51,7 +53,7 @@ pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), F
     let options = args.connection.options();
     let directory = match flags.zones {
         Some(_) => Some(Directory::connect("create", &options).await?),
-        // An operator's own placement needs no directory.
+        // Groups that are placed by hand and have no settings do not need a directory.
         None if flags.policy.is_empty() && all.iter().all(is_by_hand) => {
             Directory::if_any("create", &options).await
         }
@@ -60,7 +62,7 @@ pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), F
     let (by_hand, planned): (Vec<_>, Vec<_>) = all
         .into_iter()
         .partition(|group| directory.is_none() || is_by_hand(group));
-    // A closed pipe must not leave the later groups out.
+    // An output error, such as a closed pipe, is reported at the end, so that the remaining groups are still created.
     let mut unprinted = None;
     let mut go_on = |outcome| match outcome {
         Err(failure @ Failure::Output(_)) => {
@@ -146,7 +148,7 @@ async fn create_by_hand(
     }
 }
 
-/// Waits for the record of a group that was started by hand, so that the next command finds it. Then applies the settings.
+/// Waits until the directory lists a group that was placed by hand, so that the next command finds it. Then applies its settings.
 async fn settle(
     directory: &Directory,
     group: &GroupRef,

@@ -1,4 +1,4 @@
-//! `group credentials`: the client certificates of a group's tenant.
+//! Runs `group credentials`, which issues, rotates and revokes the client certificates of a group's user (its tenant).
 
 mod destination;
 mod formats;
@@ -107,7 +107,7 @@ impl CredentialsArgs {
         self.own_authority || self.format == Some(Format::Kamaji)
     }
 
-    /// `None`: the command only revokes.
+    /// Returns the CA that signs the new certificate, or `None` if the command only revokes.
     fn signer(&self) -> Result<Option<Signer>, Failure> {
         if self.has_own_authority() {
             let ca = self.connection.cacert.clone().ok_or_else(|| Failure::Usage {
@@ -128,7 +128,7 @@ impl CredentialsArgs {
         self.out.as_deref() == Some(Path::new("-"))
     }
 
-    /// The URLs for the tenant.
+    /// Returns the URLs at which the tenant reaches the cluster. Fails if the flags do not suit the format.
     fn urls(&self) -> Result<Vec<String>, Failure> {
         let format = self.format.unwrap_or_default();
         if self.is_to_stdout() && !format.has_secrets() {
@@ -191,7 +191,7 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
         });
     }
     if args.is_to_stdout() {
-        // The text has settings in YAML.
+        // The text includes YAML, so it must not be wrapped.
         print_unwrapped_note(&text.join("\n"));
         return Ok(());
     }
@@ -219,7 +219,7 @@ fn warn_of_settings(group: &GroupRecord, args: &CredentialsArgs) {
     }
 }
 
-/// Renders the credentials for their destination.
+/// Renders the credentials in the chosen format, and prepares their files or their text for standard output.
 fn stage(
     group: &GroupRecord,
     signed: Signed,

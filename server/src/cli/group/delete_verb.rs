@@ -1,4 +1,4 @@
-//! `group delete` and `group undelete`.
+//! Runs `group delete` and `group undelete`.
 
 use clap::Args;
 use multiraft_proto::cluster::group_record::State;
@@ -30,7 +30,7 @@ pub(crate) struct UndeleteArgs {
     connection: ConnectionArgs,
 }
 
-/// The flag of the commands that take a name from a group.
+/// The flag `--force` of the subcommands that free a group's name.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct ForceArgs {
     /// Free the name of a group that has no quorum, in a cluster with a directory.
@@ -50,7 +50,7 @@ pub(crate) struct DeleteFlags {
     fence: ForceArgs,
 }
 
-/// Keeps the data for a day, if the cluster has a directory.
+/// Deletes a group. A cluster with a directory (a metadata group) keeps the data for a day, unless `--now` is given.
 pub(super) async fn delete(args: DeleteArgs, flags: DeleteFlags) -> Result<(), Failure> {
     let (group, options, json) = (&args.group, args.connection.options(), args.connection.json);
     if args.confirm.as_ref() != Some(group) {
@@ -74,7 +74,7 @@ pub(super) async fn delete(args: DeleteArgs, flags: DeleteFlags) -> Result<(), F
     }
     let on_removed = |node_id| {
         if !json {
-            // The group is deleted also when nobody reads this.
+            // Output errors are ignored: the deletion must continue even if standard output is closed.
             print_line(&format!("node {node_id} is out of it")).ok();
         }
     };

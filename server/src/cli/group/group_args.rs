@@ -1,4 +1,4 @@
-//! The arguments of the verbs that start, show and join groups; those of the others are in `operator_args`.
+//! The arguments of `group create`, `list`, `status`, `rename`, `delete`, `join` and `leave`. `operator_args.rs` has more.
 
 use clap::Args;
 use multiraft_proto::node::MemberConfig;

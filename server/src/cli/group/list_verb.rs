@@ -1,4 +1,6 @@
-//! `group list`: the groups of the directory, or without one those of the endpoints.
+//! Runs `group list`, which lists all groups in the directory (the cluster's metadata group).
+//!
+//! In a cluster without a directory, it lists the groups on the endpoints.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +20,7 @@ use crate::cli::status_table::{
 use crate::cli::table::{fitted, table};
 use crate::cli::{Failure, GroupListArgs, escape, status_verbs};
 
-/// A group's record, and its most current replica if one has responded.
+/// A group's record in the directory, and the status of its most up-to-date replica if any has responded.
 type Row<'a> = (GroupRecord, Option<&'a GroupStatus>);
 
 /// The flags of `multiraft group list` that need a directory.
@@ -103,9 +105,10 @@ fn state_text(record: &GroupRecord) -> String {
     }
 }
 
-/// The endpoint's status as without a directory, but with all groups and nodes. Each group also has the fields of its record.
+/// Builds the JSON output. It has the shape of the endpoint's own status, as in a cluster without a directory.
 ///
-/// A group without a replica at the endpoint has only those fields of a replica that concern the whole group.
+/// The output includes all groups and nodes, and each group also has the fields of its record. A group without a replica on the
+/// endpoint has only those status fields that apply to the whole group.
 fn json(
     mut own: StatusResponse,
     listed: &ListGroupsResponse,
@@ -140,7 +143,7 @@ fn json(
     Ok(all)
 }
 
-/// One object with the fields of both.
+/// Merges two JSON objects into one.
 fn merged(objects: &[String; 2]) -> Value {
     let fields = objects.iter().flat_map(|object| {
         serde_json::from_str::<serde_json::Map<_, _>>(object).expect("a message is an object")

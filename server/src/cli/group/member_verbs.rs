@@ -1,4 +1,4 @@
-//! The verbs that change who belongs to a group.
+//! Runs the subcommands that change a group's membership: `promote`, `demote`, `remove`, `add`, `join` and `leave`.
 
 use multiraft_proto::admin::{DemoteMemberRequest, PromoteMemberRequest};
 use multiraft_proto::node::{GroupConfig, JoinRequest, JoinResponse, LeaveRequest, MemberConfig};

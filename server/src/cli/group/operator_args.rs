@@ -1,4 +1,4 @@
-//! The arguments of the verbs with which operators care for groups.
+//! The arguments of the `group` subcommands for leadership transfer, snapshots, membership, quorum recovery, export and import.
 
 use std::path::PathBuf;
 

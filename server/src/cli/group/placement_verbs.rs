@@ -1,4 +1,6 @@
-//! The verbs that say who places a group: `group move`, `group manage` and `group pin`.
+//! Runs the subcommands that control on which nodes a group runs: `group move`, `group manage` and `group pin`.
+//!
+//! The cluster's planner chooses the members of a managed group. It never changes the members of a pinned group.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +17,7 @@ use crate::cli::progress::{WaitArgs, show_progress};
 use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, runs_on};
 use crate::cli::{ConnectionArgs, Failure, consent};
 
-/// Calls of `group manage` in flight. Each one waits until all nodes have its change.
+/// Upper bound for the concurrent calls of `group manage`. Each call waits until all nodes have its change.
 const CALLS_AT_ONCE: usize = 32;
 
 /// The arguments of `multiraft group move`.
@@ -103,7 +105,7 @@ pub(super) async fn move_group(args: MoveArgs) -> Result<(), Failure> {
     print_answer("move", args.connection.json, &changed, &text)
 }
 
-/// A group that is refused does not keep the others pinned.
+/// Puts pinned groups under the planner's control. If one group is rejected, the others are still processed.
 pub(super) async fn manage(args: ManageArgs) -> Result<(), Failure> {
     if args.groups.is_empty() && !args.all {
         return Err(Failure::usage("name groups, or give --all"));

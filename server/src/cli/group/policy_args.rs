@@ -12,7 +12,7 @@ use crate::cli::parsers::parse_voters;
 use crate::cli::record_text::parse_millis;
 use crate::cli::{ConnectionArgs, Failure, print_note};
 
-/// A value of one group, or the word `default`.
+/// The value of a setting: either specific to one group, or the word `default`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Choice<T> {
     Own(T),
@@ -24,7 +24,7 @@ enum Choice<T> {
 enum History {
     Millis(u64),
     Revisions(u64),
-    /// Revisions too, although etcd and `serve` read such a number as hours.
+    /// A number without a unit. It counts revisions here, although etcd and `serve` read such a number as hours.
     WithoutUnit(u64),
 }
 
@@ -39,7 +39,7 @@ impl History {
     }
 }
 
-/// The settings that need a directory.
+/// The settings that need a directory, which is the cluster's metadata group.
 #[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct PolicyArgs {
     /// The number of voters: 1, 3 or 5.
@@ -81,7 +81,7 @@ impl PolicyArgs {
         }
     }
 
-    /// The cluster's directory. It may be missing only if no flag needs it.
+    /// Connects to the cluster's directory. If the cluster has none, returns `None`, or fails if a flag needs one.
     pub(super) async fn directory(
         &self,
         what: &'static str,
@@ -94,7 +94,7 @@ impl PolicyArgs {
         Ok(Some(Directory::connect(what, &options).await?))
     }
 
-    /// The change that the flags ask for. Port 0 takes the group's port away.
+    /// Builds the update request from the flags. Port 0 removes the group's port.
     pub(super) fn update(&self, group: &GroupRef, port: Option<u16>) -> UpdateGroupRequest {
         let mut unset = Vec::new();
         let port = port.map(|port| {
@@ -124,7 +124,7 @@ impl PolicyArgs {
     }
 }
 
-/// The group's own value. A choice of the default is noted in `unset`.
+/// Returns the group-specific value, if one was given. For `default`, adds the setting to `unset` instead.
 fn own<T>(choice: Option<Choice<T>>, setting: Setting, unset: &mut Vec<i32>) -> Option<T> {
     match choice? {
         Choice::Own(value) => Some(value),

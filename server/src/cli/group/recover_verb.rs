@@ -1,4 +1,6 @@
-//! `group recover-quorum`: prints a plan, or executes one that is confirmed.
+//! Runs `group recover-quorum`, which restarts a group from its surviving replicas after it has lost its quorum for good.
+//!
+//! Without `--confirm` the subcommand only prints a plan. With the plan's confirmation code, it executes that plan.
 
 use multiraft_proto::admin::GroupStatus;
 use multiraft_server_client::groups::{Plan, Recovery};

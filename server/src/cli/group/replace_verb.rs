@@ -1,4 +1,6 @@
-//! `group import --replace`: a tenant gets the state of a snapshot, and keeps its name, credentials and settings.
+//! Runs `group import --replace`, which replaces an existing group with a new one that has the state of a snapshot.
+//!
+//! The new group takes over the name, credentials and settings of the old one.
 
 use clap::Args;
 use multiraft_server_client::GroupRef;

@@ -1,4 +1,4 @@
-//! `group set` and `group rename`.
+//! Runs `group set` and `group rename`, through the directory (the cluster's metadata group) if the cluster has one.
 
 use clap::Args;
 use multiraft_proto::admin::{NameGroupResponse, SetGroupPortResponse};
@@ -85,7 +85,7 @@ fn has_settings(group: &GroupRecord) -> String {
     format!("{}: {}", group_title(group), all.concat().join(", "))
 }
 
-/// Sets the port of a group without a directory. Returns the line that says where it is served.
+/// Sets a group's port in a cluster without a directory. Returns a message with the addresses that serve the port.
 pub(super) async fn give_port(
     group: &GroupRef,
     port: u16,
@@ -98,7 +98,7 @@ pub(super) async fn give_port(
     )
 }
 
-/// The same line for a port that the directory has set.
+/// Waits for the nodes to open a port that was set through the directory. Returns a message with the addresses that serve it.
 pub(super) async fn await_port(
     group: &GroupRef,
     port: u16,
@@ -113,7 +113,7 @@ pub(super) async fn await_port(
     )
 }
 
-/// A port that no node serves is a failure, although the group keeps it.
+/// Formats the message about a group's port. Fails if no node serves the port, although the group keeps the setting.
 fn served_at(group: &GroupRef, port: u16, addresses: &[String]) -> Result<String, Failure> {
     if port == 0 {
         return Ok(format!("group {group} has no port of its own"));

@@ -1,4 +1,4 @@
-//! The flags of `group import --from`.
+//! The flags of `group import --from`, which connect to the live etcd that is imported.
 
 use std::path::PathBuf;
 

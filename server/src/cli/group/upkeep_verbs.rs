@@ -1,4 +1,4 @@
-//! The verbs that care for groups without changing who belongs to them.
+//! Runs the maintenance subcommands that leave a group's membership unchanged: `transfer`, `snapshot` and `compact-log`.
 
 use multiraft_proto::admin::{CompactLogRequest, MakeSnapshotRequest, TransferLeadershipRequest};
 use multiraft_server_client::Client;
@@ -23,7 +23,9 @@ pub(in crate::cli) async fn transfer(args: TransferArgs) -> Result<(), Failure> 
     print_answer("transfer", args.connection.json, &answer, &text)
 }
 
-/// The chosen node. Without --node, an enrolled endpoint that lacks the group leads to a node that has it.
+/// Connects to the selected node, and returns the client and the group's id.
+///
+/// If `--node` is absent and the endpoint has no replica, the cluster's directory (if any) supplies a node that has one.
 async fn replica(what: &'static str, args: &ReplicaArgs) -> Result<(Client, u32), Failure> {
     let client = args.node.connect(what).await?;
     if args.node.id.is_none()

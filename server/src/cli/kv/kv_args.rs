@@ -34,7 +34,7 @@ pub struct KeyArgs {
     pub connection: ConnectionArgs,
 }
 
-/// The default of `--group`. No argument or variable can contain it, so an empty `--group "$NAME"` stays an error.
+/// The default of `--group`. No argument or environment variable can contain NUL, so an empty `--group "$NAME"` stays an error.
 const NO_GROUP: &str = "\0";
 
 fn parse_optional_group(text: &str) -> Result<GroupRef, String> {

@@ -1,4 +1,4 @@
-//! The verbs about keys, but for transactions.
+//! Runs `kv put`, `get`, `del`, `watch` and `compact`.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Read};
@@ -21,18 +21,18 @@ use crate::cli::{
 };
 use crate::key_client::{KeyClient, revision_request};
 
-/// The longest value read from standard input: more than any node takes, so that the node says what its
-/// limit is.
+/// Upper bound for a value from standard input. It exceeds every node's limit, so that the node reports its actual limit.
 const INPUT_BYTES: u64 = 64 << 20;
-/// In etcd's API the key of "all keys", and the end of a range without an end.
+/// In etcd's API, this range end means "no upper bound". As both key and range end, it selects all keys.
 pub(super) const NO_LIMIT: &[u8] = b"\0";
 
 pub(in crate::cli) fn bytes_of(text: OsString) -> Bytes {
     Bytes::from(text.into_encoded_bytes())
 }
 
-/// The end of the range of all keys that start with the prefix: the prefix plus one in its last
-/// byte that is not 0xff.
+/// Returns the exclusive end of the range of keys with this prefix.
+///
+/// That is the prefix without its trailing 0xff bytes, and with its last remaining byte incremented.
 fn prefix_end(prefix: &[u8]) -> Bytes {
     let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else {
         return Bytes::from_static(NO_LIMIT);
@@ -42,7 +42,7 @@ fn prefix_end(prefix: &[u8]) -> Bytes {
     end.into()
 }
 
-/// The prefix as a range; the empty prefix is all keys.
+/// Returns the key and the range end that select a prefix. The empty prefix selects all keys.
 pub(super) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
     let end = prefix_end(&prefix);
     (
@@ -55,7 +55,7 @@ pub(super) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
     )
 }
 
-/// All of standard input.
+/// Reads a value from standard input, up to its end.
 fn read_value() -> Result<Bytes, Failure> {
     let input = io::stdin().lock();
     if input.is_terminal() {
@@ -68,7 +68,7 @@ fn read_value() -> Result<Bytes, Failure> {
     if value.len() as u64 > INPUT_BYTES {
         return Err(Failure::usage("put: the value is longer than 64 MiB"));
     }
-    // A script whose input is closed has most likely forgotten the value.
+    // Empty input most likely means that a script has omitted the value by mistake.
     if value.is_empty() {
         let message = "put: standard input is empty: write \"\" behind the key for an empty value";
         return Err(Failure::usage(message));
@@ -160,7 +160,7 @@ pub(in crate::cli) async fn del(args: DelArgs) -> Result<(), Failure> {
     print_answer("del", args.keys.connection.json, &answer, &text)
 }
 
-/// What a watcher or reader means; without a key: all.
+/// Returns the key and the range end for `get` and `watch`. Without a key, the range begins at the first key.
 fn range_of(key: Option<OsString>, end: Option<OsString>, prefix: bool) -> (Bytes, Bytes) {
     match key {
         Some(key) if !key.is_empty() || prefix => {
@@ -193,7 +193,7 @@ fn print_lines(lines: impl Iterator<Item = String>) -> Result<(), Failure> {
     print_line(&lines.join("\n"))
 }
 
-/// Prints changes until the node ends the stream, or the history that is asked for is gone.
+/// Prints changes until the node ends the stream. Fails if the watch is cancelled, as when its start revision is compacted.
 pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
     let (key, range_end) = range_of(args.key, args.end, args.prefix);
     let mut keys = connect(&args.keys).await?;
@@ -206,11 +206,11 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
     let request = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(create)),
     };
-    // The node ends a watch when its client has nothing more to say.
+    // The request stream stays open, because the node ends a watch when the client closes that stream.
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
     keys.find_serving("watch").await?;
     let (client, mut request) = (&keys.client, keys.request(requests));
-    request.metadata_mut().remove("grpc-timeout"); // it lasts
+    request.metadata_mut().remove("grpc-timeout"); // a watch has no deadline
     let mut watch = client.watch();
     let mut changes = client.answer("watch", watch.watch(request)).await?;
     while let Some(answer) =
@@ -243,7 +243,7 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Forgets history; without a revision, all that is no longer so.
+/// Discards the history before a revision. The default is the current revision, which leaves only the current values.
 pub(super) async fn compact(args: KeyCompactArgs) -> Result<(), Failure> {
     let mut keys = connect(&args.keys).await?;
     let revision = if let Some(revision) = args.revision {

@@ -1,8 +1,8 @@
-//! Quoted strings as etcdctl reads them. Only double quotes have escapes, which are those of Go.
+//! Parses quoted strings as etcdctl does. Only double quotes allow escape sequences, which are those of Go.
 
-/// The bytes of the string with which the text begins, and the text after its closing quote.
+/// Parses the quoted string at the start of the text. Returns its bytes, and the text after its closing quote.
 ///
-/// `None`: the text begins with none of `quotes`, the string is not closed, or it has an invalid escape.
+/// Returns `None` if the text does not start with one of `quotes`, if the string is not closed, or if an escape is invalid.
 pub(super) fn split_quoted<'a>(text: &'a str, quotes: &[char]) -> Option<(Vec<u8>, &'a str)> {
     let quote = text.chars().next()?;
     let mut rest = text.strip_prefix(quotes)?;
@@ -46,7 +46,7 @@ fn unescape<'a>(text: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
     Some(rest)
 }
 
-/// A number of exactly so many digits, and the text after it.
+/// Parses a number of exactly `count` digits. Returns the number, and the text after it.
 fn split_number(text: &str, count: usize, radix: u32) -> Option<(u32, &str)> {
     let (digits, rest) = text.split_at_checked(count)?;
     let mut digits = digits.chars();

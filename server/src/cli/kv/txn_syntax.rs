@@ -1,7 +1,7 @@
-//! The comparisons and requests of `kv txn`, with bare words or with etcdctl's quoted ones.
+//! Parses the comparisons and requests of `kv txn`. Their words are either unquoted ("bare") or quoted as in etcdctl.
 //!
-//! Releases up to 0.3.0 took every character literally. An argument is **ambiguous** if they accepted it, and etcdctl or
-//! this module gives it another meaning. A note on standard error then says how it was read.
+//! Releases up to 0.3.0 took every character literally. An argument is **ambiguous** if those releases accepted it, and etcdctl
+//! or this module gives it another meaning. A note on standard error then says how the argument was interpreted.
 //!
 //! Invariants:
 //! - A word with malformed quotes stays literal.
@@ -19,11 +19,11 @@ use super::quoting::split_quoted;
 use crate::cli::{escape, print_note};
 
 const COMPARISON_QUOTES: &[char] = &['"', '\'', '`'];
-/// etcdctl takes a backquote in a request literally.
+/// The quote characters in a request. etcdctl takes a backquote there literally.
 const REQUEST_QUOTES: &[char] = &['"', '\''];
-/// Each operator precedes those that are its prefix.
+/// The comparison operators. The first match wins, so `<=` must come before its prefix `<`.
 const OPERATORS: [&str; 7] = ["==", "!=", "<=", ">=", "=", "<", ">"];
-/// The flags of `etcdctl put`, which are part of a bare value here.
+/// The flags of `etcdctl put`. This parser treats them as part of a bare value.
 const PUT_FLAGS: [&str; 4] = ["--lease", "--prev-kv", "--ignore-value", "--ignore-lease"];
 
 const COMPARISON_FORM: &str = "write TARGET(KEY) = VALUE, as in version(owner) = 0";
@@ -31,22 +31,22 @@ const REQUEST_FORM: &str = "write put KEY VALUE, get KEY or del KEY";
 const RANGE_FORM: &str =
     "after a quoted key, write only the end of a range, --prefix or --from-key";
 
-/// Reads a comparison such as `version(owner) = 0`, and prints its note.
+/// Parses a comparison such as `version(owner) = 0`, and prints a note if it is ambiguous.
 pub(super) fn parse_compare(text: &str) -> Result<Compare, String> {
     read_compare(text).map(|reading| reading.announce(text))
 }
 
-/// Reads a request such as `put owner me`, and prints its note.
+/// Parses a request such as `put owner me`, and prints a note if it is ambiguous.
 pub(super) fn parse_request(text: &str) -> Result<RequestOp, String> {
     let request = Some(read_request(text)?.announce(text));
     Ok(RequestOp { request })
 }
 
-/// What an argument means.
+/// A parsed argument.
 #[derive(Debug)]
 struct Reading<T> {
     meaning: T,
-    /// The meaning in words, if the argument is ambiguous.
+    /// A description of the chosen meaning, if the argument is ambiguous.
     note: Option<String>,
 }
 
@@ -63,7 +63,7 @@ impl<T> Reading<T> {
 struct Word {
     bytes: Bytes,
     is_quoted: bool,
-    /// Whether it has quotes or outer spaces, which may or may not be meant as part of it.
+    /// Whether the word has quotes or surrounding spaces, which the user may have meant literally.
     is_ambiguous: bool,
 }
 
@@ -84,7 +84,7 @@ impl Word {
         }
     }
 
-    /// The whole text as one word.
+    /// Parses the whole text as one word: quoted if it is exactly one quoted string, and otherwise literal.
     fn whole(text: &str, quotes: &[char]) -> Self {
         match split_quoted(text.trim(), quotes) {
             Some((bytes, "")) => Self::quoted(bytes),
@@ -140,7 +140,7 @@ fn read_compare(text: &str) -> Result<Reading<Compare>, String> {
     })
 }
 
-/// The key before the closing parenthesis, and the text after that.
+/// Parses the key before the closing parenthesis. Returns the key, and the text after the parenthesis.
 fn split_compared_key(text: &str) -> Option<(Word, &str)> {
     if let Some((key, rest)) = split_quoted(text.trim_start(), COMPARISON_QUOTES)
         && let Some(rest) = rest.trim_start().strip_prefix(')')
@@ -166,7 +166,9 @@ fn target_named(name: &str) -> Result<CompareTarget, String> {
     }
 }
 
-/// The operand for etcd's API, and in words. The API has no `<=` and `>=`, so they compare with the operand's neighbour.
+/// Returns the operand for etcd's API, and its description for the note.
+///
+/// The API has no `<=` and `>=`, so they become `<` and `>` with the next higher or lower operand.
 fn read_operand(
     target: CompareTarget,
     operator: &str,
@@ -239,7 +241,7 @@ fn read_request(text: &str) -> Result<Reading<Request>, String> {
     }
 }
 
-/// The quoted word with which a request's text begins, and the text after the space that follows it.
+/// Parses the quoted word at the start of a request's text. Returns the word, and the text after the space that follows it.
 fn split_quoted_word(text: &str) -> Option<(Word, &str)> {
     let (bytes, rest) = split_quoted(text, REQUEST_QUOTES)?;
     let rest = rest.strip_prefix(char::is_whitespace)?;
@@ -275,7 +277,7 @@ fn read_put(text: &str) -> Result<Reading<Request>, String> {
     })
 }
 
-/// Reads the keys of `get` or `del`. `request` takes the first key and the end of the range.
+/// Parses the keys of `get` or `del`. `request` builds the request from the first key and the range end.
 fn read_range(
     text: &str,
     action: &str,

@@ -1,4 +1,4 @@
-//! `kv txn`: the transaction and its output.
+//! Runs `kv txn`: sends the transaction, and prints which branch ran and its results.
 
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::response_op::Response;
@@ -23,7 +23,7 @@ pub(super) async fn txn(args: TxnArgs) -> Result<(), Failure> {
     print_data("txn", args.keys.connection.json, &answer, &text.join("\n"))
 }
 
-/// What became of one request.
+/// Returns the output lines for the result of one request in the transaction.
 fn lines(response: &ResponseOp) -> Vec<String> {
     match &response.response {
         Some(Response::ResponseRange(range)) => range.kvs.iter().map(key_and_value).collect(),

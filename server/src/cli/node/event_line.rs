@@ -1,4 +1,4 @@
-//! One event of a node as one readable line.
+//! Formats a node's event as one readable line.
 //!
 //! ```text
 //! 2022-07-27T01:38:07.123Z  LeaderUpdated          group 1  term 300  leader 3
@@ -9,12 +9,12 @@ use multiraft_proto::node::Event;
 use multiraft_server_client::event::{EventText, Tone, describe};
 use owo_colors::{OwoColorize, Stream, Style};
 
-/// The event as a line without colour. `node` is who tells it, where that is not obvious.
+/// Formats the event as a line without colour. If `node` is given, the line names it as the event's source.
 pub fn plain_line(event: &Event, node: Option<NodeId>) -> String {
     line(&describe(event), node, |text, _| text.to_owned())
 }
 
-/// The event as a line for standard output, in colour if that is a terminal.
+/// Formats the event as a line for standard output, in colour if that is a terminal.
 pub fn coloured_line(event: &Event, node: Option<NodeId>) -> String {
     line(&describe(event), node, |text, style| {
         text.if_supports_color(Stream::Stdout, |text| text.style(style))

@@ -1,4 +1,4 @@
-//! The arguments of `multiraft node`. Each verb takes its node as an argument or as `--node`.
+//! The arguments of `multiraft node`. Each subcommand takes its node either as a positional argument or as `--node`.
 
 use clap::{Args, value_parser};
 
@@ -6,7 +6,7 @@ use crate::cli::progress::WaitArgs;
 use crate::cli::record_text::parse_millis;
 use crate::cli::{ConnectionArgs, NodeArgs};
 
-/// The argument beside a flag `--node`, whose field is `id`.
+/// The positional alternative to `--node`. The field of that flag must be called `id`.
 #[derive(Debug, Default, Args)]
 pub(crate) struct NodeArgument {
     /// The id of the node, instead of --node.
@@ -20,7 +20,7 @@ impl NodeArgument {
     }
 }
 
-/// The arguments of the verbs that change the wish for a node. The endpoint is never the default.
+/// The arguments of the subcommands that set a node's mode, such as maintenance. The node never defaults to the endpoint.
 #[derive(Debug, Args)]
 pub(crate) struct WishArgs {
     #[command(flatten)]

@@ -1,4 +1,7 @@
-//! The verbs that list nodes, and take them out of service.
+//! Runs the subcommands that list nodes and take them out of service.
+//!
+//! The directory (the cluster's metadata group) stores a mode for each node: active, maintenance, leaving or retired. The API
+//! calls that mode `Wish`.
 
 use indicatif::HumanBytes;
 use multiraft_proto::admin::{DrainRequest, RemoveMemberResponse};
@@ -80,7 +83,7 @@ pub(in crate::cli) async fn decommission(
     print_answer(what, args.connection.json, &changed, &wishes(&changed))
 }
 
-/// `node decommission` without a directory.
+/// Runs `node decommission` in a cluster without a directory: removes the node from each of its groups, without a replacement.
 async fn remove_from_groups(node: u32, connection: &ConnectionArgs) -> Result<(), Failure> {
     let mut unprinted = None; // a closed pipe does not stop the removals
     let on_removed = |group_id: u32, response: RemoveMemberResponse| {
@@ -104,7 +107,7 @@ async fn remove_from_groups(node: u32, connection: &ConnectionArgs) -> Result<()
     unprinted.map_or(Ok(()), Err)
 }
 
-/// Fails if the node still leads something: a script that goes on to stop it should not.
+/// Transfers all leaderships away from a node. Fails if the node still leads a group, so that a script does not go on to stop it.
 pub(in crate::cli) async fn drain(args: DrainArgs) -> Result<(), Failure> {
     let client = args.node.connect("drain").await?;
     let mut admin = client.admin();

@@ -1,4 +1,4 @@
-//! The verb `node watch`: a node's events, or those that are asked for.
+//! Runs `node watch`, which prints a node's events, optionally filtered by group, kind and time.
 
 use std::time::SystemTime;
 
@@ -91,13 +91,13 @@ impl Watch {
     }
 }
 
-/// Accepts both names of each kind of event.
+/// Returns a parser that accepts both names of each kind of event, such as `LeaderUpdated` and `leader_updated`.
 pub(crate) fn kind_parser() -> PossibleValuesParser {
     let names = KINDS.into_iter().zip(FIELD_NAMES);
     PossibleValuesParser::new(names.map(|(kind, field)| PossibleValue::new(kind).alias(field)))
 }
 
-/// A time, or a span before now.
+/// Parses a timestamp, or a duration that is counted back from the current time.
 pub(crate) fn parse_since(text: &str) -> Result<Timestamp, String> {
     if let Ok(time) = text.parse() {
         return Ok(time);
@@ -108,14 +108,14 @@ pub(crate) fn parse_since(text: &str) -> Result<Timestamp, String> {
     Ok(time.into())
 }
 
-/// Prints events until the node ends the stream; the timeout is only for its beginning.
+/// Prints events until the node ends the stream. The timeout applies only to opening the stream.
 pub(in crate::cli) async fn watch(mut args: Watch) -> Result<(), Failure> {
     let options = args.connection.options();
     let client = match args.argument.or(args.id) {
         None => Client::connect_any(&options).await?,
         node => Client::connect_to("watch", node, &options).await?,
     };
-    // Events have only ids.
+    // Events identify groups only by id, so names are resolved first.
     for group in &mut args.groups {
         *group = client.group_id(group).await?.into();
     }

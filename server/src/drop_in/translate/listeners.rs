@@ -1,4 +1,4 @@
-//! The client, metrics and peer URLs, each with the security of its scheme.
+//! Translates etcd's client, metrics and peer URLs into listeners. The scheme of each URL decides whether it uses TLS.
 
 use multiraft_engine::traits::PeerAddress;
 use multiraft_server_service::config::spelling::parse_switch;
@@ -14,7 +14,7 @@ use crate::drop_in::flags::Flags;
 use crate::drop_in::url::{Url, listeners};
 
 const CLIENT_PORT: u16 = 2379;
-/// The flags of one end of TLS: certificate, key, authority, revocation list, demand for certificates, self-signing.
+/// The names of the TLS flags for clients or for peers: certificate, key, CA, CRL, client authentication and self-signing.
 type TlsFlags = [&'static str; 6];
 const CLIENT_TLS: TlsFlags = [
     "--cert-file",
@@ -132,7 +132,7 @@ impl Setup {
         }
         if !member.peer_ports.has_tls() {
             self.warn_of_idle_tls(flags, PEER_TLS)?;
-            // The certificates serve only to dial peers with https URLs, so unusable ones do not stop the start.
+            // Here the certificates are only used to dial peers with https URLs, so unusable ones do not prevent the start.
             let is_usable = |(files, check): (CertificateFiles, PeerCheck)| {
                 check == PeerCheck::Nothing
                     || Credentials::open_with(
@@ -193,7 +193,7 @@ impl Setup {
         Ok(())
     }
 
-    /// The files of one end. A self-signed certificate is for the hosts of `urls`.
+    /// Returns the certificate files for clients or for peers. A self-signed certificate is issued for the hosts in `urls`.
     fn certificates(
         &mut self,
         flags: &Flags,

@@ -1,4 +1,4 @@
-//! `cluster status --check`: one screen, and a failure while a group takes no writes.
+//! Runs `cluster status --check`, which prints one screen of `top` and fails if any group cannot accept writes.
 
 use multiraft_proto::console::Health;
 use multiraft_server_client::Options;
@@ -10,13 +10,15 @@ use crate::cli::{ConnectionArgs, Failure};
 
 pub(crate) async fn check(connection: &ConnectionArgs) -> Result<(), Failure> {
     let seen = widest_view(connection.options()).await?;
-    // A closed pipe has exit code 0, and must not hide an outage.
+    // An outage takes precedence over a closed pipe, whose exit code is 0.
     let printed = print_once(&seen, connection);
     let what = "cluster status";
     outage(&seen).map_or(printed, |message| Err(Failure::Refused { what, message }))
 }
 
-/// A node that is cut off sees an outage of groups that the other endpoints serve.
+/// Returns the view of the first endpoint that reaches a majority of the nodes, or else of the one that reaches the most.
+///
+/// A partitioned node would report an outage of groups that the other endpoints still serve.
 async fn widest_view(mut options: Options) -> Result<Seen, Failure> {
     let reached = |seen: &Seen| {
         seen.overview

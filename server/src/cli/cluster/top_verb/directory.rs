@@ -1,4 +1,4 @@
-//! The lines of `top` that show a directory's survey: zones, moves and blocked groups.
+//! Formats the lines of `top` that come from the directory (the cluster's metadata group): zones, moves and blocked groups.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use multiraft_proto::console::{Health, Node};
 use super::{group_name, node_head, node_line, paint, plain};
 use crate::cli::record_text::{move_text, under_way};
 
-/// The moves that are listed, and the blocked groups.
+/// Upper bound for the listed moves, and separately for the listed blocked groups.
 const MOST_LISTED: usize = 6;
 
-/// The directory's leader, and the nodes by zone.
+/// Returns a line with the directory's leader, followed by the nodes grouped by zone.
 pub(super) fn nodes(survey: &SurveyResponse, nodes: &[Node], width: usize) -> Vec<String> {
     let columns = |health: &str, wish: &str| format!("{health:<9}{wish:<13}");
     let mut zones = BTreeMap::<&str, Vec<String>>::new();
@@ -50,7 +50,7 @@ fn leader(survey: &SurveyResponse) -> String {
     format!("DIRECTORY led by node {}, planner {planner}", survey.leader)
 }
 
-/// The first moves and blocked groups.
+/// Returns the lines for the first few replica moves and blocked groups.
 pub(super) fn moves(survey: &SurveyResponse) -> Vec<String> {
     let row = |id, name, step, state: String| {
         format!("  {}  {}  {state}", group_name(id, name), move_text(step))

@@ -1,13 +1,13 @@
-//! Text that fits the width of a screen.
+//! Wraps or truncates the lines of `top` to the width of the screen.
 
 use crate::cli::wrap::filled;
 
-/// Commands are broken too, because the screen cuts off a line that exceeds it.
+/// Wraps the text between words. Commands are wrapped too, because the screen would cut off a longer line.
 pub(super) fn wrapped(text: &str, width: usize) -> Vec<String> {
     filled(text.split_terminator(' '), width)
 }
 
-/// `--json` has the whole text.
+/// Truncates the line to `width` characters, with an ellipsis. `--json` still shows the whole text.
 pub(super) fn clipped(line: String, width: usize) -> String {
     if line.chars().count() <= width {
         return line;

@@ -1,4 +1,4 @@
-//! The file of `group import`: a path or standard input, plain or gzip-compressed.
+//! Reads the snapshot for `group import` from a file or from standard input, plain or gzip-compressed.
 
 use std::fs::File;
 use std::io::{self, Cursor, ErrorKind, Read};
@@ -10,12 +10,12 @@ use tokio::sync::oneshot;
 
 use crate::cli::Failure;
 
-/// Data in a part.
+/// The size of the data in one message of the upload stream.
 const PART_BYTES: u64 = 256 << 10;
-/// Bytes that contain every signature below.
+/// The number of leading bytes that are inspected. They cover every signature below.
 const HEAD_BYTES: u64 = 512;
 const GZIP: &[u8] = b"\x1f\x8b";
-/// Formats that are refused: offset, signature, name, and a command that writes the content to standard output.
+/// The rejected formats: the signature's offset, the signature, the name, and a command that unpacks to standard output.
 const ARCHIVES: [(usize, &[u8], &str, &str); 7] = [
     (0, b"PK\x03\x04", "zip", "unzip -p"),
     (0, b"\xfd7zXZ\0", "xz", "xz -dc"),
@@ -26,7 +26,7 @@ const ARCHIVES: [(usize, &[u8], &str, &str); 7] = [
     (257, b"ustar", "tar", "tar -xOf"),
 ];
 
-/// The name of the input in messages.
+/// Returns the name of the input for messages.
 pub(super) fn name(path: &Path) -> &Path {
     if is_stdin(path) {
         Path::new("standard input")
@@ -39,11 +39,11 @@ fn is_stdin(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
-/// Sends the decompressed content, until it ends or the node has responded.
+/// Sends the decompressed content, until the input ends or the node has responded.
 pub(super) async fn send(path: &Path, to: Parts) -> Result<(), Failure> {
     let (done, outcome) = oneshot::channel();
     let owned = path.to_owned();
-    // The runtime would wait at exit for one of its own threads that is blocked on a pipe.
+    // A plain thread is used, because the runtime would wait at exit for a blocking task that is stuck on a pipe.
     std::thread::spawn(move || done.send(send_blocking(&owned, &to)).ok());
     let outcome = outcome.await.expect("the thread always reports");
     outcome.map_err(|source| Failure::file(name(path), source))
@@ -82,14 +82,14 @@ fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     Ok(input)
 }
 
-/// The first bytes of a stream, and the whole stream.
+/// Returns the first bytes of a stream, and a reader that still yields the whole stream.
 fn peek(mut input: impl Read + 'static) -> io::Result<(Vec<u8>, Box<dyn Read>)> {
     let mut head = Vec::new();
     input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
     Ok((head.clone(), Box::new(Cursor::new(head).chain(input))))
 }
 
-/// A decoder whose errors name the format.
+/// A gzip decoder whose error messages say that decompression has failed.
 struct Gunzip<R>(MultiGzDecoder<R>);
 
 impl<R: Read> Read for Gunzip<R> {

@@ -1,4 +1,4 @@
-//! The delivery of credentials in two steps. Only renaming or printing is left for the second one.
+//! Delivers credentials in two steps. Staging does all work that is likely to fail, and publishing only renames or prints.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -13,23 +13,23 @@ use crate::certs::credentials::{private_file, refused};
 use crate::certs::ignore::{SECRETS_FILE, ignore_if_secret};
 use crate::cli::{Failure, print_line, wrap};
 
-/// What to do with a file that exists.
+/// How an existing file at the destination is treated.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Existing {
     Refuse,
     Replace,
 }
 
-/// Credentials that are ready for delivery. Dropping them leaves no file.
+/// Credentials that are ready to be published. Dropping the value deletes its temporary files.
 pub(super) struct Staged {
-    /// Each file under its temporary name, and its path.
+    /// The temporary path and the final path of each file.
     files: Vec<(TempPath, PathBuf)>,
     printed: Option<String>,
     usage: String,
 }
 
 impl Staged {
-    /// The Secrets for standard output, as YAML documents or as one JSON list.
+    /// Stages the Kubernetes Secrets for standard output, as YAML documents or as one JSON list.
     pub fn printing(rendered: &Rendered, is_json: bool) -> Self {
         let text = if is_json {
             json!({"apiVersion": "v1", "kind": "List", "items": rendered.secrets}).to_string()
@@ -51,7 +51,7 @@ impl Staged {
         }
     }
 
-    /// Files that only their owner can read.
+    /// Stages the credentials as temporary files below `dir`, which only their owner can read.
     pub fn files(rendered: Rendered, dir: &Path, existing: Existing) -> Result<Self, Failure> {
         let secrets =
             (!rendered.secrets.is_empty()).then(|| (SECRETS_FILE, yaml(&rendered.secrets)));
@@ -86,12 +86,12 @@ impl Staged {
         })
     }
 
-    /// The rest of a sentence that names the credentials: where they are, and what to do with them.
+    /// Returns the text that follows the credentials' name in the output: where they are, and how to use them.
     pub fn usage(&self) -> &str {
         &self.usage
     }
 
-    /// Delivers the credentials durably. Returns the paths of the files.
+    /// Prints the staged text, or renames the staged files and syncs their directories. Returns the paths of the files.
     pub fn publish(self) -> Result<Vec<String>, Failure> {
         if let Some(text) = &self.printed {
             print_line(text)?;
@@ -116,7 +116,7 @@ impl Staged {
     }
 }
 
-/// The certificates of a PEM file. A key in the same file must not reach the tenant.
+/// Returns only the certificates of a PEM file. A private key in the same file must not reach the tenant.
 pub(super) fn read_certificates(file: &Path) -> Result<String, Failure> {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
     const END: &str = "-----END CERTIFICATE-----";

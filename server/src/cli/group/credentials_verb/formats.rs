@@ -1,4 +1,4 @@
-//! The files, Secrets and settings that each host program takes.
+//! Renders client credentials as the files, Kubernetes Secrets and settings that kubeadm, Cluster API and similar tools expect.
 
 use std::path::Path;
 
@@ -8,17 +8,17 @@ use yaml_rust2::{Yaml, YamlEmitter};
 
 use crate::certs::tenant::KeyAndCertificate;
 
-/// Where kubeadm keeps certificates, and where Cluster API writes those of its Secrets.
+/// The directory in which kubeadm keeps certificates. Cluster API writes the certificates from its Secrets there too.
 const PKI: &str = "/etc/kubernetes/pki";
-/// The files below it: the authority, the certificate and the key.
+/// The paths of the CA, the client certificate and its key, relative to [`PKI`].
 const PKI_FILES: [&str; 3] = [
     "etcd/ca.crt",
     "apiserver-etcd-client.crt",
     "apiserver-etcd-client.key",
 ];
-/// Where the control plane of a vCluster mounts its Secret.
+/// The directory at which the control plane of a vCluster mounts its Secret.
 const VCLUSTER_MOUNT: &str = "/etc/multiraft";
-/// A `DataStore` has no namespace, so it must name that of its Secret.
+/// The default namespace of Kamaji's Secret. A `DataStore` has no namespace itself, so it must name that of its Secret.
 const KAMAJI_NAMESPACE: &str = "kamaji-system";
 
 /// The program that takes the credentials.
@@ -39,30 +39,30 @@ pub(super) enum Format {
     Kamaji,
 }
 
-/// What a tenant gets.
+/// The credentials and addresses for one tenant, independent of the format.
 pub(super) struct Bundle {
-    /// The authorities that verify the nodes, as PEM.
+    /// The CAs that verify the nodes, as PEM.
     pub ca: String,
     pub client: KeyAndCertificate,
-    /// The tenant's own authority. Only a program that signs certificates itself gets it.
+    /// The tenant's own CA, with its key. It is passed on only to a program that signs certificates itself.
     pub authority: Option<KeyAndCertificate>,
-    /// At least one.
+    /// The URLs at which the tenant reaches the cluster. The list is never empty.
     pub urls: Vec<String>,
     /// The name of the tenant's Kubernetes cluster.
     pub name: String,
     pub namespace: Option<String>,
 }
 
-/// A bundle in one format.
+/// A [`Bundle`] rendered in one format.
 #[derive(Default)]
 pub(super) struct Rendered {
-    /// PEM files by their relative paths.
+    /// The relative path and the content of each PEM file.
     pub files: Vec<(&'static str, String)>,
     /// The Secrets, and the resources that are applied with them.
     pub secrets: Vec<Value>,
-    /// The settings that use them, with a file name.
+    /// The file name and the content of the settings that refer to the credentials.
     pub settings: Option<(&'static str, Value)>,
-    /// What to do with all this.
+    /// Instructions for the user.
     pub usage: String,
 }
 
@@ -88,7 +88,7 @@ impl Format {
 }
 
 impl Bundle {
-    /// The authority, the certificate and the key under these names.
+    /// Pairs the three names with the CA, the client certificate and its key, in that order.
     fn named(&self, names: [&'static str; 3]) -> Vec<(&'static str, String)> {
         let texts = [&self.ca, &self.client.certificate, &self.client.key];
         names.into_iter().zip(texts.map(String::clone)).collect()
@@ -103,7 +103,7 @@ impl Bundle {
         secret
     }
 
-    /// The section `etcd` of kubeadm's cluster configuration.
+    /// Returns the section `etcd` of kubeadm's cluster configuration.
     fn external_etcd(&self) -> Value {
         let [ca, certificate, key] = PKI_FILES.map(|file| format!("{PKI}/{file}"));
         json!({"external": {"endpoints": self.urls, "caFile": ca, "certFile": certificate, "keyFile": key}})
@@ -137,7 +137,7 @@ fn kubeadm(bundle: &Bundle) -> Rendered {
     }
 }
 
-/// Cluster API finds the Secrets by their names and their label. It needs no key of the authority.
+/// Renders the Secrets for Cluster API, which finds them by name and label. It does not need the CA's key.
 fn cluster_api(bundle: &Bundle) -> Rendered {
     let entries = bundle.named(["tls.crt", "tls.crt", "tls.key"]);
     let secrets = [
@@ -165,7 +165,7 @@ fn cluster_api(bundle: &Bundle) -> Rendered {
     }
 }
 
-/// vCluster takes paths, so the values also mount the Secret.
+/// Renders the Secret and the Helm values for vCluster. vCluster expects file paths, so the values also mount the Secret.
 fn vcluster(bundle: &Bundle) -> Rendered {
     let (name, keys) = (
         format!("{}-etcd-client", bundle.name),
@@ -203,7 +203,9 @@ fn hypershift(bundle: &Bundle) -> Rendered {
     }
 }
 
-/// Kamaji signs with the first certificate of `ca.crt`, and verifies the nodes with all of them.
+/// Renders the Secret and the `DataStore` for Kamaji.
+///
+/// Kamaji signs with the first certificate in `ca.crt`, and verifies the nodes with all of them.
 fn kamaji(bundle: &Bundle) -> Rendered {
     let authority = bundle
         .authority
@@ -243,7 +245,7 @@ fn kamaji(bundle: &Bundle) -> Rendered {
     }
 }
 
-/// YAML documents, each with a line end.
+/// Formats the values as YAML documents, each ending with a newline.
 pub(super) fn yaml(documents: &[Value]) -> String {
     let mut text = String::new();
     for document in documents {
