@@ -21,14 +21,14 @@ pub async fn run(args: BenchArgs) -> Result<(), Failure> {
 
 /// The subcommands of `multiraft bench`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum BenchVerb {
+pub(crate) enum BenchSubcommand {
     #[command(flatten)]
     Workload(internal::Command<ConnectionArgs>),
     #[command(flatten)]
     Offline(BenchCommand),
 }
 
-impl BenchVerb {
+impl BenchSubcommand {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         if cfg!(debug_assertions) {
             print_note(

@@ -31,21 +31,21 @@ use rcgen::{
 use x509_parser::prelude::{GeneralName, Pem};
 
 use crate::cli::{
-    CertsVerb, ClientCertArgs, Failure, HolderArgs, InitCertsArgs, print_line, print_message,
+    CertsSubcommand, ClientCertArgs, Failure, HolderArgs, InitCertsArgs, print_line, print_message,
 };
 pub use crate::compat::certs_command::run;
 
 /// The file stem of the CA that signs client certificates and the nodes' server certificates.
-const CLIENTS: &str = "ca";
+const CLIENT_CA: &str = "ca";
 /// The file stem of the CA that signs the certificates for connections between nodes.
-const PEERS: &str = "peer-ca";
+const PEER_CA: &str = "peer-ca";
 /// The validity period of a CA, in days.
 pub(crate) const AUTHORITY_DAYS: u16 = 3650;
 /// A certificate is backdated by this time, because the clocks of hosts can differ.
-const BEFORE: Duration = Duration::from_secs(60 * 60);
+const CLOCK_SKEW: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-impl CertsVerb {
+impl CertsSubcommand {
     pub(crate) fn run(&self) -> Result<(), Failure> {
         match self {
             Self::Init(args) => init(args),
@@ -72,10 +72,10 @@ pub fn make_authorities(dir: &Path, cluster: u64) -> Result<(), Failure> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     made.map_err(|source| Failure::file(dir, source))?;
     let mut files = Vec::new();
-    for (name, whose) in [(CLIENTS, "clients"), (PEERS, "nodes")] {
+    for (name, subjects) in [(CLIENT_CA, "clients"), (PEER_CA, "nodes")] {
         // The name is random, because revocation lists distinguish the old CA from the new one by name during a rotation.
         let mut params = authority_params(
-            &format!("multiraft {whose} {:08x}", rand::random::<u32>()),
+            &format!("multiraft {subjects} {:08x}", rand::random::<u32>()),
             AUTHORITY_DAYS,
         )?;
         let cluster = cluster_uri(cluster).try_into().map_err(failure)?;
@@ -133,9 +133,9 @@ fn node(args: &HolderArgs) -> Result<(), Failure> {
     let identity = seat.map_or(title.clone(), |(first, _)| {
         format!("seat {first} --join RAFT_ADDRESS")
     });
-    let file = |name: &str, end| path(dir, name, end).display().to_string();
+    let file = |name: &str, extension| path(dir, name, extension).display().to_string();
     let [own, peer] = holder.file_names();
-    let (ca, peer_ca) = (file(CLIENTS, "pem"), file(PEERS, "pem"));
+    let (ca, peer_ca) = (file(CLIENT_CA, "pem"), file(PEER_CA, "pem"));
     print_message(&format!(
         "{title} needs its four files, {ca} and {peer_ca}, and is started with:"
     ))?;
@@ -156,7 +156,10 @@ pub fn make_node(dir: &Path, node: u32, hosts: &[String], days: u16) -> Result<u
 }
 
 fn make_for(holder: Holder, dir: &Path, hosts: &[String], days: u16) -> Result<u64, Failure> {
-    let (clients, peers) = (Authority::open(dir, CLIENTS)?, Authority::open(dir, PEERS)?);
+    let (clients, peers) = (
+        Authority::open(dir, CLIENT_CA)?,
+        Authority::open(dir, PEER_CA)?,
+    );
     let name = format!("multiraft {}", holder.title());
     let mut for_clients = params(&name, days)?;
     let always = ["localhost", "*.localhost", "127.0.0.1"].map(str::to_owned);
@@ -182,13 +185,13 @@ fn make_for(holder: Holder, dir: &Path, hosts: &[String], days: u16) -> Result<u
 /// Returns the paths of the peer certificate, key and CA for a node whose certificates [`make_node`] has issued.
 pub fn peer_files(dir: &Path, node: u32) -> CertificateFiles {
     let [_, peer] = Holder::Node(node).file_names();
-    let file = |end| path(dir, &peer, end);
-    CertificateFiles::new(file("pem"), file("key"), path(dir, PEERS, "pem"))
+    let file = |extension| path(dir, &peer, extension);
+    CertificateFiles::new(file("pem"), file("key"), path(dir, PEER_CA, "pem"))
 }
 
 fn client(args: &ClientCertArgs) -> Result<(), Failure> {
     let (dir, name) = (&args.dir, format!("client-{}", args.name));
-    let clients = Authority::open(dir, CLIENTS)?;
+    let clients = Authority::open(dir, CLIENT_CA)?;
     let mut params = params(&args.name, args.days)?;
     params.subject_alt_names = names(&args.host)?;
     if !args.host.is_empty() {
@@ -200,7 +203,7 @@ fn client(args: &ClientCertArgs) -> Result<(), Failure> {
     save(dir, &[clients.sign(name.clone(), &params)?])?;
     print_line(&format!(
         "client subcommands use it with:\n--cacert {} --cert {} --key {}",
-        path(dir, CLIENTS, "pem").display(),
+        path(dir, CLIENT_CA, "pem").display(),
         path(dir, &name, "pem").display(),
         path(dir, &name, "key").display(),
     ))
@@ -214,8 +217,8 @@ struct Authority {
 
 impl Authority {
     fn open(dir: &Path, name: &str) -> Result<Self, Failure> {
-        let read = |end| {
-            let path = path(dir, name, end);
+        let read = |extension| {
+            let path = path(dir, name, extension);
             std::fs::read_to_string(&path).map_err(|source| match source.kind() {
                 ErrorKind::NotFound => refused(format!(
                     "{} is not there: make the authorities first, with `multiraft certs init --dir {}`",
@@ -237,7 +240,7 @@ impl Authority {
         Ok(Self { issuer, cluster })
     }
 
-    fn sign(&self, name: String, params: &CertificateParams) -> Result<Signed, Failure> {
+    fn sign(&self, name: String, params: &CertificateParams) -> Result<IssuedCertificate, Failure> {
         let key = new_key()?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(failure)?;
         Ok((name, certificate, key))
@@ -245,7 +248,7 @@ impl Authority {
 }
 
 /// A file stem, a certificate and its private key.
-type Signed = (String, Certificate, KeyPair);
+type IssuedCertificate = (String, Certificate, KeyPair);
 
 /// Returns the URI with which a CA's certificate stores the cluster id, as a subject alternative name.
 fn cluster_uri(cluster: u64) -> String {
@@ -272,7 +275,7 @@ fn params(name: &str, days: u16) -> Result<CertificateParams, Failure> {
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.use_authority_key_identifier_extension = true;
     let now = SystemTime::now();
-    params.not_before = (now - BEFORE).into();
+    params.not_before = (now - CLOCK_SKEW).into();
     params.not_after = (now + u32::from(days) * DAY).into();
     Ok(params)
 }
@@ -307,21 +310,21 @@ fn names(hosts: &[String]) -> Result<Vec<SanType>, Failure> {
     Ok(params.subject_alt_names)
 }
 
-fn path(dir: &Path, name: &str, end: &str) -> PathBuf {
-    dir.join(format!("{name}.{end}"))
+fn path(dir: &Path, name: &str, extension: &str) -> PathBuf {
+    dir.join(format!("{name}.{extension}"))
 }
 
 /// Writes the certificates and their keys. If a write fails, the files that were already written are removed.
-fn save(dir: &Path, signed: &[Signed]) -> Result<(), Failure> {
+fn save(dir: &Path, signed: &[IssuedCertificate]) -> Result<(), Failure> {
     let files = signed.iter().flat_map(|(name, certificate, key)| {
         let certificate = (path(dir, name, "pem"), certificate.pem());
         [(path(dir, name, "key"), key.serialize_pem()), certificate]
     });
     let files: Vec<_> = files.collect();
-    if let Some((there, _)) = files.iter().find(|(path, _)| path.exists()) {
+    if let Some((existing, _)) = files.iter().find(|(path, _)| path.exists()) {
         return Err(refused(format!(
             "{} is there already, and is not written over: move it and its key away to have new ones",
-            there.display()
+            existing.display()
         )));
     }
     for (at, (path, text)) in files.iter().enumerate() {

@@ -36,13 +36,13 @@ use crate::stop::StopSignals;
 /// Upper bound for the groups in the table that is printed at the start.
 const LISTED_GROUPS: u32 = 16;
 /// Upper bound for the wait until all groups have a leader.
-const PATIENCE: Duration = Duration::from_secs(60);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Node i serves the dedicated port of group 1 at the base port + this offset + i.
 const GROUP_PORT_OFFSET: u16 = 50;
 /// The zones, which are assigned to the nodes round-robin.
 const ZONES: [&str; 3] = ["a", "b", "c"];
 /// Upper bound for the groups that one call bootstraps.
-const GROUPS_A_CALL: usize = 5_000;
+const GROUPS_PER_CALL: usize = 5_000;
 
 /// Runs a cluster until Ctrl-C.
 pub async fn run(args: DevArgs) -> Result<(), Failure> {
@@ -93,7 +93,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
         }
     }
     let clients = connect(&nodes).await?;
-    let formed = form(&args, &clients, &bar).await?;
+    let formed = form_groups(&args, &clients, &bar).await?;
     let port = first_group_port(&args, &formed, &clients).await;
     if stored == 0 {
         bar.set_message("founding the directory");
@@ -103,7 +103,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     // The handlers are installed before the summary mentions Ctrl-C, and stay installed, so that no signal is lost during output.
     let mut signals = StopSignals::new()?;
     let shown_at = SystemTime::now();
-    greet(&args, &formed, port, began.elapsed())?;
+    print_summary(&args, &formed, port, began.elapsed())?;
     let (events, mut seen) = mpsc::channel(1024);
     let mut watchers = JoinSet::new();
     for (node, channel) in nodes.iter().zip(clients) {
@@ -220,7 +220,7 @@ async fn connect(nodes: &[Node]) -> Result<Vec<Channel>, Failure> {
 }
 
 /// Bootstraps every group on every node through the public API, and waits for the leaders. Returns the status of each node.
-async fn form(
+async fn form_groups(
     args: &DevArgs,
     clients: &[Channel],
     bar: &ProgressBar,
@@ -235,8 +235,8 @@ async fn form(
         })
         .collect();
     let present = statuses(clients).await?;
-    check_known(args, &present, &members)?;
-    let wanted = missing(args.groups, &present, &members);
+    check_ports_unchanged(args, &present, &members)?;
+    let wanted = missing_groups(args.groups, &present, &members);
     let mut calls = JoinSet::new();
     for (channel, groups) in clients.iter().zip(wanted) {
         calls.spawn(bootstrap(channel.clone(), groups, members.clone()));
@@ -244,10 +244,10 @@ async fn form(
     while let Some(done) = calls.join_next().await {
         done.map_err(|error| Failure::node("dev", error))??;
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + LEADER_TIMEOUT;
     loop {
         let nodes = statuses(clients).await?;
-        let (ready, all) = led(&nodes, args.groups);
+        let (ready, all) = count_with_leader(&nodes, args.groups);
         bar.set_position(u64::from(ready));
         if ready == all || Instant::now() > deadline {
             return Ok(nodes);
@@ -308,16 +308,16 @@ fn refuse_data(args: &DevArgs, what: &str) -> Result<(), Failure> {
 ///
 /// The former ports are read from the members of the directory, or of the first group if there is no directory. Other groups
 /// are not checked, because a user can create them with any addresses.
-fn check_known(
+fn check_ports_unchanged(
     args: &DevArgs,
     nodes: &[StatusResponse],
-    wished: &[MemberConfig],
+    desired: &[MemberConfig],
 ) -> Result<(), Failure> {
     let groups = nodes.iter().flat_map(|node| &node.groups);
     let own = groups.min_by_key(|group| (!is_directory(group.group_id), group.group_id));
     let known = own.map_or(&[][..], |group| &group.members);
     let has_moved = |member: &&MemberConfig| {
-        let now = wished.iter().find(|node| node.node_id == member.node_id);
+        let now = desired.iter().find(|node| node.node_id == member.node_id);
         now.is_some_and(|now| now.port != member.port)
     };
     if let Some(moved) = known.iter().find(has_moved) {
@@ -334,9 +334,13 @@ fn check_known(
 ///
 /// These include groups that only some nodes have, because an earlier run may have been interrupted. A group whose members
 /// differ from the desired ones was changed by a user, and is skipped.
-fn missing(groups: u32, nodes: &[StatusResponse], wished: &[MemberConfig]) -> Vec<Vec<u32>> {
+fn missing_groups(
+    groups: u32,
+    nodes: &[StatusResponse],
+    desired: &[MemberConfig],
+) -> Vec<Vec<u32>> {
     let replicas = nodes.iter().flat_map(|node| &node.groups);
-    let changed = replicas.filter(|group| group.members != wished);
+    let changed = replicas.filter(|group| group.members != desired);
     let changed: BTreeSet<u32> = changed.map(|group| group.group_id).collect();
     let lacks = |node: &StatusResponse| {
         let present: BTreeSet<u32> = node.groups.iter().map(|group| group.group_id).collect();
@@ -362,7 +366,7 @@ fn admin(channel: &Channel) -> AdminClient<Channel> {
 }
 
 /// Returns the number of groups in which every replica knows a leader, and the number of groups that exist on any node.
-fn led(nodes: &[StatusResponse], groups: u32) -> (u32, u32) {
+fn count_with_leader(nodes: &[StatusResponse], groups: u32) -> (u32, u32) {
     let mut has_leader = BTreeMap::new();
     for group in nodes.iter().flat_map(|node| &node.groups) {
         if group.group_id <= groups {
@@ -380,7 +384,7 @@ async fn bootstrap(
     groups: Vec<u32>,
     members: Vec<MemberConfig>,
 ) -> Result<(), Failure> {
-    for groups in groups.chunks(GROUPS_A_CALL) {
+    for groups in groups.chunks(GROUPS_PER_CALL) {
         let groups = groups.iter().map(|&group_id| GroupConfig {
             group_id,
             members: members.clone(),
@@ -388,10 +392,10 @@ async fn bootstrap(
         let request = BootstrapGroupsRequest {
             groups: groups.collect(),
         };
-        let answer = admin(&channel).bootstrap_groups(request).await;
-        let answer = answer.map_err(|status| refused("bootstrap", status))?;
+        let response = admin(&channel).bootstrap_groups(request).await;
+        let response = response.map_err(|status| refused("bootstrap", status))?;
         let is_gone = [Code::FailedPrecondition, Code::AlreadyExists].map(i32::from);
-        let mut others = answer.into_inner().refused.into_iter();
+        let mut others = response.into_inner().refused.into_iter();
         if let Some(other) = others.find(|group| !is_gone.contains(&group.code)) {
             let status = tonic::Status::new(other.code.into(), other.message);
             return Err(refused("bootstrap", status));
@@ -409,13 +413,13 @@ fn refused(what: &'static str, status: tonic::Status) -> Failure {
 }
 
 /// Prints the tables of nodes and groups, and some commands to try.
-fn greet(
+fn print_summary(
     args: &DevArgs,
     nodes: &[StatusResponse],
     port: Option<u32>,
     took: Duration,
 ) -> Result<(), Failure> {
-    let (ready, groups) = led(nodes, args.groups);
+    let (ready, groups) = count_with_leader(nodes, args.groups);
     print_line(&node_table(nodes))?;
     print_line(&summary_table(nodes, groups.min(LISTED_GROUPS)))?;
     if let Some(more @ 1..) = groups.checked_sub(LISTED_GROUPS) {

@@ -41,7 +41,7 @@ pub fn run(args: &RepairArgs) -> Result<(), Failure> {
             copies: None,
             strangers: Vec::new(),
         },
-        Some(Quarantine(groups)) => give_up(dir, groups)?,
+        Some(Quarantine(groups)) => quarantine(dir, groups)?,
     };
     if args.log.json {
         print_json(&outcome)
@@ -50,7 +50,7 @@ pub fn run(args: &RepairArgs) -> Result<(), Failure> {
     }
 }
 
-fn give_up(dir: &Path, groups: &BTreeSet<u32>) -> Result<Outcome, Failure> {
+fn quarantine(dir: &Path, groups: &BTreeSet<u32>) -> Result<Outcome, Failure> {
     let copies = copies_beside(dir)?;
     let strangers = RefCell::new(Vec::new());
     let describe = |group: GroupId, last: Option<&[u8]>| {
@@ -92,7 +92,7 @@ fn text(dir: &Path, outcome: &Outcome) -> String {
     let mut lines: Vec<String> = plan.problems.iter().map(place).collect();
     lines.push(match plan.hurt.as_slice() {
         [] => "no group has lost anything".to_owned(),
-        hurt => format!("may have lost something: {}", groups(hurt)),
+        affected => format!("may have lost something: {}", groups(affected)),
     });
     lines.push(format!("whole: {}", groups(&plan.whole)));
     if let Some(copies) = copies {
@@ -121,7 +121,7 @@ fn text(dir: &Path, outcome: &Outcome) -> String {
     }
     let named = match plan.hurt.as_slice() {
         [] => "none".to_owned(),
-        hurt => list(hurt, ","),
+        affected => list(affected, ","),
     };
     lines.push(format!(
         "nothing was changed; to start without what may be lost:\n  multiraft log repair {} --quarantine {named}",

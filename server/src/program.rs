@@ -19,7 +19,7 @@ use crate::drop_in;
 ///
 /// Idle threads take tasks round-robin. With tokio's default of 10 s, a few reads per second would keep all threads of the
 /// largest burst alive, each with its own heap.
-const IDLE_THREAD_LIFE: Duration = Duration::from_millis(100);
+const IDLE_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(100);
 
 /// Runs the program with the process's arguments, and returns its exit code.
 pub fn run() -> ExitCode {
@@ -83,7 +83,7 @@ pub(crate) fn flush_log() {
 fn execute(matches: &ArgMatches) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .on_thread_park(std::thread::yield_now) // yields before sleeping, for the reason in the engine's `mailbox`
-        .thread_keep_alive(IDLE_THREAD_LIFE)
+        .thread_keep_alive(IDLE_THREAD_KEEP_ALIVE)
         .enable_all()
         .build();
     let runtime = runtime.map_err(|source| Failure::node("start the async runtime", source))?;

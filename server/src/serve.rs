@@ -48,7 +48,7 @@ pub async fn run(given: &Given) -> Result<(), Failure> {
     let log_dir = settings.config.log_dir();
     tokio::select! {
         () = signals.recv() => {}
-        probes = restart::due(&node, &log_dir) => return Err(restart::run(probes).into()),
+        probes = restart::wait_until_due(&node, &log_dir) => return Err(restart::run(probes).into()),
         _ = async { tokio::join!(reloading, feed_watchdog(&node)) } => {}
     }
     stop(node).await

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
 
-use super::measure::{Spent, count_f64, new_histogram};
+use super::measure::{Counters, count_f64, new_histogram};
 use super::store::{Append, Store, Writer};
 use super::{BenchError, Stop};
 
@@ -48,19 +48,19 @@ pub(super) enum Compaction {
 }
 
 /// The results of the measurement window, which excludes the warm-up.
-pub(super) struct Seen {
+pub(super) struct Measurement {
     /// The actual length of the window. It is at least [`Plan::seconds`].
     pub(super) time: Duration,
     /// Bytes written, as the store counts them.
     pub(super) log_bytes: u64,
     /// The latencies of the appends, in nanoseconds.
     pub(super) latency: Histogram<u64>,
-    pub(super) spent: Spent,
+    pub(super) spent: Counters,
     /// The id, first index and last index of each group that was appended to.
     pub(super) bounds: Vec<(u32, u64, u64)>,
 }
 
-impl Seen {
+impl Measurement {
     pub(super) fn appends_per_s(&self) -> f64 {
         count_f64(self.latency.len()) / self.time.as_secs_f64()
     }
@@ -75,14 +75,14 @@ struct Window {
 
 /// The state that a writer keeps for one of its groups.
 #[derive(Debug, Clone, Copy)]
-struct Own {
+struct GroupState {
     group: u32,
     appends: u64,
     last: u64,
     compacted: u64,
 }
 
-impl Own {
+impl GroupState {
     fn next(&mut self, plan: &Plan) -> Append {
         self.appends += 1;
         let kept = COMPACT_EACH * plan.batch;
@@ -110,7 +110,7 @@ pub(super) fn run(
     stop: &Stop,
     bar: &ProgressBar,
     dir: &Path,
-) -> Result<Seen, BenchError> {
+) -> Result<Measurement, BenchError> {
     let start = Instant::now() + START_DELAY + THREAD_DELAY * plan.writers;
     let window = &Window::default();
     std::thread::scope(|scope| {
@@ -139,7 +139,7 @@ pub(super) fn run(
             store.check()
         };
         let ended = stop.sleep_until(start + plan.warmup, watch).and_then(|()| {
-            let (bytes, mut before) = (store.written_bytes(), Spent::now(dir, 0));
+            let (bytes, mut before) = (store.written_bytes(), Counters::now(dir, 0));
             let began = Instant::now();
             before.syncs = store.syncs(); // read last, because sampling the other counters is slow
             window.has_begun.store(true, Ordering::Relaxed);
@@ -147,26 +147,27 @@ pub(super) fn run(
             window.has_ended.store(true, Ordering::Relaxed);
             let (syncs, time) = (store.syncs(), began.elapsed());
             let bytes = store.written_bytes() - bytes;
-            Ok((time, bytes, Spent::now(dir, syncs).since(&before)))
+            Ok((time, bytes, Counters::now(dir, syncs).since(&before)))
         });
         if ended.is_err() {
             stop.set();
         }
-        let mut seen = Seen {
+        let mut measurement = Measurement {
             time: Duration::ZERO,
             log_bytes: 0,
             latency: new_histogram(),
-            spent: Spent::default(),
+            spent: Counters::default(),
             bounds: Vec::new(),
         };
-        let (mut failed, mut most_rounds) = (None, 0);
+        let (mut failed, mut max_rounds) = (None, 0);
         for thread in threads {
             match thread.join().expect("a thread that appends does not panic") {
                 Ok((latency, own)) => {
-                    most_rounds = most_rounds.max(latency.len() / u64::from(plan.depth));
-                    seen.latency.add(latency).expect("equal histograms");
+                    max_rounds = max_rounds.max(latency.len() / u64::from(plan.depth));
+                    measurement.latency.add(latency).expect("equal histograms");
                     let own = own.iter().filter(|own| own.last > 0);
-                    seen.bounds
+                    measurement
+                        .bounds
                         .extend(own.map(|own| (own.group, own.compacted + 1, own.last)));
                 }
                 // Only the original error is reported. The other threads have stopped because of it.
@@ -175,11 +176,11 @@ pub(super) fn run(
             }
         }
         failed.map_or(Ok(()), Err)?;
-        (seen.time, seen.log_bytes, seen.spent) = ended?;
+        (measurement.time, measurement.log_bytes, measurement.spent) = ended?;
         // Each round of a writer needs its own sync. The counter can miss that of the first round, which may start before the
         // window.
-        seen.spent.syncs = seen.spent.syncs.max(most_rounds);
-        Ok(seen)
+        measurement.spent.syncs = measurement.spent.syncs.max(max_rounds);
+        Ok(measurement)
     })
 }
 
@@ -190,10 +191,10 @@ fn append_until(
     number: u32,
     window: &Window,
     stop: &Stop,
-) -> Result<(Histogram<u64>, Vec<Own>), BenchError> {
+) -> Result<(Histogram<u64>, Vec<GroupState>), BenchError> {
     let groups = (1..=plan.groups).filter(|group| (group - 1) % plan.writers == number);
-    let mut own: Vec<Own> = groups
-        .map(|group| Own {
+    let mut own: Vec<GroupState> = groups
+        .map(|group| GroupState {
             group,
             appends: 0,
             last: 0,
@@ -275,11 +276,11 @@ mod tests {
             compaction: Compaction::Never,
         };
         let (store, bar) = (Delaying::default(), ProgressBar::hidden());
-        let seen = run(&store, &plan, &Stop::default(), &bar, &std::env::temp_dir());
-        let seen = seen.expect("the store does not fail");
-        let (appends, syncs) = (seen.latency.len(), seen.spent.syncs);
+        let measurement = run(&store, &plan, &Stop::default(), &bar, &std::env::temp_dir());
+        let measurement = measurement.expect("the store does not fail");
+        let (appends, syncs) = (measurement.latency.len(), measurement.spent.syncs);
         // Each writer may be within an append when the window begins.
         assert!(appends <= syncs + 4, "{appends} appends, {syncs} syncs");
-        assert!(seen.time >= SECONDS);
+        assert!(measurement.time >= SECONDS);
     }
 }

@@ -27,8 +27,8 @@ use crate::stop::Signals;
 use crate::sweep::progress_bar;
 use crate::work_dir::{MARGIN_BYTES, WorkDir, check_disk};
 use crate::{
-    BenchError, Figure, Form, Latency, MAX_PAYLOAD_BYTES, Stop, append_to_log, check_new, print,
-    print_line, write_page,
+    BenchError, Figure, Latency, MAX_PAYLOAD_BYTES, OutputFormat, Stop, append_to_log, check_new,
+    print, print_line, write_page,
 };
 
 /// The flags of `multiraft bench fsync`.
@@ -99,7 +99,8 @@ fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
     bar.finish_and_clear();
     // The two outputs are independent: a closed pipe does not prevent the plot, and a bad plot path does not prevent the table.
     let printed = if args.json {
-        rows.iter().try_for_each(|row| print(Form::Json, row, ""))
+        rows.iter()
+            .try_for_each(|row| print(OutputFormat::Json, row, ""))
     } else {
         let verdict = verdict::sentence(&rows, sync_ms(&rows, args, stop)?);
         print_line(&format!("{}\n{verdict}", table(&rows, args.payload)))
@@ -146,7 +147,7 @@ fn measure(
     };
     let (log, _) = append_to_log(Writes::Direct, args.payload, &plan, &work, stop, bar)?;
     let files = Files::create(work.path(), groups, args.payload)?;
-    let seen = append::run(&files, &plan, stop, bar, work.path())?;
+    let measurement = append::run(&files, &plan, stop, bar, work.path())?;
     Ok(Row {
         groups,
         batched: Figures {
@@ -156,8 +157,8 @@ fn measure(
         },
         unbatched: Figures {
             appends_per_fsync: Figure(1.0),
-            appends_per_s: Figure(seen.appends_per_s()),
-            latency_us: Latency::of(&seen.latency),
+            appends_per_s: Figure(measurement.appends_per_s()),
+            latency_us: Latency::of(&measurement.latency),
         },
     })
 }

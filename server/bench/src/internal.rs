@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use multiraft_server_client::{Error as ClientError, Options};
 
 use crate::args::BenchArgs;
-use crate::{BenchError, Form, Issuer, fsync, kv, tenants};
+use crate::{BenchError, Issuer, OutputFormat, fsync, kv, tenants};
 
 /// A future that runs a benchmark and prints its report.
 ///
@@ -59,11 +59,11 @@ impl<Connection: Args> Command<Connection> {
             Self::Fsync(args) => fsync::start(args),
             Self::Kv { args, connection } => {
                 let (options, is_json) = read(&connection);
-                kv::start(args, options, Form::of_json_flag(is_json))
+                kv::start(args, options, OutputFormat::of_json_flag(is_json))
             }
             Self::Tenants { args, connection } => {
                 let (options, is_json) = read(&connection);
-                tenants::start(args, options, Form::of_json_flag(is_json))
+                tenants::start(args, options, OutputFormat::of_json_flag(is_json))
             }
         }
     }

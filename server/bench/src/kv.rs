@@ -22,7 +22,7 @@ use crate::measure::{count_f64, new_histogram};
 use crate::plot::figure_table;
 use crate::stop::{POLL, Signals, Stop};
 use crate::usage::{Servers, Usage};
-use crate::{Figure, Form, Latency, print, print_line, spinner};
+use crate::{Figure, Latency, OutputFormat, print, print_line, spinner};
 
 const WHAT: &str = "bench kv";
 /// The number of workers that write each key once, before the measurement.
@@ -79,7 +79,7 @@ struct Row {
 }
 
 #[inline(never)]
-pub(crate) fn start(args: KvBenchArgs, options: Options, form: Form) -> Running {
+pub(crate) fn start(args: KvBenchArgs, options: Options, format: OutputFormat) -> Running {
     Box::pin(async move {
         Usage::of(&args.pids)?;
         let mut clients = Vec::new();
@@ -99,7 +99,7 @@ pub(crate) fn start(args: KvBenchArgs, options: Options, form: Form) -> Running 
             load.get(client, 0).await?;
         }
         let mut signals = Signals::listen()?;
-        let done = signals.run_to_end(&load.stop, load.report(form)).await;
+        let done = signals.run_to_end(&load.stop, load.report(format)).await;
         signals.clean_up(done, &left, load.delete_keys()).await
     })
 }
@@ -112,7 +112,7 @@ struct Load {
 }
 
 impl Load {
-    async fn report(self: &Arc<Self>, form: Form) -> Result<(), Error> {
+    async fn report(self: &Arc<Self>, format: OutputFormat) -> Result<(), Error> {
         let bar = spinner("puts and gets");
         bar.enable_steady_tick(POLL);
         self.run_workers(FILL_WORKERS, |worker| Arc::clone(self).fill(worker))
@@ -124,10 +124,10 @@ impl Load {
             }
         }
         bar.finish_and_clear();
-        if form == Form::Text {
+        if format == OutputFormat::Text {
             return print_line(&table(&rows));
         }
-        rows.iter().try_for_each(|row| print(form, row, ""))
+        rows.iter().try_for_each(|row| print(format, row, ""))
     }
 
     /// Runs `count` workers, and waits for all of them. The first failure tells the others to stop.

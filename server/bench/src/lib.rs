@@ -119,10 +119,10 @@ async fn run_groups(
     mut signals: Signals,
 ) -> Result<(), Error> {
     let (workload, mut args) = command.split();
-    let form = match (args.json_pretty, args.json) {
-        (true, _) => Form::PrettyJson,
-        (false, true) => Form::Json,
-        (false, false) => Form::Text,
+    let format = match (args.json_pretty, args.json) {
+        (true, _) => OutputFormat::PrettyJson,
+        (false, true) => OutputFormat::Json,
+        (false, false) => OutputFormat::Text,
     };
     if args.latency_curve {
         if !matches!(workload, GroupsWorkload::Replicate | GroupsWorkload::Read) {
@@ -147,30 +147,30 @@ async fn run_groups(
         };
         let done = groups::run(workload, &args, issuer, interruption).await;
         if let Err(error) = &done
-            && form != Form::Text
+            && format != OutputFormat::Text
         {
             let report = json!({ "workload": workload.name(), "error": error.to_string() });
-            print(form, &report, "")?;
+            print(format, &report, "")?;
         }
         let (fields, line) = done?;
-        return print(form, &fields, &line);
+        return print(format, &fields, &line);
     }
     let html = args.html.clone();
     let work = signals.run_blocking(move |stop| {
-        let tell = |run: &Value| {
-            if form != Form::Text
-                && let Err(error) = print(form, run, "")
+        let on_report = |run: &Value| {
+            if format != OutputFormat::Text
+                && let Err(error) = print(format, run, "")
             {
                 eprintln!("{error}");
             }
         };
         let runs = Vec::new();
         let mut cells = groups::Cells { workload, runs };
-        let done = groups::sweep(&mut cells, &args, stop, &tell);
+        let done = groups::sweep(&mut cells, &args, stop, &on_report);
         (cells, done)
     });
     let (cells, done) = work.await;
-    if form == Form::Text && !cells.runs.is_empty() {
+    if format == OutputFormat::Text && !cells.runs.is_empty() {
         print_line(&cells.table())?;
     }
     done?;
@@ -223,7 +223,7 @@ fn check(workload: &LogWorkload) -> Result<(), Error> {
 
 /// How a report is printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum OutputFormat {
     /// A summary line, or a table and charts.
     Text,
     /// A JSON object with all results, on one line.
@@ -232,44 +232,44 @@ enum Form {
     PrettyJson,
 }
 
-impl Form {
+impl OutputFormat {
     fn of_json_flag(is_json: bool) -> Self {
         if is_json { Self::Json } else { Self::Text }
     }
 }
 
 fn work(args: &BenchLogArgs, stop: &Stop) -> Result<(), Error> {
-    let form = Form::of_json_flag(args.json);
+    let format = OutputFormat::of_json_flag(args.json);
     match &args.workload {
-        LogWorkload::Append(args) if args.sweep => append_sweep(args, form, stop),
+        LogWorkload::Append(args) if args.sweep => append_sweep(args, format, stop),
         LogWorkload::Append(args) => {
             let report = append_once(args, stop)?;
-            print(form, &report, &report.summary())
+            print(format, &report, &report.summary())
         }
         LogWorkload::Load(args) => Ok(stored::load(args, stop)?),
         LogWorkload::Recover(args) => {
             let report = stored::recover(args, stop)?;
-            print(form, &report, &report.summary())?;
-            check_held(report.ok)
+            print(format, &report, &report.summary())?;
+            check_intact(report.ok)
         }
         LogWorkload::Read(args) => {
             let report = stored::read(args, stop)?;
-            print(form, &report, &report.summary())?;
-            check_held(report.ok)
+            print(format, &report, &report.summary())?;
+            check_intact(report.ok)
         }
         LogWorkload::Compact(args) => {
             let report = stored::compact(args, stop)?;
-            print(form, &report, &report.summary())?;
-            check_held(report.ok)
+            print(format, &report, &report.summary())?;
+            check_intact(report.ok)
         }
     }
 }
 
-fn print(form: Form, report: &impl Serialize, summary: &str) -> Result<(), Error> {
-    let json = match form {
-        Form::Text => return print_line(summary),
-        Form::Json => serde_json::to_string(report),
-        Form::PrettyJson => serde_json::to_string_pretty(report),
+fn print(format: OutputFormat, report: &impl Serialize, summary: &str) -> Result<(), Error> {
+    let json = match format {
+        OutputFormat::Text => return print_line(summary),
+        OutputFormat::Json => serde_json::to_string(report),
+        OutputFormat::PrettyJson => serde_json::to_string_pretty(report),
     };
     print_line(&json.map_err(|error| Error::Output(error.into()))?)
 }
@@ -279,8 +279,8 @@ fn print_line(text: &str) -> Result<(), Error> {
 }
 
 /// Fails if the data that was read back differs from the data that was written.
-fn check_held(is_held: bool) -> Result<(), Error> {
-    if is_held {
+fn check_intact(is_intact: bool) -> Result<(), Error> {
+    if is_intact {
         return Ok(());
     }
     Err(Error::refused(
@@ -316,8 +316,8 @@ fn append_once(args: &AppendBenchArgs, stop: &Stop) -> Result<AppendReport, Benc
     if !args.no_raw {
         let path = work.path().join("raw.log");
         let raw = Raw::create(&path, raw_bytes, args.payload, stop)?;
-        let seen = append::run(&raw, &plan, stop, &bar, work.path())?;
-        report.compare(&seen);
+        let measurement = append::run(&raw, &plan, stop, &bar, work.path())?;
+        report.compare(&measurement);
         syncs += raw.syncs();
     }
     bar.finish_and_clear();
@@ -326,14 +326,14 @@ fn append_once(args: &AppendBenchArgs, stop: &Stop) -> Result<AppendReport, Benc
 }
 
 /// Runs the append sweep, and prints a table and charts or one JSON object for each run. `--html` also writes a page.
-fn append_sweep(args: &AppendBenchArgs, form: Form, stop: &Stop) -> Result<(), Error> {
+fn append_sweep(args: &AppendBenchArgs, format: OutputFormat, stop: &Stop) -> Result<(), Error> {
     let plan = plan(args, Duration::from_millis(200), Duration::from_secs(1));
     let sweep = sweep::run(args, &plan, stop)?;
-    match form {
-        Form::Text => print_line(&plot::text(&sweep))?,
-        Form::Json | Form::PrettyJson => {
+    match format {
+        OutputFormat::Text => print_line(&plot::text(&sweep))?,
+        OutputFormat::Json | OutputFormat::PrettyJson => {
             for cell in &sweep.cells {
-                print(form, cell, "")?;
+                print(format, cell, "")?;
             }
         }
     }
@@ -358,22 +358,22 @@ fn append_to_log(
     bar: &ProgressBar,
 ) -> Result<(AppendReport, u64), BenchError> {
     let store = LogStore::open(&work.path().join("log"), writes, payload, stop)?;
-    let seen = if plan.is_asynchronous {
+    let measurement = if plan.is_asynchronous {
         append::run(&Shards::new(&store), plan, stop, bar, work.path())?
     } else {
         append::run(&store, plan, stop, bar, work.path())?
     };
-    let wrong = seen.bounds.iter();
+    let wrong = measurement.bounds.iter();
     let wrong = wrong.filter(|(group, first, last)| !store.has_bounds(*group, *first, *last));
     let wrong = wrong.count() as u64;
     if wrong > 0 {
         return Err(BenchError::Wrong {
             what: "groups",
             wrong,
-            of: seen.bounds.len() as u64,
+            of: measurement.bounds.len() as u64,
         });
     }
-    let report = AppendReport::new(plan, payload, &seen, work.path());
+    let report = AppendReport::new(plan, payload, &measurement, work.path());
     store.close();
     Ok((report, store.syncs() + NEW_LOG_SYNCS))
 }

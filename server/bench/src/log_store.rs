@@ -12,7 +12,7 @@ use multiraft_logdb::{Access, Disk, FsDisk, Identity, LogDb, Options, Writes};
 
 use super::payload::payload;
 use super::store::{Append, Store, Writer};
-use super::work_dir::check_room;
+use super::work_dir::check_free_space;
 use super::{BenchError, Stop};
 
 const TERM: Term = Term(1);
@@ -186,7 +186,7 @@ impl Store for LogStore {
     fn check(&self) -> Result<(), BenchError> {
         if !self.log.has_room() {
             let needed = self.options.min_free_bytes + self.options.segment_bytes;
-            check_room(&self.options.dir, needed)?;
+            check_free_space(&self.options.dir, needed)?;
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ pub(super) const MIB: f64 = 1_048_576.0;
 
 /// The values of the resource counters at one moment, or their increase between two moments.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Spent {
+pub(super) struct Counters {
     /// The user and system time of this process, in seconds.
     pub(super) cpu_s: f64,
     /// The value of `write_bytes` in `/proc/self/io`, or zero if it cannot be read.
@@ -26,7 +26,7 @@ pub(super) struct Spent {
     pub(super) syncs: u64,
 }
 
-impl Spent {
+impl Counters {
     pub(super) fn now(dir: &Path, syncs: u64) -> Self {
         let (device_bytes, device_flushes) = device(dir);
         Self {
@@ -62,10 +62,10 @@ pub(super) fn max_rss_mib() -> f64 {
 
 /// Returns the number that follows `name` in a file in `/proc`, or zero if there is none.
 pub(super) fn proc_number(path: &str, name: &str) -> u64 {
-    number_behind(&std::fs::read_to_string(path).unwrap_or_default(), name)
+    number_after(&std::fs::read_to_string(path).unwrap_or_default(), name)
 }
 
-pub(super) fn number_behind(text: &str, name: &str) -> u64 {
+pub(super) fn number_after(text: &str, name: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name));
     let number = line.and_then(|rest| rest.split_whitespace().next()?.parse().ok());
     number.unwrap_or(0)

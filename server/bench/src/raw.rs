@@ -95,7 +95,7 @@ impl Raw {
                 if let Err(error) = shared.flush_until_end() {
                     *shared.failed.lock() = Some(error);
                     shared.stop.set();
-                    shared.done.iter().for_each(change);
+                    shared.done.iter().for_each(increment_and_wake);
                 }
             })
         };
@@ -110,7 +110,7 @@ impl Raw {
 impl Drop for Raw {
     fn drop(&mut self) {
         self.shared.end.set();
-        self.shared.call_flusher();
+        self.shared.wake_flusher();
         if let Some(flusher) = self.flusher.take()
             && flusher.join().is_err()
         {
@@ -148,12 +148,12 @@ impl Shared {
             position += buffer.len() as u64;
             buffer.clear();
             self.durable.store(epoch, Ordering::SeqCst);
-            change(self.done(epoch));
+            increment_and_wake(self.done(epoch));
         }
     }
 
     /// Wakes the flusher. Only the first writer of a batch makes the system call.
-    fn call_flusher(&self) {
+    fn wake_flusher(&self) {
         if self.work.swap(1, Ordering::SeqCst) == 0 {
             wake_all(&raw const self.work);
         }
@@ -209,13 +209,13 @@ impl Writer for RawWriter<'_> {
             pending.buffer.extend_from_slice(&self.record);
             pending.epoch + 1
         };
-        shared.call_flusher();
+        shared.wake_flusher();
         shared.wait(epoch)
     }
 }
 
 /// Increments a futex word, and wakes all threads that wait on it.
-fn change(word: &AtomicU32) {
+fn increment_and_wake(word: &AtomicU32) {
     word.fetch_add(1, Ordering::SeqCst);
     wake_all(word);
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use super::append::{Compaction, Plan, Seen};
+use super::append::{Compaction, Measurement, Plan};
 use super::measure::{Figure, Latency, MIB, count_f64, disk_usage, max_rss_mib};
 
 /// The name of this log store in comparisons with others.
@@ -67,13 +67,16 @@ pub struct RawAppend {
 }
 
 impl AppendReport {
-    pub(super) fn new(plan: &Plan, payload: u32, seen: &Seen, dir: &Path) -> Self {
-        let seconds = seen.time.as_secs_f64();
-        let appends = count_f64(seen.latency.len());
+    pub(super) fn new(plan: &Plan, payload: u32, measurement: &Measurement, dir: &Path) -> Self {
+        let seconds = measurement.time.as_secs_f64();
+        let appends = count_f64(measurement.latency.len());
         let entries = appends * count_f64(plan.batch);
         let bytes = entries * f64::from(payload);
-        let syncs = count_f64(seen.spent.syncs);
-        let (device_bytes, device_flushes) = (seen.spent.device_bytes, seen.spent.device_flushes);
+        let syncs = count_f64(measurement.spent.syncs);
+        let (device_bytes, device_flushes) = (
+            measurement.spent.device_bytes,
+            measurement.spent.device_flushes,
+        );
         let (file_bytes_on_disk, file_bytes_apparent) = disk_usage(dir);
         Self {
             bench: "append",
@@ -93,28 +96,30 @@ impl AppendReport {
             appends_per_s: Figure(appends / seconds),
             entries_per_s: Figure(entries / seconds),
             payload_mib_per_s: Figure(bytes / seconds / MIB),
-            latency_us: Latency::of(&seen.latency),
-            fsyncs: seen.spent.syncs,
+            latency_us: Latency::of(&measurement.latency),
+            fsyncs: measurement.spent.syncs,
             fsyncs_per_s: Figure(syncs / seconds),
             fsyncs_per_append: Figure(syncs / appends),
             appends_per_fsync: Figure(appends / syncs),
             fsync_counter: FSYNC_COUNTER,
-            disk_bytes_written_per_payload_byte: Figure(count_f64(seen.spent.write_bytes) / bytes),
-            cpu_s_per_million_appends: Figure(seen.spent.cpu_s / appends * 1e6),
-            cpu_cores_used: Figure(seen.spent.cpu_s / seconds),
+            disk_bytes_written_per_payload_byte: Figure(
+                count_f64(measurement.spent.write_bytes) / bytes,
+            ),
+            cpu_s_per_million_appends: Figure(measurement.spent.cpu_s / appends * 1e6),
+            cpu_cores_used: Figure(measurement.spent.cpu_s / seconds),
             max_rss_mib: Figure(max_rss_mib()),
             file_bytes_on_disk,
             file_bytes_apparent,
             device_bytes_written_per_payload_byte: Figure(count_f64(device_bytes) / bytes),
             device_flushes_per_s: Figure(count_f64(device_flushes) / seconds),
-            log_bytes_per_append: Figure(count_f64(seen.log_bytes) / appends),
+            log_bytes_per_append: Figure(count_f64(measurement.log_bytes) / appends),
             fsyncs_of_run: 0,
             raw: None,
         }
     }
 
     /// Adds the results of the raw file to the report.
-    pub(super) fn compare(&mut self, raw: &Seen) {
+    pub(super) fn compare(&mut self, raw: &Measurement) {
         let appends = count_f64(raw.latency.len());
         let per_s = raw.appends_per_s();
         self.raw = Some(RawAppend {

@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng};
 
 use super::log_store::LogStore;
 use super::measure::{
-    Figure, MIB, Spent, count_f64, disk_usage, drop_cache, max_rss_mib, sync_file_system,
+    Counters, Figure, MIB, count_f64, disk_usage, drop_cache, max_rss_mib, sync_file_system,
 };
 use super::report::{CompactReport, LoadFields, RawRecovery, ReadReport, RecoverReport};
 use super::store::{Append, Store};
@@ -182,7 +182,7 @@ pub(super) fn recover(args: &RecoverBenchArgs, stop: &Stop) -> Result<RecoverRep
     }
     let log = work.path().join(LOG);
     let (allocated, apparent) = disk_usage(&log);
-    let before = Spent::now(work.path(), 0);
+    let before = Counters::now(work.path(), 0);
     let started = Instant::now();
     let store = LogStore::open(&log, Writes::default(), load.payload, stop)?;
     let bounds = store.stored_bounds();
@@ -192,7 +192,7 @@ pub(super) fn recover(args: &RecoverBenchArgs, stop: &Stop) -> Result<RecoverRep
     });
     let groups_wrong = wrong.count() as u64;
     let seconds = started.elapsed().as_secs_f64();
-    let spent = Spent::now(work.path(), 0).since(&before);
+    let spent = Counters::now(work.path(), 0).since(&before);
     let max_rss_mib = max_rss_mib();
     store.close();
     let raw = (!args.no_raw).then(|| recover_raw(load, &work, seconds));
@@ -254,7 +254,7 @@ pub(super) fn read(args: &ReadBenchArgs, stop: &Stop) -> Result<ReadReport, Benc
         load.payload,
         stop,
     )?;
-    let before = Spent::now(work.path(), 0);
+    let before = Counters::now(work.path(), 0);
     let started = Instant::now();
     let is_over = AtomicBool::new(false);
     let sum = std::thread::scope(|scope| {
@@ -274,7 +274,7 @@ pub(super) fn read(args: &ReadBenchArgs, stop: &Stop) -> Result<ReadReport, Benc
         slept.map(|()| sum)
     })?;
     let seconds = started.elapsed().as_secs_f64();
-    let spent = Spent::now(work.path(), 0).since(&before);
+    let spent = Counters::now(work.path(), 0).since(&before);
     store.close();
     let entries = count_f64(sum.entries);
     Ok(ReadReport {
@@ -318,7 +318,7 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
     let log = work.path().join(LOG);
     let store = LogStore::open(&log, Writes::default(), load.payload, stop)?;
     let before_files = disk_usage(&log);
-    let before = Spent::now(work.path(), store.syncs());
+    let before = Counters::now(work.path(), store.syncs());
     let started = Instant::now();
     // Returns the first and last index that a group keeps.
     let kept = |group: u32| {
@@ -343,7 +343,7 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
             still = Instant::now(); // moving live entries into a preallocated segment changes no file's size
         }
     }
-    let spent = Spent::now(work.path(), store.syncs()).since(&before);
+    let spent = Counters::now(work.path(), store.syncs()).since(&before);
     let wrong = (1..=load.groups).filter(|group| {
         let (first, last) = kept(*group);
         !store.has_bounds(*group, first, last)

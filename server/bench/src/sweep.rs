@@ -51,7 +51,7 @@ pub(super) fn cells(args: &AppendBenchArgs) -> Vec<(u32, u32)> {
 /// Measures each combination on a new log, and then a plain file for each number of threads.
 pub(super) fn run(args: &AppendBenchArgs, plan: &Plan, stop: &Stop) -> Result<Sweep, BenchError> {
     let cells = cells(args);
-    let most_groups = cells.iter().map(|cell| cell.0).max().unwrap_or(1);
+    let max_groups = cells.iter().map(|cell| cell.0).max().unwrap_or(1);
     let raw_bytes = args.raw_file_mib << 20;
     let work = WorkDir::create(&args.place.dir, raw_bytes + MARGIN_BYTES, args.place.keep)?;
     let bar = progress_bar(cells.len());
@@ -76,12 +76,12 @@ pub(super) fn run(args: &AppendBenchArgs, plan: &Plan, stop: &Stop) -> Result<Sw
         for writers in counts {
             bar.set_message(format!("{writers} writers, a bare file"));
             let plan = Plan {
-                groups: most_groups,
+                groups: max_groups,
                 writers,
                 ..*plan
             };
-            let seen = append::run(&raw, &plan, stop, &bar, work.path())?;
-            sweep.raw.insert(writers, seen.appends_per_s());
+            let measurement = append::run(&raw, &plan, stop, &bar, work.path())?;
+            sweep.raw.insert(writers, measurement.appends_per_s());
         }
     }
     bar.finish_and_clear();

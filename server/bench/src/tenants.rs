@@ -23,7 +23,7 @@ use crate::internal::{Error, Running};
 use crate::measure::count_f64;
 use crate::stop::Signals;
 use crate::usage::Usage;
-use crate::{BenchError, CommandError, Form, command_error, print};
+use crate::{BenchError, CommandError, OutputFormat, command_error, print};
 
 mod args;
 mod batching;
@@ -37,7 +37,7 @@ const WHAT: &str = "bench tenants";
 /// Upper bound for the tenants that are set up concurrently.
 const AT_ONCE: usize = 8;
 /// How long the benchmark waits for outstanding watch events after the load has ended.
-const EVENT_PATIENCE: Duration = Duration::from_secs(10);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the benchmark, and prints its report.
 pub fn run(
@@ -45,12 +45,12 @@ pub fn run(
     options: Options,
     is_json: bool,
 ) -> Pin<Box<dyn Future<Output = Result<(), CommandError>> + Send>> {
-    let running = start(args, options, Form::of_json_flag(is_json));
+    let running = start(args, options, OutputFormat::of_json_flag(is_json));
     Box::pin(command_error::adapt(WHAT, running))
 }
 
 #[inline(never)]
-pub(crate) fn start(args: TenantsArgs, options: Options, form: Form) -> Running {
+pub(crate) fn start(args: TenantsArgs, options: Options, format: OutputFormat) -> Running {
     Box::pin(async move {
         args.check(&options)?;
         Usage::of(&args.pids)?;
@@ -60,14 +60,14 @@ pub(crate) fn start(args: TenantsArgs, options: Options, form: Form) -> Running 
             Isolation::Prefix | Isolation::Cluster => Some(Vec::new()),
         };
         if let Some(groups) = existing {
-            return publish(&args, &groups, &options, form).await;
+            return publish(&args, &groups, &options, format).await;
         }
         let mut scratch = Scratch::connect(&options).await?;
         let mut signals = Signals::listen()?;
         let done = async {
             // A signal does not cancel the creation, because a cancelled request could take effect after the final deletion.
             let groups = scratch.create(args.tenants).await?;
-            signals.run(publish(&args, &groups, &options, form)).await
+            signals.run(publish(&args, &groups, &options, format)).await
         };
         let done = done.await;
         let left = format!("the groups {}*", scratch.prefix);
@@ -79,18 +79,18 @@ async fn publish(
     args: &Arc<TenantsArgs>,
     groups: &[u32],
     options: &Options,
-    form: Form,
+    format: OutputFormat,
 ) -> Result<(), Error> {
     let measure = |count| measure(count, args, groups, options);
     if let Some(bound) = args.find_capacity {
         let search = Search::run(args.tenants, Duration::from_millis(bound), measure).await?;
-        return print(form, &search, &search.text());
+        return print(format, &search, &search.text());
     }
     let report = measure(args.tenants).await?;
     if let Some(path) = &args.html {
         std::fs::write(path, report.page()?).map_err(BenchError::file("writing", path))?;
     }
-    print(form, &report, &report.text())
+    print(format, &report, &report.text())
 }
 
 /// Runs one measurement with `count` tenants. `groups` has each tenant's group id, or is empty without `--isolation group`.
@@ -148,7 +148,7 @@ async fn measure(
     let after = Usage::of(&args.pids)?;
     loops.join_all().await;
     let missing = || tenants.iter().map(|tenant| tenant.unseen_writes()).sum();
-    while missing() > 0 && end.elapsed() < EVENT_PATIENCE {
+    while missing() > 0 && end.elapsed() < EVENT_TIMEOUT {
         sleep(Duration::from_millis(50)).await;
     }
     bar.finish_and_clear();

@@ -4,7 +4,7 @@ use std::fs::read_to_string;
 
 use serde::Serialize;
 
-use crate::measure::{count_f64, number_behind};
+use crate::measure::{count_f64, number_after};
 use crate::{BenchError, Figure};
 
 /// Linux reports CPU time in hundredths of a second.
@@ -46,8 +46,8 @@ impl Usage {
                 .take(2)
                 .filter_map(|ticks| ticks.parse::<u64>().ok());
             usage.cpu_ticks += times.sum::<u64>();
-            usage.written_bytes += number_behind(&read("io")?, "write_bytes:");
-            usage.pss_kib += number_behind(&read("smaps_rollup")?, "Pss:");
+            usage.written_bytes += number_after(&read("io")?, "write_bytes:");
+            usage.pss_kib += number_after(&read("smaps_rollup")?, "Pss:");
         }
         Ok(usage)
     }

@@ -41,7 +41,7 @@ impl WorkDir {
             }
             Err(error) => return Err(BenchError::file("looking at", dir)(error)),
         }
-        check_room(dir, needed_bytes)?;
+        check_free_space(dir, needed_bytes)?;
         let name = format!("multiraft-bench-{:08x}", rand::random::<u32>());
         let path = dir.join(name);
         let made = DirBuilder::new().mode(0o700).create(&path);
@@ -87,7 +87,7 @@ pub(super) fn check_disk(dir: &Path) -> Result<(), BenchError> {
 }
 
 /// Fails if the file system of `dir` has less than `needed_bytes` of free space.
-pub(super) fn check_room(dir: &Path, needed_bytes: u64) -> Result<(), BenchError> {
+pub(super) fn check_free_space(dir: &Path, needed_bytes: u64) -> Result<(), BenchError> {
     let free_bytes = free_bytes(dir);
     let free_bytes = free_bytes.map_err(BenchError::file("asking for the free space of", dir))?;
     if free_bytes < needed_bytes {

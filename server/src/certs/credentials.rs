@@ -27,7 +27,7 @@ use crate::key_client::revision_request;
 
 const WHAT: &str = "credentials";
 /// The default validity period of a certificate that the cluster's CA signs, in days.
-const DAYS: u16 = 365;
+const DEFAULT_DAYS: u16 = 365;
 
 /// The certificate authority (CA) that signs a tenant's certificate.
 pub(crate) enum Signer {
@@ -70,9 +70,9 @@ impl Request {
         if matches!(group.state(), State::Deleted | State::Purged) {
             return Err(refused(format!("{} is deleted", group_title(&group))));
         }
-        let present = group.policy.unwrap_or_default().credential_generation;
+        let current = group.policy.unwrap_or_default().credential_generation;
         let is_next = self.is_rotating || matches!(signer, Some(Signer::Own(_)));
-        let generation = present.saturating_add(is_next.into());
+        let generation = current.saturating_add(is_next.into());
         if let Some(signer) = signer {
             if let Signer::Cluster(authority) = &signer {
                 authority.check_cluster(cluster_id)?;
@@ -83,7 +83,8 @@ impl Request {
             if let Some(public_key) = own_key {
                 if self.revokes_older {
                     // A group's record holds a limited number of CAs. Revoking the older generations first frees their slots.
-                    self.raise(&directory, &group, present, present).await?;
+                    self.raise_generations(&directory, &group, current, current)
+                        .await?;
                 }
                 let authority = TenantAuthority {
                     generation,
@@ -91,12 +92,13 @@ impl Request {
                 };
                 self.record_authority(&directory, &group, authority).await?;
             } else if self.is_rotating {
-                self.raise(&directory, &group, generation, 0).await?;
+                self.raise_generations(&directory, &group, generation, 0)
+                    .await?;
             }
             publish(staged, &group, generation)?;
         }
         if self.revokes_older {
-            self.raise(&directory, &group, generation, generation)
+            self.raise_generations(&directory, &group, generation, generation)
                 .await?;
         }
         Ok((group, generation))
@@ -120,7 +122,7 @@ impl Request {
                 (client, ca, Some(own))
             }
             Signer::Cluster(authority) => {
-                let days = self.days.unwrap_or(DAYS);
+                let days = self.days.unwrap_or(DEFAULT_DAYS);
                 let sign = |generation| authority.sign(name, tenant, generation, days);
                 let probe = sign(group.policy.unwrap_or_default().credential_generation)?;
                 let endpoint = directory.client().endpoint();
@@ -196,7 +198,7 @@ impl Request {
         Ok(())
     }
 
-    async fn raise(
+    async fn raise_generations(
         &self,
         directory: &Directory,
         group: &GroupRecord,

@@ -9,13 +9,13 @@ use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, Ser
 use x509_parser::parse_x509_crl;
 use x509_parser::prelude::{Pem, parse_x509_pem};
 
-use super::{AUTHORITY_DAYS, Authority, CLIENTS, DAY, PEERS, path, refused};
+use super::{AUTHORITY_DAYS, Authority, CLIENT_CA, DAY, PEER_CA, path, refused};
 use crate::cli::{Failure, RevokeArgs, print_line, print_message};
 
 pub(super) fn run(RevokeArgs { dir, certificates }: &RevokeArgs) -> Result<(), Failure> {
     let authorities = [
-        (CLIENTS, Authority::open(dir, CLIENTS)?),
-        (PEERS, Authority::open(dir, PEERS)?),
+        (CLIENT_CA, Authority::open(dir, CLIENT_CA)?),
+        (PEER_CA, Authority::open(dir, PEER_CA)?),
     ];
     let about = |file: &Path, error| refused(format!("{}: {error}", file.display()));
     let found = certificates
@@ -35,8 +35,8 @@ pub(super) fn run(RevokeArgs { dir, certificates }: &RevokeArgs) -> Result<(), F
     )?;
     print_line(&format!(
         "--client-crl-file {} --peer-crl-file {}",
-        path(dir, CLIENTS, "crl").display(),
-        path(dir, PEERS, "crl").display()
+        path(dir, CLIENT_CA, "crl").display(),
+        path(dir, PEER_CA, "crl").display()
     ))
 }
 
@@ -50,7 +50,7 @@ fn read(file: &Path) -> Result<Pem, Box<dyn Error>> {
 fn identify(dir: &Path, file: &Path) -> Result<(&'static str, SerialNumber), Box<dyn Error>> {
     let pem = read(file)?;
     let certificate = pem.parse_x509().map_err(|_| "this is no certificate")?;
-    for name in [CLIENTS, PEERS] {
+    for name in [CLIENT_CA, PEER_CA] {
         let authority = read(&path(dir, name, "pem"))?;
         if certificate
             .verify_signature(Some(authority.parse_x509()?.public_key()))
@@ -207,7 +207,7 @@ mod tests {
         assert_eq!(counts()?, [3]);
         for damaged in [Vec::new(), std::fs::read(old.join("ca.crl"))?] {
             std::fs::write(new.join("ca.crl"), damaged)?;
-            assert!(lists(new, CLIENTS).is_err(), "it passes as a first run");
+            assert!(lists(new, CLIENT_CA).is_err(), "it passes as a first run");
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use sec1::{EcParameters, EcPrivateKey};
 use x509_parser::prelude::parse_x509_pem;
 
 use super::{
-    AUTHORITY_DAYS, Authority, CLIENTS, authority_params, failure, new_key, params, path, refused,
+    AUTHORITY_DAYS, Authority, CLIENT_CA, authority_params, failure, new_key, params, path, refused,
 };
 use crate::cli::Failure;
 
@@ -91,8 +91,8 @@ impl ClusterAuthority {
     /// Loads the CA from `dir`. Fails if the key does not match the CA's certificate, because no node would accept its
     /// signatures.
     pub fn open(dir: &Path) -> Result<Self, Failure> {
-        let authority = Authority::open(dir, CLIENTS)?;
-        let [key, certificate] = ["key", "pem"].map(|end| path(dir, CLIENTS, end));
+        let authority = Authority::open(dir, CLIENT_CA)?;
+        let [key, certificate] = ["key", "pem"].map(|end| path(dir, CLIENT_CA, end));
         if public_key_in(&certificate).as_deref() != Some(authority.issuer.key().public_key_raw()) {
             return Err(refused(format!(
                 "{} is not the key of the first certificate in {}",
@@ -105,7 +105,7 @@ impl ClusterAuthority {
     }
 
     pub fn certificate_file(&self) -> PathBuf {
-        path(&self.dir, CLIENTS, "pem")
+        path(&self.dir, CLIENT_CA, "pem")
     }
 
     /// Fails if the CA belongs to another cluster.

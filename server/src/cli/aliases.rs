@@ -16,19 +16,19 @@ use multiraft_server_client::groups::bootstrap_each;
 use multiraft_server_client::{Client, GroupRef};
 use multiraft_server_service::config::DEFAULT_GROUP;
 
-use super::group::backup_verbs::{self, BumpArgs, hex};
-use super::group::{member_verbs, recover_verb, upkeep_verbs};
-use super::kv::kv_verbs;
+use super::group::backup_commands::{self, BumpArgs, hex};
+use super::group::{maintenance_commands, member_commands, recover};
+use super::kv::kv_commands;
 use super::node::node_args::Decommission;
-use super::node::node_verbs;
-use super::node::watch_verb::{self, Watch};
-use super::output::print_answer;
+use super::node::node_commands;
+use super::node::watch::{self, Watch};
+use super::output::print_response;
 use super::status_table::{node_rows, replica_rows};
 use super::table::constrain;
 use super::{
     AddArgs, ConnectionArgs, DelArgs, DrainArgs, ExportArgs, Failure, GetArgs, ImportArgs,
     JoinArgs, KeyArgs, LeaveArgs, MemberArgs, NodeArgs, PutArgs, RecoverArgs, ReplicaArgs,
-    RoleName, SourceArgs, TransferArgs, escape, json_line, print_line, printable, status_verbs,
+    RoleName, SourceArgs, TransferArgs, escape, json_line, print_line, printable, status_commands,
 };
 use crate::key_client::may_name_group;
 
@@ -155,7 +155,7 @@ impl Alias {
             Self::Bootstrap(args) => bootstrap(args).await,
             Self::Join(Members { members, group }) => {
                 let (group, node) = (group.id, first_reachable(group.connection).await?);
-                member_verbs::join(JoinArgs {
+                member_commands::join(JoinArgs {
                     group,
                     members,
                     node,
@@ -164,7 +164,7 @@ impl Alias {
             }
             Self::Leave(group) => {
                 let ReplicaArgs { group, node } = replica(group).await?;
-                member_verbs::leave(LeaveArgs {
+                member_commands::leave(LeaveArgs {
                     group,
                     delete_group: true,
                     node,
@@ -173,7 +173,7 @@ impl Alias {
             }
             Self::Transfer { to, group } => {
                 let (group, connection) = group.split();
-                upkeep_verbs::transfer(TransferArgs {
+                maintenance_commands::transfer(TransferArgs {
                     group,
                     to,
                     connection,
@@ -187,7 +187,7 @@ impl Alias {
                 group,
             } => {
                 let (group, connection) = group.split();
-                member_verbs::add(AddArgs {
+                member_commands::add(AddArgs {
                     group,
                     new,
                     role,
@@ -196,32 +196,32 @@ impl Alias {
                 })
                 .await
             }
-            Self::Promote(args) => member_verbs::promote(member(args)).await,
-            Self::Demote(args) => member_verbs::demote(member(args)).await,
-            Self::Remove(args) => member_verbs::remove(member(args)).await,
-            Self::Snapshot(group) => upkeep_verbs::snapshot(replica(group).await?).await,
-            Self::Compact(group) => upkeep_verbs::compact_log(replica(group).await?).await,
+            Self::Promote(args) => member_commands::promote(member(args)).await,
+            Self::Demote(args) => member_commands::demote(member(args)).await,
+            Self::Remove(args) => member_commands::remove(member(args)).await,
+            Self::Snapshot(group) => maintenance_commands::snapshot(replica(group).await?).await,
+            Self::Compact(group) => maintenance_commands::compact_log(replica(group).await?).await,
             Self::Drain(connection) => {
                 let node = first_reachable(connection).await?;
-                node_verbs::drain(DrainArgs { node }).await
+                node_commands::drain(DrainArgs { node }).await
             }
-            Self::Decommission(args) => node_verbs::decommission(args).await,
-            Self::RecoverQuorum(args) => recover_verb::recover_quorum(args).await,
+            Self::Decommission(args) => node_commands::decommission(args).await,
+            Self::RecoverQuorum(args) => recover::recover_quorum(args).await,
             Self::Export(args) => export(args).await,
             Self::Import(args) => import(args).await,
-            Self::Watch(args) => watch_verb::watch(args).await,
+            Self::Watch(args) => watch::watch(args).await,
             Self::Status { groups, connection } => {
                 let groups: Vec<GroupRef> = groups.into_iter().map(GroupRef::from).collect();
-                status_verbs::show_as(&connection, &groups, old_fields, old_tables).await
+                status_commands::show_as(&connection, &groups, old_fields, old_tables).await
             }
             Self::Put(mut args) => {
                 default_to_group_1(&mut args.keys);
-                kv_verbs::put(args).await
+                kv_commands::put(args).await
             }
             Self::Get { key, keys } => get(key, keys).await,
             Self::Del(mut args) => {
                 default_to_group_1(&mut args.keys);
-                kv_verbs::del(args).await
+                kv_commands::del(args).await
             }
             Self::Range(args) => range(args).await,
         }
@@ -276,7 +276,7 @@ async fn bootstrap(Members { members, group }: Members) -> Result<(), Failure> {
     let (group_id, connection) = (group.id, group.connection);
     let started = |endpoint: &str| {
         let text = format!("group {group_id} runs at {endpoint}");
-        print_answer("bootstrap", connection.json, &BootstrapResponse {}, &text)
+        print_response("bootstrap", connection.json, &BootstrapResponse {}, &text)
     };
     bootstrap_each(
         &GroupConfig { group_id, members },
@@ -297,7 +297,7 @@ async fn export(BackupFile { file, group }: BackupFile) -> Result<(), Failure> {
     };
     let backup = Backup {
         revision: 0,
-        ..backup_verbs::export_file(&args).await?
+        ..backup_commands::export_file(&args).await?
     };
     let (file, size, hash) = (
         args.file.display(),
@@ -308,7 +308,7 @@ async fn export(BackupFile { file, group }: BackupFile) -> Result<(), Failure> {
         "wrote group {} to {file}: {size}, sha256 {hash}",
         args.group
     );
-    print_answer("export", args.connection.json, &backup, &text)
+    print_response("export", args.connection.json, &backup, &text)
 }
 
 async fn import(BackupFile { file, group }: BackupFile) -> Result<(), Failure> {
@@ -327,7 +327,7 @@ async fn import(BackupFile { file, group }: BackupFile) -> Result<(), Failure> {
         follow: false,
         connection,
     };
-    backup_verbs::import(args, BumpArgs::default(), announce_import).await
+    backup_commands::import(args, BumpArgs::default(), announce_import).await
 }
 
 fn announce_import(
@@ -387,16 +387,16 @@ fn old_tables(nodes: &[StatusResponse]) -> String {
 /// Prints the value of one key. Unlike `kv get`, it escapes the value and appends a newline even if the output is a pipe.
 async fn get(key: OsString, mut keys: KeyArgs) -> Result<(), Failure> {
     default_to_group_1(&mut keys);
-    let key = kv_verbs::bytes_of(key);
+    let key = kv_commands::bytes_of(key);
     let request = RangeRequest {
         key: key.clone(),
         ..RangeRequest::default()
     };
-    let answer = kv_verbs::read("get", &keys, request).await?;
+    let response = kv_commands::read("get", &keys, request).await?;
     if keys.connection.json {
-        print_line(&json_line("get", &answer)?)?;
+        print_line(&json_line("get", &response)?)?;
     }
-    match answer.kvs.first() {
+    match response.kvs.first() {
         Some(_) if keys.connection.json => Ok(()),
         Some(kv) => print_line(&printable(&kv.value)),
         None => Err(Failure::NoSuchKey {
@@ -409,6 +409,7 @@ async fn get(key: OsString, mut keys: KeyArgs) -> Result<(), Failure> {
 async fn range(mut args: GetArgs) -> Result<(), Failure> {
     default_to_group_1(&mut args.keys);
     args.end.get_or_insert_with(|| "\0".into()); // in etcd's API, this end means no upper bound
-    let answer = kv_verbs::read("range", &args.keys, kv_verbs::range_request(&args)).await?;
-    kv_verbs::print_range(&args, &answer)
+    let response =
+        kv_commands::read("range", &args.keys, kv_commands::range_request(&args)).await?;
+    kv_commands::print_range(&args, &response)
 }

@@ -3,11 +3,11 @@
 //! `group restore` and `cluster restore` are also in this folder, because they read the same bucket.
 
 mod args;
-mod bucket_verbs;
+mod bucket_commands;
 pub(super) mod cluster_restore;
 pub(super) mod group_restore;
-mod list_verb;
-mod now_verb;
+mod list;
+mod now;
 
 use std::path::PathBuf;
 
@@ -15,15 +15,15 @@ use clap::{Subcommand, ValueHint};
 use multiraft_server_backup::point::Choice;
 use serde_json::{Value, json};
 
-use self::bucket_verbs::{ExportPointArgs, ForgetArgs, VerifyArgs};
-use self::list_verb::ListArgs;
-use self::now_verb::NowArgs;
+use self::bucket_commands::{ExportPointArgs, ForgetArgs, VerifyArgs};
+use self::list::ListArgs;
+use self::now::NowArgs;
 use super::Failure;
 use super::output::print_either;
 
 /// The subcommands of `multiraft backup`, in the order of an operator's tasks: set up, inspect and erase.
 #[derive(Debug, Subcommand)]
-pub(crate) enum BackupVerb {
+pub(crate) enum BackupSubcommand {
     /// Append a random key to a key file, or create the file.
     ///
     /// The first key of the file encrypts, and all keys decrypt. Nothing can be restored without the file, so keep a copy outside
@@ -47,15 +47,15 @@ pub(crate) enum BackupVerb {
     Forget(ForgetArgs),
 }
 
-impl BackupVerb {
+impl BackupSubcommand {
     pub(super) async fn run(self) -> Result<(), Failure> {
         match self {
-            Self::Keygen { file } => bucket_verbs::keygen(&file),
-            Self::Now(args) => now_verb::now(args).await.map_err(Failure::loud),
-            Self::List(args) => list_verb::list(args).await,
-            Self::Verify(args) => bucket_verbs::verify(args).await.map_err(Failure::loud),
-            Self::Export(args) => bucket_verbs::export(args).await,
-            Self::Forget(args) => bucket_verbs::forget(args).await,
+            Self::Keygen { file } => bucket_commands::keygen(&file),
+            Self::Now(args) => now::now(args).await.map_err(Failure::loud),
+            Self::List(args) => list::list(args).await,
+            Self::Verify(args) => bucket_commands::verify(args).await.map_err(Failure::loud),
+            Self::Export(args) => bucket_commands::export(args).await,
+            Self::Forget(args) => bucket_commands::forget(args).await,
         }
     }
 }

@@ -11,7 +11,7 @@ use super::parsers::{parse_file_name, parse_host_name};
 /// Upper bound for the seats in one certificate. More names would approach the size limit of a TLS handshake.
 ///
 /// A seat is a machine's fixed number, under which each new disk gets a new node id.
-const MOST_SEATS: u32 = 1000;
+const MAX_SEATS: u32 = 1000;
 
 /// The subcommands of `multiraft certs`.
 #[derive(Debug, Subcommand)]
@@ -21,7 +21,7 @@ const MOST_SEATS: u32 = 1000;
     multiraft certs client --name multiraft-operator           for an operator\n  \
     multiraft certs client --name shop --host orders.localhost for a client of one group\n\n\
     Anyone with ca.key or peer-ca.key can issue any certificate. Do not store these files on a node.")]
-pub(crate) enum CertsVerb {
+pub(crate) enum CertsSubcommand {
     /// Create a cluster's two CAs, one for clients and one for peers.
     Init(InitCertsArgs),
     /// Issue a node's two certificates, one for the API and one for peers.
@@ -118,11 +118,9 @@ fn parse_seats(text: &str) -> Result<(u32, u32), String> {
     };
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (seat(first)?, seat(last)?);
-    if (first..first + MOST_SEATS).contains(&last) {
+    if (first..first + MAX_SEATS).contains(&last) {
         Ok((first, last))
     } else {
-        Err(format!(
-            "write a rising range of at most {MOST_SEATS} seats"
-        ))
+        Err(format!("write a rising range of at most {MAX_SEATS} seats"))
     }
 }

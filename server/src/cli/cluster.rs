@@ -3,20 +3,20 @@
 //! Most of them call the cluster's directory: the Raft group that records all nodes and groups. Its planner places and moves
 //! replicas.
 
-mod cluster_verbs;
-mod plan_verb;
-mod recover_verb;
-pub(crate) mod top_verb;
-mod version_verb;
+mod cluster_commands;
+mod plan;
+mod recover;
+pub(crate) mod top;
+mod version;
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use multiraft_proto::cluster::{AdoptRequest, InitRequest, UpdateClusterRequest};
 
-use self::cluster_verbs::{adopt, confirm, init, set, update};
-use self::plan_verb::PlanArgs;
-use self::recover_verb::RecoverClusterArgs;
+use self::cluster_commands::{adopt, confirm, init, set, update};
+use self::plan::PlanArgs;
+use self::recover::RecoverClusterArgs;
 use super::backup::cluster_restore::{self, RestoreClusterArgs};
 use super::parsers::{Address, parse_address, parse_voters};
 use super::record_text::parse_millis;
@@ -24,7 +24,7 @@ use super::{ConnectionArgs, Failure, TopArgs};
 
 /// The subcommands of `multiraft cluster`, in the order of an operator's tasks: create, inspect, control and recover.
 #[derive(Debug, Subcommand)]
-pub(crate) enum ClusterVerb {
+pub(crate) enum ClusterSubcommand {
     /// Found the cluster's directory, which places, routes and heals groups.
     #[command(
         after_long_help = "The first endpoint founds the directory. It enrols the other endpoints, and all nodes that share \
@@ -135,7 +135,7 @@ pub(crate) struct Settings {
     voters: Option<u32>,
 }
 
-impl ClusterVerb {
+impl ClusterSubcommand {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let paused = |is_paused| UpdateClusterRequest {
             is_paused: Some(is_paused),
@@ -176,16 +176,16 @@ impl ClusterVerb {
             Self::Status {
                 check: true,
                 connection,
-            } => top_verb::check(&connection).await,
+            } => top::check(&connection).await,
             Self::Status { connection, .. } => {
-                top_verb::top(&TopArgs {
+                top::top(&TopArgs {
                     once: true,
                     connection,
                 })
                 .await
             }
-            Self::Version(connection) => version_verb::version(&connection).await,
-            Self::Plan(args) => plan_verb::plan(args).await,
+            Self::Version(connection) => version::version(&connection).await,
+            Self::Plan(args) => plan::plan(args).await,
             Self::Pause(connection) => update("cluster pause", paused(true), &connection).await,
             Self::Resume(connection) => update("cluster resume", paused(false), &connection).await,
             Self::Confirm(connection) => confirm(&connection).await,
@@ -193,7 +193,7 @@ impl ClusterVerb {
                 settings,
                 connection,
             } => set(&settings, &connection).await,
-            Self::Recover(args) => recover_verb::recover_cluster(args).await,
+            Self::Recover(args) => recover::recover_cluster(args).await,
             Self::Restore(args) => Box::pin(cluster_restore::restore(args))
                 .await
                 .map_err(Failure::loud),

@@ -20,8 +20,8 @@ pub(super) fn ask(what: &'static str, risks: &BTreeSet<String>) -> Result<(), Fa
         return Ok(());
     }
     print_note("Continue? [y/N]");
-    let answer = stdin().lines().next().and_then(Result::ok);
-    if answer.is_some_and(|line| matches!(line.to_lowercase().trim(), "y" | "yes")) {
+    let response = stdin().lines().next().and_then(Result::ok);
+    if response.is_some_and(|line| matches!(line.to_lowercase().trim(), "y" | "yes")) {
         return Ok(());
     }
     let message = "nothing was changed".to_owned();

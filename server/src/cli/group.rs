@@ -1,43 +1,43 @@
 //! Declares the subcommands of `multiraft group`, and dispatches each to its module.
 
-pub(super) mod backup_verbs;
-mod create_verb;
-mod credentials_verb;
-mod delete_verb;
+pub(super) mod backup_commands;
+mod create;
+mod credentials;
+mod delete;
 pub(super) mod group_args;
-mod list_verb;
-pub(super) mod member_verbs;
+mod list;
+pub(super) mod maintenance_commands;
+pub(super) mod member_commands;
 pub(super) mod operator_args;
-mod placement_verbs;
+mod placement_commands;
 mod policy_args;
-pub(super) mod recover_verb;
-mod replace_verb;
-mod set_verb;
+pub(super) mod recover;
+mod replace;
+mod set;
 pub(super) mod source_args;
-pub(super) mod upkeep_verbs;
 
 use clap::Subcommand;
 
-pub(crate) use self::backup_verbs::BumpArgs;
-use self::backup_verbs::announce;
-pub(crate) use self::create_verb::CreateFlags;
-use self::credentials_verb::CredentialsArgs;
-use self::delete_verb::UndeleteArgs;
-pub(crate) use self::delete_verb::{DeleteFlags, ForceArgs};
-pub(crate) use self::list_verb::ListFlags;
-use self::placement_verbs::{ManageArgs, MoveArgs, PinArgs};
-pub(crate) use self::replace_verb::ReplaceArgs;
-use self::set_verb::SetArgs;
+pub(crate) use self::backup_commands::BumpArgs;
+use self::backup_commands::announce;
+pub(crate) use self::create::CreateFlags;
+use self::credentials::CredentialsArgs;
+use self::delete::UndeleteArgs;
+pub(crate) use self::delete::{DeleteFlags, ForceArgs};
+pub(crate) use self::list::ListFlags;
+use self::placement_commands::{ManageArgs, MoveArgs, PinArgs};
+pub(crate) use self::replace::ReplaceArgs;
+use self::set::SetArgs;
 use super::backup::group_restore::{self, RestoreArgs};
 use super::{
     AddArgs, CreateArgs, DeleteArgs, ExportArgs, Failure, GroupListArgs, GroupStatusArgs,
     ImportArgs, JoinArgs, LeaveArgs, MemberArgs, RecoverArgs, RenameArgs, ReplicaArgs,
-    TransferArgs, status_verbs,
+    TransferArgs, status_commands,
 };
 
 /// The subcommands of `multiraft group`, ordered by task: lifecycle, backups, placement, membership, maintenance and recovery.
 #[derive(Debug, Subcommand)]
-pub(crate) enum GroupVerb {
+pub(crate) enum GroupSubcommand {
     /// Create groups.
     Create {
         #[command(flatten)]
@@ -116,39 +116,39 @@ pub(crate) enum GroupVerb {
     RecoverQuorum(RecoverArgs),
 }
 
-impl GroupVerb {
+impl GroupSubcommand {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         match self {
-            Self::Create { args, flags } => create_verb::create(args, flags).await,
-            Self::List { args, flags } => list_verb::list(args, flags).await,
-            Self::Status(args) => status_verbs::groups(args).await,
-            Self::Set(args) => set_verb::set(args).await,
-            Self::Credentials(args) => credentials_verb::credentials(args).await,
-            Self::Rename { args, fence } => set_verb::rename(args, fence).await,
-            Self::Delete { args, flags } => delete_verb::delete(args, flags).await,
-            Self::Undelete(args) => delete_verb::undelete(args).await,
-            Self::Export(args) => backup_verbs::export(args).await,
+            Self::Create { args, flags } => create::create(args, flags).await,
+            Self::List { args, flags } => list::list(args, flags).await,
+            Self::Status(args) => status_commands::groups(args).await,
+            Self::Set(args) => set::set(args).await,
+            Self::Credentials(args) => credentials::credentials(args).await,
+            Self::Rename { args, fence } => set::rename(args, fence).await,
+            Self::Delete { args, flags } => delete::delete(args, flags).await,
+            Self::Undelete(args) => delete::undelete(args).await,
+            Self::Export(args) => backup_commands::export(args).await,
             Self::Import { args, bump, flags } if flags.replace => {
-                let replaced = Box::pin(replace_verb::replace(args, bump, flags)).await;
+                let replaced = Box::pin(replace::replace(args, bump, flags)).await;
                 replaced.map_err(Failure::loud)
             }
-            Self::Import { args, bump, .. } => backup_verbs::import(args, bump, announce).await,
+            Self::Import { args, bump, .. } => backup_commands::import(args, bump, announce).await,
             Self::Restore(args) => Box::pin(group_restore::restore(args))
                 .await
                 .map_err(Failure::loud),
-            Self::Move(args) => placement_verbs::move_group(args).await,
-            Self::Pin(args) => placement_verbs::pin(args).await,
-            Self::Manage(args) => placement_verbs::manage(args).await,
-            Self::Add(args) => member_verbs::add(args).await,
-            Self::Promote(args) => member_verbs::promote(args).await,
-            Self::Demote(args) => member_verbs::demote(args).await,
-            Self::Remove(args) => member_verbs::remove(args).await,
-            Self::Join(args) => member_verbs::join(args).await,
-            Self::Leave(args) => member_verbs::leave(args).await,
-            Self::Transfer(args) => upkeep_verbs::transfer(args).await,
-            Self::Snapshot(args) => upkeep_verbs::snapshot(args).await,
-            Self::CompactLog(args) => upkeep_verbs::compact_log(args).await,
-            Self::RecoverQuorum(args) => recover_verb::recover_quorum(args).await,
+            Self::Move(args) => placement_commands::move_group(args).await,
+            Self::Pin(args) => placement_commands::pin(args).await,
+            Self::Manage(args) => placement_commands::manage(args).await,
+            Self::Add(args) => member_commands::add(args).await,
+            Self::Promote(args) => member_commands::promote(args).await,
+            Self::Demote(args) => member_commands::demote(args).await,
+            Self::Remove(args) => member_commands::remove(args).await,
+            Self::Join(args) => member_commands::join(args).await,
+            Self::Leave(args) => member_commands::leave(args).await,
+            Self::Transfer(args) => maintenance_commands::transfer(args).await,
+            Self::Snapshot(args) => maintenance_commands::snapshot(args).await,
+            Self::CompactLog(args) => maintenance_commands::compact_log(args).await,
+            Self::RecoverQuorum(args) => recover::recover_quorum(args).await,
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Declares the subcommands of `multiraft kv`, which read, write and watch the keys of a group.
 
 pub(super) mod kv_args;
-pub(super) mod kv_verbs;
+pub(super) mod kv_commands;
 mod quoting;
+mod txn;
 mod txn_syntax;
-mod txn_verb;
 
 use clap::Subcommand;
 
@@ -32,12 +32,12 @@ pub enum KvCommand {
 impl KvCommand {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         match self {
-            Self::Put(args) => kv_verbs::put(args).await,
-            Self::Get(args) => kv_verbs::get(args).await,
-            Self::Del(args) => kv_verbs::del(args).await,
-            Self::Txn(args) => txn_verb::txn(args).await,
-            Self::Watch(args) => kv_verbs::watch(args).await,
-            Self::Compact(args) => kv_verbs::compact(args).await,
+            Self::Put(args) => kv_commands::put(args).await,
+            Self::Get(args) => kv_commands::get(args).await,
+            Self::Del(args) => kv_commands::del(args).await,
+            Self::Txn(args) => txn::txn(args).await,
+            Self::Watch(args) => kv_commands::watch(args).await,
+            Self::Compact(args) => kv_commands::compact(args).await,
         }
     }
 }

@@ -2,20 +2,20 @@
 
 pub(super) mod event_line;
 pub(crate) mod node_args;
-pub(super) mod node_verbs;
-pub(crate) mod watch_verb;
+pub(super) mod node_commands;
+pub(crate) mod watch;
 
 use clap::Subcommand;
 use multiraft_proto::cluster::node_record::Wish;
 
-use self::node_args::{Decommission, MaintainArgs, NodeArgument, NodeList, WishArgs};
-use self::node_verbs::wish;
-use self::watch_verb::Watch;
-use super::{ConnectionArgs, DrainArgs, Failure, NodeStatusArgs, status_verbs};
+use self::node_args::{Decommission, MaintainArgs, NodeArgument, NodeList, NodeModeArgs};
+use self::node_commands::set_mode;
+use self::watch::Watch;
+use super::{ConnectionArgs, DrainArgs, Failure, NodeStatusArgs, status_commands};
 
 /// The subcommands of `multiraft node`, in the order of an operator's tasks: inspect, maintain and remove.
 #[derive(Debug, Subcommand)]
-pub(crate) enum NodeVerb {
+pub(crate) enum NodeSubcommand {
     /// List the nodes of the directory with their zones, health and load.
     #[command(
         after_long_help = "A node is silent after 10 seconds without a report, and dead after the cluster's --dead-after.\n\n\
@@ -42,7 +42,7 @@ pub(crate) enum NodeVerb {
     Maintain(MaintainArgs),
     /// End the maintenance or the decommissioning of a node.
     #[command(after_long_help = "Example:\n  multiraft node activate 3")]
-    Activate(WishArgs),
+    Activate(NodeModeArgs),
     /// Remove a node from all its groups.
     Decommission(Decommission),
     /// Give up a node that is down, and replace its replicas at once.
@@ -51,25 +51,25 @@ pub(crate) enum NodeVerb {
         decommission`.\n\n\
         Example:\n  multiraft node retire 3"
     )]
-    Retire(WishArgs),
+    Retire(NodeModeArgs),
 }
 
-impl NodeVerb {
+impl NodeSubcommand {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         match self {
-            Self::List(connection) => node_verbs::list(&connection).await,
-            Self::Status { nodes, args } => status_verbs::nodes(args, &nodes.ids()).await,
-            Self::Watch(args) => watch_verb::watch(args).await,
+            Self::List(connection) => node_commands::list(&connection).await,
+            Self::Status { nodes, args } => status_commands::nodes(args, &nodes.ids()).await,
+            Self::Watch(args) => watch::watch(args).await,
             Self::Drain { argument, mut args } => {
                 args.node.id = argument.or(args.node.id);
-                node_verbs::drain(args).await
+                node_commands::drain(args).await
             }
             Self::Maintain(args) => {
-                wish("node maintain", &args.node, Wish::Maintenance, args.millis).await
+                set_mode("node maintain", &args.node, Wish::Maintenance, args.millis).await
             }
-            Self::Activate(args) => wish("node activate", &args, Wish::Active, 0).await,
-            Self::Decommission(args) => node_verbs::decommission(args).await,
-            Self::Retire(args) => wish("node retire", &args, Wish::Retired, 0).await,
+            Self::Activate(args) => set_mode("node activate", &args, Wish::Active, 0).await,
+            Self::Decommission(args) => node_commands::decommission(args).await,
+            Self::Retire(args) => set_mode("node retire", &args, Wish::Retired, 0).await,
         }
     }
 }

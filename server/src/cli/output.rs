@@ -47,24 +47,24 @@ pub(super) fn print_value(value: &[u8]) -> Result<(), Failure> {
 }
 
 /// Prints the response as JSON if `json` is set. Otherwise prints `text`, wrapped for a terminal.
-pub(super) fn print_answer<M: Message + Name>(
+pub(super) fn print_response<M: Message + Name>(
     what: &'static str,
     json: bool,
-    answer: &M,
+    response: &M,
     text: &str,
 ) -> Result<(), Failure> {
-    print_data(what, json, answer, &wrap::for_stream(&io::stdout(), text))
+    print_data(what, json, response, &wrap::for_stream(&io::stdout(), text))
 }
 
 /// Prints the response as JSON if `json` is set. Otherwise prints `text` without wrapping it.
 pub(super) fn print_data<M: Message + Name>(
     what: &'static str,
     json: bool,
-    answer: &M,
+    response: &M,
     text: &str,
 ) -> Result<(), Failure> {
     if json {
-        print_line(&json_line(what, answer)?)
+        print_line(&json_line(what, response)?)
     } else {
         print_line(text)
     }

@@ -10,7 +10,7 @@ pub(super) use multiraft_server_client::text::group_title;
 use multiraft_server_client::text::nodes_phrase;
 use multiraft_server_service::config::values::parse_duration;
 
-use super::output::{print_answer, print_note};
+use super::output::{print_note, print_response};
 use super::{Failure, escape};
 
 /// Prints the outcome of a change. Its warnings go to standard error.
@@ -21,7 +21,7 @@ pub(super) fn print_changed(
     text: &str,
 ) -> Result<(), Failure> {
     print_warnings(&changed.warnings);
-    print_answer(what, json, changed, text)
+    print_response(what, json, changed, text)
 }
 
 pub(super) fn print_warnings(warnings: &[String]) {
@@ -74,7 +74,7 @@ pub(super) fn settings(group: &GroupRecord) -> Vec<String> {
         .collect()
 }
 
-pub(super) fn wish_text(node: &NodeRecord) -> String {
+pub(super) fn mode_text(node: &NodeRecord) -> String {
     match node.wish() {
         Wish::Active => "active".to_owned(),
         Wish::Maintenance => format!(

@@ -31,11 +31,11 @@ pub(crate) fn fitted(mut table: Table, optional: &[&str]) -> String {
         }
     }
     if let Some(mut spare) = spare_width(&shown, width) {
-        shown.sort_by_key(|column| column.full - column.least);
+        shown.sort_by_key(|column| column.full_width - column.min_width);
         for column in &shown {
-            let extra = spare.min(column.full - column.least);
+            let extra = spare.min(column.full_width - column.min_width);
             spare -= extra;
-            let fixed = Width::Fixed(column.least + extra + PADDING);
+            let fixed = Width::Fixed(column.min_width + extra + PADDING);
             constrain(&mut table, column.index, ColumnConstraint::Absolute(fixed));
         }
     }
@@ -56,23 +56,23 @@ struct Column {
     index: usize,
     title: String,
     /// The smallest width at which no word is split and no short cell is wrapped.
-    least: u16,
+    min_width: u16,
     /// The width at which no cell is wrapped.
-    full: u16,
+    full_width: u16,
 }
 
 fn columns(table: &Table) -> Vec<Column> {
-    let column = |(index, full): (usize, u16)| {
+    let column = |(index, full_width): (usize, u16)| {
         let cells = table.column_cells_with_header_iter(index).flatten();
         let cells: Vec<String> = cells.map(Cell::content).collect();
         let words = cells.iter().flat_map(|cell| cell.split(' '));
         let longest = words.map(|word| word.chars().count()).max().unwrap_or(0);
-        let longest = u16::try_from(longest).unwrap_or(full);
+        let longest = u16::try_from(longest).unwrap_or(full_width);
         Column {
             index,
             title: cells.into_iter().next().unwrap_or_default(),
-            least: longest.max(SHORT_CELL).min(full),
-            full,
+            min_width: longest.max(SHORT_CELL).min(full_width),
+            full_width,
         }
     };
     let widths = table.column_max_content_widths();
@@ -82,7 +82,7 @@ fn columns(table: &Table) -> Vec<Column> {
 /// Returns the part of `width` that remains after the columns' minimum widths and borders, or `None` if they do not fit.
 fn spare_width(columns: &[Column], width: u16) -> Option<u16> {
     columns.iter().try_fold(width - 1, |left, column| {
-        left.checked_sub(column.least)?.checked_sub(PADDING + 1)
+        left.checked_sub(column.min_width)?.checked_sub(PADDING + 1)
     })
 }
 

@@ -54,19 +54,23 @@ fn the_command_line_is_consistent() {
 #[test]
 fn every_verb_and_flag_is_explained_in_sentences() {
     fn check(command: &clap::Command) {
-        for verb in command
+        for subcommand in command
             .get_subcommands()
-            .filter(|verb| verb.get_name() != "help")
+            .filter(|subcommand| subcommand.get_name() != "help")
         {
-            let about = verb.get_about().unwrap().to_string();
-            assert!(!about.is_empty(), "{}", verb.get_name());
-            for argument in verb.get_arguments() {
+            let about = subcommand.get_about().unwrap().to_string();
+            assert!(!about.is_empty(), "{}", subcommand.get_name());
+            for argument in subcommand.get_arguments() {
                 let name = argument.get_id();
                 if name != "help" && name != "version" {
-                    assert!(argument.get_help().is_some(), "{} {name}", verb.get_name());
+                    assert!(
+                        argument.get_help().is_some(),
+                        "{} {name}",
+                        subcommand.get_name()
+                    );
                 }
             }
-            check(verb);
+            check(subcommand);
         }
     }
     check(&Cli::command());
@@ -116,11 +120,11 @@ fn roles_have_the_names_of_the_manual_and_of_the_api() {
 #[test]
 fn each_node_verb_takes_its_node_in_both_forms() {
     let program = tree::with_aliases();
-    let verbs = program.find_subcommand("node").unwrap().get_subcommands();
-    for verb in verbs.filter(|verb| verb.get_name() != "list") {
+    let subcommands = program.find_subcommand("node").unwrap().get_subcommands();
+    for subcommand in subcommands.filter(|subcommand| subcommand.get_name() != "list") {
         for words in [&["verb", "2"][..], &["verb", "--node", "2"]] {
-            let parsed = verb.clone().try_get_matches_from(words);
-            assert!(parsed.is_ok(), "{verb}: {parsed:?}");
+            let parsed = subcommand.clone().try_get_matches_from(words);
+            assert!(parsed.is_ok(), "{subcommand}: {parsed:?}");
         }
     }
 }
@@ -200,14 +204,14 @@ fn json_is_the_proto3_form() {
 /// The first endpoint that answers could be another node than the one that is meant.
 #[tokio::test]
 async fn verbs_about_one_node_do_not_choose_one_of_several() {
-    for verb in [
+    for subcommand in [
         "group leave 1",
         "group join 1 --member 1=h:1",
         "group snapshot 1",
         "group compact-log 1",
         "node drain",
     ] {
-        let line = format!("multiraft {verb} --endpoint 127.0.0.1:1,127.0.0.1:2");
+        let line = format!("multiraft {subcommand} --endpoint 127.0.0.1:1,127.0.0.1:2");
         let failure = run_client(parse_client(&line)).await.unwrap_err();
         assert!(failure.to_string().contains("--node ID"), "{failure}");
         assert_eq!(failure.exit_code(), 2, "{line}");

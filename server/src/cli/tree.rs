@@ -6,15 +6,17 @@ use multiraft_server_service::config::spelling::with_usual_spellings;
 use tracing::level_filters::LevelFilter;
 
 use super::aliases::Alias;
-use super::backup::BackupVerb;
-use super::cluster::{ClusterVerb, top_verb};
+use super::backup::BackupSubcommand;
+use super::cluster::{ClusterSubcommand, top};
 use super::documentation::Documentation;
 use super::etcdctl::with_etcdctl_spellings;
-use super::group::GroupVerb;
-use super::node::NodeVerb;
+use super::group::GroupSubcommand;
+use super::node::NodeSubcommand;
 use super::store::StoreCommand;
-use super::{CertsVerb, DevArgs, Failure, KvCommand, LogArgs, TopArgs, config_verb, start_logging};
-use crate::bench::BenchVerb;
+use super::{
+    CertsSubcommand, DevArgs, Failure, KvCommand, LogArgs, TopArgs, config, start_logging,
+};
+use crate::bench::BenchSubcommand;
 use crate::drop_in::EtcdArgs;
 use crate::{VERSION, dev, log_tool, serve};
 
@@ -50,16 +52,16 @@ pub(super) enum Tree {
     Kv(KvCommand),
     /// Create, configure, back up and move groups.
     #[command(subcommand)]
-    Group(GroupVerb),
+    Group(GroupSubcommand),
     /// List, show, drain and decommission nodes.
     #[command(subcommand)]
-    Node(NodeVerb),
+    Node(NodeSubcommand),
     /// Found the cluster's directory, show its status, and steer its planner.
     #[command(subcommand)]
-    Cluster(ClusterVerb),
+    Cluster(ClusterSubcommand),
     /// Set up, inspect and export the continuous backup.
     #[command(subcommand)]
-    Backup(BackupVerb),
+    Backup(BackupSubcommand),
     /// Show the cluster's health until Ctrl-C.
     ///
     /// The screen is the console's overview. It shows where the problems are.
@@ -70,7 +72,7 @@ pub(super) enum Tree {
     /// node's peer certificate needs the URI `multiraft://CLUSTER/node/NODE` as a subject alternative name. It must
     /// be valid for both server and client authentication.
     #[command(subcommand)]
-    Certs(CertsVerb),
+    Certs(CertsSubcommand),
     /// Inspect, verify and repair the log of a stopped node.
     Log(LogArgs),
     /// Work on the key-value store of a stopped node.
@@ -78,7 +80,7 @@ pub(super) enum Tree {
     Store(StoreCommand),
     /// Measure fsync batching, any etcd endpoint, the engine or the log.
     #[command(subcommand)]
-    Bench(BenchVerb),
+    Bench(BenchSubcommand),
     #[command(flatten)]
     Documentation(Documentation),
 }
@@ -102,18 +104,18 @@ impl Tree {
             }
             Self::Serve(given) => serve::run(&given).await,
             Self::Etcd(args) => args.run().await,
-            Self::Config(ConfigCommand::Print(given)) => config_verb::print(&given),
-            Self::Kv(verb) => verb.run().await,
-            Self::Group(verb) => verb.run().await,
-            Self::Node(verb) => verb.run().await,
-            Self::Cluster(verb) => verb.run().await,
-            Self::Backup(verb) => Box::pin(verb.run()).await,
-            Self::Top(args) => top_verb::top(&args).await,
-            Self::Certs(verb) => verb.run(),
+            Self::Config(ConfigCommand::Print(given)) => config::print(&given),
+            Self::Kv(subcommand) => subcommand.run().await,
+            Self::Group(subcommand) => subcommand.run().await,
+            Self::Node(subcommand) => subcommand.run().await,
+            Self::Cluster(subcommand) => subcommand.run().await,
+            Self::Backup(subcommand) => Box::pin(subcommand.run()).await,
+            Self::Top(args) => top::top(&args).await,
+            Self::Certs(subcommand) => subcommand.run(),
             Self::Log(args) => log_tool::run(args),
-            Self::Store(verb) => verb.run(),
-            Self::Bench(verb) => verb.run().await,
-            Self::Documentation(verb) => verb.run(Self::command()),
+            Self::Store(subcommand) => subcommand.run(),
+            Self::Bench(subcommand) => subcommand.run().await,
+            Self::Documentation(subcommand) => subcommand.run(Self::command()),
         }
     }
 }

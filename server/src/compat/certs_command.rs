@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, value_parser};
 
 use crate::cli::parsers::parse_host_name;
-use crate::cli::{CertsVerb, ClientCertArgs, Failure, HolderArgs, InitCertsArgs, RevokeArgs};
+use crate::cli::{CertsSubcommand, ClientCertArgs, Failure, HolderArgs, InitCertsArgs, RevokeArgs};
 
 /// The arguments of `multiraft certs`.
 #[derive(Debug, Clone, Args)]
@@ -49,17 +49,17 @@ pub struct NodeCertArgs {
 
 /// Runs a subcommand of `multiraft certs`.
 pub fn run(command: &CertsCommand) -> Result<(), Failure> {
-    let verb = match command.clone() {
-        CertsCommand::Init(args) => CertsVerb::Init(args),
-        CertsCommand::Node(args) => CertsVerb::Node(HolderArgs {
+    let subcommand = match command.clone() {
+        CertsCommand::Init(args) => CertsSubcommand::Init(args),
+        CertsCommand::Node(args) => CertsSubcommand::Node(HolderArgs {
             dir: args.dir,
             node: Some(args.node),
             seat: None,
             host: args.host,
             days: args.days,
         }),
-        CertsCommand::Client(args) => CertsVerb::Client(args),
-        CertsCommand::Revoke(args) => CertsVerb::Revoke(args),
+        CertsCommand::Client(args) => CertsSubcommand::Client(args),
+        CertsCommand::Revoke(args) => CertsSubcommand::Revoke(args),
     };
-    verb.run()
+    subcommand.run()
 }

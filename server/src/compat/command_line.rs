@@ -8,13 +8,13 @@ use multiraft_server_service::config::spelling::with_usual_spellings;
 use prost_types::Timestamp;
 
 use crate::VERSION;
-use crate::cli::cluster::{ClusterVerb, top_verb};
+use crate::cli::cluster::{ClusterSubcommand, top};
 use crate::cli::group::{
-    BumpArgs, CreateFlags, DeleteFlags, ForceArgs, GroupVerb, ListFlags, ReplaceArgs,
+    BumpArgs, CreateFlags, DeleteFlags, ForceArgs, GroupSubcommand, ListFlags, ReplaceArgs,
 };
-use crate::cli::node::NodeVerb;
-use crate::cli::node::node_args::{Decommission, NodeArgument, NodeList, WishArgs};
-use crate::cli::node::watch_verb::{Watch, kind_parser, parse_since};
+use crate::cli::node::NodeSubcommand;
+use crate::cli::node::node_args::{Decommission, NodeArgument, NodeList, NodeModeArgs};
+use crate::cli::node::watch::{Watch, kind_parser, parse_since};
 use crate::cli::{
     AddArgs, BenchArgs, CertsArgs, ConfigCommand, ConnectionArgs, CreateArgs, DeleteArgs, DevArgs,
     DrainArgs, ExportArgs, Failure, GroupListArgs, GroupStatusArgs, ImportArgs, JoinArgs,
@@ -165,61 +165,61 @@ pub struct WatchArgs {
 pub async fn run_client(command: ClientCommand) -> Result<(), Failure> {
     match command {
         ClientCommand::Kv(command) => command.run().await,
-        ClientCommand::Group(command) => group_verb(command).run().await,
-        ClientCommand::Node(command) => node_verb(command).run().await,
+        ClientCommand::Group(command) => group_subcommand(command).run().await,
+        ClientCommand::Node(command) => node_subcommand(command).run().await,
         ClientCommand::Cluster(ClusterCommand::Version(args)) => {
-            ClusterVerb::Version(args).run().await
+            ClusterSubcommand::Version(args).run().await
         }
-        ClientCommand::Top(args) => top_verb::top(&args).await,
+        ClientCommand::Top(args) => top::top(&args).await,
     }
 }
 
-fn group_verb(command: GroupCommand) -> GroupVerb {
+fn group_subcommand(command: GroupCommand) -> GroupSubcommand {
     match command {
-        GroupCommand::Create(args) => GroupVerb::Create {
+        GroupCommand::Create(args) => GroupSubcommand::Create {
             args,
             flags: CreateFlags::default(),
         },
-        GroupCommand::List(args) => GroupVerb::List {
+        GroupCommand::List(args) => GroupSubcommand::List {
             args,
             flags: ListFlags::default(),
         },
-        GroupCommand::Status(args) => GroupVerb::Status(args),
-        GroupCommand::Rename(args) => GroupVerb::Rename {
+        GroupCommand::Status(args) => GroupSubcommand::Status(args),
+        GroupCommand::Rename(args) => GroupSubcommand::Rename {
             args,
             fence: ForceArgs::default(),
         },
-        GroupCommand::Delete(args) => GroupVerb::Delete {
+        GroupCommand::Delete(args) => GroupSubcommand::Delete {
             args,
             flags: DeleteFlags::default(),
         },
-        GroupCommand::Add(args) => GroupVerb::Add(args),
-        GroupCommand::Join(args) => GroupVerb::Join(args),
-        GroupCommand::Leave(args) => GroupVerb::Leave(args),
-        GroupCommand::Promote(args) => GroupVerb::Promote(args),
-        GroupCommand::Demote(args) => GroupVerb::Demote(args),
-        GroupCommand::Remove(args) => GroupVerb::Remove(args),
-        GroupCommand::Transfer(args) => GroupVerb::Transfer(args),
-        GroupCommand::Export(args) => GroupVerb::Export(args),
-        GroupCommand::Import(args) => GroupVerb::Import {
+        GroupCommand::Add(args) => GroupSubcommand::Add(args),
+        GroupCommand::Join(args) => GroupSubcommand::Join(args),
+        GroupCommand::Leave(args) => GroupSubcommand::Leave(args),
+        GroupCommand::Promote(args) => GroupSubcommand::Promote(args),
+        GroupCommand::Demote(args) => GroupSubcommand::Demote(args),
+        GroupCommand::Remove(args) => GroupSubcommand::Remove(args),
+        GroupCommand::Transfer(args) => GroupSubcommand::Transfer(args),
+        GroupCommand::Export(args) => GroupSubcommand::Export(args),
+        GroupCommand::Import(args) => GroupSubcommand::Import {
             args,
             bump: BumpArgs::default(),
             flags: ReplaceArgs::default(),
         },
-        GroupCommand::Snapshot(args) => GroupVerb::Snapshot(args),
-        GroupCommand::CompactLog(args) => GroupVerb::CompactLog(args),
-        GroupCommand::RecoverQuorum(args) => GroupVerb::RecoverQuorum(args),
+        GroupCommand::Snapshot(args) => GroupSubcommand::Snapshot(args),
+        GroupCommand::CompactLog(args) => GroupSubcommand::CompactLog(args),
+        GroupCommand::RecoverQuorum(args) => GroupSubcommand::RecoverQuorum(args),
     }
 }
 
-fn node_verb(command: NodeCommand) -> NodeVerb {
+fn node_subcommand(command: NodeCommand) -> NodeSubcommand {
     let argument = NodeArgument::default();
     match command {
-        NodeCommand::Status(args) => NodeVerb::Status {
+        NodeCommand::Status(args) => NodeSubcommand::Status {
             nodes: NodeList::default(),
             args,
         },
-        NodeCommand::Watch(args) => NodeVerb::Watch(Watch {
+        NodeCommand::Watch(args) => NodeSubcommand::Watch(Watch {
             argument,
             id: None,
             groups: args.groups.into_iter().map(Into::into).collect(),
@@ -227,9 +227,9 @@ fn node_verb(command: NodeCommand) -> NodeVerb {
             since: args.since,
             connection: args.connection,
         }),
-        NodeCommand::Drain(args) => NodeVerb::Drain { argument, args },
-        NodeCommand::Decommission(args) => NodeVerb::Decommission(Decommission {
-            node: WishArgs::new(args.node, args.connection),
+        NodeCommand::Drain(args) => NodeSubcommand::Drain { argument, args },
+        NodeCommand::Decommission(args) => NodeSubcommand::Decommission(Decommission {
+            node: NodeModeArgs::new(args.node, args.connection),
             wait: WaitArgs::default(),
         }),
     }

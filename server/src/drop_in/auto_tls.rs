@@ -55,8 +55,8 @@ impl SelfSigned {
             return Ok(());
         }
         let source_key = self.source.with_extension("key");
-        let is_of_release = is_written(&self.source) && is_written(&source_key);
-        if !is_of_release {
+        let has_legacy_files = is_written(&self.source) && is_written(&source_key);
+        if !has_legacy_files {
             for part in [&self.source, &source_key] {
                 fs::remove_file(part).ok(); // left by an interrupted start; `self_sign` reports a file that remains
             }
@@ -67,7 +67,7 @@ impl SelfSigned {
             .map_err(|error| Failure::node(super::NAME, error))?;
         fs::remove_file(certificate).ok(); // a crash must not leave the old certificate beside the new key
         let place = |from: &Path, to: &Path| {
-            if !is_of_release {
+            if !has_legacy_files {
                 return fs::rename(from, to);
             }
             // The files of release 0.1.2 stay in place, so that a rollback and clients with the old path find the same

@@ -22,8 +22,8 @@ use super::{NAME, in_directory, refused};
 use crate::cli::Failure;
 
 /// How long a joining member waits until a peer lists it in the membership.
-const JOIN_PATIENCE: Duration = Duration::from_secs(10);
-const ASK_PERIOD: Duration = Duration::from_millis(200);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_PERIOD: Duration = Duration::from_millis(200);
 
 /// The cluster as etcd's `--initial-*` flags describe it.
 #[derive(Debug, Clone)]
@@ -42,7 +42,7 @@ pub(super) struct InitialCluster {
 
 /// The identity of a new member, and how it gets its group: by founding, joining, importing or restoring.
 #[derive(Debug)]
-pub(super) struct Admission {
+pub(super) struct StartPlan {
     pub identity: Identity,
     pub entry: Entry,
 }
@@ -122,7 +122,7 @@ impl InitialCluster {
 
     async fn is_own(&self, address: &PeerAddress) -> bool {
         let found =
-            futures_util::future::join_all(self.own.iter().map(|url| url.leads_to(address)));
+            futures_util::future::join_all(self.own.iter().map(|url| url.resolves_to(address)));
         found.await.contains(&true)
     }
 
@@ -178,7 +178,7 @@ fn named_members(flags: &Flags) -> Result<BTreeMap<String, Vec<Url>>, String> {
 }
 
 /// Decides how a member without a group starts. `begun` is the cluster id that an interrupted first start has stored.
-pub(super) async fn admission(setup: &Setup, begun: Option<u64>) -> Result<Admission, Failure> {
+pub(super) async fn start_plan(setup: &Setup, begun: Option<u64>) -> Result<StartPlan, Failure> {
     if let Some(restored) = in_directory(setup, setup.directory.restored())? {
         if restored.members.is_some() || !setup.cluster.exists || setup.forces_new_cluster {
             return restoring(setup, restored, begun).await;
@@ -194,14 +194,14 @@ pub(super) async fn admission(setup: &Setup, begun: Option<u64>) -> Result<Admis
         ));
     }
     if cluster.exists {
-        return joining(setup, JOIN_PATIENCE).await;
+        return joining(setup, JOIN_TIMEOUT).await;
     }
     let (identity, members) = founding(setup, cluster, begun).await?;
     let entry = match setup.import.clone() {
         Some(file) => Entry::Import(members, file),
         None => Entry::Found(members),
     };
-    Ok(Admission { identity, entry })
+    Ok(StartPlan { identity, entry })
 }
 
 /// Plans the start from a restored snapshot. As in etcd, the members that the restore recorded take precedence over the flags.
@@ -212,7 +212,7 @@ async fn restoring(
     setup: &Setup,
     Restored { database, members }: Restored,
     begun: Option<u64>,
-) -> Result<Admission, Failure> {
+) -> Result<StartPlan, Failure> {
     if setup.import.is_some() {
         return Err(refused(
             "the data directory is restored already: leave --import out".to_owned(),
@@ -236,7 +236,7 @@ async fn restoring(
     let (identity, members) = founding(setup, &cluster, begun).await?;
     let database = in_directory(setup, setup.directory.keep_restored())?;
     tracing::info!(database = %database.display(), "importing the restored database");
-    Ok(Admission {
+    Ok(StartPlan {
         identity,
         entry: Entry::Restore(members, database),
     })
@@ -264,8 +264,8 @@ async fn founding(
         [_] => begun.unwrap_or_else(|| rand::random_range(2..u64::MAX)),
         _ => cluster.id(),
     };
-    for (url, answer) in ask_peers(setup, cluster).await? {
-        match answer {
+    for (url, response) in ask_peers(setup, cluster).await? {
+        match response {
             Ok((theirs, members)) if theirs != cluster_id => {
                 // The peer's cluster waits for this member only if no member has run at this address yet. Otherwise it is an old
                 // cluster, which the new one may be replacing.
@@ -284,7 +284,7 @@ async fn founding(
                 if members.incarnations.contains_key(&node)
                     || !members.members.contains_key(&node) =>
             {
-                return Err(has_run(setup));
+                return Err(already_bootstrapped(setup));
             }
             Ok(_) | Err(_) => {}
         }
@@ -303,31 +303,33 @@ async fn founding(
 }
 
 /// Returns the new identity of a member that was removed from its cluster, if it was added again at the same peer URL.
-pub(super) async fn readmission(setup: &Setup, former: Identity) -> Option<Admission> {
+pub(super) async fn rejoin_plan(setup: &Setup, former: Identity) -> Option<StartPlan> {
     let asked = joining(setup, Duration::ZERO).await;
-    let admission = asked
+    let start_plan = asked
         .inspect_err(|cause| tracing::debug!(%cause, "the member was not added again"))
         .ok()?;
-    let Identity { cluster_id, node } = admission.identity;
-    (cluster_id == former.cluster_id && node != former.node).then_some(admission)
+    let Identity { cluster_id, node } = start_plan.identity;
+    (cluster_id == former.cluster_id && node != former.node).then_some(start_plan)
 }
 
-async fn joining(setup: &Setup, patience: Duration) -> Result<Admission, Failure> {
+async fn joining(setup: &Setup, timeout: Duration) -> Result<StartPlan, Failure> {
     let (own, began) = (&setup.cluster.own[0], Instant::now());
     loop {
         let (mut known, mut causes) = (Vec::new(), Vec::new());
-        for (url, answer) in ask_peers(setup, &setup.cluster).await? {
-            match answer {
-                Ok(answer) => known.push(answer),
+        for (url, response) in ask_peers(setup, &setup.cluster).await? {
+            match response {
+                Ok(response) => known.push(response),
                 Err(cause) => causes.push(format!("{url}: {cause}")),
             }
         }
         let newest = known.into_iter().max_by_key(|(_, members)| members.index);
         let failure = if let Some((cluster_id, members)) = newest {
             match own_id(&setup.cluster, &members).await {
-                Some(node) if members.incarnations.contains_key(&node) => has_run(setup),
+                Some(node) if members.incarnations.contains_key(&node) => {
+                    already_bootstrapped(setup)
+                }
                 Some(node) => {
-                    return Ok(Admission {
+                    return Ok(StartPlan {
                         identity: Identity { cluster_id, node },
                         entry: Entry::Join(members),
                     });
@@ -348,10 +350,10 @@ async fn joining(setup: &Setup, patience: Duration) -> Result<Admission, Failure
             ))
         };
         // The attempt is repeated, because a peer may not have applied the latest membership change yet.
-        if began.elapsed() >= patience {
+        if began.elapsed() >= timeout {
             return Err(failure);
         }
-        tokio::time::sleep(ASK_PERIOD).await;
+        tokio::time::sleep(RETRY_PERIOD).await;
     }
 }
 
@@ -375,7 +377,7 @@ async fn own_id(cluster: &InitialCluster, membership: &Membership) -> Option<Nod
 /// Returns the failure for a member that has run before, but whose data directory is empty.
 ///
 /// Such a member has also lost its votes, and could elect a leader that lacks committed writes.
-fn has_run(setup: &Setup) -> Failure {
+fn already_bootstrapped(setup: &Setup) -> Failure {
     refused(format!(
         "the member at {} has already been bootstrapped, but {} does not have its data: run `etcdctl member remove` if it is still \
         listed, then `etcdctl member add`, and start it with --initial-cluster-state existing; a restore needs all members stopped first",
@@ -384,26 +386,26 @@ fn has_run(setup: &Setup) -> Failure {
     ))
 }
 
-type Answer = Result<(u64, Membership), String>;
+type PeerResponse = Result<(u64, Membership), String>;
 
 async fn ask_peers<'a>(
     setup: &Setup,
     cluster: &'a InitialCluster,
-) -> Result<Vec<(&'a Url, Answer)>, Failure> {
+) -> Result<Vec<(&'a Url, PeerResponse)>, Failure> {
     let peers = cluster
         .founders()
         .zip(&cluster.members)
         .filter(|(_, urls)| **urls != cluster.own);
     let peers = peers.flat_map(|((node, _), urls)| urls.iter().map(move |url| (node, url)));
     let asked = peers.map(async |(node, url)| {
-        let answer = ask_for_members(
+        let response = ask_for_members(
             &setup.config.peers,
             setup.member(),
             (cluster.id(), node),
             &url.address(),
         )
         .await;
-        Ok((url, answer.map_err(|error| Failure::node(NAME, error))?))
+        Ok((url, response.map_err(|error| Failure::node(NAME, error))?))
     });
     futures_util::future::try_join_all(asked).await
 }

@@ -7,7 +7,7 @@ use super::table::{self, EXPERIMENTAL};
 use super::yaml::{self, Fields, Value};
 
 /// An unknown TLS field that contains one of these words is treated as a misspelt security check, and is rejected.
-const WORDS_OF_CHECKS: [&str; 4] = ["allow", "auth", "crl", "trust"];
+const SECURITY_WORDS: [&str; 4] = ["allow", "auth", "crl", "trust"];
 
 /// Returns the file's settings as flag names and values, where a later pair overrides an earlier one.
 ///
@@ -66,8 +66,8 @@ fn given(fields: &Fields) -> impl Iterator<Item = (String, &Value)> {
 
 fn flag(name: String, value: &Value) -> Result<(String, String), String> {
     match value.text() {
-        None if table::is_of_serve(&name) => Ok((name, String::new())), // etcd ignores the field
-        None if table::matters(table::canonical(&name)) => {
+        None if table::is_serve_flag(&name) => Ok((name, String::new())), // etcd ignores the field
+        None if table::is_handled(table::canonical(&name)) => {
             Err(format!("{name}: write text, a number or a list"))
         }
         text => Ok((name, text.unwrap_or_else(|| "a mapping".to_owned()))),
@@ -94,5 +94,5 @@ fn is_misspelt_check(field: &str, value: &Value) -> bool {
     let is_off = value
         .text()
         .is_some_and(|text| parse_switch(&text) == Ok(false));
-    !is_off && !table::is_known(field) && WORDS_OF_CHECKS.iter().any(|word| field.contains(word))
+    !is_off && !table::is_known(field) && SECURITY_WORDS.iter().any(|word| field.contains(word))
 }

@@ -40,7 +40,7 @@ impl Flags {
                 continue;
             };
             let name = name.to_ascii_lowercase().replace('_', "-");
-            let wanted = if table::is_of_serve(&name) {
+            let wanted = if table::is_serve_flag(&name) {
                 "MULTIRAFT"
             } else {
                 "ETCD"
@@ -84,7 +84,7 @@ impl Flags {
 
     /// Checks the syntax of the values. This happens early, because etcd has a separate exit code for a malformed command line.
     fn check_syntax(&self) -> Result<(), String> {
-        for name in self.values.keys().filter(|name| table::matters(name)) {
+        for name in self.values.keys().filter(|name| table::is_handled(name)) {
             match &**name {
                 "enable-grpc-gateway" | "listen-metrics-urls" => {}
                 _ if table::is_switch(name) => drop(self.switch(name)?),
@@ -105,7 +105,7 @@ impl Flags {
                 self.set(&name, &value);
             }
             for (name, value) in others {
-                if name == "import" || table::is_of_serve(&name) {
+                if name == "import" || table::is_serve_flag(&name) {
                     self.values.insert(name, value);
                 } else {
                     self.replaced.push(format!("{name} (beside --config-file)"));
@@ -140,7 +140,7 @@ impl Flags {
 
     /// Returns the names of the given settings that have no effect.
     pub(super) fn without_effect(&self) -> Vec<&str> {
-        let idle = self.values.keys().filter(|name| !table::matters(name));
+        let idle = self.values.keys().filter(|name| !table::is_handled(name));
         idle.chain(&self.replaced).map(String::as_str).collect()
     }
 
@@ -176,15 +176,11 @@ impl Flags {
     }
 
     /// Returns an integer setting, capped at `max`. Returns `None` if it is absent or 0, which means the default in etcd.
-    pub(super) fn number<T: TryFrom<i128>>(
-        &self,
-        name: &str,
-        most: T,
-    ) -> Result<Option<T>, String> {
+    pub(super) fn number<T: TryFrom<i128>>(&self, name: &str, max: T) -> Result<Option<T>, String> {
         debug_assert!(table::has(table::NUMBERS, name));
         let parse = |text: &str| match parse_integer(text)? {
             0 => Ok(None),
-            number @ 1.. => Ok(Some(T::try_from(number).unwrap_or(most))),
+            number @ 1.. => Ok(Some(T::try_from(number).unwrap_or(max))),
             number => T::try_from(number)
                 .map(Some)
                 .map_err(|_| "the number must not be negative"),

@@ -27,7 +27,7 @@ use multiraft_server_service::error::{BackendError, has_cause};
 use multiraft_server_service::node::Node;
 use sd_notify::NotifyState;
 
-use self::cluster::Admission;
+use self::cluster::StartPlan;
 pub(crate) use self::data_dir::node_dir;
 use self::flags::{Flags, Request};
 use self::translate::Setup;
@@ -114,19 +114,19 @@ impl EtcdArgs {
             .iter()
             .try_for_each(auto_tls::SelfSigned::make)?;
         serve::raise_file_limit();
-        let mut readmission = None;
+        let mut rejoin_plan = None;
         loop {
-            let (node, admission) = tokio::select! {
-                started = start(&setup, readmission) => started?,
+            let (node, start_plan) = tokio::select! {
+                started = start(&setup, rejoin_plan) => started?,
                 () = signals.recv() => return Ok(()),
             };
             let ended = tokio::select! {
                 biased;
                 () = signals.recv() => Ok(None),
-                ended = run_member(&node, &setup, admission) => ended,
+                ended = run_member(&node, &setup, start_plan) => ended,
             };
-            readmission = match ended {
-                Ok(Some(admission)) => Some(admission),
+            rejoin_plan = match ended {
+                Ok(Some(start_plan)) => Some(start_plan),
                 ended => return serve::stop(node).await.and(ended.map(drop)),
             };
             node.shut_down()
@@ -145,11 +145,11 @@ impl EtcdArgs {
 async fn run_member(
     node: &Node,
     setup: &Setup,
-    admission: Option<Admission>,
-) -> Result<Option<Admission>, Failure> {
-    let mut is_restarting = admission.is_none();
+    start_plan: Option<StartPlan>,
+) -> Result<Option<StartPlan>, Failure> {
+    let mut is_restarting = start_plan.is_none();
     let serving = async {
-        enter(node, setup, admission).await?;
+        enter_group(node, setup, start_plan).await?;
         node.serving().await;
         is_restarting = false;
         // Scripts and etcd's own tests wait for this exact text.
@@ -176,9 +176,9 @@ async fn run_member(
     in_directory(setup, setup.directory.remove_placeholder())?;
     if is_restarting
         && !setup.forces_new_cluster
-        && let Some(admission) = cluster::readmission(setup, identity_of(node)).await
+        && let Some(start_plan) = cluster::rejoin_plan(setup, identity_of(node)).await
     {
-        return Ok(Some(admission));
+        return Ok(Some(start_plan));
     }
     failed.unwrap_or_else(|| {
         tracing::warn!("{REMOVED}");
@@ -201,27 +201,27 @@ fn identity_of(node: &Node) -> Identity {
 /// Starts the node. With a new data directory, the identity is first determined from the flags and the peers.
 async fn start(
     setup: &Setup,
-    readmission: Option<Admission>,
-) -> Result<(Node, Option<Admission>), Failure> {
+    rejoin_plan: Option<StartPlan>,
+) -> Result<(Node, Option<StartPlan>), Failure> {
     let stored = multiraft_logdb::stored_identity(&setup.config.log_dir());
     let stored = stored.map_err(|error| Failure::node(NAME, error))?;
-    let (identity, admission) = if let Some(identity) = stored {
+    let (identity, start_plan) = if let Some(identity) = stored {
         (identity, None)
     } else {
-        let admission = match readmission {
-            Some(admission) => admission,
-            None => cluster::admission(setup, None).await?,
+        let start_plan = match rejoin_plan {
+            Some(start_plan) => start_plan,
+            None => cluster::start_plan(setup, None).await?,
         };
-        (admission.identity, Some(admission))
+        (start_plan.identity, Some(start_plan))
     };
     let mut config = setup.config.clone();
     (config.cluster_id, config.node) = (identity.cluster_id, identity.node);
     let mut tuning = setup.tuning.clone();
     if let Some(member) = &mut tuning.etcd {
-        member.peer_ports.starts_isolated = setup.forces_new_cluster && admission.is_none();
+        member.peer_ports.starts_isolated = setup.forces_new_cluster && start_plan.is_none();
     }
     let node = Node::start_tuned(&config, tuning).await;
-    let node = node.map_err(|error| refused(translate::in_etcds_words(&error)))?;
+    let node = node.map_err(|error| refused(translate::describe_with_etcd_flags(&error)))?;
     if let Err(error) = setup.directory.write_placeholders() {
         tracing::warn!(%error, "the placeholders of etcd's files cannot be written");
     }
@@ -229,11 +229,15 @@ async fn start(
         "local-member-id" = format!("{:x}", identity.node.get()),
         "starting etcd server"
     );
-    Ok((node, admission))
+    Ok((node, start_plan))
 }
 
 /// Resumes the member's group, or creates or joins the group at the first start.
-async fn enter(node: &Node, setup: &Setup, admission: Option<Admission>) -> Result<(), Failure> {
+async fn enter_group(
+    node: &Node,
+    setup: &Setup,
+    start_plan: Option<StartPlan>,
+) -> Result<(), Failure> {
     if node.knows_group() {
         if setup.import.is_some() {
             tracing::warn!("--import has no effect: the data directory has its data already");
@@ -248,17 +252,17 @@ async fn enter(node: &Node, setup: &Setup, admission: Option<Admission>) -> Resu
         };
         return resumed.map_err(|status| not_entered(&status));
     }
-    let admission = match admission {
-        Some(admission) => admission,
-        None => cluster::admission(setup, Some(node.about().cluster_id)).await?, // an earlier start was interrupted
+    let start_plan = match start_plan {
+        Some(start_plan) => start_plan,
+        None => cluster::start_plan(setup, Some(node.about().cluster_id)).await?, // an earlier start was interrupted
     };
-    if identity_of(node) != admission.identity {
+    if identity_of(node) != start_plan.identity {
         return Err(refused(format!(
             "{} was begun for another member or cluster, and does not have this cluster's data: give an empty --data-dir",
             setup.config.data_dir.display()
         )));
     }
-    node.enter(admission.entry)
+    node.enter(start_plan.entry)
         .await
         .map_err(|status| not_entered(&status))
 }

@@ -37,7 +37,7 @@ const WITHOUT_EFFECT: &str = "backend-batch-interval backend-batch-limit backend
     retry-interval snapshot v vv";
 
 /// The flags of `multiraft serve` that `multiraft etcd` also accepts.
-pub(super) const OF_SERVE: &str = "answer-memory client-timeout entry-compression group-guaranteed-rate group-quota group-rate \
+pub(super) const SERVE_FLAGS: &str = "answer-memory client-timeout entry-compression group-guaranteed-rate group-quota group-rate \
     max-calls max-streams memory preallocated-segments queue-size request-memory scrub-interval segment-size \
     snapshot-byte-threshold snapshot-rate spare-segments";
 
@@ -84,8 +84,8 @@ pub(super) fn canonical(name: &str) -> &str {
     }
 }
 
-pub(super) fn is_of_serve(name: &str) -> bool {
-    has(OF_SERVE, name)
+pub(super) fn is_serve_flag(name: &str) -> bool {
+    has(SERVE_FLAGS, name)
 }
 
 pub(super) fn has(list: &str, name: &str) -> bool {
@@ -97,12 +97,12 @@ pub(super) fn is_switch(name: &str) -> bool {
 }
 
 /// Whether the flag is translated or rejected, as opposed to being ignored.
-pub(super) fn matters(name: &str) -> bool {
-    has(TRANSLATED, name) || is_of_serve(name) || REFUSED.iter().any(|(known, ..)| *known == name)
+pub(super) fn is_handled(name: &str) -> bool {
+    has(TRANSLATED, name) || is_serve_flag(name) || REFUSED.iter().any(|(known, ..)| *known == name)
 }
 
 pub(super) fn is_known(name: &str) -> bool {
-    matters(name) || has(WITHOUT_EFFECT, name)
+    is_handled(name) || has(WITHOUT_EFFECT, name)
 }
 
 pub(super) fn help() -> String {
@@ -114,7 +114,7 @@ pub(super) fn help() -> String {
         Translated:\n{}\n\nAs for serve:\n{}\n\nRefused:\n{}\n\nThe other flags of etcd have no effect. One warning names those that are given.\n\n\
         Example:\n  multiraft etcd --data-dir demo.etcd",
         listed(TRANSLATED.split_whitespace().collect()),
-        listed(OF_SERVE.split_whitespace().collect()),
+        listed(SERVE_FLAGS.split_whitespace().collect()),
         listed(REFUSED.iter().map(|(name, ..)| *name).collect()),
     )
 }

@@ -25,7 +25,7 @@ use super::url::Url;
 
 pub(super) const PEER_PORT: u16 = 2380;
 /// bcrypt's highest cost. etcd uses its default cost for any higher value.
-const MOST_BCRYPT_COST: u32 = 31;
+const MAX_BCRYPT_COST: u32 = 31;
 
 /// All settings that are needed to start a member. The cluster id and node id in `config` are placeholders.
 #[derive(Debug)]
@@ -72,10 +72,10 @@ impl Setup {
         };
         setup.serve_clients(flags, &mut member)?;
         setup.serve_peers(flags, &peer_urls, &mut member)?;
-        setup.set_limits_of_serve(flags)?;
+        setup.apply_serve_flags(flags)?;
         setup.set_limits(flags)?;
         setup.set_times(flags)?;
-        (member.tls, member.token_life) = (tls_policy(flags)?, token_life(flags)?);
+        (member.tls, member.token_life) = (tls_policy(flags)?, token_ttl(flags)?);
         member.password_cost = password_cost(flags)?;
         member.refuses_passwords = refuses_passwords(flags);
         setup.tuning.etcd = Some(member);
@@ -88,7 +88,7 @@ impl Setup {
     }
 
     /// Applies the flags that are shared with `serve`. The parser of `serve` reads them, so both modes accept the same values.
-    fn set_limits_of_serve(&mut self, flags: &Flags) -> Result<(), String> {
+    fn apply_serve_flags(&mut self, flags: &Flags) -> Result<(), String> {
         let word = |name| {
             let text = flags.text(name)?;
             Some(format!(
@@ -96,7 +96,7 @@ impl Setup {
                 parse_integer(text).map_or(text.to_owned(), |number| number.to_string())
             ))
         };
-        let words = table::OF_SERVE
+        let words = table::SERVE_FLAGS
             .split_whitespace()
             .filter_map(word)
             .chain(["--node=1".to_owned()]);
@@ -232,7 +232,7 @@ fn urls(flags: &Flags, name: &str, default_port: u16) -> Result<Vec<Url>, String
 fn password_cost(flags: &Flags) -> Result<u32, String> {
     match flags.number("bcrypt-cost", u32::MAX)? {
         Some(cost @ ..=MAX_COST) => Ok(cost),
-        Some(cost) if cost <= MOST_BCRYPT_COST => {
+        Some(cost) if cost <= MAX_BCRYPT_COST => {
             Err(format!("--bcrypt-cost above {MAX_COST} is not supported"))
         }
         Some(_) | None => Ok(0),
@@ -281,13 +281,13 @@ fn refuses_passwords(flags: &Flags) -> bool {
 }
 
 /// Returns the lifetime of auth tokens. The keys in `--auth-token` are ignored, because the group signs tokens with its own key.
-fn token_life(flags: &Flags) -> Result<Option<Duration>, String> {
+fn token_ttl(flags: &Flags) -> Result<Option<Duration>, String> {
     let options = flags.list("auth-token");
     match options
         .iter()
         .find_map(|option| option.strip_prefix("ttl="))
     {
-        Some(life) => parse_duration(life)
+        Some(ttl) => parse_duration(ttl)
             .map(Some)
             .map_err(|error| format!("--auth-token: ttl {error}")),
         None => Ok(flags
@@ -297,7 +297,7 @@ fn token_life(flags: &Flags) -> Result<Option<Duration>, String> {
 }
 
 /// Describes a node's startup error in terms of etcd's flags, instead of those of `multiraft serve`.
-pub(super) fn in_etcds_words(error: &NodeError) -> String {
+pub(super) fn describe_with_etcd_flags(error: &NodeError) -> String {
     let cannot_listen = |address: &dyn std::fmt::Display, flag: &str, cause: &std::io::Error| {
         let advice = if cause.kind() == ErrorKind::AddrInUse {
             "bind: address already in use".to_owned()

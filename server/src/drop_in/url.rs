@@ -87,7 +87,7 @@ impl Url {
     }
 
     /// Whether this URL and `other` are literally equal, or resolve to a common socket address.
-    pub(super) async fn leads_to(&self, other: &PeerAddress) -> bool {
+    pub(super) async fn resolves_to(&self, other: &PeerAddress) -> bool {
         let own = self.address();
         if own == *other {
             return true;

@@ -19,7 +19,7 @@ const ENTRY: u64 = 2;
 const STATE: u64 = 3;
 const CONF_CHANGE: u64 = 1;
 /// Upper bound for the size of a record that a restore writes.
-const MOST_RECORD_BYTES: u64 = 1 << 20;
+const MAX_RECORD_BYTES: u64 = 1 << 20;
 
 #[derive(Message)]
 struct Record {
@@ -92,7 +92,7 @@ pub(super) fn restored_members(files: &[PathBuf]) -> io::Result<Option<Members>>
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => 0,
             read => read.map(|()| u64::from_le_bytes(head) << 8 >> 8)?,
         };
-        if bytes == 0 || bytes > MOST_RECORD_BYTES {
+        if bytes == 0 || bytes > MAX_RECORD_BYTES {
             return Ok((bytes == 0 && term == 1 && !members.own.is_empty()).then_some(members));
         }
         let mut record = Vec::new();

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use libyaml_safer::{EventData as Event, Parser, ScalarStyle};
 
-const MOST_DEPTH: usize = 64;
+const MAX_DEPTH: usize = 64;
 
 pub(super) type Fields = BTreeMap<String, Rc<Value>>;
 
@@ -68,8 +68,8 @@ struct Reader<'a> {
 impl Reader<'_> {
     /// Parses the next value. Returns `None` at the end of the enclosing collection.
     fn next(&mut self, depth: usize) -> Result<Option<Rc<Value>>, String> {
-        if depth > MOST_DEPTH {
-            return Err(format!("it is nested more than {MOST_DEPTH} levels deep"));
+        if depth > MAX_DEPTH {
+            return Err(format!("it is nested more than {MAX_DEPTH} levels deep"));
         }
         let event = self.parser.parse().map_err(|error| error.to_string())?;
         let (value, anchor) = match event.data {

@@ -16,25 +16,25 @@ use crate::program::flush_log;
 
 const PROBE_PERIOD: Duration = Duration::from_secs(1);
 /// The minimum number of consecutive disk probes that must succeed before a restart.
-const LEAST_PROBES: u32 = 3;
+const MIN_PROBES: u32 = 3;
 /// A node that fails again within this time after a restart needs twice as many probes as before.
 ///
 /// The growing delay gives the cluster's planner time to replace the node.
-const RELAPSE: Duration = Duration::from_secs(60);
+const REPEATED_FAILURE_WINDOW: Duration = Duration::from_secs(60);
 /// The environment variable that passes the number of required probes to the restarted process.
-const VARIABLE: &str = "PROBES_BEFORE_RESTART";
+const PROBES_VARIABLE: &str = "PROBES_BEFORE_RESTART";
 
 /// Waits until the node has failed and the disk of its log works again. Returns the number of probes that were required.
-pub(super) async fn due(node: &Node, log_dir: &Path) -> u32 {
+pub(super) async fn wait_until_due(node: &Node, log_dir: &Path) -> u32 {
     let started = Instant::now();
     while !node.has_failed() {
         tokio::time::sleep(PROBE_PERIOD).await;
     }
-    let before = env::var(VARIABLE)
+    let before = env::var(PROBES_VARIABLE)
         .ok()
-        .filter(|_| started.elapsed() < RELAPSE);
+        .filter(|_| started.elapsed() < REPEATED_FAILURE_WINDOW);
     let before = before.and_then(|text| text.parse::<u32>().ok());
-    let (needed, mut passed) = (before.map_or(LEAST_PROBES, |it| it.saturating_mul(2)), 0);
+    let (needed, mut passed) = (before.map_or(MIN_PROBES, |it| it.saturating_mul(2)), 0);
     while passed < needed {
         tokio::time::sleep(PROBE_PERIOD).await;
         let dir = log_dir.to_owned();
@@ -56,6 +56,6 @@ pub(super) fn run(probes: u32) -> io::Error {
     let mut command = Command::new(arguments.next().unwrap_or_default());
     command
         .args(arguments)
-        .env(VARIABLE, probes.to_string())
+        .env(PROBES_VARIABLE, probes.to_string())
         .exec()
 }

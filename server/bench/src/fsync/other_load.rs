@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::measure::{MIB, Spent, count_f64, cpu_s};
+use crate::measure::{Counters, MIB, count_f64, cpu_s};
 use crate::usage::TICKS_PER_SECOND;
 use crate::{BenchError, Stop};
 
@@ -51,15 +51,15 @@ impl CpuTimes {
 
 /// Samples and describes the load on the disk that holds `dir`. Returns `None` if the disk is idle.
 pub(super) fn on_disk(dir: &Path, stop: &Stop) -> Result<Option<String>, BenchError> {
-    let (began, before) = (Instant::now(), Spent::now(dir, 0));
+    let (began, before) = (Instant::now(), Counters::now(dir, 0));
     stop.sleep_until(began + DISK_SAMPLE, || Ok(()))?;
     Ok(disk_load(
-        &Spent::now(dir, 0).since(&before),
+        &Counters::now(dir, 0).since(&before),
         began.elapsed(),
     ))
 }
 
-fn disk_load(spent: &Spent, time: Duration) -> Option<String> {
+fn disk_load(spent: &Counters, time: Duration) -> Option<String> {
     let rate = |count| count_f64(count) / time.as_secs_f64();
     let (mib, flushes) = (rate(spent.device_bytes) / MIB, rate(spent.device_flushes));
     (mib > IDLE_MIB_PER_S || flushes > IDLE_FLUSHES_PER_S)
@@ -86,10 +86,10 @@ mod tests {
         for (device_bytes, device_flushes, want) in
             [(1 << 20, 2, false), (9 << 20, 0, true), (4096, 99, true)]
         {
-            let spent = Spent {
+            let spent = Counters {
                 device_bytes,
                 device_flushes,
-                ..Spent::default()
+                ..Counters::default()
             };
             assert_eq!(disk_load(&spent, Duration::from_secs(1)).is_some(), want);
         }

@@ -4,13 +4,13 @@ use super::Row;
 use crate::groups::readable;
 
 /// The minimum speedup that counts as a gain. A smaller one is within the noise of a short measurement.
-const LEAST_GAIN: f64 = 1.5;
+const MIN_GAIN: f64 = 1.5;
 
 /// Returns the sentence. `rows` must be sorted by their number of groups.
 pub(super) fn sentence(rows: &[Row], sync_ms: f64) -> String {
     let gain = |row: &Row| row.batched.appends_per_s.0 / row.unbatched.appends_per_s.0;
     let gains: Vec<_> = rows.iter().map(|row| (row.groups, gain(row))).collect();
-    let sharing = match first_paying(&gains) {
+    let sharing = match break_even(&gains) {
         Some((groups, gain)) => {
             format!("pays from {groups} groups, where it appends {gain:.1} times as fast")
         }
@@ -25,9 +25,9 @@ pub(super) fn sentence(rows: &[Row], sync_ms: f64) -> String {
 /// Returns the smallest number of groups from which on every measurement shows a gain, and the gain at that number.
 ///
 /// A single group never counts, because it shares its syncs with no other group.
-fn first_paying(gains: &[(u32, f64)]) -> Option<(u32, f64)> {
+fn break_even(gains: &[(u32, f64)]) -> Option<(u32, f64)> {
     let measured = gains.iter().copied().filter(|(_, gain)| gain.is_finite());
-    let pays = |&(groups, gain): &(u32, f64)| groups > 1 && gain >= LEAST_GAIN;
+    let pays = |&(groups, gain): &(u32, f64)| groups > 1 && gain >= MIN_GAIN;
     measured.rev().take_while(pays).last()
 }
 
@@ -44,7 +44,7 @@ mod tests {
             ([1.0, 2.0, 2.0, 1.1], None),
         ] {
             let gains: Vec<_> = [1, 4, 16, 64].into_iter().zip(gains).collect();
-            assert_eq!(first_paying(&gains).map(|it| it.0), expected, "{gains:?}");
+            assert_eq!(break_even(&gains).map(|it| it.0), expected, "{gains:?}");
         }
     }
 }

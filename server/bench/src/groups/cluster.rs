@@ -22,16 +22,16 @@ use super::{Plan, node_dir};
 
 pub(super) const NODES: usize = 3;
 /// Upper bound for the time until all groups have a leader.
-const MOST_SETUP: Duration = Duration::from_secs(120);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The replicated state machine of a group: the number of applied entries, and the last one.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct EntryCounter {
     entries: u64,
     last: Vec<u8>,
 }
 
-impl State for Tally {
+impl State for EntryCounter {
     type Output = ();
 
     fn apply(&mut self, command: &[u8]) {
@@ -87,8 +87,8 @@ impl EventSink for Leaders {
             } = event
                 && let Some(known) = self.known.get(group.0 as usize)
             {
-                let told = term.0 << Self::NODE_BITS | u64::from(leader.get());
-                known.fetch_max(told, Ordering::Relaxed);
+                let packed = term.0 << Self::NODE_BITS | u64::from(leader.get());
+                known.fetch_max(packed, Ordering::Relaxed);
                 self.elected[group.0 as usize].notify_waiters();
             }
         }
@@ -104,8 +104,8 @@ pub(super) struct Setup {
     pub resident_kib: u64,
 }
 
-type BenchNode = Node<InMemory<Tally>>;
-pub(super) type BenchHost = Host<InMemory<Tally>>;
+type BenchNode = Node<InMemory<EntryCounter>>;
+pub(super) type BenchHost = Host<InMemory<EntryCounter>>;
 
 pub(super) struct Cluster {
     /// The nodes by position. A node that was killed is `None`.
@@ -173,7 +173,7 @@ impl Cluster {
         let started = begin.elapsed();
         let begin = Instant::now();
         while leaders.count() < plan.groups as usize {
-            if begin.elapsed() > MOST_SETUP {
+            if begin.elapsed() > SETUP_TIMEOUT {
                 return Err(BenchError::Node("groups have no leader".to_owned()));
             }
             sleep(Duration::from_millis(1)).await;
@@ -264,7 +264,7 @@ impl Cluster {
             let host = Arc::clone(&hosts[self.leader(group).unwrap_or_default()]);
             let payload = payload.clone();
             probes.spawn(async move {
-                let done = host.propose_within(GroupId(group), payload, MOST_SETUP);
+                let done = host.propose_within(GroupId(group), payload, SETUP_TIMEOUT);
                 done.await.map(|_| begin.elapsed())
             });
         }

@@ -51,7 +51,7 @@ struct Part {
 }
 
 /// The combined results of all clients.
-pub(super) struct Seen {
+pub(super) struct Measurement {
     pub latency: Histogram<u64>,
     pub errors: BTreeMap<String, u64>,
     pub tracks: Arc<Tracks>,
@@ -98,14 +98,14 @@ impl Load {
             tracks: Arc::clone(&tracks),
         });
         let mut clients = JoinSet::new();
-        for (at, (groups, window)) in deal(plan).into_iter().enumerate() {
+        for (at, (groups, window)) in assign_clients(plan).into_iter().enumerate() {
             let client = Client {
                 shared: Arc::clone(&shared),
                 part: at % PARTS,
                 groups: groups.into_iter().cycle(),
                 window,
                 in_flight: VecDeque::with_capacity(window),
-                again: Vec::new(),
+                retries: Vec::new(),
             };
             clients.spawn(client.run());
         }
@@ -142,9 +142,9 @@ impl Load {
     }
 
     /// Waits for the operations in flight, and returns the combined results.
-    pub async fn finish(mut self) -> Seen {
+    pub async fn finish(mut self) -> Measurement {
         while self.clients.join_next().await.is_some() {}
-        let mut seen = Seen {
+        let mut measurement = Measurement {
             latency: new_histogram(),
             errors: BTreeMap::new(),
             tracks: self.tracks,
@@ -152,19 +152,19 @@ impl Load {
         };
         for part in &self.shared.parts {
             let part = part.lock();
-            seen.latency += &part.latency;
+            measurement.latency += &part.latency;
             for (error, count) in &part.errors {
-                *seen.errors.entry(error.clone()).or_default() += count;
+                *measurement.errors.entry(error.clone()).or_default() += count;
             }
         }
-        seen
+        measurement
     }
 }
 
 /// Divides the load among clients. Returns each client's groups, and its number of operations in flight.
 ///
 /// With fewer operations than groups, each client cycles through a share of the groups.
-fn deal(plan: &Plan) -> Vec<(Vec<u32>, usize)> {
+fn assign_clients(plan: &Plan) -> Vec<(Vec<u32>, usize)> {
     let (groups, inflight, chunk) = (plan.groups, plan.inflight, plan.chunk);
     if inflight < groups {
         let share = |at: u32| (at + 1..=groups).step_by(inflight as usize).collect();
@@ -179,7 +179,7 @@ fn deal(plan: &Plan) -> Vec<(Vec<u32>, usize)> {
 }
 
 /// The pending result of a request to the leader.
-enum Asked {
+enum PendingRequest {
     Propose(Pending<Option<()>, ProposeError>),
     Read(Pending<Index, ReadError>),
 }
@@ -190,7 +190,7 @@ struct Operation {
     /// The start of the first attempt. The latency thus includes rejected attempts and the wait for a leader.
     begin: Instant,
     leader: usize,
-    asked: Asked,
+    request: PendingRequest,
 }
 
 /// One client task, which keeps up to `window` operations in flight.
@@ -202,7 +202,7 @@ struct Client {
     /// The pending operations, oldest first.
     in_flight: VecDeque<Operation>,
     /// The operations to retry: the group, and the start of the first attempt.
-    again: Vec<(u32, Instant)>,
+    retries: Vec<(u32, Instant)>,
 }
 
 impl Client {
@@ -214,7 +214,7 @@ impl Client {
                 return;
             }
             poll_fn(|context| self.poll_collect(context)).await;
-            if let Some(&(group, _)) = self.again.last() {
+            if let Some(&(group, _)) = self.retries.last() {
                 sleep(PAUSE).await;
                 self.shared.cluster.wait_for_leader(group).await;
             }
@@ -226,17 +226,17 @@ impl Client {
         let now = Instant::now();
         while self.in_flight.len() < self.window {
             let next = || (self.groups.next().expect("a client has a group"), now);
-            let (group, begin) = self.again.pop().unwrap_or_else(next);
+            let (group, begin) = self.retries.pop().unwrap_or_else(next);
             let Some(leader) = self.shared.cluster.leader(group) else {
-                self.again.push((group, begin));
+                self.retries.push((group, begin));
                 return;
             };
-            let asked = self.shared.ask(leader, GroupId(group));
+            let request = self.shared.submit(leader, GroupId(group));
             self.in_flight.push_back(Operation {
                 group,
                 begin,
                 leader,
-                asked,
+                request,
             });
         }
     }
@@ -253,11 +253,11 @@ impl Client {
             is_first = false;
             let (group, begin) = (oldest.group, oldest.begin);
             match result {
-                Ok(()) => self.shared.note(self.part, oldest),
+                Ok(()) => self.shared.record(self.part, oldest),
                 Err(error) => {
                     let mut part = self.shared.parts[self.part].lock();
                     *part.errors.entry(error).or_default() += 1;
-                    self.again.push((group, begin));
+                    self.retries.push((group, begin));
                 }
             }
             self.in_flight.pop_front();
@@ -271,11 +271,11 @@ impl Shared {
         self.phase.load(Ordering::Relaxed) == phase as u8
     }
 
-    fn ask(&self, leader: usize, group: GroupId) -> Asked {
+    fn submit(&self, leader: usize, group: GroupId) -> PendingRequest {
         let host = &self.hosts[leader];
         match self.kind {
-            Kind::Propose => Asked::Propose(host.propose(group, self.payload.clone())),
-            Kind::Read => Asked::Read(host.read_index(group)),
+            Kind::Propose => PendingRequest::Propose(host.propose(group, self.payload.clone())),
+            Kind::Read => PendingRequest::Read(host.read_index(group)),
         }
     }
 
@@ -284,8 +284,8 @@ impl Shared {
         operation: &mut Operation,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), String>> {
-        Poll::Ready(match &mut operation.asked {
-            Asked::Propose(proposal) => {
+        Poll::Ready(match &mut operation.request {
+            PendingRequest::Propose(proposal) => {
                 let done = ready!(Pin::new(proposal).poll(context));
                 done.map(drop).map_err(|error| {
                     let is_full = matches!(error, ProposeError::DiskFull);
@@ -293,7 +293,7 @@ impl Shared {
                     error.to_string()
                 })
             }
-            Asked::Read(read) => {
+            PendingRequest::Read(read) => {
                 let index = ready!(Pin::new(read).poll(context));
                 let machine = self.hosts[operation.leader].machine();
                 let look = || machine.peek(GroupId(operation.group), |_| ());
@@ -303,10 +303,10 @@ impl Shared {
         })
     }
 
-    fn note(&self, part: usize, operation: &Operation) {
+    fn record(&self, part: usize, operation: &Operation) {
         let end = Instant::now();
         self.done.fetch_add(1, Ordering::Relaxed);
-        self.tracks.note(operation.group, operation.leader, end);
+        self.tracks.record(operation.group, operation.leader, end);
         if self.is_in(Phase::Measure) {
             let nanos = (end - operation.begin).as_nanos();
             self.parts[part].lock().latency += u64::try_from(nanos).unwrap_or(u64::MAX); // the histogram resizes itself

@@ -37,9 +37,9 @@ const IDLE_SECONDS: Duration = Duration::from_secs(30);
 /// Upper bound for the bytes that an entry occupies in the log in addition to its payload.
 const ENTRY_BYTES: u64 = 128;
 /// Upper bound for the time until all groups commit again after a node was killed.
-const MOST_RECOVERY: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which the groups are polled while they recover.
-const LOOK_PERIOD: Duration = Duration::from_millis(1);
+const POLL_PERIOD: Duration = Duration::from_millis(1);
 
 /// The fields of one run's JSON report.
 type Fields = Map<String, Value>;
@@ -153,7 +153,7 @@ fn mebibytes(fields: &mut Fields, name: &str, kib: u64) {
     put(fields, name, &Figure(count_f64(kib) / 1024.0));
 }
 
-fn tell_setup(fields: &mut Fields, setup: &Setup) {
+fn record_setup(fields: &mut Fields, setup: &Setup) {
     mebibytes(fields, "rss_hosts_open_mib", setup.resident_kib);
     seconds(
         fields,
@@ -182,15 +182,15 @@ async fn load(
     sleep(plan.seconds).await;
     load.stop();
     let end = Sample::take(work.path(), cluster.syncs());
-    let seen = load.finish().await;
-    let ops = count_f64(seen.latency.len());
+    let measurement = load.finish().await;
+    let ops = count_f64(measurement.latency.len());
     let per_s = ops / (end.at - begin.at).as_secs_f64();
     let what = match kind {
         Kind::Propose => "proposals",
         Kind::Read => "reads",
     };
     put(fields, &format!("{what}_per_s"), &Figure(per_s));
-    put(fields, what, &seen.latency.len());
+    put(fields, what, &measurement.latency.len());
     let window = end.since(&begin, ops);
     let mut batching = String::new();
     if matches!(kind, Kind::Propose) {
@@ -201,14 +201,14 @@ async fn load(
         let bytes = per_s * f64::from(plan.payload);
         put(fields, "payload_mib_per_s", &Figure(bytes / MIB));
     }
-    let latency = Latency::of(&seen.latency);
+    let latency = Latency::of(&measurement.latency);
     put(fields, "latency_us", &latency);
-    window.tell(fields);
+    window.record(fields);
     mebibytes(fields, "rss_mib", resident_kib());
-    put(fields, "errors", &seen.errors);
+    put(fields, "errors", &measurement.errors);
     put(fields, "leaders_before", &before);
     put(fields, "leaders_after", &cluster.leaders_by_node());
-    tell_setup(fields, &setup);
+    record_setup(fields, &setup);
     cluster.shut_down().await;
     Ok(format!(
         "{per_s:.0} {what}/s; latency p50 {:.0} µs, p99 {:.0} µs; {:.1} µs of processor time each{batching}",
@@ -240,8 +240,8 @@ async fn idle(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<String
     seconds(fields, "settle_s", plan.warmup);
     put(fields, "rss_per_group_kib", &Figure(each));
     put(fields, "leaders_after", &cluster.leaders_by_node());
-    window.tell(fields);
-    tell_setup(fields, &setup);
+    window.record(fields);
+    record_setup(fields, &setup);
     cluster.shut_down().await;
     Ok(format!(
         "{:.2} % of one core, {:.0} bytes/s over the network, {:.0} MiB, {each:.1} KiB a group over its three replicas",
@@ -306,20 +306,20 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
         let has_recovered = led.iter().all(|&group| load.tracks.first(group).is_some());
         leaderless.retain(|&group| cluster.leader(group).is_none());
         elections.resize(led.len() - leaderless.len(), died.elapsed());
-        if has_recovered || died.elapsed() >= MOST_RECOVERY {
+        if has_recovered || died.elapsed() >= RECOVERY_TIMEOUT {
             break;
         }
-        sleep(LOOK_PERIOD).await;
+        sleep(POLL_PERIOD).await;
     }
     let recovered = died.elapsed();
     sleep(Duration::from_secs(1)).await;
     load.tracks.end();
     load.stop();
-    let seen = load.finish().await;
+    let measurement = load.finish().await;
     let closed = closing.await.map_or(f64::NAN, |time| time.as_secs_f64());
     put(fields, "host_close_ms", &Figure(closed * 1e3));
     put(fields, "new_leader_ms", &Spread::of(elections));
-    let tracks = &seen.tracks;
+    let tracks = &measurement.tracks;
     let outages: Vec<Duration> = led
         .iter()
         .filter_map(|&group| tracks.first(group))
@@ -341,13 +341,13 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
         &Figure(recovered.as_secs_f64() * 1e3),
     );
     put(fields, "inflight_used", &everywhere.inflight);
-    put(fields, "errors", &seen.errors);
+    put(fields, "errors", &measurement.errors);
     put(fields, "leaders_before", &before);
     put(fields, "leaders_after", &cluster.leaders_by_node());
-    tell_setup(fields, &setup);
+    record_setup(fields, &setup);
     cluster.shut_down().await;
     if unrecovered > 0 {
-        let seconds = MOST_RECOVERY.as_secs();
+        let seconds = RECOVERY_TIMEOUT.as_secs();
         let message = format!("{unrecovered} groups have not committed anything in {seconds} s");
         return Err(BenchError::Node(message));
     }
@@ -368,7 +368,7 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     let load = Load::start(&cluster, Kind::Propose, plan);
     load.until(plan.entries).await?;
     load.stop();
-    let seen = load.finish().await;
+    let measurement = load.finish().await;
     seconds(fields, "write_s", begin.elapsed());
     let begin = Instant::now();
     cluster.shut_down().await;
@@ -384,27 +384,27 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     let ready = cluster.probe(plan.payload, begin).await?;
     let all = begin.elapsed();
     let after = Sample::take(work.path(), cluster.syncs());
-    after.since(&before, 0.0).tell(fields);
+    after.since(&before, 0.0).record(fields);
     let recovered = cluster.entries();
     seconds(fields, "ready_s", all);
     seconds(fields, "hosts_open_s", setup.opened);
     seconds(fields, "replicas_started_s", setup.started);
     seconds(fields, "leaders_s", setup.elected);
     put(fields, "group_ready_ms", &Spread::of(ready));
-    put(fields, "entries_written", &seen.done);
+    put(fields, "entries_written", &measurement.done);
     put(fields, "entries_recovered", &recovered);
-    put(fields, "write_errors", &seen.errors);
+    put(fields, "write_errors", &measurement.errors);
     put(fields, "leaders_by_host", &cluster.leaders_by_node());
     put(fields, "log_files", &files);
     put(fields, "log_bytes", &apparent);
     put(fields, "log_bytes_allocated", &allocated);
     mebibytes(fields, "rss_mib", resident_kib());
     cluster.shut_down().await;
-    if recovered < seen.done {
+    if recovered < measurement.done {
         return Err(BenchError::Wrong {
             what: "entries",
-            wrong: seen.done - recovered,
-            of: seen.done,
+            wrong: measurement.done - recovered,
+            of: measurement.done,
         });
     }
     let groups = plan.groups;

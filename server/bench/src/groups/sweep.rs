@@ -29,7 +29,7 @@ pub(crate) fn sweep(
     cells: &mut Cells,
     args: &GroupsBenchArgs,
     stop: &Stop,
-    tell: &dyn Fn(&Value),
+    on_report: &dyn Fn(&Value),
 ) -> Result<(), BenchError> {
     let program = std::env::current_exe().map_err(BenchError::io("finding this program"))?;
     let work = WorkDir::create(&args.dir, 0, args.keep)?; // a killed child cannot remove its own files
@@ -62,7 +62,7 @@ pub(crate) fn sweep(
             let output = stored::run_child(command, "starting a child that measures", stop)?;
             let run = serde_json::from_str(&output);
             let run = run.map_err(|error| BenchError::Node(error.to_string()))?;
-            tell(&run);
+            on_report(&run);
             cells.runs.push(run);
         }
     }

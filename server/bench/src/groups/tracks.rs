@@ -42,7 +42,7 @@ impl Tracks {
         now
     }
 
-    pub fn note(&self, group: u32, leader: usize, at: Instant) {
+    pub fn record(&self, group: u32, leader: usize, at: Instant) {
         let (track, at) = (&self.groups[group as usize], self.nanos(at));
         let last = track.last.swap(at, Ordering::Relaxed);
         if self.died.load(Ordering::Acquire) == 0 {

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use serde_json::json;
 
-use super::super::measure::{Figure, Spent, count_f64, max_rss_mib, proc_number};
+use super::super::measure::{Counters, Figure, count_f64, max_rss_mib, proc_number};
 use super::{Fields, put};
 
 /// The clock ticks per second of the CPU times in `/proc` (`USER_HZ`).
@@ -14,7 +14,7 @@ const TICKS_PER_S: f64 = 100.0;
 /// The values of all counters at one moment.
 pub(super) struct Sample {
     pub at: Instant,
-    spent: Spent,
+    spent: Counters,
     /// The bytes and packets that the loopback interface has received, including those of other programs.
     loopback: [u64; 2],
     /// User and system time of this process.
@@ -27,7 +27,7 @@ pub(super) struct Sample {
 /// The differences between two samples, and the rates that follow from them.
 pub(super) struct Window {
     seconds: f64,
-    spent: Spent,
+    spent: Counters,
     ops: f64,
     pub cpu_percent: f64,
     pub cpu_us_each: f64,
@@ -42,7 +42,7 @@ impl Sample {
     pub fn take(dir: &Path, syncs: u64) -> Self {
         Self {
             at: Instant::now(),
-            spent: Spent::now(dir, syncs),
+            spent: Counters::now(dir, syncs),
             loopback: counters("/proc/self/net/dev", " lo:", 0),
             own_ticks: counters("/proc/self/stat", ")", 11),
             machine_ticks: counters("/proc/stat", "cpu ", 0),
@@ -74,7 +74,7 @@ impl Window {
         self.ops / count_f64(self.spent.syncs)
     }
 
-    fn tell_processor(&self, fields: &mut Fields) {
+    fn record_cpu(&self, fields: &mut Fields) {
         let [user, system] = self.own_ticks;
         put(fields, "cpu_user_s", &Figure(user / TICKS_PER_S));
         put(fields, "cpu_sys_s", &Figure(system / TICKS_PER_S));
@@ -90,7 +90,7 @@ impl Window {
         put(fields, "machine", &machine);
     }
 
-    pub fn tell(&self, fields: &mut Fields) {
+    pub fn record(&self, fields: &mut Fields) {
         let written = count_f64(self.spent.write_bytes);
         put(fields, "window_s", &Figure(self.seconds));
         put(fields, "fsyncs", &self.spent.syncs);
@@ -101,7 +101,7 @@ impl Window {
         put(fields, "device_flushes", &self.spent.device_flushes);
         let packets = |per: f64| Figure(self.packets / per);
         put(fields, "loopback_packets_per_s", &packets(self.seconds));
-        self.tell_processor(fields);
+        self.record_cpu(fields);
         if self.ops > 0.0 {
             put(fields, "loopback_packets_per_op", &packets(self.ops));
             let syncs = count_f64(self.spent.syncs) / self.ops;

@@ -22,9 +22,9 @@ pub(super) struct Search {
 ///
 /// The number doubles up to `max`, and is bisected after the first failure. It starts low, because an overload in the first run
 /// would distort the later ones.
-fn next(passed: u32, failed: Option<u32>, most: u32) -> Option<u32> {
+fn next(passed: u32, failed: Option<u32>, max: u32) -> Option<u32> {
     match failed {
-        None => (passed < most).then(|| (2 * passed).clamp(most.div_ceil(8), most)),
+        None => (passed < max).then(|| (2 * passed).clamp(max.div_ceil(8), max)),
         Some(failed) => {
             (failed - passed > (passed / PRECISION).max(1)).then(|| passed.midpoint(failed))
         }
@@ -33,7 +33,7 @@ fn next(passed: u32, failed: Option<u32>, most: u32) -> Option<u32> {
 
 impl Search {
     pub async fn run<F: Future<Output = Result<Report, Error>>>(
-        most: u32,
+        max: u32,
         bound: Duration,
         measure: impl Fn(u32) -> F,
     ) -> Result<Self, Error> {
@@ -42,7 +42,7 @@ impl Search {
             exceeded_at: None,
             runs: Vec::new(),
         };
-        while let Some(tenants) = next(search.capacity, search.exceeded_at, most) {
+        while let Some(tenants) = next(search.capacity, search.exceeded_at, max) {
             let report = match measure(tenants).await {
                 // Overloaded servers can fail during the setup.
                 Err(error) if search.capacity > 0 => {
@@ -89,14 +89,14 @@ mod tests {
 
     #[test]
     fn a_few_runs_find_any_capacity() {
-        for (most, capacity) in [1, 7, 1000]
+        for (max, capacity) in [1, 7, 1000]
             .into_iter()
-            .flat_map(|most| (0..=most).map(move |at| (most, at)))
+            .flat_map(|max| (0..=max).map(move |at| (max, at)))
         {
             let (mut passed, mut failed, mut runs) = (0, None, 0);
-            while let Some(tenants) = next(passed, failed, most) {
+            while let Some(tenants) = next(passed, failed, max) {
                 runs += 1;
-                assert!(runs <= 10 && (1..=most).contains(&tenants));
+                assert!(runs <= 10 && (1..=max).contains(&tenants));
                 if tenants <= capacity {
                     passed = tenants;
                 } else {
@@ -107,7 +107,7 @@ mod tests {
                 capacity - passed <= capacity / PRECISION,
                 "{passed} of {capacity}"
             );
-            assert_eq!(failed.is_none(), capacity == most);
+            assert_eq!(failed.is_none(), capacity == max);
         }
     }
 }

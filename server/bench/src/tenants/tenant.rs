@@ -318,16 +318,16 @@ impl Tenant {
                     request: Some(request_op::Request::RequestRange(self.get(object))),
                 }],
             };
-            let mut answer = client
+            let mut response = client
                 .kv()
                 .txn(self.request(client, txn))
                 .await?
                 .into_inner();
-            if answer.succeeded {
-                written.fetch_max(answer.header.unwrap_or_default().revision, Relaxed);
+            if response.succeeded {
+                written.fetch_max(response.header.unwrap_or_default().revision, Relaxed);
                 return Ok(());
             }
-            let found = match answer.responses.pop().and_then(|op| op.response) {
+            let found = match response.responses.pop().and_then(|op| op.response) {
                 Some(response_op::Response::ResponseRange(RangeResponse { mut kvs, .. })) => {
                     kvs.pop()
                 }

@@ -121,7 +121,7 @@ impl Watches {
                 *next = (response.header.unwrap_or_default().revision + 1).max(*next);
             }
             for event in &response.events {
-                match see(&self.tenant, event) {
+                match check_event(&self.tenant, event) {
                     Some(revision) => *next = revision + 1,
                     None => self.tenant.tally.count_wrong_event(),
                 }
@@ -131,7 +131,7 @@ impl Watches {
 }
 
 /// Records an event's latency. Returns its revision, or `None` unless it directly follows the previous event of its object.
-fn see(tenant: &Tenant, event: &Event) -> Option<i64> {
+fn check_event(tenant: &Tenant, event: &Event) -> Option<i64> {
     let kv = event.kv.as_ref()?;
     let last = tenant
         .object_of(&kv.key)?

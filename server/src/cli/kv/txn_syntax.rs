@@ -14,7 +14,7 @@ use multiraft_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
 };
 
-use super::kv_verbs::{NO_LIMIT, prefix_range};
+use super::kv_commands::{NO_LIMIT, prefix_range};
 use super::quoting::split_quoted;
 use crate::cli::{escape, print_note};
 
@@ -44,13 +44,13 @@ pub(super) fn parse_request(text: &str) -> Result<RequestOp, String> {
 
 /// A parsed argument.
 #[derive(Debug)]
-struct Reading<T> {
+struct Parsed<T> {
     meaning: T,
     /// A description of the chosen meaning, if the argument is ambiguous.
     note: Option<String>,
 }
 
-impl<T> Reading<T> {
+impl<T> Parsed<T> {
     fn announce(self, text: &str) -> T {
         if let Some(note) = self.note {
             print_note(&format!("note: `{text}` {note}"));
@@ -97,7 +97,7 @@ fn shown(bytes: &[u8]) -> String {
     format!("`{}`", escape(bytes))
 }
 
-fn read_compare(text: &str) -> Result<Reading<Compare>, String> {
+fn read_compare(text: &str) -> Result<Parsed<Compare>, String> {
     let (name, rest) = text.split_once('(').ok_or(COMPARISON_FORM)?;
     let (key, rest) = split_compared_key(rest).ok_or(COMPARISON_FORM)?;
     let split =
@@ -128,7 +128,7 @@ fn read_compare(text: &str) -> Result<Reading<Compare>, String> {
         ">" | ">=" => CompareResult::Greater,
         _ => CompareResult::Equal,
     };
-    Ok(Reading {
+    Ok(Parsed {
         meaning: Compare {
             result: result.into(),
             target: target.into(),
@@ -219,7 +219,7 @@ fn number(word: &Word, radix: u32) -> Option<i64> {
     i64::from_str_radix(std::str::from_utf8(&word.bytes).ok()?, radix).ok()
 }
 
-fn read_request(text: &str) -> Result<Reading<Request>, String> {
+fn read_request(text: &str) -> Result<Parsed<Request>, String> {
     let split = text.trim_start().split_once(char::is_whitespace);
     match split.ok_or(REQUEST_FORM)? {
         ("put", rest) => read_put(rest.trim_start()),
@@ -248,7 +248,7 @@ fn split_quoted_word(text: &str) -> Option<(Word, &str)> {
     Some((Word::quoted(bytes), rest))
 }
 
-fn read_put(text: &str) -> Result<Reading<Request>, String> {
+fn read_put(text: &str) -> Result<Parsed<Request>, String> {
     let bare = || {
         let (key, rest) = text.split_once(' ')?;
         Some((Word::literal(key, REQUEST_QUOTES), rest))
@@ -267,7 +267,7 @@ fn read_put(text: &str) -> Result<Reading<Request>, String> {
         shown(&key.bytes),
         shown(&value.bytes)
     );
-    Ok(Reading {
+    Ok(Parsed {
         note: (key.is_ambiguous || value.is_ambiguous || has_flag).then_some(note),
         meaning: Request::RequestPut(PutRequest {
             key: key.bytes,
@@ -282,7 +282,7 @@ fn read_range(
     text: &str,
     action: &str,
     request: fn(Bytes, Bytes) -> Request,
-) -> Result<Reading<Request>, String> {
+) -> Result<Parsed<Request>, String> {
     let is_range_flag = |word: &str| matches!(word, "--prefix" | "--from-key");
     let (key, after) = match (text.split_once(' '), text.rsplit_once(' ')) {
         (Some((flag, key)), _) | (_, Some((key, flag))) if is_range_flag(flag) => {
@@ -316,7 +316,7 @@ fn read_range(
             ((key.bytes, end.bytes), keys)
         }
     };
-    Ok(Reading {
+    Ok(Parsed {
         meaning: request(key, end),
         note: is_ambiguous.then(|| format!("{action} {keys}")),
     })

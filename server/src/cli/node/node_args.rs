@@ -22,7 +22,7 @@ impl NodeArgument {
 
 /// The arguments of the subcommands that set a node's mode, such as maintenance. The node never defaults to the endpoint.
 #[derive(Debug, Args)]
-pub(crate) struct WishArgs {
+pub(crate) struct NodeModeArgs {
     #[command(flatten)]
     argument: NodeArgument,
     /// The id of the node.
@@ -32,7 +32,7 @@ pub(crate) struct WishArgs {
     pub connection: ConnectionArgs,
 }
 
-impl WishArgs {
+impl NodeModeArgs {
     pub(crate) fn new(node: u32, connection: ConnectionArgs) -> Self {
         Self {
             argument: NodeArgument::default(),
@@ -101,7 +101,7 @@ pub(crate) struct MaintainArgs {
     #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = parse_millis)]
     pub millis: u64,
     #[command(flatten)]
-    pub node: WishArgs,
+    pub node: NodeModeArgs,
 }
 
 /// The arguments of `multiraft node decommission`.
@@ -123,7 +123,7 @@ pub(crate) struct MaintainArgs {
 )]
 pub(crate) struct Decommission {
     #[command(flatten)]
-    pub node: WishArgs,
+    pub node: NodeModeArgs,
     #[command(flatten)]
     pub wait: WaitArgs,
 }

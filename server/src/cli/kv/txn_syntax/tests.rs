@@ -4,7 +4,7 @@ use super::*;
 
 /// The key, the operator and the operand that are sent, and a `!` if there is a note.
 fn comparison(text: &str) -> String {
-    let Reading { meaning, note } = read_compare(text).unwrap();
+    let Parsed { meaning, note } = read_compare(text).unwrap();
     let (target, operand) = match meaning.target_union.clone().unwrap() {
         TargetUnion::Value(value) => (CompareTarget::Value, shown(&value)),
         TargetUnion::Version(number) => (CompareTarget::Version, number.to_string()),
@@ -20,15 +20,15 @@ fn comparison(text: &str) -> String {
 
 /// The verb, the key, and the value or the range's end, and a `!` if there is a note.
 fn request(text: &str) -> String {
-    let Reading { meaning, note } = read_request(text).unwrap();
-    let (verb, key, second) = match meaning {
+    let Parsed { meaning, note } = read_request(text).unwrap();
+    let (subcommand, key, second) = match meaning {
         Request::RequestPut(put) => ("put", put.key, put.value),
         Request::RequestRange(get) => ("get", get.key, get.range_end),
         Request::RequestDeleteRange(del) => ("del", del.key, del.range_end),
         Request::RequestTxn(_) => panic!("{text}"),
     };
     let mark = note.map_or("", |_| " !");
-    format!("{verb} {} {}{mark}", shown(&key), shown(&second))
+    format!("{subcommand} {} {}{mark}", shown(&key), shown(&second))
 }
 
 #[test]

@@ -9,7 +9,7 @@ use multiraft_server_client::import::Importer;
 use multiraft_server_client::import::takeover::{REVISION_GAP, Takeover, Target};
 use multiraft_server_service::config::values::parse_group;
 
-use super::backup_verbs::{BumpArgs, upload};
+use super::backup_commands::{BumpArgs, upload};
 use crate::cli::parsers::check_confirmed;
 use crate::cli::progress::show_progress;
 use crate::cli::record_text::{lines, print_changed, runs_on};

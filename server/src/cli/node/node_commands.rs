@@ -12,39 +12,39 @@ use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::text::{groups, nodes_phrase};
 use multiraft_server_client::{Survey, groups};
 
-use super::node_args::{Decommission, WishArgs};
-use crate::cli::group::member_verbs::members_are;
-use crate::cli::output::{print_answer, print_line, print_note};
+use super::node_args::{Decommission, NodeModeArgs};
+use crate::cli::group::member_commands::members_are;
+use crate::cli::output::{print_line, print_note, print_response};
 use crate::cli::progress::show_progress;
-use crate::cli::record_text::{print_changed, print_warnings, time_text, wish_text};
+use crate::cli::record_text::{mode_text, print_changed, print_warnings, time_text};
 use crate::cli::table::{fitted, table};
 use crate::cli::{ConnectionArgs, DrainArgs, Failure, consent, escape};
 
-pub(super) async fn wish(
+pub(super) async fn set_mode(
     what: &'static str,
-    args: &WishArgs,
-    wish: Wish,
+    args: &NodeModeArgs,
+    mode: Wish,
     maintenance_millis: u64,
 ) -> Result<(), Failure> {
     let directory = Directory::connect(what, &args.connection.options()).await?;
-    if wish == Wish::Retired {
+    if mode == Wish::Retired {
         let risks = consent::retirement(&directory, &[args.node()]).await?;
         consent::ask(what, &risks)?;
     }
     let request = UpdateNodeRequest {
         node_id: args.node(),
-        wish: wish.into(),
+        wish: mode.into(),
         maintenance_millis,
     };
     let changed = directory.update_node(request).await?;
-    print_changed(what, args.connection.json, &changed, &wishes(&changed))
+    print_changed(what, args.connection.json, &changed, &mode_lines(&changed))
 }
 
-fn wishes(changed: &Changed) -> String {
+fn mode_lines(changed: &Changed) -> String {
     let lines = changed
         .nodes
         .iter()
-        .map(|node| format!("node {} is {}", node.node_id, wish_text(node)));
+        .map(|node| format!("node {} is {}", node.node_id, mode_text(node)));
     lines.collect::<Vec<_>>().join("\n")
 }
 
@@ -80,16 +80,16 @@ pub(in crate::cli) async fn decommission(
         let progress = show_progress(format!("node {}", args.node()));
         changed.nodes = vec![directory.wait_until_retired(args.node(), progress).await?];
     }
-    print_answer(what, args.connection.json, &changed, &wishes(&changed))
+    print_response(what, args.connection.json, &changed, &mode_lines(&changed))
 }
 
 /// Runs `node decommission` in a cluster without a directory: removes the node from each of its groups, without a replacement.
 async fn remove_from_groups(node: u32, connection: &ConnectionArgs) -> Result<(), Failure> {
-    let mut unprinted = None; // a closed pipe does not stop the removals
+    let mut output_error = None; // a closed pipe does not stop the removals
     let on_removed = |group_id: u32, response: RemoveMemberResponse| {
         let text = members_are(&group_id.into(), &response.members);
-        let printed = print_answer("decommission", connection.json, &response, &text);
-        unprinted = unprinted.take().or(printed.err());
+        let printed = print_response("decommission", connection.json, &response, &text);
+        output_error = output_error.take().or(printed.err());
     };
     let quiet = connection.options().quiet();
     if let Ok(mut asked) = Survey::of(&quiet).await {
@@ -101,24 +101,24 @@ async fn remove_from_groups(node: u32, connection: &ConnectionArgs) -> Result<()
     let outcome = groups::decommission(node, &connection.options(), on_removed).await?;
     if !connection.json {
         let text = format!("node {node} was taken out of {}", groups(outcome.removed));
-        unprinted = unprinted.or(print_line(&text).err());
+        output_error = output_error.or(print_line(&text).err());
     }
     outcome.check_complete()?;
-    unprinted.map_or(Ok(()), Err)
+    output_error.map_or(Ok(()), Err)
 }
 
 /// Transfers all leaderships away from a node. Fails if the node still leads a group, so that a script does not go on to stop it.
 pub(in crate::cli) async fn drain(args: DrainArgs) -> Result<(), Failure> {
     let client = args.node.connect("drain").await?;
     let mut admin = client.admin();
-    let answer = admin.drain(client.request(DrainRequest {}));
-    let answer = client.answer("drain", answer).await?;
-    let kept = answer.kept.iter();
+    let response = admin.drain(client.request(DrainRequest {}));
+    let response = client.answer("drain", response).await?;
+    let kept = response.kept.iter();
     let kept = kept.map(|k| format!("\nstill leads group {}: {}", k.group_id, k.reason));
     let kept: String = kept.collect();
-    let text = format!("handed over {}{kept}", groups(answer.moved as usize));
-    print_answer("drain", args.node.connection.json, &answer, &text)?;
-    match answer.kept.len() {
+    let text = format!("handed over {}{kept}", groups(response.moved as usize));
+    print_response("drain", args.node.connection.json, &response, &text)?;
+    match response.kept.len() {
         0 => Ok(()),
         count => Err(Failure::Incomplete {
             what: "drain",
@@ -145,7 +145,7 @@ pub(super) async fn list(connection: &ConnectionArgs) -> Result<(), Failure> {
     }
     print_warnings(&survey.conflicts);
     let rows = fitted(rows, &["Raft", "leaders", "disk", "zone", "replicas"]);
-    print_answer(
+    print_response(
         "node list",
         connection.json,
         &survey,
@@ -175,7 +175,7 @@ fn row(node: &NodeState) -> [String; 9] {
         record.node_id.to_string(),
         escape(record.zone.as_bytes()),
         health,
-        wish_text(&record),
+        mode_text(&record),
         node.replicas.to_string(),
         node.leaders.to_string(),
         disk,

@@ -5,44 +5,44 @@ use multiraft_server_client::Options;
 use multiraft_server_client::text::groups;
 use multiraft_server_service::api::console::merge::unpack;
 
-use super::{Seen, look, print_once};
+use super::{View, fetch_view, print_once};
 use crate::cli::{ConnectionArgs, Failure};
 
 pub(crate) async fn check(connection: &ConnectionArgs) -> Result<(), Failure> {
-    let seen = widest_view(connection.options()).await?;
+    let view = widest_view(connection.options()).await?;
     // An outage takes precedence over a closed pipe, whose exit code is 0.
-    let printed = print_once(&seen, connection);
+    let printed = print_once(&view, connection);
     let what = "cluster status";
-    outage(&seen).map_or(printed, |message| Err(Failure::Refused { what, message }))
+    outage(&view).map_or(printed, |message| Err(Failure::Refused { what, message }))
 }
 
 /// Returns the view of the first endpoint that reaches a majority of the nodes, or else of the one that reaches the most.
 ///
 /// A partitioned node would report an outage of groups that the other endpoints still serve.
-async fn widest_view(mut options: Options) -> Result<Seen, Failure> {
-    let reached = |seen: &Seen| {
-        seen.overview
+async fn widest_view(mut options: Options) -> Result<View, Failure> {
+    let reached = |view: &View| {
+        view.overview
             .nodes
             .iter()
             .filter(|node| node.silence.is_empty())
             .count()
     };
-    let mut widest = look(&options).await?;
+    let mut widest = fetch_view(&options).await?;
     for endpoint in std::mem::take(&mut options.endpoints).into_iter().skip(1) {
         if 2 * reached(&widest) > widest.overview.nodes.len() {
             break;
         }
         options.endpoints = vec![endpoint];
-        if let Ok(seen) = look(&options).await
-            && reached(&seen) > reached(&widest)
+        if let Ok(view) = fetch_view(&options).await
+            && reached(&view) > reached(&widest)
         {
-            widest = seen;
+            widest = view;
         }
     }
     Ok(widest)
 }
 
-fn outage(Seen { overview, survey }: &Seen) -> Option<String> {
+fn outage(View { overview, survey }: &View) -> Option<String> {
     let states = overview.groups.iter().flat_map(unpack);
     let leaderless = states.filter(|(_, health)| *health == Health::NoLeader);
     match leaderless.count() + overview.stopped_groups as usize {

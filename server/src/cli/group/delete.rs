@@ -8,7 +8,7 @@ use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::{GroupRef, groups};
 use multiraft_server_service::config::values::parse_group;
 
-use crate::cli::output::{print_answer, print_line};
+use crate::cli::output::{print_line, print_response};
 use crate::cli::record_text::{group_title, lines, print_changed, runs_on, time_until};
 use crate::cli::{ConnectionArgs, DeleteArgs, Failure};
 
@@ -79,7 +79,7 @@ pub(super) async fn delete(args: DeleteArgs, flags: DeleteFlags) -> Result<(), F
         }
     };
     groups::delete(group, &options, on_removed).await?;
-    print_answer("delete", json, &LeaveResponse {}, &is_gone)
+    print_response("delete", json, &LeaveResponse {}, &is_gone)
 }
 
 fn is_kept(group: &GroupRecord) -> String {

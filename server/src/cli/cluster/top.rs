@@ -25,16 +25,16 @@ use crate::cli::wrap::terminal_width;
 use crate::cli::{ConnectionArgs, Failure, escape};
 use crate::stop::StopSignals;
 
-const PERIOD: Duration = Duration::from_secs(2);
+const REFRESH_PERIOD: Duration = Duration::from_secs(2);
 /// Upper bound for the lines of the map of groups. If one character stands for several groups, it shows the worst state.
 const MAP_LINES: usize = 4;
 /// The width of the screen when the output is a pipe, in columns.
 const PIPE_WIDTH: usize = 100;
-const LEAST_WIDTH: usize = 40;
+const MIN_TERMINAL_WIDTH: usize = 40;
 /// The width of a node's line without the directory's columns.
 const NODE_LINE_WIDTH: usize = 78;
 /// The symbol, colour and name of each [`Health`], indexed by its value.
-const LOOKS: [(&str, AnsiColors, &str); 6] = [
+const HEALTH_STYLES: [(&str, AnsiColors, &str); 6] = [
     ("·", AnsiColors::Green, "well"),
     ("m", AnsiColors::Cyan, "member missing"),
     ("L", AnsiColors::Yellow, "lagging"),
@@ -57,14 +57,14 @@ pub struct TopArgs {
 }
 
 /// The data for one screen.
-struct Seen {
+struct View {
     overview: OverviewResponse,
     /// The cluster's state according to its directory (its metadata group). `None` if the node is not enrolled in one.
     survey: Option<SurveyResponse>,
 }
 
 pub(crate) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Failure> {
-    let first = look(&connection.options()).await?;
+    let first = fetch_view(&connection.options()).await?;
     if *once || connection.json || !stdout().is_terminal() {
         return print_once(&first, connection);
     }
@@ -78,8 +78,8 @@ pub(crate) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Fa
     let showing = async {
         draw(&Ok(first))?;
         loop {
-            tokio::time::sleep(PERIOD).await;
-            draw(&look(&connection.options()).await)?;
+            tokio::time::sleep(REFRESH_PERIOD).await;
+            draw(&fetch_view(&connection.options()).await)?;
         }
     };
     let ended = tokio::select! {
@@ -95,32 +95,32 @@ pub(crate) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Fa
     ended
 }
 
-fn print_once(seen: &Seen, connection: &ConnectionArgs) -> Result<(), Failure> {
-    let text = screen(seen, screen_width()).join("\n");
-    print_data("top", connection.json, &seen.overview, &text)
+fn print_once(view: &View, connection: &ConnectionArgs) -> Result<(), Failure> {
+    let text = screen(view, screen_width()).join("\n");
+    print_data("top", connection.json, &view.overview, &text)
 }
 
 fn screen_width() -> usize {
-    terminal_width(&stdout()).map_or(PIPE_WIDTH, |width| width.max(LEAST_WIDTH))
+    terminal_width(&stdout()).map_or(PIPE_WIDTH, |width| width.max(MIN_TERMINAL_WIDTH))
 }
 
-async fn look(options: &Options) -> Result<Seen, Failure> {
+async fn fetch_view(options: &Options) -> Result<View, Failure> {
     let client = Client::connect_any(options).await?;
     let (mut console, mut directory) = (client.console(), client.directory());
     let (overview, survey) = tokio::join!(
         client.answer("top", console.overview(OverviewRequest {})),
         client.answer("top", directory.survey(SurveyRequest {}))
     );
-    Ok(Seen {
+    Ok(View {
         overview: overview?,
         survey: survey.ok(),
     })
 }
 
-fn draw(seen: &Result<Seen, Failure>) -> Result<(), Failure> {
+fn draw(view: &Result<View, Failure>) -> Result<(), Failure> {
     let (_, height) = terminal::size()?;
-    let lines = match seen {
-        Ok(seen) => screen(seen, screen_width()),
+    let lines = match view {
+        Ok(view) => screen(view, screen_width()),
         Err(failure) => vec![
             paint(Health::NoLeader, "No node answers. Trying again."),
             failure.to_string(),
@@ -146,7 +146,9 @@ fn draw(seen: &Result<Seen, Failure>) -> Result<(), Failure> {
 
 fn paint(health: Health, text: &str) -> String {
     plain(text)
-        .if_supports_color(Stream::Stdout, |text| text.color(LOOKS[health as usize].1))
+        .if_supports_color(Stream::Stdout, |text| {
+            text.color(HEALTH_STYLES[health as usize].1)
+        })
         .to_string()
 }
 
@@ -164,7 +166,7 @@ fn group_name(id: u32, name: &str) -> String {
     }
 }
 
-fn screen(Seen { overview, survey }: &Seen, width: usize) -> Vec<String> {
+fn screen(View { overview, survey }: &View, width: usize) -> Vec<String> {
     let mut lines = problems(&overview.problems, width);
     lines.push(String::new());
     if let Some(survey) = survey {
@@ -274,7 +276,7 @@ fn map(groups: &[Health], width: usize) -> Vec<String> {
     let mut sorted = groups.to_vec();
     sorted.sort_unstable();
     let counts = sorted.chunk_by(|a, b| a == b).rev().map(|same| {
-        let (sign, _, name) = LOOKS[same[0] as usize];
+        let (sign, _, name) = HEALTH_STYLES[same[0] as usize];
         paint(same[0], &format!("{sign} {} {name}", same.len()))
     });
     let scale = match each {
@@ -290,7 +292,7 @@ fn map(groups: &[Health], width: usize) -> Vec<String> {
         groups
             .iter()
             .max()
-            .map(|&worst| paint(worst, LOOKS[worst as usize].0))
+            .map(|&worst| paint(worst, HEALTH_STYLES[worst as usize].0))
     };
     let lines = groups
         .chunks(each * width)

@@ -12,7 +12,7 @@ use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::text::nodes_phrase;
 use multiraft_server_service::config::values::parse_group;
 
-use crate::cli::output::print_answer;
+use crate::cli::output::print_response;
 use crate::cli::progress::{WaitArgs, show_progress};
 use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, runs_on};
 use crate::cli::{ConnectionArgs, Failure, consent};
@@ -102,7 +102,7 @@ pub(super) async fn move_group(args: MoveArgs) -> Result<(), Failure> {
         }
         lines(&changed.groups, runs_on)
     };
-    print_answer("move", args.connection.json, &changed, &text)
+    print_response("move", args.connection.json, &changed, &text)
 }
 
 /// Puts pinned groups under the planner's control. If one group is rejected, the others are still processed.
@@ -123,10 +123,10 @@ pub(super) async fn manage(args: ManageArgs) -> Result<(), Failure> {
         ..UpdateGroupRequest::default()
     });
     let calls = stream::iter(requests).map(|request| directory.update_group(request));
-    let mut answers = calls.buffered(CALLS_AT_ONCE);
+    let mut responses = calls.buffered(CALLS_AT_ONCE);
     let (mut all, mut warnings) = (Changed::default(), BTreeSet::new());
-    while let Some(answer) = answers.next().await {
-        match answer {
+    while let Some(response) = responses.next().await {
+        match response {
             Ok(changed) => {
                 all.groups.extend(changed.groups);
                 warnings.extend(changed.warnings);

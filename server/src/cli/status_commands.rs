@@ -63,11 +63,11 @@ async fn show_each<N>(
     ask: impl AsyncFn(&N) -> Result<StatusResponse, Error>,
     table: fn(&[StatusResponse]) -> String,
 ) -> Result<(), Failure> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut failed: Option<Failure> = None;
     for node in nodes {
         match ask(node).await {
-            Ok(answer) => answers.push(answer),
+            Ok(response) => responses.push(response),
             Err(failure) => {
                 if let Some(earlier) = failed.replace(failure.into()) {
                     earlier.report();
@@ -75,21 +75,21 @@ async fn show_each<N>(
             }
         }
     }
-    print(args, &answers, table)?;
+    print(args, &responses, table)?;
     failed.map_or(Ok(()), Err)
 }
 
 fn print(
     args: &ConnectionArgs,
-    answers: &[StatusResponse],
+    responses: &[StatusResponse],
     table: fn(&[StatusResponse]) -> String,
 ) -> Result<(), Failure> {
     if args.json {
-        for answer in answers {
-            print_line(&json_line("status", answer)?)?;
+        for response in responses {
+            print_line(&json_line("status", response)?)?;
         }
-    } else if !answers.is_empty() {
-        print_message(&table(answers))?;
+    } else if !responses.is_empty() {
+        print_message(&table(responses))?;
     }
     Ok(())
 }

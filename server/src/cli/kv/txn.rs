@@ -4,7 +4,7 @@ use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::response_op::Response;
 use multiraft_proto::etcdserverpb::{ResponseOp, TxnRequest};
 
-use super::kv_verbs::{connect, key_and_value};
+use super::kv_commands::{connect, key_and_value};
 use crate::cli::output::print_data;
 use crate::cli::{Failure, TxnArgs};
 
@@ -15,12 +15,17 @@ pub(super) async fn txn(args: TxnArgs) -> Result<(), Failure> {
         success: args.success,
         failure: args.failure,
     };
-    let answer = keys.write("txn", request, KvClient::txn).await?;
-    let held = if answer.succeeded { "then" } else { "else" };
-    let revision = answer.header.map_or(0, |header| header.revision);
+    let response = keys.write("txn", request, KvClient::txn).await?;
+    let held = if response.succeeded { "then" } else { "else" };
+    let revision = response.header.map_or(0, |header| header.revision);
     let mut text = vec![format!("{held}, revision {revision}")];
-    text.extend(answer.responses.iter().flat_map(lines));
-    print_data("txn", args.keys.connection.json, &answer, &text.join("\n"))
+    text.extend(response.responses.iter().flat_map(lines));
+    print_data(
+        "txn",
+        args.keys.connection.json,
+        &response,
+        &text.join("\n"),
+    )
 }
 
 /// Returns the output lines for the result of one request in the transaction.

@@ -11,13 +11,13 @@ use multiraft_server_client::text::{groups, nodes_phrase};
 use multiraft_server_service::node::founding_order;
 
 use super::Settings;
-use crate::cli::output::{print_answer, print_note};
+use crate::cli::output::{print_note, print_response};
 use crate::cli::record_text::{print_changed, print_warnings, time_text};
 use crate::cli::{ConnectionArgs, Failure, escape};
 
 const NO_WAY_BACK: &str = "note: an enrolled disk cannot go back to release 0.1.1 or earlier";
 /// The default timeout of `--waiting-seat`. The other nodes may still be starting, and their names may not resolve yet.
-const FOUNDING_PATIENCE: Duration = Duration::from_secs(120);
+const FOUNDING_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Creates the directory through the endpoints, or through a local node if `seat` is given.
 ///
@@ -32,7 +32,7 @@ pub(super) async fn init(
         Some(dir) => founding_order::order(
             dir,
             &request,
-            connection.timeout.unwrap_or(FOUNDING_PATIENCE),
+            connection.timeout.unwrap_or(FOUNDING_TIMEOUT),
             |reason| print_note(&format!("waiting: {}", escape(reason.as_bytes()))),
         )
         .await
@@ -75,7 +75,7 @@ fn print_adoption(
         (false, false) => format!("{nodes} {are} enrolled, with {count}"),
     };
     print_warnings(&found.conflicts);
-    print_answer(what, connection.json, found, &text)?;
+    print_response(what, connection.json, found, &text)?;
     if found.obstacles.is_empty() {
         return Ok(());
     }

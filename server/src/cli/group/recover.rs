@@ -6,7 +6,7 @@ use multiraft_proto::admin::GroupStatus;
 use multiraft_server_client::groups::{Plan, Recovery};
 use multiraft_server_client::text::members_text;
 
-use crate::cli::output::{print_answer, print_message};
+use crate::cli::output::{print_message, print_response};
 use crate::cli::record_text::nodes_text;
 use crate::cli::status_table::role_text;
 use crate::cli::{Failure, RecoverArgs};
@@ -18,18 +18,18 @@ pub(in crate::cli) async fn recover_quorum(args: RecoverArgs) -> Result<(), Fail
     let Some(confirm) = &args.confirm else {
         return print_message(&plan_text(plan));
     };
-    let answer = recovery.execute(confirm).await?;
+    let response = recovery.execute(confirm).await?;
     let text = format!(
         "node {} leads group {} in term {}; its members are {}\nDestroy the data of the nodes that \
          were lost before any of them is started again: {}\nRecover their other groups first\n\
          An enrolled node that still runs keeps its writes for a day, in `outcasts` in its data directory: save those files first",
         plan.survivors[plan.best].0,
         args.group,
-        answer.term,
-        members_text(&answer.members),
+        response.term,
+        members_text(&response.members),
         nodes_text(&plan.lost),
     );
-    print_answer("recover-quorum", args.connection.json, &answer, &text)
+    print_response("recover-quorum", args.connection.json, &response, &text)
 }
 
 fn plan_text(plan: &Plan) -> String {

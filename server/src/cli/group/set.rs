@@ -7,9 +7,9 @@ use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::{Client, GroupRef, groups};
 use multiraft_server_service::config::values::parse_group;
 
-use super::delete_verb::ForceArgs;
+use super::delete::ForceArgs;
 use super::policy_args::PolicyArgs;
-use crate::cli::output::print_answer;
+use crate::cli::output::print_response;
 use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, settings};
 use crate::cli::{ConnectionArgs, Failure, RenameArgs, consent};
 
@@ -60,8 +60,8 @@ pub(super) async fn set(args: SetArgs) -> Result<(), Failure> {
     }
     policy.warn_of_missing_unit();
     let Some(directory) = policy.directory("set", &connection).await? else {
-        let text = give_port(&group, port.unwrap_or_default(), &connection).await?;
-        return print_answer("set", connection.json, &SetGroupPortResponse {}, &text);
+        let text = set_port(&group, port.unwrap_or_default(), &connection).await?;
+        return print_response("set", connection.json, &SetGroupPortResponse {}, &text);
     };
     let request = policy.update(&group, port);
     if request.voters != 0 {
@@ -77,7 +77,7 @@ pub(super) async fn set(args: SetArgs) -> Result<(), Failure> {
     if let Some(port) = port {
         text.push(await_port(&group, port, &connection).await?);
     }
-    print_answer("set", connection.json, &changed, &text.join("\n"))
+    print_response("set", connection.json, &changed, &text.join("\n"))
 }
 
 fn has_settings(group: &GroupRecord) -> String {
@@ -86,7 +86,7 @@ fn has_settings(group: &GroupRecord) -> String {
 }
 
 /// Sets a group's port in a cluster without a directory. Returns a message with the addresses that serve the port.
-pub(super) async fn give_port(
+pub(super) async fn set_port(
     group: &GroupRef,
     port: u16,
     connection: &ConnectionArgs,
@@ -135,7 +135,7 @@ pub(super) async fn rename(args: RenameArgs, fence: ForceArgs) -> Result<(), Fai
     let is_called = |group_id: u32| format!("group {group_id} is called {}", args.name);
     let Some(directory) = Directory::find("rename", &options).await? else {
         let group_id = groups::rename(&args.group, &args.name, &options).await?;
-        return print_answer("rename", json, &NameGroupResponse {}, &is_called(group_id));
+        return print_response("rename", json, &NameGroupResponse {}, &is_called(group_id));
     };
     let request = UpdateGroupRequest {
         group: args.group.to_string(),

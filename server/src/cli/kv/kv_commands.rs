@@ -14,7 +14,7 @@ use multiraft_proto::mvccpb::KeyValue;
 use multiraft_proto::mvccpb::event::EventType;
 use tokio_stream::StreamExt;
 
-use crate::cli::output::{print_answer, print_value};
+use crate::cli::output::{print_response, print_value};
 use crate::cli::{
     DelArgs, Failure, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, PutArgs, escape, json_line,
     print_line,
@@ -88,23 +88,23 @@ pub(in crate::cli) async fn put(args: PutArgs) -> Result<(), Failure> {
         value,
         ..PutRequest::default()
     };
-    let answer = keys.write("put", request, KvClient::put).await?;
-    let revision = answer.header.map_or(0, |header| header.revision);
+    let response = keys.write("put", request, KvClient::put).await?;
+    let revision = response.header.map_or(0, |header| header.revision);
     let text = format!("OK, revision {revision}");
-    print_answer("put", args.keys.connection.json, &answer, &text)
+    print_response("put", args.keys.connection.json, &response, &text)
 }
 
 pub(super) async fn get(args: GetArgs) -> Result<(), Failure> {
     let request = range_request(&args);
     let (key, is_one) = (request.key.clone(), request.range_end.is_empty());
-    let answer = read("get", &args.keys, request).await?;
+    let response = read("get", &args.keys, request).await?;
     if !is_one || args.keys.connection.json || args.count_only || args.keys_only {
-        print_range(&args, &answer)?;
-    } else if let Some(kv) = answer.kvs.first() {
+        print_range(&args, &response)?;
+    } else if let Some(kv) = response.kvs.first() {
         print_value(&kv.value)?;
     }
     let is_counted = args.count_only && !args.keys.connection.json;
-    if is_one && answer.count == 0 && !is_counted {
+    if is_one && response.count == 0 && !is_counted {
         return Err(Failure::NoSuchKey {
             key: escape(&key),
             group: args.keys.group,
@@ -127,15 +127,15 @@ pub(in crate::cli) fn range_request(args: &GetArgs) -> RangeRequest {
     }
 }
 
-pub(in crate::cli) fn print_range(args: &GetArgs, answer: &RangeResponse) -> Result<(), Failure> {
+pub(in crate::cli) fn print_range(args: &GetArgs, response: &RangeResponse) -> Result<(), Failure> {
     if args.keys.connection.json {
-        print_line(&json_line("get", answer)?)
+        print_line(&json_line("get", response)?)
     } else if args.count_only {
-        print_line(&answer.count.to_string())
+        print_line(&response.count.to_string())
     } else if args.keys_only {
-        print_lines(answer.kvs.iter().map(|kv| escape(&kv.key)))
+        print_lines(response.kvs.iter().map(|kv| escape(&kv.key)))
     } else {
-        print_lines(answer.kvs.iter().map(key_and_value))
+        print_lines(response.kvs.iter().map(key_and_value))
     }
 }
 
@@ -155,9 +155,9 @@ pub(in crate::cli) async fn del(args: DelArgs) -> Result<(), Failure> {
         range_end,
         prev_kv: false,
     };
-    let answer = keys.write("del", request, KvClient::delete_range).await?;
-    let text = format!("deleted {}", answer.deleted);
-    print_answer("del", args.keys.connection.json, &answer, &text)
+    let response = keys.write("del", request, KvClient::delete_range).await?;
+    let text = format!("deleted {}", response.deleted);
+    print_response("del", args.keys.connection.json, &response, &text)
 }
 
 /// Returns the key and the range end for `get` and `watch`. Without a key, the range begins at the first key.
@@ -213,13 +213,13 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
     request.metadata_mut().remove("grpc-timeout"); // a watch has no deadline
     let mut watch = client.watch();
     let mut changes = client.answer("watch", watch.watch(request)).await?;
-    while let Some(answer) =
+    while let Some(response) =
         (changes.message().await).map_err(|status| client.failure("watch", status))?
     {
         if args.keys.connection.json {
-            print_line(&json_line("watch", &answer)?)?;
+            print_line(&json_line("watch", &response)?)?;
         } else {
-            let events = answer.events.iter().filter_map(|event| {
+            let events = response.events.iter().filter_map(|event| {
                 let kv = event.kv.as_ref()?;
                 Some(match event.r#type() {
                     EventType::Put => format!("{} put {}", kv.mod_revision, key_and_value(kv)),
@@ -228,11 +228,13 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
             });
             print_lines(events)?;
         }
-        if answer.canceled {
+        if response.canceled {
             return Err(Failure::Refused {
                 what: "watch",
-                message: match answer.compact_revision {
-                    first if first == 0 || !answer.cancel_reason.is_empty() => answer.cancel_reason,
+                message: match response.compact_revision {
+                    first if first == 0 || !response.cancel_reason.is_empty() => {
+                        response.cancel_reason
+                    }
                     first => format!(
                         "the history before revision {first} is gone: watch from there with --rev {first}"
                     ),
@@ -249,16 +251,16 @@ pub(super) async fn compact(args: KeyCompactArgs) -> Result<(), Failure> {
     let revision = if let Some(revision) = args.revision {
         revision
     } else {
-        let answer = keys.read("compact", revision_request()).await?;
-        answer.header.map_or(0, |header| header.revision)
+        let response = keys.read("compact", revision_request()).await?;
+        response.header.map_or(0, |header| header.revision)
     };
     let request = CompactionRequest {
         revision,
         physical: false,
     };
-    let answer = keys.write("compact", request, KvClient::compact).await?;
+    let response = keys.write("compact", request, KvClient::compact).await?;
     let text = format!("the history begins with revision {revision}");
-    print_answer("compact", args.keys.connection.json, &answer, &text)
+    print_response("compact", args.keys.connection.json, &response, &text)
 }
 
 pub(super) async fn connect(keys: &KeyArgs) -> Result<KeyClient<'_>, Failure> {

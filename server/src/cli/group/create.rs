@@ -13,8 +13,8 @@ use multiraft_server_client::{GroupRef, groups};
 use multiraft_server_service::config::values::parse_group;
 
 use super::policy_args::PolicyArgs;
-use super::set_verb::{await_port, give_port};
-use crate::cli::output::{print_answer, print_message, print_note};
+use super::set::{await_port, set_port};
+use crate::cli::output::{print_message, print_note, print_response};
 use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, runs_on};
 use crate::cli::{CreateArgs, Failure};
 
@@ -63,21 +63,21 @@ pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), F
         .into_iter()
         .partition(|group| directory.is_none() || is_by_hand(group));
     // An output error, such as a closed pipe, is reported at the end, so that the remaining groups are still created.
-    let mut unprinted = None;
-    let mut go_on = |outcome| match outcome {
+    let mut output_error = None;
+    let mut defer_output_error = |outcome| match outcome {
         Err(failure @ Failure::Output(_)) => {
-            unprinted = Some(failure);
+            output_error = Some(failure);
             Ok(())
         }
         outcome => outcome,
     };
     if let Some(directory) = directory.as_ref().filter(|_| !planned.is_empty()) {
-        go_on(create_planned(directory, &planned, &args, &flags).await)?;
+        defer_output_error(create_planned(directory, &planned, &args, &flags).await)?;
     }
     for group in by_hand {
-        go_on(create_by_hand(directory.as_ref(), group, &args, &flags).await)?;
+        defer_output_error(create_by_hand(directory.as_ref(), group, &args, &flags).await)?;
     }
-    unprinted.map_or(Ok(()), Err)
+    output_error.map_or(Ok(()), Err)
 }
 
 async fn create_planned(
@@ -137,19 +137,19 @@ async fn create_by_hand(
         GroupRef::Id(_) => format!("group {group_id} runs on {noun} {nodes}"),
         GroupRef::Name(name) => format!("group {name} (id {group_id}) runs on {noun} {nodes}"),
     };
-    let printed = print_answer("create", connection.json, &BootstrapResponse {}, &text);
+    let printed = print_response("create", connection.json, &BootstrapResponse {}, &text);
     if let Some(directory) = directory {
-        settle(directory, group, flags).await?;
+        apply_settings(directory, group, flags).await?;
     }
     match (flags.port, directory) {
         (Some(port), Some(_)) => print_port(args, &await_port(group, port, connection).await?),
-        (Some(port), None) => print_port(args, &give_port(group, port, connection).await?),
+        (Some(port), None) => print_port(args, &set_port(group, port, connection).await?),
         (None, _) => printed,
     }
 }
 
 /// Waits until the directory lists a group that was placed by hand, so that the next command finds it. Then applies its settings.
-async fn settle(
+async fn apply_settings(
     directory: &Directory,
     group: &GroupRef,
     flags: &CreateFlags,

@@ -13,7 +13,7 @@ use multiraft_server_client::import::follow::{Follower, Leases, Target};
 use multiraft_server_client::import::{Importer, NewGroup, Source};
 
 use crate::cli::export_file::{Destination, partial_file};
-use crate::cli::output::{print_answer, print_note};
+use crate::cli::output::{print_note, print_response};
 use crate::cli::{ExportArgs, Failure, ImportArgs, escape, print_line};
 use crate::stop::StopSignals;
 
@@ -25,7 +25,7 @@ pub(super) async fn export(args: ExportArgs) -> Result<(), Failure> {
         args.file.display(),
         describe(&backup)
     );
-    print_answer("export", args.connection.json, &backup, &text)
+    print_response("export", args.connection.json, &backup, &text)
 }
 
 /// Downloads the snapshot into a temporary file, and renames that file when it is complete.
@@ -97,7 +97,7 @@ pub(super) fn announce(
 ) -> Result<(), Failure> {
     let backup = response.backup.clone().unwrap_or_default();
     let text = format!("{text}: {}", describe(&backup));
-    print_answer("import", args.connection.json, &backup, &text)
+    print_response("import", args.connection.json, &backup, &text)
 }
 
 async fn import_and_follow(
@@ -164,7 +164,7 @@ async fn follow(
     let text = format!(
         "the etcd and group {group} agree at revision {revision}: its clients can go to the group now"
     );
-    print_answer("import", json, &agreed, &text)
+    print_response("import", json, &agreed, &text)
 }
 
 /// Starts a group on one node, with a snapshot from the file, or from the live etcd if no file is given.

@@ -6,7 +6,7 @@ use multiraft_proto::cluster::{Blocked, MoveState, PlanRequest, PlanResponse};
 use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::text::group_label;
 
-use crate::cli::output::print_answer;
+use crate::cli::output::print_response;
 use crate::cli::record_text::{move_text, under_way};
 use crate::cli::table::{fitted, table};
 use crate::cli::{ConnectionArgs, Failure, escape};
@@ -54,7 +54,7 @@ pub(super) async fn plan(args: PlanArgs) -> Result<(), Failure> {
     });
     let without_nodes = without.map(|node| node.node_id).collect();
     let plan = directory.plan(PlanRequest { without_nodes }).await?;
-    print_answer(what, args.connection.json, &plan, &text(&plan))
+    print_response(what, args.connection.json, &plan, &text(&plan))
 }
 
 fn text(plan: &PlanResponse) -> String {

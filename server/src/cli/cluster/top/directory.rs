@@ -10,11 +10,11 @@ use super::{group_name, node_head, node_line, paint, plain};
 use crate::cli::record_text::{move_text, under_way};
 
 /// Upper bound for the listed moves, and separately for the listed blocked groups.
-const MOST_LISTED: usize = 6;
+const MAX_LISTED: usize = 6;
 
 /// Returns a line with the directory's leader, followed by the nodes grouped by zone.
 pub(super) fn nodes(survey: &SurveyResponse, nodes: &[Node], width: usize) -> Vec<String> {
-    let columns = |health: &str, wish: &str| format!("{health:<9}{wish:<13}");
+    let columns = |health: &str, mode: &str| format!("{health:<9}{mode:<13}");
     let mut zones = BTreeMap::<&str, Vec<String>>::new();
     for state in &survey.nodes {
         let Some(record) = state.record.as_ref().filter(|r| r.wish() != Wish::Retired) else {
@@ -67,13 +67,13 @@ fn section(title: &str, count: u32, rows: impl Iterator<Item = String>) -> Vec<S
     if count == 0 {
         return Vec::new();
     }
-    let hint = if count as usize > MOST_LISTED {
+    let hint = if count as usize > MAX_LISTED {
         ", `multiraft cluster plan` lists more"
     } else {
         ""
     };
     let head = [String::new(), format!("{count} {title}{hint}")];
-    head.into_iter().chain(rows.take(MOST_LISTED)).collect()
+    head.into_iter().chain(rows.take(MAX_LISTED)).collect()
 }
 
 #[cfg(test)]

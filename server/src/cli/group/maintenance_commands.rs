@@ -3,7 +3,7 @@
 use multiraft_proto::admin::{CompactLogRequest, MakeSnapshotRequest, TransferLeadershipRequest};
 use multiraft_server_client::Client;
 
-use crate::cli::output::{print_answer, print_note};
+use crate::cli::output::{print_note, print_response};
 use crate::cli::{Failure, ReplicaArgs, TransferArgs};
 
 pub(in crate::cli) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
@@ -14,13 +14,13 @@ pub(in crate::cli) async fn transfer(args: TransferArgs) -> Result<(), Failure> 
         group_id,
         node_id: args.to,
     });
-    let answer = admin.transfer_leadership(request);
-    let answer = client.answer("transfer", answer).await?;
+    let response = admin.transfer_leadership(request);
+    let response = client.answer("transfer", response).await?;
     let text = format!(
         "node {} leads group {} in term {}",
-        args.to, args.group, answer.term
+        args.to, args.group, response.term
     );
-    print_answer("transfer", args.connection.json, &answer, &text)
+    print_response("transfer", args.connection.json, &response, &text)
 }
 
 /// Connects to the selected node, and returns the client and the group's id.
@@ -46,25 +46,25 @@ async fn replica(what: &'static str, args: &ReplicaArgs) -> Result<(Client, u32)
 pub(in crate::cli) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
     let (client, group_id) = replica("snapshot", &args).await?;
     let request = client.request(MakeSnapshotRequest { group_id });
-    let answer = client
+    let response = client
         .answer("snapshot", client.admin().make_snapshot(request))
         .await?;
     let text = format!(
         "the snapshot of group {} covers entry {}",
-        args.group, answer.index
+        args.group, response.index
     );
-    print_answer("snapshot", args.node.connection.json, &answer, &text)
+    print_response("snapshot", args.node.connection.json, &response, &text)
 }
 
 pub(in crate::cli) async fn compact_log(args: ReplicaArgs) -> Result<(), Failure> {
     let (client, group_id) = replica("compact-log", &args).await?;
     let request = client.request(CompactLogRequest { group_id });
-    let answer = client
+    let response = client
         .answer("compact-log", client.admin().compact_log(request))
         .await?;
     let text = format!(
         "the log of group {} begins with entry {}",
-        args.group, answer.first_index
+        args.group, response.first_index
     );
-    print_answer("compact-log", args.node.connection.json, &answer, &text)
+    print_response("compact-log", args.node.connection.json, &response, &text)
 }

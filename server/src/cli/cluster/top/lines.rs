@@ -19,7 +19,7 @@ pub(super) fn clipped(line: String, width: usize) -> String {
 mod tests {
     use multiraft_proto::console::{Activity, Event, Node, OverviewResponse, Problem};
 
-    use super::super::{Seen, screen};
+    use super::super::{View, screen};
 
     #[test]
     fn long_problems_silences_and_events_fit_80_columns() {
@@ -44,11 +44,11 @@ mod tests {
             }),
             ..OverviewResponse::default()
         };
-        let seen = Seen {
+        let view = View {
             overview,
             survey: None,
         };
-        let text = owo_colors::with_override(false, || screen(&seen, 80).join("\n"));
+        let text = owo_colors::with_override(false, || screen(&view, 80).join("\n"));
         assert!(
             text.lines().all(|line| line.chars().count() <= 80),
             "{text}"

@@ -6,7 +6,7 @@ use multiraft_server_client::cluster::adopt_for_join;
 use multiraft_server_client::text::members_text;
 use multiraft_server_client::{Client, GroupRef, groups};
 
-use crate::cli::output::print_answer;
+use crate::cli::output::print_response;
 use crate::cli::{AddArgs, Failure, JoinArgs, LeaveArgs, MemberArgs, consent};
 
 pub(in crate::cli) async fn promote(args: MemberArgs) -> Result<(), Failure> {
@@ -16,11 +16,11 @@ pub(in crate::cli) async fn promote(args: MemberArgs) -> Result<(), Failure> {
         group_id,
         node_id: args.node,
     });
-    let answer = client
+    let response = client
         .answer("promote", client.admin().promote_member(request))
         .await?;
-    let text = members_are(&args.group, &answer.members);
-    print_answer("promote", args.connection.json, &answer, &text)
+    let text = members_are(&args.group, &response.members);
+    print_response("promote", args.connection.json, &response, &text)
 }
 
 pub(in crate::cli) async fn demote(args: MemberArgs) -> Result<(), Failure> {
@@ -32,11 +32,11 @@ pub(in crate::cli) async fn demote(args: MemberArgs) -> Result<(), Failure> {
         group_id,
         node_id: args.node,
     });
-    let answer = client
+    let response = client
         .answer("demote", client.admin().demote_member(request))
         .await?;
-    let text = members_are(&args.group, &answer.members);
-    print_answer("demote", args.connection.json, &answer, &text)
+    let text = members_are(&args.group, &response.members);
+    print_response("demote", args.connection.json, &response, &text)
 }
 
 pub(in crate::cli) async fn remove(args: MemberArgs) -> Result<(), Failure> {
@@ -44,9 +44,9 @@ pub(in crate::cli) async fn remove(args: MemberArgs) -> Result<(), Failure> {
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
     let risks = consent::removal(&client, group_id, Some(args.node)).await;
     consent::ask("remove", &risks)?;
-    let answer = client.remove_member("remove", group_id, args.node).await?;
-    let text = members_are(&args.group, &answer.members);
-    print_answer("remove", args.connection.json, &answer, &text)
+    let response = client.remove_member("remove", group_id, args.node).await?;
+    let text = members_are(&args.group, &response.members);
+    print_response("remove", args.connection.json, &response, &text)
 }
 
 pub(in crate::cli) fn members_are(group: &GroupRef, members: &[MemberConfig]) -> String {
@@ -60,7 +60,7 @@ pub(in crate::cli) async fn add(args: AddArgs) -> Result<(), Failure> {
     let options = args.connection.options();
     let new = groups::add(&client, group_id, &args.new, raft_address, role, &options).await?;
     let text = format!("node {} is in group {}", new.node_id, args.group);
-    print_answer("add", args.connection.json, &JoinResponse {}, &text)
+    print_response("add", args.connection.json, &JoinResponse {}, &text)
 }
 
 pub(in crate::cli) async fn join(args: JoinArgs) -> Result<(), Failure> {
@@ -72,9 +72,9 @@ pub(in crate::cli) async fn join(args: JoinArgs) -> Result<(), Failure> {
             members: args.members,
         }),
     });
-    let answer = client.answer("join", client.node().join(request)).await?;
+    let response = client.answer("join", client.node().join(request)).await?;
     let text = format!("joined group {}", args.group);
-    print_answer("join", args.node.connection.json, &answer, &text)
+    print_response("join", args.node.connection.json, &response, &text)
 }
 
 pub(in crate::cli) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
@@ -85,7 +85,7 @@ pub(in crate::cli) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
     }
     consent::ask("leave", &consent::removal(&client, group_id, None).await)?;
     let request = client.request(LeaveRequest { group_id });
-    let answer = client.answer("leave", client.node().leave(request)).await?;
+    let response = client.answer("leave", client.node().leave(request)).await?;
     let text = format!("left group {}", args.group);
-    print_answer("leave", args.node.connection.json, &answer, &text)
+    print_response("leave", args.node.connection.json, &response, &text)
 }

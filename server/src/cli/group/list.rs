@@ -18,7 +18,7 @@ use crate::cli::status_table::{
     NO_GROUPS, OPTIONAL_IN_LIST, leader_text, list_table, newest_replicas, usage,
 };
 use crate::cli::table::{fitted, table};
-use crate::cli::{Failure, GroupListArgs, escape, status_verbs};
+use crate::cli::{Failure, GroupListArgs, escape, status_commands};
 
 /// A group's record in the directory, and the status of its most up-to-date replica if any has responded.
 type Row<'a> = (GroupRecord, Option<&'a GroupStatus>);
@@ -38,7 +38,7 @@ pub(super) async fn list(args: GroupListArgs, flags: ListFlags) -> Result<(), Fa
     } else if let Some(directory) = Directory::if_any("list", &options).await {
         directory
     } else {
-        return status_verbs::show(&args.connection, &[], list_table).await;
+        return status_commands::show(&args.connection, &[], list_table).await;
     };
     let request = ListGroupsRequest {
         groups: Vec::new(),
