@@ -17,7 +17,9 @@ use multiraft_server_service::config::{DEFAULT_GROUP, GROUP_DOMAIN};
 use multiraft_server_service::error::ELSEWHERE;
 use multiraft_server_service::groups::route::Routes;
 use tonic::transport::Uri;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
+
+use crate::status_message;
 
 /// A connection to one group, through one endpoint at a time.
 pub(crate) struct KeyClient<'a> {
@@ -216,8 +218,7 @@ fn missing_group_of_host(failure: &Error) -> Option<GroupRef> {
     };
     let host = host(endpoint)?;
     let group = group_below(&host, host.split_once('.')?.1)?;
-    let is_named = status.message().contains(&format!("group {group} "));
-    (status.code() == Code::NotFound && is_named).then_some(group)
+    status_message::reports_missing_group(status, &group).then_some(group)
 }
 
 /// Returns the group that a host name selects on a node whose `--group-domain` is `domain`.

@@ -8,6 +8,7 @@ use multiraft_server_client::etcd_error::EtcdError;
 use tonic::{Code, Status};
 
 use super::failure::chain;
+use crate::status_message;
 
 const UNKNOWN_OUTCOME: &str =
     "a write may have taken effect, or may do so later: read before you repeat it";
@@ -34,6 +35,7 @@ const NO_SPACE: &str = "the group is at its quota, unless `multiraft cluster sta
 const BUSY: &str = "the group is at its rate limit, or the node is busy: try again later. `multiraft group set GROUP \
     --rate UNITS` changes the limit (without a directory: `serve --group-rate`)";
 
+/// Returns the advice for a failed connection. `cause` is the error chain as text, which includes the TLS library's message.
 pub(super) fn for_connection(cause: &str) -> &'static str {
     if is_refused_certificate(cause) {
         return REFUSED_CERTIFICATE;
@@ -67,7 +69,6 @@ pub(super) fn for_timeout(what: &str) -> &'static str {
 }
 
 pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
-    let message = status.message();
     if let Some(error) = EtcdError::of(status) {
         return for_etcd_error(what, error);
     }
@@ -77,22 +78,17 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
     {
         return Some(REFUSED_CERTIFICATE);
     }
-    // The node's message already includes advice.
-    if message.contains("`multiraft ") || message.ends_with("replaced: try again") {
+    if status_message::includes_advice(status) {
         return None;
     }
     let concerns_directory = what.starts_with("cluster ") || what.starts_with("node ");
     Some(match status.code() {
-        Code::Unavailable
-            if message.contains("ask another node") || message.contains("ask a node") =>
-        {
-            OTHER_NODE
-        }
+        Code::Unavailable if status_message::suggests_other_node(status) => OTHER_NODE,
         Code::Unavailable | Code::NotFound if concerns_directory => "look at `multiraft node list`",
         // These codes come from the transport: the server has stopped, is not a node, or expects Raft or TLS on that port.
         Code::Unknown | Code::Cancelled if is_write(what) => CLOSED_DURING_WRITE,
         Code::Unknown | Code::Cancelled => CLOSED,
-        _ if message.contains("frame with invalid size") => WRONG_PROTOCOL,
+        _ if status_message::reports_invalid_frame(status) => WRONG_PROTOCOL,
         _ if concerns_directory => return None,
         Code::Unavailable => NO_QUORUM,
         Code::DeadlineExceeded => for_timeout(what),
