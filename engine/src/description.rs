@@ -33,7 +33,7 @@ pub enum Standing {
     Left,
     /// It is a member, or was one, but what it promised may be forgotten: its part of the log was given up
     /// after damage. Term, vote and membership are what could still be read of older ones. It has no say
-    /// until the group goes on without it (see [`crate::raft::lost`]).
+    /// until the group goes on without it (see [`crate::raft::extensions::quarantine`]).
     Lost,
 }
 

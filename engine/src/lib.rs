@@ -29,6 +29,7 @@ pub mod backoff;
 pub mod block;
 #[cfg_attr(doc, doc(hidden))]
 pub mod budget;
+mod compat;
 pub mod config;
 pub mod description;
 pub mod enrolment;

@@ -69,7 +69,7 @@ use crate::error::BootstrapError;
 use crate::events::SnapshotEvent;
 use crate::raft::Group;
 use crate::raft::effects::{Input, Snapshot};
-use crate::raft::incarnation::Identity;
+use crate::raft::extensions::incarnation::Identity;
 use crate::raft::membership::Membership;
 use crate::raft::message::Envelope;
 use crate::traits::{GroupWrite, Log, LogError, StoredGroup, Unsent, WriteBatch};

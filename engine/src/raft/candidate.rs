@@ -75,31 +75,6 @@ impl Group {
         self.configuration.may_lead(self.node) && has_state
     }
 
-    /// The ticks until this replica campaigns when its leader's node is gone. The voters take turns, in another order in
-    /// each group: two candidates at once may split the votes, and would then wait for a whole timeout.
-    pub(super) fn grace_after(&self, leader: NodeId) -> u32 {
-        let voters = self.configuration.voters.iter().copied();
-        let mut heirs: Vec<NodeId> = voters
-            .filter(|&id| id != leader && self.configuration.may_lead(id))
-            .collect();
-        // The remainder of this division has chosen the preferred leader.
-        let turn = self.id.0 as usize / (heirs.len() + 1);
-        let first = turn.checked_rem(heirs.len()).unwrap_or(0);
-        heirs.rotate_left(first);
-        let ahead = heirs.iter().take_while(|&&id| id != self.node);
-        let step = (self.limits.election_ticks / 3).max(1);
-        1 + ahead.map(|_| step).sum::<u32>()
-            + self.limits.election_priority * self.limits.election_ticks
-    }
-
-    /// The leader hands over: campaign at once, whatever the others heard (thesis §3.10). There is
-    /// no need to ask before, for nobody was cut off.
-    pub(super) fn on_timeout_now(&mut self) {
-        if matches!(self.role, Role::Follower) && self.may_campaign() {
-            self.become_candidate(true);
-        }
-    }
-
     fn become_pre_candidate(&mut self) {
         self.role = Role::PreCandidate(Candidate::default());
         if self.leader.is_some() {
@@ -109,7 +84,7 @@ impl Group {
     }
 
     /// A new term, and the first vote is our own: it counts once it is durable.
-    fn become_candidate(&mut self, transfer: bool) {
+    pub(super) fn become_candidate(&mut self, transfer: bool) {
         self.hard_state.term = self.hard_state.term.next();
         self.hard_state.vote = Some(self.node);
         self.role = Role::Candidate(Candidate::default());

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::conf_change::ConfChange;
-use super::joining::Wish;
+use super::extensions::joining::Wish;
 use super::membership::Membership;
 use super::message::{Envelope, JoinRefusal};
 use crate::block::Block;
@@ -110,9 +110,9 @@ pub enum Input {
     Import(Snapshot),
     /// Hand leadership over to this voter (thesis §3.10).
     TransferLeadership(NodeId),
-    /// Ask for the leadership that belongs to this replica: see [`super::preferred`].
+    /// Ask for the leadership that belongs to this replica: see [`super::extensions::placement`].
     WantLeadership,
-    /// Go on with only these members, without a quorum: see [`super::recovery`].
+    /// Go on with only these members, without a quorum: see [`super::extensions::recovery`].
     Recover(BTreeSet<NodeId>),
     /// The append to this peer that follows this entry never left the node.
     Unsent(NodeId, Index),

@@ -1,6 +1,5 @@
 //! What a follower does with a leader's messages.
 
-use super::effects::Snapshot;
 use super::message::{AppendResponse, Message};
 use super::read_index::ReadMode;
 use super::{Group, Role};
@@ -64,15 +63,6 @@ impl Group {
         } else {
             let response = AppendResponse::NoRoom { last };
             self.promise(from, Message::AppendEntriesResponse(response));
-        }
-    }
-
-    /// Entries from `cut` on are gone: what was written before proves nothing for what comes in
-    /// their place. Else: 1. entry 5 of term 1 is on its way to the disk; 2. entry 5 of term 2
-    /// replaces it; 3. the first write's completion would count the second as durable.
-    pub(super) fn on_cut(&mut self, cut: Index) {
-        for write in self.pending.iter_mut() {
-            write.last = write.last.min(cut.prev());
         }
     }
 
@@ -160,21 +150,6 @@ impl Group {
         self.send(leader, echo);
     }
 
-    /// Without state nothing can be applied. From zero on would mean that nothing of the log is here either.
-    pub(super) fn ask_for_state(&mut self, leader: NodeId) {
-        let missing = |from| Message::AppendEntriesResponse(AppendResponse::StateMissing { from });
-        let Some(barrier) = self.life.barrier() else {
-            return self.send(leader, missing(self.log.state_floor().max(Index(1))));
-        };
-        if barrier.entry.is_none() {
-            return self.ask_for_barrier([leader]);
-        }
-        // The leader would send a declined snapshot again.
-        let declined = barrier.declined.filter(|(term, _)| *term == self.term());
-        let from = declined.map_or(Index::ZERO, |(_, index)| index.next());
-        self.send(leader, missing(from));
-    }
-
     /// Word from the leader of our term. False from anybody else.
     pub(super) fn follow(&mut self, from: NodeId) -> bool {
         if matches!(self.role, Role::Leader(_)) || self.leader.is_some_and(|l| l != from) {
@@ -193,84 +168,6 @@ impl Group {
         self.rested_under = None;
         self.adopt_history(from);
         true
-    }
-
-    /// The state after entries that the leader no longer has (Raft §7). Whatever the outcome, the leader learns from
-    /// where it can go on: behind what is committed, as the snapshot's last entry is now. Never behind more. Else:
-    /// 1. a replica has an entry of an older leader behind the snapshot, and says that it agrees up to there;
-    /// 2. the leader tells it that its own entry at that index is committed; 3. the replica applies the other one.
-    pub(super) fn on_install_snapshot(&mut self, from: NodeId, snapshot: Snapshot) {
-        if !self.follow(from) {
-            return;
-        }
-        let term = self.term();
-        if let Some(barrier) = self.life.barrier_mut()
-            && !barrier.is_covered_by(&snapshot)
-        {
-            barrier.declined = barrier
-                .declined
-                .max(barrier.entry.map(|_| (term, snapshot.index)));
-            return self.ask_for_state(from);
-        }
-        self.install(snapshot);
-        let last = self.log.commit();
-        self.accept_up_to(from, last);
-    }
-
-    /// A new group begins with the state of another one, and in its term: nothing was logged or promised
-    /// here before.
-    pub(super) fn on_import(&mut self, snapshot: Snapshot) {
-        if self.hard_state.term != Term::ZERO || self.log.last() != Index::ZERO {
-            tracing::error!(group = %self.id, "an import into a group that has begun: ignored");
-            return;
-        }
-        self.hard_state.term = snapshot.term;
-        self.install(snapshot);
-    }
-
-    /// Takes a snapshot over unless it is stale, in a term yet to come, not for us, or our log has
-    /// its last entry: then everything before agrees too (log matching), and entries behind it are
-    /// kept, which we may have acknowledged.
-    fn install(&mut self, snapshot: Snapshot) {
-        let Snapshot { index, term, .. } = snapshot;
-        let is_sane = index.0 < u64::MAX / 2 && Term::ZERO < term && term <= self.hard_state.term;
-        let is_missed = self.log.is_state_missing() && index >= self.log.state_floor();
-        if (index <= self.log.commit() && !is_missed) || !is_sane {
-            return;
-        }
-        if self.log.term(index) == Some(term) {
-            if is_missed {
-                self.replace_state(snapshot);
-            } else {
-                self.log.commit_to(index);
-            }
-            return;
-        }
-        if index <= self.log.commit() {
-            tracing::error!(group = %self.id, %index, %term, "a snapshot against a committed entry: ignored");
-            return;
-        }
-        let configuration = snapshot.membership.configuration();
-        if !configuration.contains(self.node) {
-            tracing::warn!(group = %self.id, %index, "a snapshot of a membership without us: ignored");
-            return;
-        }
-        self.life.become_member();
-        self.log.restart_after(index, term);
-        for write in self.pending.iter_mut() {
-            write.last = Index::ZERO; // its entries are gone
-        }
-        self.set_membership(*snapshot.membership.clone());
-        self.effects().install = Some(snapshot);
-    }
-
-    /// Our log agrees with the snapshot, only the state before it is lost.
-    pub(super) fn replace_state(&mut self, snapshot: Snapshot) {
-        self.log.replace_state(snapshot.index);
-        if snapshot.membership.index > self.membership.index {
-            self.set_membership(*snapshot.membership.clone());
-        }
-        self.effects().install = Some(snapshot);
     }
 }
 

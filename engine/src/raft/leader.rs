@@ -2,19 +2,17 @@
 //! over, following its own configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use litemap::LiteMap;
 
-use super::conf_change::ConfChange;
 use super::effects::{Refusal, Source};
-use super::joining::Round;
+use super::extensions::joining::Round;
+use super::extensions::removal::Farewell;
 use super::message::{JoinRequest, Message};
 use super::progress::{Progress, Wanted};
 use super::quorum::{VoteResult, joint_vote};
 use super::read_index::{ReadMode, ReadRounds};
-use super::removal::Farewell;
 use super::{Group, Limits, OnRemoval, Role};
 use crate::block::EntryKind;
 use crate::small_queue::SmallQueue;
@@ -60,7 +58,7 @@ pub struct Leader {
     pub(super) timeout_now_sent: bool,
     /// The voter that was the first to acknowledge the last entry or read round.
     pub(super) fastest: Option<NodeId>,
-    /// The follower that this turn's quorum does without: see [`super::spare`].
+    /// The follower that this turn's quorum does without: see [`super::extensions::spare_follower`].
     pub(super) spare: Option<NodeId>,
     heartbeat_elapsed: u32,
     /// Where the log ended when heartbeats were last due.
@@ -298,13 +296,6 @@ impl Group {
         self.give_way();
     }
 
-    /// Whether the oldest write waits for so long that this replica can promise nothing. Such a one
-    /// neither leads nor campaigns: the others would vote for it, and its own vote would never count.
-    pub(super) fn has_stuck_disk(&self) -> bool {
-        let limit = self.limits.stuck_disk_ticks;
-        self.pending.front().is_some_and(|write| write.age >= limit)
-    }
-
     /// Whether it leads only survivors, without a quorum. Where they have become one it has to have their word as any leader:
     /// if one of them is lost as well, nobody else could ask for another recovery.
     pub(super) fn is_recovering(&self) -> bool {
@@ -383,130 +374,5 @@ impl Group {
         }
         leader.reads.on_echo(from, read_round);
         self.advance_reads();
-    }
-
-    /// Hands leadership to `to`, which must vote and have data: brings it up to date, then tells it
-    /// to campaign (thesis §3.10). Given up after an election timeout.
-    pub(super) fn on_transfer(&mut self, to: NodeId) {
-        if self.awaits_lease_end() {
-            return;
-        }
-        let last = self.log.last();
-        let may_lead = self.configuration.may_lead(to);
-        match &mut self.role {
-            Role::Leader(leader) => {
-                let Some(peer) = leader.peers.get_mut(&to).filter(|_| may_lead) else {
-                    if to == self.node {
-                        leader.transferee = None;
-                    }
-                    return;
-                };
-                if leader.transferee.replace(to) == Some(to) {
-                    return; // it is under way
-                }
-                leader.claimant = None;
-                self.election_elapsed = 0;
-                if peer.matched == last {
-                    leader.timeout_now_due = true;
-                } else {
-                    peer.want(Wanted::Append);
-                }
-            }
-            Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
-                if let Some(leader) = self.leader {
-                    self.send(leader, Message::TransferLeadership { to });
-                }
-            }
-        }
-    }
-
-    /// The transferee has everything: it campaigns at once, ahead of all timeouts.
-    pub(super) fn send_timeout_now(&mut self) {
-        let Role::Leader(leader) = &mut self.role else {
-            return;
-        };
-        if std::mem::take(&mut leader.timeout_now_due)
-            && let Some(to) = leader.transferee
-        {
-            leader.timeout_now_sent = true;
-            self.send(to, Message::TimeoutNow);
-        }
-    }
-
-    /// The apply stage has come to a change: from here on it counts.
-    pub(super) fn on_conf_change(&mut self, index: Index, change: &ConfChange) {
-        if index <= self.membership.index {
-            return; // applied again after a restart: the stored membership has it
-        }
-        self.judged = index;
-        match self.membership.changed(change, index) {
-            Ok(membership) => self.set_membership(membership),
-            Err(reason) => {
-                tracing::warn!(group = %self.id, %index, %reason, "configuration change without effect");
-            }
-        }
-        if change.formats.contains_key(&self.node) {
-            self.advance_join();
-        }
-    }
-
-    /// Follows a new configuration: other quorums, other peers.
-    pub(super) fn set_membership(&mut self, mut membership: super::membership::Membership) {
-        membership.keep_founders_of(&self.membership);
-        self.configuration = Arc::new(membership.configuration());
-        // A returning replica can get a snapshot from before its removal, and must then follow all changes after that.
-        self.judged = membership.index;
-        self.membership = Arc::new(membership);
-        self.format_wait = 0;
-        self.wake_removed();
-        let last = self.log.last();
-        let Role::Leader(leader) = &mut self.role else {
-            return;
-        };
-        let all = self.configuration.all();
-        leader.peers.retain(|id, _| all.contains(id));
-        leader.met.retain(|id, _| all.contains(id));
-        leader.rounds.retain(|id, _| all.contains(id));
-        let is_lost =
-            |id: &NodeId| (leader.survivors.as_ref()).is_some_and(|left| !left.contains(id));
-        let peers = all.iter().filter(|&&id| id != self.node);
-        for id in peers.copied().filter(|id| !is_lost(id)) {
-            let joined = || Progress::joined(last).in_configuration(self.membership.index);
-            leader.peers.entry(id).or_insert_with(joined);
-        }
-        if !self.configuration.votes(self.node) {
-            match self.limits.on_removal {
-                OnRemoval::StepDown => return self.become_follower(self.hard_state.term, None),
-                OnRemoval::LeadOn => {}
-            }
-        }
-        leader.want_all(Wanted::Entries);
-        let preferred = self.membership.first_candidate(self.id.0);
-        let is_claimed = leader.claimant.is_some();
-        (leader.transferee)
-            .take_if(|to| !self.configuration.votes(*to) || (is_claimed && preferred != Some(*to)));
-        self.maybe_commit();
-        self.advance_reads(); // the new quorum may have echoed an open round already
-    }
-
-    /// Leaves a joint configuration that is to be left automatically, once it is applied.
-    pub(super) fn maybe_leave_joint(&mut self) {
-        let Role::Leader(leader) = &self.role else {
-            return;
-        };
-        let is_in_reach = || {
-            let next = self
-                .membership
-                .changed(&ConfChange::default(), self.log.last());
-            next.is_ok_and(|next| self.keeps_barriers_in_reach(&next.configuration()))
-        };
-        if self.configuration.auto_leave
-            && self.log.applied() >= leader.pending_conf_change
-            && (leader.survivors.is_some() || is_in_reach())
-            && let Err(reason) = self.append_conf_change(&ConfChange::default())
-        {
-            // Tried again at the next tick, and by whoever leads then.
-            tracing::debug!(group = %self.id, %reason, "the joint configuration is not left yet");
-        }
     }
 }

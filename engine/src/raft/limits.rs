@@ -13,7 +13,7 @@ pub struct Limits {
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: u32,
     /// Ticks for which the followers of a group without work do without its leader, which is silent for three quarters of them;
-    /// 0: no group rests. See [`super::rest`].
+    /// 0: no group rests. See [`super::extensions::quiescence`].
     pub rest_ticks: u32,
     /// Ticks after which a leader steps down whose oldest write is still not durable: a disk that
     /// hangs must not keep one alive that can promise nothing. A slow sync must not end it either.

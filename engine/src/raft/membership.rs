@@ -15,8 +15,8 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use self::founders::Founders;
-use super::formats::Formats;
-use super::lineage::Attached;
+use super::extensions::formats::Formats;
+use super::extensions::lineage::Attached;
 use crate::interner::Interner;
 use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
@@ -181,7 +181,7 @@ pub struct Membership {
     pub index: Index,
     /// Which life of a member's data was admitted, as far as a leader knows it yet. A node that
     /// comes back with another one has forgotten its votes and its log: it is not the member any
-    /// more, until it has left the group and joined again. See [`super::incarnation`].
+    /// more, until it has left the group and joined again. See [`super::extensions::incarnation`].
     pub incarnations: BTreeMap<NodeId, u64>,
     /// Which form of commands the group may use.
     pub formats: Formats,

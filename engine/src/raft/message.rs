@@ -93,7 +93,7 @@ pub enum Message {
         /// The round of the heartbeat.
         read_round: u64,
     },
-    /// The leader is silent for some time: see [`super::rest`].
+    /// The leader is silent for some time: see [`super::extensions::quiescence`].
     Rest {
         /// The leader's commit index, which the receiver is known to hold.
         commit: Index,
@@ -114,7 +114,7 @@ pub enum Message {
         /// Whom.
         to: NodeId,
     },
-    /// The preferred leader is back, and another node leads: see [`super::preferred`].
+    /// The preferred leader is back, and another node leads: see [`super::extensions::placement`].
     WantLeadership,
     /// A follower forwards a configuration change.
     ProposeConfChange {
@@ -151,7 +151,7 @@ pub enum Message {
         /// Reads may be served once this is applied; `None`: not the leader.
         index: Option<Index>,
     },
-    /// Who hears from no leader asks whether it was removed. See [`super::removal`].
+    /// Who hears from no leader asks whether it was removed. See [`super::extensions::removal`].
     AmIMember,
     /// Answer to [`Message::AmIMember`]: no. Durable before it is sent.
     Removed {
@@ -323,7 +323,7 @@ pub struct VoteRequest {
     /// The old leader asked for this election: leader stickiness does not apply (thesis §3.10).
     pub transfer: bool,
     /// The configuration that the candidate has applied, by the index of its change: who knows a newer
-    /// one knows better whose votes count. See [`super::incarnation`].
+    /// one knows better whose votes count. See [`super::extensions::incarnation`].
     pub configuration: Index,
 }
 

@@ -11,46 +11,37 @@
 //! Read [`effects`], [`message`], this file, `terms`, then [`mod@follower`], [`mod@candidate`],
 //! [`mod@leader`], [`life`].
 
-mod barrier;
+#[cfg_attr(doc, doc(hidden))]
 pub mod candidate;
 pub mod conf_change;
-mod conflict;
 pub mod effects;
+pub(crate) mod extensions;
+#[cfg_attr(doc, doc(hidden))]
 pub mod follower;
-pub mod formats;
-mod history;
-pub mod incarnation;
 mod invariants;
-pub mod joining;
+#[cfg_attr(doc, doc(hidden))]
 pub mod leader;
-pub mod life;
+pub(crate) mod lifecycle;
 pub mod limits;
-mod lineage;
 pub mod log;
-pub mod lost;
 pub mod membership;
 pub mod message;
-pub(crate) mod overlap;
-pub mod preferred;
-mod prefetching;
+mod persistence;
 pub mod progress;
+#[cfg_attr(doc, doc(hidden))]
 pub mod proposals;
+#[cfg_attr(doc, doc(hidden))]
 pub mod quorum;
 pub mod read_index;
-pub mod recovery;
-mod removal;
+mod reconfiguration;
+#[cfg_attr(doc, doc(hidden))]
 pub mod replicate;
-pub mod rest;
 #[cfg(feature = "scenarios")]
 pub mod scenarios;
-mod silence;
-mod spare;
-pub mod stateless;
-mod strangers;
+mod snapshots;
 mod terms;
-mod unaware;
-mod uncounted;
-mod unhurried;
+mod timers;
+mod transfer;
 
 use std::sync::Arc;
 
@@ -58,24 +49,26 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 pub use self::limits::{CommitNotice, Joins, Limits, OnRemoval};
+pub use crate::compat::raft_paths::*;
 
-use self::barrier::Barrier;
-use self::candidate::{Candidate, OwnVote};
+use self::candidate::Candidate;
 use self::effects::{Effects, Input, Refusal, Source};
-use self::history::History;
-use self::incarnation::Identity;
+use self::extensions::barrier::Barrier;
+use self::extensions::history::History;
+use self::extensions::incarnation::Identity;
+use self::extensions::quarantine::Lost;
 use self::leader::Leader;
-use self::life::Life;
+use self::lifecycle::Life;
 use self::log::RaftLog;
-use self::lost::Lost;
 use self::membership::{Configuration, Membership};
 use self::message::{AppendResponse, Envelope, Message};
-use self::progress::{Progress, Wanted};
+use self::persistence::PendingWrite;
+use self::progress::Progress;
 use self::read_index::ReadMode;
 use self::terms::LAST_TERM;
 use crate::description::{Description, Standing};
 use crate::small_queue::SmallQueue;
-use crate::traits::{GroupWrite, Room, StoredGroup};
+use crate::traits::{Room, StoredGroup};
 use crate::types::{GroupId, HardState, Index, Moment, NodeId, Term};
 
 /// When who is to lead asks for votes after a start, in place of an election timeout; the others may not listen yet.
@@ -98,19 +91,6 @@ pub enum RoleName {
     PreCandidate,
     Candidate,
     Leader,
-}
-
-/// A write on its way to the disk.
-#[derive(Debug)]
-struct PendingWrite {
-    number: u64,
-    /// The log's end after this write; lowered when a conflict cuts entries of it, so that its
-    /// completion never speaks for entries that came later at the same indexes.
-    last: Index,
-    /// Our vote for ourselves counts with it.
-    own_vote: Option<OwnVote>,
-    /// Ticks since it was handed out.
-    age: u32,
 }
 
 /// One replica of one Raft group.
@@ -454,53 +434,6 @@ impl Group {
         peers.into_iter().flatten().map(|(&id, peer)| (id, peer))
     }
 
-    fn on_tick(&mut self) {
-        for write in self.pending.iter_mut() {
-            write.age += 1;
-        }
-        self.age = (self.age + 1).min(self.limits.election_ticks);
-        self.tick_checks();
-        self.tick_conflict();
-        self.pursue();
-        self.tell_format();
-        if self.rest > 0 {
-            self.rest -= 1;
-            return;
-        }
-        match self.role {
-            Role::Leader(_) => self.on_leader_tick(),
-            _ if self.begins_recovery() => self.tick_recovery(),
-            Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
-                self.election_elapsed = self.election_elapsed.saturating_add(1);
-                if self.election_elapsed >= self.election_timeout {
-                    self.on_election_timeout();
-                }
-                self.silence = self.silence.saturating_add(1);
-                self.maybe_ask();
-            }
-        }
-    }
-
-    /// No leader was heard for so long that there may be none.
-    fn on_election_timeout(&mut self) {
-        if self.may_lead() || self.may_stand_in() {
-            self.election_elapsed = 0;
-            // Evidence of the leader's end made it ask soon: it asks less and less often. Else a member that alone cannot
-            // reach the leader would ask the others several times a second, for each group.
-            if self.hard_state.term > Term::ZERO
-                && self.election_timeout < self.limits.election_ticks
-            {
-                self.election_timeout *= 2;
-            }
-            self.campaign();
-        }
-        // Also where it may not campaign now. Else: 1. it counts anew as often as it counts to the end, as if it had heard
-        // its leader; 2. so it refuses its vote to the others. And a survivor with a dead leader could not be recovered.
-        if matches!(self.role, Role::Follower) && self.leader.is_some() {
-            self.set_leader(None);
-        }
-    }
-
     fn on_applied(&mut self, index: Index) {
         let had_unknown_kinds = self.log.has_unknown_kinds();
         let lacked_state = self.log.has_pending_snapshot();
@@ -519,11 +452,6 @@ impl Group {
         self.shrink();
     }
 
-    /// Compacts no further than what is applied.
-    fn on_compact(&mut self, index: Index) {
-        self.log.compact(index.min(self.log.applied()));
-    }
-
     fn on_unsent(&mut self, node: NodeId, prev: Index) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&node)
@@ -531,11 +459,6 @@ impl Group {
             peer.on_unsent(prev);
             leader.want_entries(&self.configuration.witnesses);
         }
-    }
-
-    /// Whether something that it wanted written is not durable yet.
-    pub fn has_writes(&self) -> bool {
-        !self.pending.is_empty()
     }
 
     fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
@@ -575,89 +498,6 @@ impl Group {
         self.leader_lost = false;
         self.leader = leader;
         self.effects().leader = Some((self.hard_state.term, leader));
-    }
-
-    /// Draws the timeout anew, so that ties are rare (Raft §5.2).
-    fn reset_election_timer(&mut self) {
-        self.election_elapsed = 0;
-        self.rested_under = None;
-        let base = self.limits.election_ticks;
-        self.election_timeout = if self.first_candidate && self.hard_state.term == Term::ZERO {
-            1 + self.rng.random_range(0..2)
-        } else {
-            self.rng.random_range(base..2 * base) + self.limits.election_priority * base
-        };
-    }
-
-    /// Our own disk says: everything up to write `number` is durable.
-    fn on_durable(&mut self, number: u64) {
-        while self.pending.front().is_some_and(|w| w.number <= number) {
-            let write = self.pending.pop_front().expect("looked at");
-            self.log.on_durable(write.last);
-            if let Some(own) = write.own_vote {
-                self.on_own_vote_durable(own);
-            }
-        }
-        if let Role::Leader(leader) = &mut self.role {
-            leader.want_entries(&self.configuration.witnesses);
-        }
-        self.maybe_commit();
-    }
-
-    /// The peer's node is gone. Evidence, not proof: a pre-vote after a short grace asks
-    /// the others (thesis §9.6 keeps that harmless when the evidence was wrong).
-    fn on_peer_down(&mut self, node: NodeId) {
-        self.forget_checks(node);
-        if let Role::Leader(leader) = &mut self.role {
-            if let Some(peer) = leader.peers.get_mut(&node) {
-                peer.on_unreachable();
-                peer.want(Wanted::Append);
-            }
-            leader.want_entries(&self.configuration.witnesses);
-        } else if self.leader == Some(node) && self.limits.reads == ReadMode::Index {
-            self.leader_lost = true;
-            let grace = self.grace_after(node);
-            self.election_timeout = self
-                .election_timeout
-                .min(self.election_elapsed.saturating_add(grace));
-        }
-    }
-
-    /// Hands out what must become durable. A new commit index alone is not worth a write.
-    fn queue_write(&mut self) {
-        let promise_state = HardState {
-            commit: self.written.commit,
-            ..self.hard_state
-        };
-        let own_vote = self.take_own_vote();
-        let has_install = (self.effects.as_ref()).is_some_and(|all| all.install.is_some());
-        let is_needed = own_vote.is_some() || has_install;
-        if !self.log.has_unwritten() && promise_state == self.written && !is_needed {
-            return;
-        }
-        let mut write = GroupWrite::new(self.id);
-        self.log.take_unwritten(&mut write);
-        if self.hard_state != self.written {
-            write.hard_state = Some(self.hard_state);
-            self.written = self.hard_state;
-        }
-        self.write_number += 1;
-        self.pending.push_back(PendingWrite {
-            number: self.write_number,
-            last: self.log.last(),
-            own_vote,
-            age: 0,
-        });
-        self.effects().write = Some((self.write_number, write));
-    }
-
-    /// The written hard state with a commit index that covers all applied entries, if the log lacks that.
-    pub(crate) fn unwritten_commit(&self) -> Option<HardState> {
-        let commit = self.log.applying().min(self.log.durable());
-        (commit > self.written.commit).then_some(HardState {
-            commit,
-            ..self.written
-        })
     }
 
     fn effects(&mut self) -> &mut Effects {

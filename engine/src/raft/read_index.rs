@@ -26,13 +26,15 @@
 //!
 //! [`Input::Time`]: super::effects::Input::Time
 
+pub(crate) mod overlap;
+
 use std::collections::VecDeque;
 
 use litemap::LiteMap;
 
+use self::overlap::Overlap;
 use super::effects::{ReadOutcome, Refusal};
 use super::message::Message;
-use super::overlap::Overlap;
 use super::quorum::joint_index;
 use super::{Group, Role};
 use crate::small_queue::SmallQueue;

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use rand::Rng;
 
-use super::effects::{Snapshot, SnapshotOutcome, Source};
-use super::membership::{Configuration, Membership};
+use super::effects::Source;
+use super::membership::Configuration;
 use super::message::{AppendResponse, Message};
-use super::progress::{Progress, Retry, Wanted};
+use super::progress::{Progress, Wanted};
 use super::quorum::{blocking_index, joint_index};
 use super::{CommitNotice, Group, Role};
 use crate::block::Block;
@@ -215,24 +215,6 @@ impl Group {
             || heirs.any(|&id| matched(id) >= index)
     }
 
-    /// The configuration after the change in the log that is not applied yet, and where that is. There
-    /// is one at most (see [`super::conf_change`]).
-    pub(super) fn pending_configuration(&self) -> Option<(Index, Configuration)> {
-        self.logged_configurations().next()
-    }
-
-    /// The configuration after each change in the log that is not applied yet, and where that change is.
-    pub(super) fn logged_configurations(&self) -> impl Iterator<Item = (Index, Configuration)> {
-        let mut newest: Option<Membership> = None;
-        let changes = self.log.unapplied_conf_changes();
-        let changes = changes.filter(|change| change.0 > self.membership.index);
-        changes.filter_map(move |(index, change)| {
-            let before = newest.as_ref().unwrap_or(&self.membership);
-            let next = before.changed(change, *index).ok()?;
-            Some((*index, newest.insert(next).configuration()))
-        })
-    }
-
     /// Whether an entry of this term is committed: then the commit index covers all that earlier
     /// leaders committed (Raft §8).
     pub(super) fn has_committed_in_term(&self) -> bool {
@@ -400,72 +382,5 @@ impl Group {
     /// Drops all durable entries from memory; returns the bytes that stay.
     pub fn evict_entries(&mut self) -> usize {
         self.log.evict()
-    }
-
-    /// The peer lacks entries that are compacted, or the state before them. One that is silent gets
-    /// nothing: a snapshot is too much to be sent into the void. A witness keeps no state: the
-    /// message alone lets its log go on, and when it is lost the next probe shows it.
-    fn send_snapshot(&mut self, to: NodeId, peer: &mut Progress, source: &mut dyn Source) -> bool {
-        let Role::Leader(leader) = &self.role else {
-            return false;
-        };
-        if !peer.recent_active || !peer.snapshot_retry.is_due(leader.ticks) {
-            return false;
-        }
-        let begin = self.log.state_floor();
-        // Who joined has to have one from behind that: before, it may have been a member, and left.
-        let joined = self.membership.index;
-        let from = peer
-            .state_missing
-            .map_or(begin, |from| from.max(begin).max(joined));
-        // The peer would refuse one from before it joined, which says that it is no member, or that it has data.
-        let has_peer = |snapshot: &Snapshot| {
-            let named = snapshot.membership.configuration();
-            named.contains(to)
-                && named.witnesses.contains(&to) == self.configuration.witnesses.contains(&to)
-        };
-        let found = source.snapshot(from).filter(has_peer);
-        let found = found.or_else(|| source.snapshot(from.max(self.membership.index)));
-        let Some(snapshot) = found else {
-            tracing::debug!(group = %self.id, %to, "the peer needs a snapshot, there is none yet");
-            return false;
-        };
-        peer.become_snapshot(snapshot.index);
-        if self.configuration.witnesses.contains(&to) {
-            peer.on_snapshot_ended(SnapshotOutcome::Sent);
-        }
-        self.send(to, Message::InstallSnapshot { snapshot });
-        true
-    }
-
-    /// A new snapshot is ready for the peers that have asked for one.
-    pub(crate) fn on_snapshot_saved(&mut self) {
-        let Role::Leader(leader) = &mut self.role else {
-            return;
-        };
-        for (_, peer) in &mut leader.peers {
-            if peer.state_missing.is_some() {
-                peer.want(Wanted::Append);
-            }
-        }
-    }
-
-    /// The snapshot's files have reached the peer, or have not.
-    pub(super) fn on_snapshot_sent(&mut self, to: NodeId, outcome: SnapshotOutcome) {
-        let Role::Leader(leader) = &mut self.role else {
-            return;
-        };
-        let Some(peer) = leader.peers.get_mut(&to) else {
-            return;
-        };
-        match outcome {
-            SnapshotOutcome::Sent => peer.snapshot_retry = Retry::default(),
-            SnapshotOutcome::Failed => {
-                let draw = |range| self.rng.random_range(range);
-                let (retry, first) = (&mut peer.snapshot_retry, self.limits.election_ticks);
-                retry.on_failure(leader.ticks, first, draw);
-            }
-        }
-        peer.on_snapshot_ended(outcome);
     }
 }

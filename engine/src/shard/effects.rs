@@ -14,9 +14,9 @@ use crate::error::{
 use crate::events::GroupEvent;
 use crate::raft::conf_change::ConfChange;
 use crate::raft::effects::Snapshot;
+use crate::raft::extensions::recovery::Seen;
 use crate::raft::membership::Membership;
 use crate::raft::message::Envelope;
-use crate::raft::recovery::Seen;
 use crate::snapshot::{SnapshotDone, SnapshotSending, SnapshotTask, Travelling};
 use crate::state_machine::GroupError;
 use crate::traits::{LogError, PeerAddress, Unsent, WriteBatch};

@@ -6,7 +6,7 @@ use super::{Answer, JoinReply, LeaveReply, Shard};
 use crate::description::{Description, Standing};
 use crate::error::{JoinError, LeaveError};
 use crate::raft::effects::Input;
-use crate::raft::joining::Wish;
+use crate::raft::extensions::joining::Wish;
 use crate::raft::membership::{Member, MemberRole, Membership};
 use crate::raft::message::JoinRefusal;
 use crate::traits::LogError;

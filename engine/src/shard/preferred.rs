@@ -1,4 +1,4 @@
-//! When a node asks for the groups that it is to lead, and when it offers some: [`crate::raft::preferred`].
+//! When a node asks for the groups that it is to lead, and when it offers some: [`crate::raft::extensions::placement`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

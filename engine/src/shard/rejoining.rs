@@ -1,4 +1,4 @@
-//! The return of a replica that its group does not count (`raft/uncounted.rs`).
+//! The return of a replica that its group does not count (`raft/extensions/incarnation.rs`).
 //!
 //! ```text
 //! uncounted ─▶ deleted, as after a removal ─▶ joining ─▶ the leader removes the former incarnation ─▶ learner ─▶ its role
@@ -19,7 +19,7 @@ use super::replica::Replica;
 use super::turn::Turn;
 use crate::events::GroupEvent;
 use crate::raft::effects::Input;
-use crate::raft::joining::Wish;
+use crate::raft::extensions::joining::Wish;
 use crate::raft::membership::{Member, Membership};
 use crate::raft::message::{Envelope, JoinRefusal, Message};
 use crate::state_machine::{GroupError, Withdrawal};
@@ -52,7 +52,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// A replica whose disk went back takes the same steps, after its group has removed it (`raft/lost.rs`).
+    /// A replica whose disk went back takes the same steps, after its group has removed it (`raft/extensions/quarantine.rs`).
     pub(super) fn note_rollback(&mut self, turn: &mut Turn<P, R>) {
         if let Some(place) = self.raft.take_rollback() {
             let cause = Withdrawal::RolledBack.cause();

@@ -1,4 +1,4 @@
-//! A replica: one group on this node. [`crate::raft::life`] draws its whole life.
+//! A replica: one group on this node. [`crate::raft::lifecycle`] draws its whole life.
 //!
 //! All inputs but ticks come through [`Replica::step`]. At the end of the turn [`Replica::collect`] puts the replica's writes into the
 //! batch, and all else that it asks for into the [`Turn`].
@@ -21,7 +21,7 @@ use crate::events::GroupEvent;
 use crate::raft::Group;
 use crate::raft::effects::{Effects, Input, ReadOutcome, Snapshot};
 use crate::raft::membership::DataMembers;
-use crate::raft::overlap::Overlap;
+use crate::raft::read_index::overlap::Overlap;
 use crate::small_queue::SmallQueue;
 use crate::traits::{GroupWrite, LogError};
 use crate::types::{GroupId, Index, Term};

@@ -1,4 +1,4 @@
-//! Which peers have sent nothing for an election timeout. Quiesced followers go by this count (`raft/silence.rs`).
+//! Which peers have sent nothing for an election timeout. Quiesced followers go by this count (`raft/extensions/quiescence.rs`).
 //!
 //! It counts ticks, and a pause of this process is one tick. A node that was paused itself therefore suspects nobody.
 

@@ -1,6 +1,6 @@
 //! The number of groups that a node leads, and its limit. All shards of a node share one [`Spread`].
 //!
-//! The group id selects a [preferred leader](crate::raft::preferred). No function of the id is even for every pattern of ids
+//! The group id selects a [preferred leader](crate::raft::extensions::placement). No function of the id is even for every pattern of ids
 //! and placement, so a node above its limit offers groups to voters below theirs.
 //!
 //! A leadership moves only to a node below its limit, or to a preferred leader that never offers that group. The moves

@@ -7,9 +7,9 @@ use super::{Answer, RecoverReply, Shard};
 use crate::error::RecoverError;
 use crate::raft::RoleName;
 use crate::raft::effects::Input;
+use crate::raft::extensions::recovery::Seen;
 use crate::raft::membership::{MemberRole, Membership};
 use crate::raft::progress::ProgressState;
-use crate::raft::recovery::Seen;
 use crate::state_machine::GroupError;
 use crate::types::{GroupId, Index, NodeId, Term};
 
@@ -40,7 +40,7 @@ pub struct GroupStatus {
     pub membership: Membership,
     /// It waits for the group's state after joining; the membership is what it was told.
     pub is_joining: bool,
-    /// The group has no work, and no heartbeats: see [`crate::raft::rest`].
+    /// The group has no work, and no heartbeats: see [`crate::raft::extensions::quiescence`].
     pub is_resting: bool,
     /// Why the replica serves nothing, if its state or its log failed: it is being refilled, or waits.
     pub failure: Option<GroupError>,

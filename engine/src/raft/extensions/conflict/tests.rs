@@ -4,7 +4,7 @@ use super::*;
 use crate::description::Description;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::effects::Input;
-use crate::raft::lineage::{Account, Lineage, Mark};
+use crate::raft::extensions::lineage::{Account, Lineage, Mark};
 use crate::raft::membership::{Member, MemberRole};
 use crate::raft::message::{Envelope, Message};
 use crate::raft::{Identity, Limits, RoleName};

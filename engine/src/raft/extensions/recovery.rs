@@ -26,15 +26,15 @@
 
 use std::collections::BTreeSet;
 
-use super::candidate::Candidate;
-use super::conf_change::{Change, ConfChange, Transition};
-use super::membership::{Configuration, MemberRole};
-use super::message::{Envelope, Message, Scope};
-use super::progress::Progress;
-use super::quorum::{VoteResult, joint_vote};
-use super::read_index::ReadMode;
-use super::terms::LAST_TERM;
-use super::{Group, Role};
+use crate::raft::candidate::Candidate;
+use crate::raft::conf_change::{Change, ConfChange, Transition};
+use crate::raft::membership::{Configuration, MemberRole};
+use crate::raft::message::{Envelope, Message, Scope};
+use crate::raft::progress::Progress;
+use crate::raft::quorum::{VoteResult, joint_vote};
+use crate::raft::read_index::ReadMode;
+use crate::raft::terms::LAST_TERM;
+use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
 /// How many terms ahead the new leader goes. Lost members that still live could have gone on through some
@@ -45,14 +45,14 @@ pub const TERM_LEAP: u64 = 1 << 20;
 const SILENT_TIMEOUTS: u32 = 10;
 
 /// The number of recoveries before a term.
-pub(super) fn epoch(term: Term) -> u64 {
+pub(in crate::raft) fn epoch(term: Term) -> u64 {
     term.0 / TERM_LEAP
 }
 
 /// What an operator has seen of a replica before deciding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
-    /// Which configuration, by [`super::membership::Membership::index`].
+    /// Which configuration, by [`crate::raft::membership::Membership::index`].
     pub membership: Index,
     /// The end of its log.
     pub last: (Index, Term),
@@ -154,7 +154,7 @@ impl Group {
     }
 
     /// Goes on with only these members, unless [`Group::check_recovery`] says no.
-    pub(super) fn on_recover(&mut self, survivors: BTreeSet<NodeId>) {
+    pub(in crate::raft) fn on_recover(&mut self, survivors: BTreeSet<NodeId>) {
         if let Err(reason) = self.check_recovery(&survivors, self.seen()) {
             tracing::error!(group = %self.id, %reason, "no recovery");
             return;
@@ -177,7 +177,7 @@ impl Group {
     ///
     /// The term leaps only after it. Otherwise: 1. a recovery fails, and its replica keeps the far term; 2. a second recovery
     /// leaves that replica out; 3. it returns, and is elected by other outcasts; 4. both histories count one recovery, and stop.
-    pub(super) fn takes_recovery_pre_vote(
+    pub(in crate::raft) fn takes_recovery_pre_vote(
         &mut self,
         from: NodeId,
         term: Term,
@@ -228,7 +228,7 @@ impl Group {
     }
 
     /// One tick of a replica that waits for the survivors' votes.
-    pub(super) fn tick_recovery(&mut self) {
+    pub(in crate::raft) fn tick_recovery(&mut self) {
         self.election_elapsed += 1;
         if self.election_elapsed < SILENT_TIMEOUTS * self.limits.election_ticks {
             return self.ask_survivors();
@@ -248,7 +248,7 @@ impl Group {
     }
 
     /// A witness's refusal ends the recovery too: it may have committed an entry that this replica would replace.
-    pub(super) fn count_survivor(&mut self, from: NodeId, granted: bool) {
+    pub(in crate::raft) fn count_survivor(&mut self, from: NodeId, granted: bool) {
         if !granted {
             tracing::error!(group = %self.id, node = %from, "the recovery ends, because a survivor refuses its vote: it has a more complete log, or waits for the group's state");
             return self.become_follower(self.term(), None);
@@ -267,7 +267,7 @@ impl Group {
     }
 
     /// Whether a leader of survivors gives up. It would otherwise lead for ever, and prevent a recovery with fewer of them.
-    pub(super) fn has_lost_survivor(&self) -> bool {
+    pub(in crate::raft) fn has_lost_survivor(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
@@ -282,7 +282,7 @@ impl Group {
     }
 
     /// The members that an operator has named, while this replica recovers the group.
-    pub(super) fn survivors(&self) -> Option<&BTreeSet<NodeId>> {
+    pub(in crate::raft) fn survivors(&self) -> Option<&BTreeSet<NodeId>> {
         match &self.role {
             Role::PreCandidate(it) | Role::Candidate(it) => it.survivors.as_ref(),
             Role::Leader(leader) => leader.survivors.as_ref(),
@@ -292,7 +292,7 @@ impl Group {
 
     /// Whether this replica recovers the group without that node, and takes no message from it. Otherwise: 1. a refusal tells
     /// the new term to members that were taken for lost; 2. they elect a leader in a higher one; 3. it deposes the survivors'.
-    pub(super) fn leaves_out(&self, node: NodeId) -> bool {
+    pub(in crate::raft) fn leaves_out(&self, node: NodeId) -> bool {
         let survivors = self.survivors();
         survivors.is_some_and(|survivors| !survivors.contains(&node))
     }
@@ -312,7 +312,7 @@ impl Group {
     ///
     /// An election waits by the voters' promises, but a recovery overrides them. The lost members renew no lease, so the last
     /// one ends within an election timeout. The first tick does not count, because it may come at once.
-    pub(super) fn awaits_lease_end(&self) -> bool {
+    pub(in crate::raft) fn awaits_lease_end(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
@@ -323,7 +323,10 @@ impl Group {
     /// The entry up to which the survivors decide without a quorum: that of the change after which they are a quorum. `None`: that
     /// change is applied, and a quorum decides. Else: 1. it removes the last one that is lost, and applies that alone; 2. it
     /// crashes; 3. the other survivors elect one of them, which logs another entry in that place.
-    pub(super) fn last_decided_alone(&self, survivors: &BTreeSet<NodeId>) -> Option<Index> {
+    pub(in crate::raft) fn last_decided_alone(
+        &self,
+        survivors: &BTreeSet<NodeId>,
+    ) -> Option<Index> {
         let are_quorum = |configuration: &Configuration| {
             let votes = |id| Some(survivors.contains(&id));
             joint_vote(configuration.halves(), votes) == VoteResult::Won
@@ -341,7 +344,7 @@ impl Group {
     }
 
     /// One step towards a group of the survivors only, if an earlier one is done.
-    pub(super) fn shrink(&mut self) {
+    pub(in crate::raft) fn shrink(&mut self) {
         let Role::Leader(leader) = &self.role else {
             return;
         };
@@ -355,13 +358,13 @@ impl Group {
         tracing::warn!(group = %self.id, membership = ?self.membership, "has recovered");
         if let Role::Leader(leader) = &mut self.role {
             leader.survivors = None;
-            leader.want_all(super::progress::Wanted::Append);
+            leader.want_all(crate::raft::progress::Wanted::Append);
         }
     }
 
     /// The change that a leader of survivors has to make next: leave a joint configuration, get a vote if
     /// it has none, remove one who is lost. `None` also for every other leader.
-    pub(super) fn next_shrinking(&self) -> Option<ConfChange> {
+    pub(in crate::raft) fn next_shrinking(&self) -> Option<ConfChange> {
         let Role::Leader(leader) = &self.role else {
             return None;
         };

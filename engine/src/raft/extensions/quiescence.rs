@@ -19,7 +19,7 @@
 //!   when its replica is deleted, and when it removes that peer. Each replica of a node whose log fails does so too.
 //! - A node loses its power: the transport tells within seconds (its `silence_timeout`). Until then the node counts as there, also
 //!   where a change of the membership depends on it; in a group that does not rest it counts for an election timeout only.
-//!   A group with a request does not wait for the transport (`silence.rs`).
+//!   A group with a request does not wait for the transport (`quiescence.rs`).
 //! - A voter was away before the rest, for an election timeout at least, and comes back: it hears nothing, and asks for votes.
 //!   A wiped one may know no present member, so the leader also wakes when its node connects.
 //! - The `Rest` is lost: the follower hears nothing, and asks the others whether it should campaign. That wakes the leader.
@@ -27,13 +27,23 @@
 //!
 //! A wake-up call is not repeated. It arrives behind the last `Rest`, or else the connection ends: a full queue of the transport
 //! and a full inbox of a shard both keep it.
+//!
+//! # The election timer
+//!
+//! The election timer of a quiesced follower.
+//!
+//! A quiesced follower counts no ticks, so its node counts the silence of the leader's node instead (`shard/silence.rs`).
+//! That count wakes no group: a pause of a few seconds causes elections only in the groups that have requests. A follower that
+//! wakes under a silent leader does not wait for another election timeout.
+//!
+//! The evidence leads to a pre-vote, as the end of a connection does. A voter whose node still hears the leader ignores it.
 
-use super::effects::Input;
-use super::message::{Envelope, Message};
-use super::progress::{Progress, ProgressState};
-use super::quorum::{VoteResult, joint_vote};
-use super::read_index::ReadMode;
-use super::{Group, Role};
+use crate::raft::effects::Input;
+use crate::raft::message::{Envelope, Message};
+use crate::raft::progress::{Progress, ProgressState};
+use crate::raft::quorum::{VoteResult, joint_vote};
+use crate::raft::read_index::ReadMode;
+use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId};
 
 /// The longest that somebody rests by the word of another one.
@@ -96,7 +106,7 @@ impl Group {
     }
 
     /// Something comes: unless it belongs to what is done already, the group has work again.
-    pub(super) fn wake_for(&mut self, input: &Input) {
+    pub(in crate::raft) fn wake_for(&mut self, input: &Input) {
         let is_quiet = match input {
             Input::Tick
             | Input::Time(_)
@@ -120,7 +130,7 @@ impl Group {
     }
 
     /// Ends a rest, and that of a leader that does not know the cause.
-    pub(super) fn wake(&mut self, unaware: Option<NodeId>) {
+    pub(in crate::raft) fn wake(&mut self, unaware: Option<NodeId>) {
         self.calm = 0;
         if let Role::Leader(leader) = &mut self.role {
             leader.reads.on_work();
@@ -172,11 +182,11 @@ impl Group {
     }
 
     /// A leader wakes the peers that it is about to forget: it sends them nothing more.
-    pub(super) fn wake_removed(&mut self) {
+    pub(in crate::raft) fn wake_removed(&mut self) {
         self.wake_peers(|group, id| !group.configuration.contains(id));
     }
 
-    pub(super) fn wake_peers(&mut self, is_meant: impl Fn(&Self, NodeId) -> bool) {
+    pub(in crate::raft) fn wake_peers(&mut self, is_meant: impl Fn(&Self, NodeId) -> bool) {
         let peers = self.progress().map(|(id, _)| id);
         let may_sleep = |id: &NodeId| self.limits.rest_ticks > 0 && is_meant(self, *id);
         for peer in peers.filter(may_sleep).collect::<Vec<_>>() {
@@ -185,7 +195,7 @@ impl Group {
     }
 
     /// A leader whose heartbeats are due falls silent instead, if it can. Returns whether it does.
-    pub(super) fn maybe_rest(&mut self) -> bool {
+    pub(in crate::raft) fn maybe_rest(&mut self) -> bool {
         if !self.may_rest() {
             return false;
         }
@@ -240,7 +250,7 @@ impl Group {
     }
 
     /// The leader will be silent, for a shorter time than it says. Who does not have all that it thinks says so, which wakes it.
-    pub(super) fn on_rest(&mut self, from: NodeId, commit: Index, ticks: u32) {
+    pub(in crate::raft) fn on_rest(&mut self, from: NodeId, commit: Index, ticks: u32) {
         // Else: 1. the leader's node dies; 2. the evidence overtakes its last message; 3. no more evidence comes.
         let is_doubted = self.leader != Some(from) || self.leader_lost;
         // Newer entries have overtaken it. One may have removed this replica, which no leader would wake again.
@@ -283,5 +293,45 @@ impl Progress {
             && self.matched == last
             && self.recent_active
             && self.state_missing.is_none()
+    }
+}
+
+impl Group {
+    /// Acts on the nodes that have been silent for an election timeout, if the replica is awake or this input wakes it.
+    pub(crate) fn heed_silence(&mut self, silent: &[NodeId], input: &Input) {
+        let Some(leader) = self.rested_under.filter(|leader| silent.contains(leader)) else {
+            return;
+        };
+        let is_asked_to_vote = match input {
+            Input::Message(envelope) if envelope.from == leader => return,
+            Input::Message(envelope) => envelope.term > self.term(),
+            _ => false,
+        };
+        self.wake_for(input);
+        if self.is_resting() || !self.limits.pre_vote || self.limits.reads != ReadMode::Index {
+            return;
+        }
+        // A replica whose own timer has expired asks again, because the others ignored it then.
+        self.rested_under = None;
+        self.leader_lost = self.leader.is_some();
+        self.election_elapsed = 0;
+        self.election_timeout = self.grace_after(leader);
+        if is_asked_to_vote {
+            self.election_timeout += 1; // a campaign within this tick would split the votes
+        } else if self.election_timeout == 1 {
+            self.on_election_timeout();
+            self.election_timeout = 1; // the other nodes may have heard the leader a moment longer
+        } else {
+            self.wake_voters(leader);
+        }
+    }
+
+    /// Another voter has the first turn, and may still be quiesced.
+    fn wake_voters(&mut self, leader: NodeId) {
+        for peer in self.configuration.all() {
+            if peer != self.node && peer != leader && self.configuration.may_lead(peer) {
+                self.send(peer, Message::AmIMember);
+            }
+        }
     }
 }

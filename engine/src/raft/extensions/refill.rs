@@ -5,7 +5,7 @@
 //! StateMissing ─▶ leader ─▶ a snapshot that covers what is missing ─▶ taken over ─▶ the log goes on
 //! a newer version wrote the next entry ─▶ halted, until such a version runs here
 //! ```
-//! It has forgotten no promise, unlike a lost replica ([`super::lost`]): term, vote, and the terms of all entries
+//! It has forgotten no promise, unlike a lost replica ([`super::quarantine`]): term, vote, and the terms of all entries
 //! are known. So it votes and acknowledges as before, and a group of two heals without an operator. It does not
 //! campaign, for it could not apply what it would commit.
 //!
@@ -18,13 +18,13 @@
 //! its vote to a shorter log; 3. nobody leads, and nobody sends the state that is missing. But entries that it
 //! cannot read it can send to nobody: then it does step down.
 
-use super::conf_change::ConfChange;
-use super::effects::Snapshot;
-use super::membership::Configuration;
-use super::{Group, Role};
+use crate::raft::conf_change::ConfChange;
+use crate::raft::effects::Snapshot;
+use crate::raft::membership::Configuration;
+use crate::raft::{Group, Role};
 use crate::shortage::is_shortage;
 use crate::traits::LogError;
-use crate::types::{Index, NodeId};
+use crate::types::Index;
 
 /// Election timeouts of silence after which a replica without state stands in.
 const STAND_IN: u32 = 5;
@@ -35,7 +35,7 @@ const READ_ATTEMPTS: u32 = 20;
 impl Group {
     /// The state machine has lost the group's state. With `from` it begins again here: with a snapshot of this
     /// node, or at zero with nothing. Else a peer has to send one.
-    pub(super) fn on_state_lost(&mut self, from: Option<Snapshot>) {
+    pub(in crate::raft) fn on_state_lost(&mut self, from: Option<Snapshot>) {
         self.log.await_state();
         let is_usable =
             |s: &Snapshot| self.log.state_floor() <= s.index && s.index <= self.log.last();
@@ -46,20 +46,20 @@ impl Group {
     }
 
     /// The state machine does not know the next entry.
-    pub(super) fn on_halt(&mut self) {
+    pub(in crate::raft) fn on_halt(&mut self) {
         self.log.halt();
         self.give_way();
     }
 
     /// The disk does not give an entry back.
-    pub(super) fn on_unreadable(&mut self, index: Index) {
+    pub(in crate::raft) fn on_unreadable(&mut self, index: Index) {
         if self.log.on_unreadable(index) {
             self.effects().unreadable = Some(index);
         }
     }
 
     /// Entries from `first` on could not be read. What fails for a while is damage too.
-    pub(super) fn on_read_error(&mut self, error: &LogError, first: Index) {
+    pub(in crate::raft) fn on_read_error(&mut self, error: &LogError, first: Index) {
         let index = match error {
             LogError::Damaged { index, .. } => *index,
             LogError::Io(cause) if is_shortage(&**cause) => {
@@ -82,7 +82,7 @@ impl Group {
     }
 
     /// Whether this replica cannot apply what is committed.
-    pub(super) fn is_stateless(&self) -> bool {
+    pub(in crate::raft) fn is_stateless(&self) -> bool {
         self.log.is_halted() || self.log.has_pending_snapshot()
     }
 
@@ -90,7 +90,7 @@ impl Group {
     ///
     /// It acknowledges no such change. Otherwise: 1. it has lost its state, or was a witness until a moment ago; 2. the last voter
     /// with the state is removed; 3. no leader can send it a snapshot.
-    pub(super) fn would_lose_source(&self, last: Index) -> bool {
+    pub(in crate::raft) fn would_lose_source(&self, last: Index) -> bool {
         let lacks_data =
             self.log.is_state_missing() || self.configuration.witnesses.contains(&self.node);
         let is_alone = |next: &Configuration| {
@@ -104,7 +104,7 @@ impl Group {
     }
 
     /// Whether this replica is to be elected without its state, for the others have had the time to.
-    pub(super) fn may_stand_in(&self) -> bool {
+    pub(in crate::raft) fn may_stand_in(&self) -> bool {
         self.silence >= STAND_IN * self.limits.election_ticks
             && self.is_stateless()
             && !self.is_joining()
@@ -123,7 +123,7 @@ impl Group {
     }
 
     /// A leader that cannot apply hands over, as soon as there is somebody to take it.
-    pub(super) fn give_way(&mut self) {
+    pub(in crate::raft) fn give_way(&mut self) {
         let Role::Leader(leader) = &self.role else {
             return;
         };
@@ -149,19 +149,5 @@ impl Group {
             _ if !is_whole => self.become_follower(self.hard_state.term, None),
             _ => {} // it goes on leading, and asks again
         }
-    }
-
-    /// Of the peers that could lead, the one with most of the log, and how much. `turn` chooses among equals.
-    pub(super) fn heir(
-        &self,
-        turn: u64,
-        is_asked: impl Fn(&super::Progress) -> bool,
-    ) -> Option<(NodeId, Index)> {
-        let heirs = self.progress();
-        let heirs = heirs.filter(|(id, peer)| self.configuration.may_lead(*id) && is_asked(peer));
-        let mut heirs: Vec<_> = heirs.map(|(id, peer)| (id, peer.matched)).collect();
-        let steps = usize::try_from(turn).ok()?.checked_rem(heirs.len())?;
-        heirs.rotate_right(steps);
-        heirs.into_iter().max_by_key(|heir| heir.1)
     }
 }

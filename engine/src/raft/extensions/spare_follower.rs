@@ -11,9 +11,9 @@
 //!
 //! `docs/internals/architecture.md#the-spare-follower` says what the delay means for clients.
 
-use super::message::{AppendResponse, Message};
-use super::progress::{Progress, ProgressState};
-use super::{Group, Role};
+use crate::raft::message::{AppendResponse, Message};
+use crate::raft::progress::{Progress, ProgressState};
+use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
 /// One in this many entries goes to both followers at once, which finds the faster one.
@@ -23,7 +23,7 @@ const MOST_LAG: u64 = 4;
 
 impl Group {
     /// The spare follower for the messages that are composed next.
-    pub(super) fn choose_spare(&self) -> Option<NodeId> {
+    pub(in crate::raft) fn choose_spare(&self) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else {
             return None;
         };

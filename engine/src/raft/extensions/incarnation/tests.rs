@@ -4,7 +4,7 @@ use super::*;
 use crate::description::Description;
 use crate::raft::Limits;
 use crate::raft::effects::Input;
-use crate::raft::incarnation::Identity;
+use crate::raft::extensions::incarnation::Identity;
 use crate::raft::message::{Envelope, Message};
 use crate::traits::{PeerAddress, StoredGroup};
 use crate::types::{GroupId, HardState, Term};

@@ -1,7 +1,7 @@
 //! The memory that a replica's steps use, by its distance from the replica. See [`crate::prefetch`].
 
-use super::{Group, Role};
 use crate::prefetch;
+use crate::raft::{Group, Role};
 
 impl Group {
     /// Loads what is one pointer away.

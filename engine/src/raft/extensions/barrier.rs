@@ -17,7 +17,7 @@
 //! A witness votes as soon as it is added, so it stores its barrier before it asks to join. Each quorum may depend on it from
 //! then on, and it could not get another barrier after a restart. Any other replica asks again.
 //!
-//! A quarantined replica gets its barrier in the same way, and uses it only to judge its removal ([`super::lost`]).
+//! A quarantined replica gets its barrier in the same way, and uses it only to judge its removal ([`super::quarantine`]).
 //!
 //! # A voter that each quorum needs
 //!
@@ -25,17 +25,17 @@
 //! each quorum, however, so no change can have been committed without it. That voter names its configuration as the barrier,
 //! whether or not it leads. A leader refuses any other change after which the quorums would need replicas without a barrier.
 
-use super::effects::Snapshot;
-use super::membership::{Configuration, Membership};
-use super::message::{Envelope, Message};
-use super::progress::Progress;
-use super::quorum::{VoteResult, joint_vote, majority_vote};
-use super::{Group, Role};
+use crate::raft::effects::Snapshot;
+use crate::raft::membership::{Configuration, Membership};
+use crate::raft::message::{Envelope, Message};
+use crate::raft::progress::Progress;
+use crate::raft::quorum::{VoteResult, joint_vote, majority_vote};
+use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
 /// See the module's documentation.
 #[derive(Debug)]
-pub(super) struct Barrier {
+pub(in crate::raft) struct Barrier {
     /// The number of this process's question. A response to another number may be older than the replica.
     pub question: u64,
     /// The index that the group has named, after a term in which that entry was committed.
@@ -45,7 +45,7 @@ pub(super) struct Barrier {
 }
 
 impl Barrier {
-    pub(super) fn new(question: u64, entry: Option<(Term, Index)>) -> Self {
+    pub(in crate::raft) fn new(question: u64, entry: Option<(Term, Index)>) -> Self {
         Self {
             question,
             entry,
@@ -57,7 +57,7 @@ impl Barrier {
     ///
     /// The index suffices, although a voter that names a barrier alone gives it the term of a later entry. That voter may forget
     /// the commit of that entry in a crash, and could not repeat it without this replica.
-    pub(super) fn is_covered_by(&self, snapshot: &Snapshot) -> bool {
+    pub(in crate::raft) fn is_covered_by(&self, snapshot: &Snapshot) -> bool {
         let is_covered = |(term, index)| snapshot.index >= index || snapshot.term > term;
         self.entry.is_some_and(is_covered)
     }
@@ -65,7 +65,7 @@ impl Barrier {
 
 impl Membership {
     /// The barrier in a joining witness's stored membership.
-    pub(super) fn stored_barrier(&self) -> Option<(Term, Index)> {
+    pub(in crate::raft) fn stored_barrier(&self) -> Option<(Term, Index)> {
         let (index, term) = self.account()?.commit;
         (index > Index::ZERO).then_some((term, index))
     }
@@ -83,7 +83,7 @@ impl Configuration {
 
     /// Whether each quorum includes this node. The incoming half of a joint configuration does not count, because a
     /// candidate may still be in the configuration before it.
-    pub(super) fn needs(&self, node: NodeId) -> bool {
+    pub(in crate::raft) fn needs(&self, node: NodeId) -> bool {
         let half = if self.is_joint() {
             &self.outgoing
         } else {
@@ -95,22 +95,22 @@ impl Configuration {
 
 impl Group {
     /// The barrier of a joining or lost replica, if the group has named it.
-    pub(super) fn barrier(&self) -> Option<(Term, Index)> {
+    pub(in crate::raft) fn barrier(&self) -> Option<(Term, Index)> {
         self.life.barrier()?.entry
     }
 
-    pub(super) fn barrier_to_store(&self) -> Option<(Term, Index)> {
+    pub(in crate::raft) fn barrier_to_store(&self) -> Option<(Term, Index)> {
         let is_witness = self.configuration.witnesses.contains(&self.node);
         self.barrier().filter(|_| is_witness)
     }
 
-    pub(super) fn awaits_barrier(&self) -> bool {
+    pub(in crate::raft) fn awaits_barrier(&self) -> bool {
         self.is_joining() && self.barrier().is_none()
     }
 
     /// The replica asks each node that may lead, because a follower does not pass the question on. The question has no term,
     /// which a leader would take for a confirmation of its own (`read_index.rs`).
-    pub(super) fn ask_for_barrier(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+    pub(in crate::raft) fn ask_for_barrier(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         let Some(request) = self.life.barrier().map(|barrier| barrier.question) else {
             return;
         };
@@ -124,7 +124,7 @@ impl Group {
     }
 
     /// Returns whether the message responds to this replica's question. Its sender may be a member that the replica does not know.
-    pub(super) fn takes_barrier(&mut self, envelope: &Envelope) -> bool {
+    pub(in crate::raft) fn takes_barrier(&mut self, envelope: &Envelope) -> bool {
         let Message::ReadIndexResponse { request, index } = envelope.message else {
             return false;
         };
@@ -164,7 +164,7 @@ impl Group {
     /// A member refuses a candidate that a later change has removed. Otherwise: 1. a group of three removes K, which holds that
     /// change unapplied; 2. the other two commit entries; 3. one of them returns as a new replica, by a barrier that the other
     /// has named alone; 4. it elects K before it has these entries again.
-    pub(super) fn votes_in(&self, candidate: NodeId, known: Index) -> bool {
+    pub(in crate::raft) fn votes_in(&self, candidate: NodeId, known: Index) -> bool {
         if self.is_joining() {
             self.barrier().is_some_and(|(_, barrier)| barrier <= known)
         } else {
@@ -176,7 +176,7 @@ impl Group {
     ///
     /// The changes in its log count too. Otherwise: 1. it logs the addition of a third voter, and fails; 2. the other two
     /// commit that change, and go on; 3. it returns, and names a barrier from before their entries.
-    pub(super) fn names_barrier_alone(&mut self, to: NodeId, request: u64) -> bool {
+    pub(in crate::raft) fn names_barrier_alone(&mut self, to: NodeId, request: u64) -> bool {
         // A wiped founder that was bootstrapped again has the first configuration.
         let is_member = self.membership.index > Index::ZERO && !self.is_joining();
         let is_needed = is_member
@@ -220,7 +220,7 @@ impl Group {
     ///
     /// The present quorum must need none, because a pending change can keep the first voter from naming barriers. A voter with
     /// data must have the log, because a leader would otherwise send the witnesses nothing, and could confirm no read.
-    pub(super) fn keeps_barriers_in_reach(&self, next: &Configuration) -> bool {
+    pub(in crate::raft) fn keeps_barriers_in_reach(&self, next: &Configuration) -> bool {
         let can_decide = |it: &Configuration| it.has_quorum_of(|id| self.can_vote(id, it));
         let mut holders = next.all();
         holders.retain(|&id| next.may_lead(id) && self.can_vote(id, next));

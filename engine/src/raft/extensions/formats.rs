@@ -14,11 +14,11 @@
 
 use std::collections::BTreeMap;
 
-use super::conf_change::{Change, ConfChange, Transition};
 use super::lineage::Attached;
-use super::membership::founders::Founders;
-use super::membership::{MemberRole, Membership};
-use super::{Group, Role};
+use crate::raft::conf_change::{Change, ConfChange, Transition};
+use crate::raft::membership::founders::Founders;
+use crate::raft::membership::{MemberRole, Membership};
+use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
 /// The form of commands that every version knows.
@@ -40,13 +40,13 @@ fn unpack(number: u32) -> (u32, u32) {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Formats {
     /// Above [`FIRST_FORMAT`]; zero stands for that. Packed with [`Self::founded_in`].
-    pub(super) risen_to: u32,
+    pub(in crate::raft) risen_to: u32,
     /// The newest that members know, of those that know more than the first.
-    pub(super) known: BTreeMap<NodeId, u32>,
+    pub(in crate::raft) known: BTreeMap<NodeId, u32>,
     /// The founding call. [`Membership`] itself was released without private fields.
-    pub(super) founders: Founders,
+    pub(in crate::raft) founders: Founders,
     /// Empty in a membership that is in use.
-    pub(super) account: Attached,
+    pub(in crate::raft) account: Attached,
 }
 
 impl Formats {
@@ -77,7 +77,7 @@ impl Formats {
     }
 
     /// After some members have told theirs, in a membership of which these `apply` commands.
-    pub(super) fn changed(
+    pub(in crate::raft) fn changed(
         &self,
         told: &BTreeMap<NodeId, u32>,
         apply: impl Iterator<Item = NodeId>,
@@ -122,7 +122,7 @@ impl Membership {
 
 impl Group {
     /// Whether the group has to be told which form of commands this node knows.
-    pub(super) fn has_news_of_format(&self) -> bool {
+    pub(in crate::raft) fn has_news_of_format(&self) -> bool {
         if self.membership.formats.of(self.node) == self.format {
             return false;
         }
@@ -137,7 +137,7 @@ impl Group {
 
     /// Has it logged which form of commands this node knows, if the group has another one for it. Asked again
     /// until it is so: the request, or its entry, may be lost. Another change that overtakes it ends the wait.
-    pub(super) fn tell_format(&mut self) {
+    pub(in crate::raft) fn tell_format(&mut self) {
         if !self.has_news_of_format() || self.is_joining() || self.configuration.is_joint() {
             self.format_wait = 0;
             return;

@@ -22,10 +22,10 @@
 
 use std::collections::BTreeSet;
 
-use super::conf_change::{Change, ChangeError, ConfChange, Transition};
-use super::membership::{Member, MemberRole};
-use super::message::{JoinRefusal, JoinRequest, Message};
-use super::{Group, Joins, Role};
+use crate::raft::conf_change::{Change, ChangeError, ConfChange, Transition};
+use crate::raft::membership::{Member, MemberRole};
+use crate::raft::message::{JoinRefusal, JoinRequest, Message};
+use crate::raft::{Group, Joins, Role};
 use crate::types::{Index, NodeId};
 
 /// The ticks between two requests that count as a repetition, and not as one burst.
@@ -42,7 +42,7 @@ pub enum Wish {
 
 /// A wish being pursued.
 #[derive(Debug)]
-pub(super) struct Pursuit {
+pub(in crate::raft) struct Pursuit {
     wish: Wish,
     /// Ticks until the next request.
     wait: u32,
@@ -54,15 +54,15 @@ pub(super) struct Pursuit {
 
 /// What a leader remembers of a node that wants a vote: how far the log went when it asked, and when.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Round {
+pub(in crate::raft) struct Round {
     incarnation: u64,
     target: Index,
-    pub(super) tick: u64,
+    pub(in crate::raft) tick: u64,
 }
 
 impl Group {
     /// What this node wants; `None`: nothing any more.
-    pub(super) fn on_wish(&mut self, wish: Option<Wish>) {
+    pub(in crate::raft) fn on_wish(&mut self, wish: Option<Wish>) {
         // Who wishes again and again asks one after the other all the same.
         let asked = self.life.pursuit().and_then(|pursuit| pursuit.asked);
         self.life.set_pursuit(wish.map(|wish| Pursuit {
@@ -104,13 +104,13 @@ impl Group {
     }
 
     /// Whether this node wants to join, and does not have its place yet.
-    pub(super) fn wants_to_join(&self) -> bool {
+    pub(in crate::raft) fn wants_to_join(&self) -> bool {
         let wish = self.life.pursuit().map(|pursuit| &pursuit.wish);
         matches!(wish, Some(Wish::Join(member)) if !self.has_place(member))
     }
 
     /// One step towards what is wished, at most two in an election timeout unless an event ends the pause.
-    pub(super) fn pursue(&mut self) {
+    pub(in crate::raft) fn pursue(&mut self) {
         let pause = (self.limits.election_ticks / 2).max(1);
         let Some(pursuit) = self.life.pursuit_mut() else {
             return;
@@ -137,7 +137,7 @@ impl Group {
     /// The replica has its group's state, or the group has logged its format. Its vote has waited for both.
     ///
     /// Otherwise: 1. the join ends, and the node stops; 2. the group has a voter of unknown format; 3. it refuses newer commands.
-    pub(super) fn advance_join(&mut self) {
+    pub(in crate::raft) fn advance_join(&mut self) {
         if !self.wants_to_join() {
             return;
         }
@@ -149,7 +149,7 @@ impl Group {
     }
 
     /// Ends the pause before the next request.
-    pub(super) fn pursue_now(&mut self) {
+    pub(in crate::raft) fn pursue_now(&mut self) {
         if let Some(pursuit) = self.life.pursuit_mut() {
             pursuit.wait = 0;
             self.pursue();
@@ -157,7 +157,7 @@ impl Group {
     }
 
     /// Whether this is a new witness. The group does not respond to the questions of one whose former incarnation it counts.
-    pub(super) fn joins_as_witness(&self) -> bool {
+    pub(in crate::raft) fn joins_as_witness(&self) -> bool {
         let role = self.wished_place().map(|place| place.role);
         role == Some(MemberRole::Witness) && self.is_joining() && !self.is_amnesiac()
     }
@@ -195,7 +195,7 @@ impl Group {
     }
 
     /// The leader if it is known, else one of the others after the other.
-    pub(super) fn next_to_ask(
+    pub(in crate::raft) fn next_to_ask(
         &mut self,
         leader: Option<NodeId>,
         others: &BTreeSet<NodeId>,
@@ -252,7 +252,7 @@ impl Group {
     }
 
     /// Somebody asks to become a member, or to get another role; perhaps through another member.
-    pub(super) fn on_join(&mut self, from: NodeId, request: JoinRequest) {
+    pub(in crate::raft) fn on_join(&mut self, from: NodeId, request: JoinRequest) {
         if self.is_joining() || request.node == self.node {
             return;
         }
@@ -301,7 +301,7 @@ impl Group {
 
     /// Adds a wiped node as soon as its former incarnation is removed. If it were wiped again in between, it would count as
     /// a member that has left.
-    pub(super) fn readmit(&mut self) {
+    pub(in crate::raft) fn readmit(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
@@ -431,27 +431,10 @@ impl Group {
     }
 
     /// The leader says that this node cannot be what it asked for.
-    pub(super) fn on_join_refused(&mut self, reason: JoinRefusal) {
+    pub(in crate::raft) fn on_join_refused(&mut self, reason: JoinRefusal) {
         if self.wants_to_join() {
             self.life.set_pursuit(None);
             self.effects().join_refused = Some(reason);
-        }
-    }
-
-    /// Whether a leader may log a change now.
-    pub(super) fn may_change(&self) -> bool {
-        let Role::Leader(leader) = &self.role else {
-            return false;
-        };
-        leader.pending_conf_change <= self.log.applied()
-            && leader.transferee.is_none()
-            && !leader.is_leaving
-            && self.has_committed_in_term()
-    }
-
-    pub(super) fn log_change(&mut self, change: &ConfChange) {
-        if let Err(reason) = self.append_conf_change(change) {
-            tracing::debug!(group = %self.id, %reason, "a change is logged later");
         }
     }
 }

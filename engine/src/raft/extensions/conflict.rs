@@ -18,13 +18,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::effects::Source;
 use super::history::Sender;
 use super::lineage::Account;
-use super::membership::{MAX_MEMBERS, Membership};
-use super::quorum::{VoteResult, joint_vote};
-use super::{Group, Role};
 use crate::block::{Block, EntryKind};
+use crate::raft::effects::Source;
+use crate::raft::membership::{MAX_MEMBERS, Membership};
+use crate::raft::quorum::{VoteResult, joint_vote};
+use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
 /// Election timeouts for which a rival's last account counts.
@@ -36,7 +36,7 @@ const SEARCH_BYTES: usize = 16 << 10;
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
-pub(super) struct Conflict {
+pub(in crate::raft) struct Conflict {
     rivals: BTreeMap<NodeId, Rival>,
     /// Ticks until the next questions.
     wait: u32,
@@ -115,7 +115,7 @@ impl Group {
 
     /// Whether the replica must not lead. Otherwise: 1. one node founds a group, and two join; 2. it is wiped or rolled back,
     /// and leads the group alone again; 3. both histories have a quorum, and take writes.
-    pub(super) fn defers_to_rivals(&self) -> bool {
+    pub(in crate::raft) fn defers_to_rivals(&self) -> bool {
         let Some(conflict) = &self.history.conflict else {
             return false;
         };
@@ -135,7 +135,7 @@ impl Group {
             || rivals.any(|(node, it)| is_ahead(node, &it.membership) || is_older(&it.membership))
     }
 
-    pub(super) fn is_rival(&self, sender: Sender) -> bool {
+    pub(in crate::raft) fn is_rival(&self, sender: Sender) -> bool {
         self.rival(sender).is_some()
     }
 
@@ -147,7 +147,7 @@ impl Group {
     /// Whether the sender is a rival, this replica has no leader, and the sender is none. The log that would win an election
     /// then counts as a leader's. Otherwise: 1. a leader meets a replica whose committed entries it lacks, and steps down;
     /// 2. its log now looks like that of any deposed leader, so both forget the conflict; 3. it is elected again.
-    pub(super) fn awaits_election_beside(&self, sender: Sender, theirs: &Account) -> bool {
+    pub(in crate::raft) fn awaits_election_beside(&self, sender: Sender, theirs: &Account) -> bool {
         self.is_rival(sender) && self.leader.is_none() && !theirs.leads
     }
 
@@ -155,7 +155,7 @@ impl Group {
     ///
     /// Later entries do not end the conflict, unless the sender has committed as much as this replica. Otherwise: 1. two rivals
     /// lead by turns; 2. each gives the other a later entry; 3. this replica elects them without end.
-    pub(super) fn has_contradicted(&self, sender: Sender, theirs: &Account) -> bool {
+    pub(in crate::raft) fn has_contradicted(&self, sender: Sender, theirs: &Account) -> bool {
         let Some(term) = self.rival(sender).and_then(|rival| rival.contradicted_in) else {
             return false;
         };
@@ -165,11 +165,11 @@ impl Group {
         term == sender.term || (has_same_log && would_win)
     }
 
-    pub(super) fn on_rival(&mut self, sender: Sender, membership: Membership) {
+    pub(in crate::raft) fn on_rival(&mut self, sender: Sender, membership: Membership) {
         // A stranger could name a membership in which it alone is the quorum.
         let is_related = self.configuration.contains(sender.node)
             || self.leader == Some(sender.node)
-            || (self.limits.joins == super::Joins::Open
+            || (self.limits.joins == crate::raft::Joins::Open
                 && membership.shares_founders_with(&self.membership));
         let is_new = !self.is_rival(sender);
         if !is_related || (is_new && self.rivals().len() >= MAX_MEMBERS) {
@@ -195,7 +195,7 @@ impl Group {
     }
 
     /// The leader's append contradicts a committed entry, although the lineages did not reach back far enough to show it.
-    pub(super) fn on_contradiction(&mut self, node: NodeId) {
+    pub(in crate::raft) fn on_contradiction(&mut self, node: NodeId) {
         let Some(incarnation) = self.incarnation_of(node) else {
             tracing::error!(group = %self.id, %node, "an append against a committed entry: ignored");
             return;
@@ -214,14 +214,14 @@ impl Group {
         }
     }
 
-    pub(super) fn forget_rival(&mut self, node: NodeId) {
+    pub(in crate::raft) fn forget_rival(&mut self, node: NodeId) {
         self.history.conflict.take_if(|conflict| {
             conflict.rivals.remove(&node);
             conflict.rivals.is_empty()
         });
     }
 
-    pub(super) fn tick_conflict(&mut self) {
+    pub(in crate::raft) fn tick_conflict(&mut self) {
         let election = self.limits.election_ticks;
         let Some(conflict) = &mut self.history.conflict else {
             return;

@@ -11,13 +11,13 @@
 
 use rand::seq::IndexedRandom;
 
-use super::leader::WITNESS_PATIENCE;
+use crate::raft::leader::WITNESS_PATIENCE;
 #[expect(unused_imports, reason = "for the documentation")]
-use super::membership::Membership;
-use super::message::Message;
-use super::progress::Progress;
-use super::proposals::PROMOTION_LAG;
-use super::{Group, Role};
+use crate::raft::membership::Membership;
+use crate::raft::message::Message;
+use crate::raft::progress::Progress;
+use crate::raft::reconfiguration::PROMOTION_LAG;
+use crate::raft::{Group, Role};
 use crate::types::{NodeId, Term};
 
 impl Group {
@@ -62,7 +62,7 @@ impl Group {
         }
     }
 
-    pub(super) fn want_leadership(&mut self) {
+    pub(in crate::raft) fn want_leadership(&mut self) {
         if self.misses_leadership() {
             self.request_leadership();
         }
@@ -78,7 +78,7 @@ impl Group {
         }
     }
 
-    pub(super) fn on_want_leadership(&mut self, from: NodeId) {
+    pub(in crate::raft) fn on_want_leadership(&mut self, from: NodeId) {
         let Role::Leader(leader) = &self.role else {
             return;
         };

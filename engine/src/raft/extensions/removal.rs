@@ -16,14 +16,28 @@
 //! It must not go by the word of those who do not know that it came back. Who tells says up to where
 //! it has applied, and a replica believes nobody who has not applied the last change of the membership
 //! that it holds itself: it acknowledges entries of a configuration only behind the change that made it.
+//!
+//! # Voters that lack the commit index
+//!
+//! Voters that hold a committed change, and do not know that it is committed.
+//!
+//! The leader that has committed a change may fail before a voter hears of it. Only a replica whose vote the change has taken
+//! may then know. The voters go on counting with that replica, but it refuses a candidate with a shorter log than its own.
+//!
+//! Such a replica therefore sends its account with the refusal. The account names its last committed entry. A voter whose log
+//! has that entry commits it too (Raft §5.3), and applies the change.
+//!
+//! A remaining voter that knows of the commit may be unable to win, as a witness or with a shorter log. A member that hears no
+//! leader asks whether it still is one. Each voter that hears none either responds with its account.
 
+use super::lineage::Account;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::membership::Membership;
-use super::message::Message;
-use super::quorum::{VoteResult, joint_vote};
 use super::recovery::epoch;
-use super::{Group, Role};
+use crate::raft::membership::Membership;
+use crate::raft::message::Message;
+use crate::raft::quorum::{VoteResult, joint_vote};
+use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
 /// Election timeouts of silence after which a member asks whether it still is one.
@@ -31,41 +45,41 @@ const PATIENCE: u32 = 3;
 
 /// Whether a member has all entries that this replica knows to be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Coverage {
+pub(in crate::raft) enum Coverage {
     Proven,
     Unknown,
 }
 
 /// What a replica was told of configurations without it.
 #[derive(Debug, Default)]
-pub(super) struct Farewell {
+pub(in crate::raft) struct Farewell {
     newest: Membership,
-    pub(super) told: BTreeMap<NodeId, Coverage>,
+    pub(in crate::raft) told: BTreeMap<NodeId, Coverage>,
     /// The highest term of the members in `told`.
-    pub(super) term: Term,
+    pub(in crate::raft) term: Term,
     /// The replica takes no message any more.
-    pub(super) is_final: bool,
+    pub(in crate::raft) is_final: bool,
     /// Where changes are in our own log has to be known first.
     needs_kinds: bool,
 }
 
 impl Farewell {
     /// Whether it has to be known where changes are in the log.
-    pub(super) fn needs_kinds(&self) -> bool {
+    pub(in crate::raft) fn needs_kinds(&self) -> bool {
         self.needs_kinds
     }
 
     /// Whether anybody has told of a configuration without us.
-    pub(super) fn has_begun(&self) -> bool {
+    pub(in crate::raft) fn has_begun(&self) -> bool {
         !self.told.is_empty()
     }
 
-    pub(super) fn newest(&self) -> &Membership {
+    pub(in crate::raft) fn newest(&self) -> &Membership {
         &self.newest
     }
 
     /// Whether a quorum of the newest configuration has told of it.
-    pub(super) fn has_quorum(&self) -> bool {
+    pub(in crate::raft) fn has_quorum(&self) -> bool {
         self.has_quorum_of(|_| true)
     }
 
@@ -77,7 +91,7 @@ impl Farewell {
 
 impl Group {
     /// Asks the others whether this replica still is a member, if there is reason to doubt it.
-    pub(super) fn maybe_ask(&mut self) {
+    pub(in crate::raft) fn maybe_ask(&mut self) {
         let election = self.limits.election_ticks;
         let period = if self.is_stranger() {
             (election / 3).max(1)
@@ -94,7 +108,7 @@ impl Group {
     }
 
     /// All others who are members by what is known here, or by what was told.
-    pub(super) fn known_others(&self) -> BTreeSet<NodeId> {
+    pub(in crate::raft) fn known_others(&self) -> BTreeSet<NodeId> {
         let mut all = self.configuration.all();
         if let Some(farewell) = self.life.farewell() {
             all.extend(farewell.newest.configuration().all());
@@ -110,7 +124,7 @@ impl Group {
     }
 
     /// Tells the asker of its removal, or the commit index of a voter without a leader. The response waits for the disk.
-    pub(super) fn on_am_i_member(&mut self, from: NodeId) {
+    pub(in crate::raft) fn on_am_i_member(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
             leader.reads.forget_echo(from); // it may be the last call of a failed node
         }
@@ -120,7 +134,7 @@ impl Group {
     }
 
     /// Sends the membership to a node that it does not count.
-    pub(super) fn tell_membership(&mut self, to: NodeId) {
+    pub(in crate::raft) fn tell_membership(&mut self, to: NodeId) {
         if self.is_joining() {
             return;
         }
@@ -128,13 +142,13 @@ impl Group {
     }
 
     /// Tells the transport where the members of a told membership are reached.
-    pub(super) fn learn_addresses(&mut self, told: &Membership) {
+    pub(in crate::raft) fn learn_addresses(&mut self, told: &Membership) {
         let addresses = told.addresses().map(|(id, address)| (id, address.clone()));
         self.effects().learned.extend(addresses);
     }
 
     /// A member has applied a configuration without us, and everything up to `applied`.
-    pub(super) fn on_removed(
+    pub(in crate::raft) fn on_removed(
         &mut self,
         from: NodeId,
         term: Term,
@@ -236,7 +250,7 @@ impl Group {
     }
 
     /// Whether the replica waits for its export. It takes no message, and does not campaign.
-    pub(super) fn is_stopped(&self) -> bool {
+    pub(in crate::raft) fn is_stopped(&self) -> bool {
         self.life.farewell().is_some_and(|told| told.is_final)
     }
 
@@ -257,5 +271,34 @@ impl Group {
             self.become_follower(self.hard_state.term, None);
         }
         self.effects().left = Some(Box::new(newest));
+    }
+}
+
+impl Group {
+    /// A refused candidate has applied the changes up to `known`.
+    pub(in crate::raft) fn tell_commit(&mut self, to: NodeId, known: Index) {
+        if known < self.membership.index && !self.configuration.votes(self.node) {
+            self.tell_membership(to);
+        }
+    }
+
+    /// Whether this replica votes, and has heard no leader for an election timeout.
+    pub(in crate::raft) fn is_leaderless_voter(&self) -> bool {
+        let is_leaderless = self.silence >= self.limits.election_ticks;
+        is_leaderless && self.configuration.votes(self.node)
+    }
+
+    pub(in crate::raft) fn learn_commit(&mut self, from: NodeId, account: &Account) {
+        let (index, term) = account.commit;
+        let is_needed = self.log.commit() < index && self.log.may_hold_conf_change();
+        let is_open = !self.is_joining() && !self.begins_recovery();
+        let is_trusted = self.configuration.votes(from) && !account.leads;
+        if !(is_needed && is_open && is_trusted && self.log.term(index) == Some(term)) {
+            return;
+        }
+        if matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_)) {
+            self.become_follower(self.term(), None); // no candidate has an unapplied change
+        }
+        self.log.commit_to(index);
     }
 }

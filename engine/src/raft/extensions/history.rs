@@ -19,11 +19,11 @@ use rand::{Rng, SeedableRng};
 
 use super::conflict::Conflict;
 use super::lineage::{Account, Evidence, Lineage, Mark, Relation};
-use super::membership::{MemberRole, Membership};
-use super::message::{Envelope, Message, Scope, VoteRequest};
 use super::recovery::epoch;
 use super::removal::Coverage;
-use super::{Group, Role};
+use crate::raft::membership::{MemberRole, Membership};
+use crate::raft::message::{Envelope, Message, Scope, VoteRequest};
+use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
 /// The messages that wait for accounts at most. A sender repeats the others.
@@ -33,16 +33,16 @@ const MOST_HELD_BYTES: usize = 1 << 10;
 
 /// What a replica knows of its own history, and of those of its peers.
 #[derive(Debug)]
-pub(super) struct History {
-    pub(super) lineage: Lineage,
+pub(in crate::raft) struct History {
+    pub(in crate::raft) lineage: Lineage,
     /// The log's description of the replica is out of date.
-    pub(super) is_unsaved: bool,
+    pub(in crate::raft) is_unsaved: bool,
     /// Differs in each life of the replica. It numbers the questions, and seeds the marks.
     random: u64,
     /// The term and the incarnation in which the present leader was checked.
     checked: Option<(Term, u64)>,
     pending: Option<Box<Pending>>,
-    pub(super) conflict: Option<Box<Conflict>>,
+    pub(in crate::raft) conflict: Option<Box<Conflict>>,
     export: Export,
 }
 
@@ -72,7 +72,7 @@ struct Pending {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Sender {
+pub(in crate::raft) struct Sender {
     pub node: NodeId,
     pub incarnation: u64,
     pub term: Term,
@@ -90,7 +90,7 @@ impl Sender {
 
 impl History {
     /// Takes the lineage out of a stored membership.
-    pub(super) fn restore(stored: &mut Membership, seed: u64, incarnation: u64) -> Self {
+    pub(in crate::raft) fn restore(stored: &mut Membership, seed: u64, incarnation: u64) -> Self {
         Self {
             lineage: stored.take_account().unwrap_or_default().lineage,
             is_unsaved: false,
@@ -103,7 +103,7 @@ impl History {
     }
 
     /// Whether it needs ticks.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(in crate::raft) fn is_busy(&self) -> bool {
         self.pending.is_some() || self.conflict.is_some()
     }
 
@@ -154,7 +154,7 @@ impl Group {
     }
 
     /// A new leader has appended its first entry. Its account goes ahead of that entry, so an election takes no longer.
-    pub(super) fn mark_term(&mut self) {
+    pub(in crate::raft) fn mark_term(&mut self) {
         if self.incarnation == 0 {
             return;
         }
@@ -170,7 +170,7 @@ impl Group {
     }
 
     /// A leader drops old marks once all members have entries of its term. An absent member needs them to detect a branch.
-    pub(super) fn prune_lineage(&mut self) {
+    pub(in crate::raft) fn prune_lineage(&mut self) {
         let matched = self.progress().map(|(_, peer)| peer.matched);
         let replicated = matched.fold(self.log.commit(), Index::min);
         if let Some(lineage) = self.history.lineage.pruned(replicated) {
@@ -202,7 +202,7 @@ impl Group {
     }
 
     /// Passes a message on to the rules of Raft, if its sender has this replica's history.
-    pub(super) fn check_history(&mut self, envelope: Envelope) {
+    pub(in crate::raft) fn check_history(&mut self, envelope: Envelope) {
         let sender = Sender::of(&envelope);
         match envelope.message {
             Message::RequestVote(question) if sender.term == Term::ZERO => {
@@ -264,7 +264,7 @@ impl Group {
         }
     }
 
-    pub(super) fn ask_for_account(&mut self, peer: NodeId) {
+    pub(in crate::raft) fn ask_for_account(&mut self, peer: NodeId) {
         if self.incarnation == 0 || self.history.pending().asked.contains(&peer) {
             return;
         }
@@ -298,7 +298,7 @@ impl Group {
         }
     }
 
-    pub(super) fn account(&self) -> Account {
+    pub(in crate::raft) fn account(&self) -> Account {
         let commit = self.log.commit();
         Account {
             lineage: self.history.lineage.within(&self.log),
@@ -308,7 +308,7 @@ impl Group {
         }
     }
 
-    pub(super) fn account_message(&self, account: Account) -> Message {
+    pub(in crate::raft) fn account_message(&self, account: Account) -> Message {
         // Any node can ask again and again, so equal responses of a turn share their membership.
         let queues = self
             .effects
@@ -499,7 +499,7 @@ impl Group {
     }
 
     /// The replica follows this leader now. It takes the leader's lineage, if the check has just passed.
-    pub(super) fn adopt_history(&mut self, leader: NodeId) {
+    pub(in crate::raft) fn adopt_history(&mut self, leader: NodeId) {
         let pending = self.history.pending.as_mut();
         let Some((sender, lineage)) = pending.and_then(|pending| pending.passed.take()) else {
             return;
@@ -531,7 +531,7 @@ impl Group {
     }
 
     /// The next connection of this node may come from another copy of its volume.
-    pub(super) fn forget_checks(&mut self, node: NodeId) {
+    pub(in crate::raft) fn forget_checks(&mut self, node: NodeId) {
         if self.leader == Some(node) {
             self.history.checked = None;
         }
@@ -541,7 +541,7 @@ impl Group {
         }
     }
 
-    pub(super) fn tick_checks(&mut self) {
+    pub(in crate::raft) fn tick_checks(&mut self) {
         self.history.pending.take_if(|pending| {
             pending.asked.clear();
             pending.age += 1;

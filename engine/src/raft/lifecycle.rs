@@ -15,38 +15,38 @@
 //! | stage | takes entries | votes | the log stores |
 //! |---|---|---|---|
 //! | Member | yes | yes; a candidate counts only voters and witnesses | [`Standing::Member`] |
-//! | Joining | no | only in a configuration from its barrier on (`raft/barrier.rs`) | [`Standing::Joining`] |
+//! | Joining | no | only in a configuration from its barrier on (`raft/extensions/barrier.rs`) | [`Standing::Joining`] |
 //! | Lost | no | never | [`Standing::Lost`] |
 //! | Ending, Left | no | never | [`Standing::Left`]: term, vote, last membership |
 //!
 //! 1. Every first member gets the same call (`shard/bootstrap.rs`). An import takes steps 2 and 3 in one write,
 //!    with a snapshot of its own.
-//! 2. The node asks the members until the leader has logged it as a learner or a witness ([`super::joining`]).
+//! 2. The node asks the members until the leader has logged it as a learner or a witness ([`super::extensions::joining`]).
 //!    The caller waits in `shard/joining.rs`.
 //! 3. The leader's snapshot brings state and membership. A learner that wants a vote goes on asking. The leader
-//!    logs which [`super::incarnation`] of the node's data is the member.
+//!    logs which [`super::extensions::incarnation`] of the node's data is the member.
 //! 4. A repair has dropped the replica's part of the log, its stored term is absurd, or its disk went back: its promises may be
-//!    forgotten. The replica is silent, asks for its removal, and joins again when it has left ([`super::lost`]).
+//!    forgotten. The replica is silent, asks for its removal, and joins again when it has left ([`super::extensions::quarantine`]).
 //! 5. The caller gives up, leaves or is refused while the replica knows no leader (`shard/joining.rs`). A witness
 //!    that a leader has spoken to stays: the group may need its vote.
-//! 6. A quorum of a configuration without the replica has applied that configuration (`raft/removal.rs`). The
+//! 6. A quorum of a configuration without the replica has applied that configuration (`raft/extensions/removal.rs`). The
 //!    replica has asked to leave, or an operator has removed it. The last member needs no quorum. Until then a
 //!    removed replica answers as before. A replica that its group does not count takes steps 6, 7 and 2 by itself
-//!    (`raft/uncounted.rs`).
+//!    (`raft/extensions/incarnation.rs`).
 //! 7. The log forgets the entries, then state and snapshots are deleted (`Removing` in `shard/removal.rs`).
 //!    Of a replica that has promised nothing, nothing is left.
 //!
-//! The core exists in the first three stages; the shard alone holds the last two. A member may [`super::rest`],
-//! move to another shard (`shard/moving.rs`), or lose its state and get it again ([`super::stateless`]). It has
+//! The core exists in the first three stages; the shard alone holds the last two. A member may [`super::extensions::quiescence`],
+//! move to another shard (`shard/moving.rs`), or lose its state and get it again ([`super::extensions::refill`]). It has
 //! forgotten no promise then, and stays a member.
 
 use std::collections::BTreeSet;
 
 use super::Group;
-use super::barrier::Barrier;
-use super::joining::Pursuit;
-use super::lost::Lost;
-use super::removal::Farewell;
+use super::extensions::barrier::Barrier;
+use super::extensions::joining::Pursuit;
+use super::extensions::quarantine::Lost;
+use super::extensions::removal::Farewell;
 use crate::description::Standing;
 use crate::types::{Index, NodeId};
 

@@ -7,7 +7,7 @@
 //! So a node's data directory draws an incarnation when it is made, and each connection names it. A
 //! leader logs, as a change of the configuration, which incarnation of each member it has met. From
 //! then on every replica counts answers of that one only, and votes only for that one. The wiped node
-//! is told so, and joins the group again (`uncounted.rs`).
+//! is told so, and joins the group again (`incarnation.rs`).
 //!
 //! A replica that lags behind may hold the old life for the member when the new one has long joined.
 //! So it follows any life of a leader with its own history (`history.rs`).
@@ -22,13 +22,32 @@
 //! A heartbeat's commit index can rest on what an earlier incarnation has acknowledged. Until a replica has applied the record
 //! of its own incarnation, it therefore commits only as far as an append of the present term has matched its log
 //! (`Group::trusted_end`).
+//!
+//! # Uncounted replicas
+//!
+//! A replica that its group does not count, because the group has recorded another [incarnation](super::incarnation) of its node.
+//!
+//! ```text
+//! replica ─ a vote request, a response, a heartbeat, Join or AmIMember ─▶ any member that knows
+//! replica ◀─ Removed, with a membership that has the other incarnation ─ it stops voting and campaigning
+//! its log is empty, or a quorum has told it ─▶ the shard deletes it, and joins again (shard/rejoining.rs)
+//! ```
+//! Only a member of the same history is believed (`history.rs`).
+//! The message passes the checks of a removal (`removal.rs`), so a member that has missed the replica's return is not believed.
+//! Earlier releases ignore a `Removed` whose membership contains them.
+//!
+//! The replica's `Join` makes the leader remove the recorded incarnation, which may still be running. The leader therefore acts
+//! only on a repeated `Join`, and only if it has not heard that incarnation for an election timeout (`joining.rs`).
 
+use crate::raft::Joins;
+use crate::raft::membership::{Member, MemberRole, Membership};
+use crate::types::Index;
 use std::collections::BTreeMap;
 
-use super::conf_change::{Change, ConfChange, Transition};
 use super::formats::FIRST_FORMAT;
-use super::message::{Envelope, Message, VoteRequest};
-use super::{Group, Role};
+use crate::raft::conf_change::{Change, ConfChange, Transition};
+use crate::raft::message::{Envelope, Message, VoteRequest};
+use crate::raft::{Group, Role};
 use crate::types::{NodeId, Term};
 
 /// A node, and which life of its data.
@@ -56,7 +75,7 @@ impl Identity {
 impl Group {
     /// Whether a message may be taken from this life of its sender. A leader remembers whom it has met
     /// before the log says so.
-    pub(super) fn is_admitted(&mut self, envelope: &Envelope) -> bool {
+    pub(in crate::raft) fn is_admitted(&mut self, envelope: &Envelope) -> bool {
         let (from, incarnation) = (envelope.from, envelope.incarnation);
         let is_disowned = self.membership.disowns(from, incarnation);
         let is_trusted = match &envelope.message {
@@ -126,7 +145,7 @@ impl Group {
     }
 
     /// The incarnation of a member that the group has recorded, or that this leader has met.
-    pub(super) fn incarnation_of(&self, node: NodeId) -> Option<u64> {
+    pub(in crate::raft) fn incarnation_of(&self, node: NodeId) -> Option<u64> {
         let met = || match &self.role {
             Role::Leader(leader) => leader.met.get(&node),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => None,
@@ -140,25 +159,25 @@ impl Group {
 
     /// Whether this replica has a vote to give to this candidate: not by a configuration in which
     /// another life of its data is the member, unless the candidate knows a newer one.
-    pub(super) fn has_vote_for(&self, request: VoteRequest) -> bool {
+    pub(in crate::raft) fn has_vote_for(&self, request: VoteRequest) -> bool {
         let known = self.disowned_by().unwrap_or(&self.membership);
         !self.is_amnesiac() || request.configuration > known.index
     }
 
     /// Whether the group knows that this life of our data is the member, as far as is applied here.
-    pub(super) fn is_confirmed(&self) -> bool {
+    pub(in crate::raft) fn is_confirmed(&self) -> bool {
         let known = self.membership.incarnations.get(&self.node);
         self.incarnation == 0 || known == Some(&self.incarnation)
     }
 
     /// Whether the group knows another life of this node's data than this one, as far as is applied
     /// here or was told.
-    pub(super) fn is_amnesiac(&self) -> bool {
+    pub(in crate::raft) fn is_amnesiac(&self) -> bool {
         self.membership.disowns(self.node, self.incarnation) || self.disowned_by().is_some()
     }
 
     /// Whether the group knows the life of each member, or nobody asks for it.
-    pub(super) fn has_met_all(&self) -> bool {
+    pub(in crate::raft) fn has_met_all(&self) -> bool {
         let known = &self.membership.incarnations;
         let mut members = self.membership.members.keys();
         self.incarnation == 0 || members.all(|id| known.contains_key(id))
@@ -166,7 +185,7 @@ impl Group {
 
     /// A change that adds a member also records its leader. Otherwise: 1. a sole founder's group grows within one tick;
     /// 2. the founder returns to an earlier volume; 3. no rival has counted it, so it leads alone again.
-    pub(super) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
+    pub(in crate::raft) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
         let is_new = |it: &Change| !self.configuration.contains(it.node());
         let mut change = change.clone();
         if !self.is_confirmed() && change.changes.iter().any(is_new) {
@@ -177,7 +196,7 @@ impl Group {
 
     /// Logs which incarnations the leader has met that the configuration lacks: all at once when
     /// everybody was met, or after an election timeout those that were.
-    pub(super) fn admit_members(&mut self) {
+    pub(in crate::raft) fn admit_members(&mut self) {
         let Role::Leader(leader) = &self.role else {
             return;
         };
@@ -225,3 +244,95 @@ impl Group {
         }
     }
 }
+
+/// Election timeouts between the questions of a replica that has a leader, but no recorded incarnation.
+const UNRECORDED_TIMEOUTS: u32 = 2;
+
+impl Membership {
+    /// Whether this incarnation of `node` is a member.
+    pub(in crate::raft) fn counts(&self, node: NodeId, incarnation: u64) -> bool {
+        self.addresses().any(|(id, _)| id == node) && !self.disowns(node, incarnation)
+    }
+
+    /// Whether the recorded incarnation of `node` is another one.
+    pub(in crate::raft) fn disowns(&self, node: NodeId, incarnation: u64) -> bool {
+        let recorded = self.incarnations.get(&node);
+        incarnation != 0 && recorded.is_some_and(|&recorded| recorded != incarnation)
+    }
+}
+
+impl Group {
+    /// The newest membership that this replica was told, if that one does not count it.
+    pub(crate) fn disowned_by(&self) -> Option<&Membership> {
+        let told = self.life.farewell()?.newest();
+        let is_current = told.index >= self.membership.index;
+        (is_current && told.disowns(self.node, self.incarnation)).then_some(told)
+    }
+
+    /// The role and address with which an uncounted replica rejoins, once it may be deleted. A replica with data waits for
+    /// a quorum, because one member may lack them.
+    pub(crate) fn place_to_rejoin(&self) -> Option<Member> {
+        let told = self.disowned_by()?;
+        let has_data = self.log.last() > Index::ZERO || self.is_lost();
+        if has_data && !self.life.farewell()?.has_quorum() {
+            return None;
+        }
+        if let Some(wished) = self.wished_place().filter(|_| self.is_joining()) {
+            return Some(wished);
+        }
+        let mut place = told.members.get(&self.node)?.clone();
+        let Some(named) = self.membership.members.get(&self.node) else {
+            return Some(place);
+        };
+        // The founding call may name an old address. Any other call names the present one.
+        if self.membership.index == Index::ZERO && told.was_founded_without(&self.membership) {
+            place.address = named.address.clone();
+        }
+        // A learner without a format lost its disk on the way to its vote.
+        let is_unfinished =
+            place.role == MemberRole::Learner && told.formats.of(self.node) < self.format;
+        if is_unfinished && named.role == MemberRole::Voter {
+            place.role = MemberRole::Voter;
+        }
+        Some(place)
+    }
+
+    /// A rejoining replica logs its format only when it has its role. Its next incarnation can then tell it from an observer.
+    pub(crate) fn hold_format(&mut self, holds: bool) {
+        self.holds_format = holds;
+    }
+
+    /// Whether a stranger's membership shows that an earlier incarnation got this replica's founding call.
+    ///
+    /// The other founders may all have been replaced since.
+    pub(in crate::raft) fn was_founded_before(&self, told: &Membership) -> bool {
+        self.log.last() == Index::ZERO
+            && self.limits.joins == Joins::Open
+            && told.shares_founders_with(&self.membership)
+            && told.disowns(self.node, self.incarnation)
+    }
+
+    /// Ends a campaign or a leadership that began before the replica knew.
+    pub(in crate::raft) fn on_disowned(&mut self) {
+        if !matches!(self.role, Role::Follower) {
+            self.become_follower(self.hard_state.term, None);
+        }
+    }
+
+    /// Counts a tick, and returns whether the replica asks all members now. A leader of an earlier release tells nothing.
+    pub(in crate::raft) fn tick_doubt(&mut self) -> bool {
+        let election = self.limits.election_ticks;
+        let period = if self.disowned_by().is_some() {
+            (election / 3).max(1)
+        } else if self.leader.is_some() && !self.is_confirmed() {
+            UNRECORDED_TIMEOUTS * election
+        } else {
+            return false;
+        };
+        self.doubt = (self.doubt + 1) % period;
+        self.doubt == 0
+    }
+}
+
+#[cfg(test)]
+mod tests;

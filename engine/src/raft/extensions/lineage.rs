@@ -17,9 +17,9 @@ use std::hash::{Hash, Hasher};
 
 use bytes::Bytes;
 
-use super::log::RaftLog;
-use super::membership::Membership;
-use super::membership::notes::Note;
+use crate::raft::log::RaftLog;
+use crate::raft::membership::Membership;
+use crate::raft::membership::notes::Note;
 use crate::types::{Index, NodeId, Term};
 
 /// The marks that a lineage retains although all members have their entries. Release 0.4.0 reads only this many.
@@ -29,7 +29,7 @@ const MAX_MARKS: usize = 256;
 
 /// One leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Mark {
+pub(in crate::raft) struct Mark {
     pub term: Term,
     /// The leader's first entry.
     pub first: Index,
@@ -51,7 +51,7 @@ impl Mark {
 
 /// The marks of one log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Lineage {
+pub(in crate::raft) struct Lineage {
     /// The random number of the leader that wrote entry 1. An imported group and one of an earlier release have none.
     pub founding: Option<u32>,
     /// By rising term.
@@ -60,7 +60,7 @@ pub(super) struct Lineage {
 
 impl Lineage {
     /// The part that is known to describe this log. A follower stores its leader's lineage before it has the entries.
-    pub(super) fn within(&self, log: &RaftLog) -> Self {
+    pub(in crate::raft) fn within(&self, log: &RaftLog) -> Self {
         let committed = log.term(log.commit()).and_then(|term| self.mark_of(term));
         let is_held = |mark: &&Mark| {
             log.term(mark.first) == Some(mark.term)
@@ -76,7 +76,7 @@ impl Lineage {
     ///
     /// A full lineage whose newer half is uncommitted drops its newest mark, and not its oldest. Otherwise: 1. a replica in conflict
     /// wins elections, and steps down each time; 2. their marks displace those that show the conflict; 3. a rival follows it.
-    pub(super) fn continued(&self, mark: Mark, commit: Index) -> Self {
+    pub(in crate::raft) fn continued(&self, mark: Mark, commit: Index) -> Self {
         let mut marks = self.marks.to_vec();
         if marks.len() >= MAX_MARKS {
             let is_committed = marks[MAX_MARKS / 2].first <= commit;
@@ -95,7 +95,7 @@ impl Lineage {
     }
 
     /// This lineage without the marks that no member needs, once they are half of it. All members have the entry `replicated`.
-    pub(super) fn pruned(&self, replicated: Index) -> Option<Self> {
+    pub(in crate::raft) fn pruned(&self, replicated: Index) -> Option<Self> {
         let is_due =
             self.marks.len() >= 2 * RETAINED_MARKS && self.marks.last()?.first <= replicated;
         is_due.then(|| {
@@ -114,12 +114,12 @@ impl Lineage {
         usize::from(self.founding.is_none())
     }
 
-    pub(super) fn mark_of(&self, term: Term) -> Option<Mark> {
+    pub(in crate::raft) fn mark_of(&self, term: Term) -> Option<Mark> {
         self.marks.iter().find(|mark| mark.term == term).copied()
     }
 
     /// Whether both begin with the same entry, if both know their beginning.
-    pub(super) fn has_founding_of(&self, other: &Self) -> Option<bool> {
+    pub(in crate::raft) fn has_founding_of(&self, other: &Self) -> Option<bool> {
         Some(self.founding? == other.founding?)
     }
 
@@ -133,7 +133,7 @@ impl Lineage {
 /// What a replica tells a peer of its history. A stored account has only the lineage, and a joining witness's barrier as its
 /// last committed entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Account {
+pub(in crate::raft) struct Account {
     pub lineage: Lineage,
     /// The last committed entry.
     pub commit: (Index, Term),
@@ -147,13 +147,13 @@ pub(super) struct Account {
 
 impl Account {
     /// The newest term that its log is known to have.
-    pub(super) fn last_term(&self) -> Term {
+    pub(in crate::raft) fn last_term(&self) -> Term {
         let marked = self.lineage.marks.last().map(|mark| mark.term);
         marked.unwrap_or_default().max(self.commit.1)
     }
 
     /// Whether this replica provably has all that the other one knows to be committed.
-    pub(super) fn covers(&self, other: &Self) -> bool {
+    pub(in crate::raft) fn covers(&self, other: &Self) -> bool {
         let (index, term) = other.commit;
         let mark = other.lineage.mark_of(term);
         self.commit.0 >= index && mark.is_some() && self.lineage.mark_of(term) == mark
@@ -161,7 +161,7 @@ impl Account {
 
     /// Whether this lineage has dropped a mark that would show if it has the other replica's last committed entry: that of
     /// the entry's term, or the next one. A lineage with only a few later marks was interrupted by a leader that draws none.
-    pub(super) fn has_outgrown(&self, other: &Self) -> bool {
+    pub(in crate::raft) fn has_outgrown(&self, other: &Self) -> bool {
         let (_, term) = other.commit;
         let marks = &self.lineage.marks;
         let later = &marks[marks.partition_point(|mark| mark.term <= term)..];
@@ -171,7 +171,7 @@ impl Account {
     }
 
     /// This account with its whole log binding, if that log would win the other replica's vote (Raft §5.4.1).
-    pub(super) fn as_candidate_of(&self, other: &Self) -> Self {
+    pub(in crate::raft) fn as_candidate_of(&self, other: &Self) -> Self {
         Self {
             leads: self.leads || self.last_term() > other.last_term(),
             ..self.clone()
@@ -180,7 +180,7 @@ impl Account {
 
     /// Whether this log has another entry where the other replica has a committed one. A present leader has all committed
     /// entries (Raft §5.4), so its whole log counts.
-    pub(super) fn contradicts(&self, other: &Self) -> bool {
+    pub(in crate::raft) fn contradicts(&self, other: &Self) -> bool {
         let marks = other.lineage.marks.iter();
         let firsts = marks.map(|mark| (mark.first, mark.term));
         let committed = firsts.filter(|(first, _)| *first <= other.commit.0);
@@ -248,7 +248,7 @@ impl Account {
 
 /// How the histories of two replicas relate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Relation {
+pub(in crate::raft) enum Relation {
     /// Nothing speaks against one history.
     Same,
     /// The peer has begun otherwise, and has committed nothing. It may be a first leader that was deposed.
@@ -260,7 +260,7 @@ pub(super) enum Relation {
 }
 
 /// One side of a comparison.
-pub(super) struct Evidence<'a> {
+pub(in crate::raft) struct Evidence<'a> {
     pub account: &'a Account,
     /// The stored lineage of a replica that has given up its log. Its marks describe no entry, but still show a common founding.
     pub given_up: Option<&'a Lineage>,
@@ -272,14 +272,14 @@ pub(super) struct Evidence<'a> {
 
 impl Evidence<'_> {
     /// Whether the replica is bound to a history. A new one may still follow any leader.
-    pub(super) fn is_bound(&self) -> bool {
+    pub(in crate::raft) fn is_bound(&self) -> bool {
         let Account {
             lineage, commit, ..
         } = self.account;
         !self.recorded.is_empty() || (commit.0 > Index::ZERO && *lineage != Lineage::default())
     }
 
-    pub(super) fn relation_to(&self, peer: &Self) -> Relation {
+    pub(in crate::raft) fn relation_to(&self, peer: &Self) -> Relation {
         let (own, other) = (self.account, peer.account);
         let clashes = own.lineage.clashes_with(&other.lineage);
         if !clashes && !self.is_bound() {
@@ -331,7 +331,7 @@ impl Evidence<'_> {
 
 /// An account on its way to the log or to a peer, as a note in a membership. It has no part in the equality of memberships.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Attached(Option<Box<Account>>);
+pub(in crate::raft) struct Attached(Option<Box<Account>>);
 
 impl PartialEq for Attached {
     fn eq(&self, _: &Self) -> bool {
@@ -347,7 +347,7 @@ impl Hash for Attached {
 
 impl Attached {
     /// Adds the account to an encoded membership.
-    pub(super) fn write(&self, encoded: Bytes) -> Bytes {
+    pub(in crate::raft) fn write(&self, encoded: Bytes) -> Bytes {
         match &self.0 {
             Some(account) => Note::History.add_text(encoded, account.encode()),
             None => encoded,
@@ -355,23 +355,23 @@ impl Attached {
     }
 
     /// Reads what [`Self::write`] added.
-    pub(super) fn read(encoded: &[u8]) -> Self {
+    pub(in crate::raft) fn read(encoded: &[u8]) -> Self {
         let text = Note::History.find_text(encoded);
         Self(text.and_then(|text| Account::decode(&text)).map(Box::new))
     }
 }
 
 impl Membership {
-    pub(super) fn with_account(mut self, account: Account) -> Self {
+    pub(in crate::raft) fn with_account(mut self, account: Account) -> Self {
         self.formats.account = Attached(Some(Box::new(account)));
         self
     }
 
-    pub(super) fn account(&self) -> Option<&Account> {
+    pub(in crate::raft) fn account(&self) -> Option<&Account> {
         self.formats.account.0.as_deref()
     }
 
-    pub(super) fn take_account(&mut self) -> Option<Account> {
+    pub(in crate::raft) fn take_account(&mut self) -> Option<Account> {
         self.formats.account.0.take().map(|account| *account)
     }
 

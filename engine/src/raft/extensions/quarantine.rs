@@ -28,13 +28,13 @@
 
 use rand::Rng;
 
-use super::Group;
 use super::barrier::Barrier;
-use super::conf_change::{Change, ConfChange, Transition};
-use super::life::Life;
-use super::membership::{Member, Membership};
-use super::message::{Envelope, Message, Scope};
 use super::removal::{Coverage, Farewell};
+use crate::raft::Group;
+use crate::raft::conf_change::{Change, ConfChange, Transition};
+use crate::raft::lifecycle::Life;
+use crate::raft::membership::{Member, Membership};
+use crate::raft::message::{Envelope, Message, Scope};
 use crate::types::{Index, NodeId, Term};
 
 /// Removal is proposed again each so many times that it asks: somebody may have added the replica again before
@@ -43,7 +43,7 @@ const ASKS_A_PROPOSAL: u32 = 4;
 
 /// What a lost replica knows of the others.
 #[derive(Debug, Default)]
-pub(super) struct Lost {
+pub(in crate::raft) struct Lost {
     /// Who leads, as far as it was heard, and in which term.
     leader: Option<(Term, NodeId)>,
     /// So far was the group when it answered last: up to there a request to be removed counts.
@@ -56,7 +56,7 @@ pub(super) struct Lost {
 
 impl Group {
     /// The leader, which has this membership, has proved that the replica lacks what it has acknowledged.
-    pub(super) fn on_rollback(&mut self, told: &Membership) {
+    pub(in crate::raft) fn on_rollback(&mut self, told: &Membership) {
         self.become_follower(self.term(), None);
         let outgoing = told.joint.iter().flat_map(|joint| &joint.outgoing);
         let mut members = told.members.iter().chain(outgoing);
@@ -76,12 +76,12 @@ impl Group {
     }
 
     /// Whether who has applied this much may not know of the last return of a lost replica.
-    pub(super) fn may_have_forgotten(&self, applied: Index) -> bool {
+    pub(in crate::raft) fn may_have_forgotten(&self, applied: Index) -> bool {
         self.is_lost() && self.barrier().is_none_or(|(_, barrier)| applied < barrier)
     }
 
     /// All that a lost replica takes of what is said to it.
-    pub(super) fn on_message_while_lost(&mut self, envelope: Envelope) {
+    pub(in crate::raft) fn on_message_while_lost(&mut self, envelope: Envelope) {
         let Some(lost) = self.life.lost_mut() else {
             return;
         };
@@ -103,7 +103,7 @@ impl Group {
     }
 
     /// One step towards a group that goes on without this replica.
-    pub(super) fn ask_for_removal(&mut self) {
+    pub(in crate::raft) fn ask_for_removal(&mut self) {
         let (Some(&Lost { leader, known, .. }), Some(&Barrier { question, .. })) =
             (self.life.lost(), self.life.barrier())
         else {
@@ -142,7 +142,7 @@ impl Group {
 
 impl Lost {
     /// The group has named a committed entry.
-    pub(super) fn on_read_index(&mut self, index: Index) {
+    pub(in crate::raft) fn on_read_index(&mut self, index: Index) {
         self.known = self.known.max(index);
     }
 }

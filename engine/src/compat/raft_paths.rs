@@ -1,0 +1,41 @@
+//! The released module paths below [`crate::raft`] whose code is elsewhere.
+
+/// The versions of a group's commands.
+pub mod formats {
+    pub use crate::raft::extensions::formats::{FIRST_FORMAT, Formats};
+}
+
+/// The identity of a node's data directory.
+pub mod incarnation {
+    pub use crate::raft::extensions::incarnation::Identity;
+}
+
+/// A node's request to join or leave a group.
+pub mod joining {
+    pub use crate::raft::extensions::joining::Wish;
+}
+
+/// The recovery of a group that has lost its quorum.
+pub mod recovery {
+    pub use crate::raft::extensions::recovery::{RecoveryRefusal, Seen, TERM_LEAP};
+}
+
+/// A released path without items.
+#[cfg_attr(doc, doc(hidden))]
+pub mod life {}
+
+/// A released path without items.
+#[cfg_attr(doc, doc(hidden))]
+pub mod lost {}
+
+/// A released path without items.
+#[cfg_attr(doc, doc(hidden))]
+pub mod preferred {}
+
+/// A released path without items.
+#[cfg_attr(doc, doc(hidden))]
+pub mod rest {}
+
+/// A released path without items.
+#[cfg_attr(doc, doc(hidden))]
+pub mod stateless {}

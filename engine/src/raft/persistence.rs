@@ -1,0 +1,113 @@
+//! Persistence (thesis §3.8): the writes that a replica asks for, and their completion.
+//!
+//! The core never waits for the disk. It numbers each write, and its driver reports the last durable number. A vote or an
+//! acknowledgement leaves only after the write that it depends on. A leader sends entries while it writes them (thesis §10.2.1).
+
+use super::candidate::OwnVote;
+use super::{Group, Role};
+use crate::traits::GroupWrite;
+use crate::types::{HardState, Index};
+
+/// A write on its way to the disk.
+#[derive(Debug)]
+pub(super) struct PendingWrite {
+    pub number: u64,
+    /// The log's end after this write; lowered when a conflict cuts entries of it, so that its
+    /// completion never speaks for entries that came later at the same indexes.
+    pub last: Index,
+    /// Our vote for ourselves counts with it.
+    pub own_vote: Option<OwnVote>,
+    /// Ticks since it was handed out.
+    pub age: u32,
+}
+
+impl Group {
+    /// Hands out what must become durable. A new commit index alone is not worth a write.
+    pub(super) fn queue_write(&mut self) {
+        let promise_state = HardState {
+            commit: self.written.commit,
+            ..self.hard_state
+        };
+        let own_vote = self.take_own_vote();
+        let has_install = (self.effects.as_ref()).is_some_and(|all| all.install.is_some());
+        let is_needed = own_vote.is_some() || has_install;
+        if !self.log.has_unwritten() && promise_state == self.written && !is_needed {
+            return;
+        }
+        let mut write = GroupWrite::new(self.id);
+        self.log.take_unwritten(&mut write);
+        if self.hard_state != self.written {
+            write.hard_state = Some(self.hard_state);
+            self.written = self.hard_state;
+        }
+        self.write_number += 1;
+        self.pending.push_back(PendingWrite {
+            number: self.write_number,
+            last: self.log.last(),
+            own_vote,
+            age: 0,
+        });
+        self.effects().write = Some((self.write_number, write));
+    }
+
+    /// Our own disk says: everything up to write `number` is durable.
+    pub(super) fn on_durable(&mut self, number: u64) {
+        while self.pending.front().is_some_and(|w| w.number <= number) {
+            let write = self.pending.pop_front().expect("looked at");
+            self.log.on_durable(write.last);
+            if let Some(own) = write.own_vote {
+                self.on_own_vote_durable(own);
+            }
+        }
+        if let Role::Leader(leader) = &mut self.role {
+            leader.want_entries(&self.configuration.witnesses);
+        }
+        self.maybe_commit();
+    }
+
+    /// Whether something that it wanted written is not durable yet.
+    pub fn has_writes(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    /// The written hard state with a commit index that covers all applied entries, if the log lacks that.
+    pub(crate) fn unwritten_commit(&self) -> Option<HardState> {
+        let commit = self.log.applying().min(self.log.durable());
+        (commit > self.written.commit).then_some(HardState {
+            commit,
+            ..self.written
+        })
+    }
+
+    /// Entries from `cut` on are gone: what was written before proves nothing for what comes in
+    /// their place. Else: 1. entry 5 of term 1 is on its way to the disk; 2. entry 5 of term 2
+    /// replaces it; 3. the first write's completion would count the second as durable.
+    pub(super) fn on_cut(&mut self, cut: Index) {
+        for write in self.pending.iter_mut() {
+            write.last = write.last.min(cut.prev());
+        }
+    }
+
+    /// Whether the oldest write waits for so long that this replica can promise nothing. Such a one
+    /// neither leads nor campaigns: the others would vote for it, and its own vote would never count.
+    pub(super) fn has_stuck_disk(&self) -> bool {
+        let limit = self.limits.stuck_disk_ticks;
+        self.pending.front().is_some_and(|write| write.age >= limit)
+    }
+
+    /// Whether the completion of its writes would commit, apply or send anything.
+    pub(crate) fn awaits_disk(&self) -> bool {
+        let (durable, configuration) = (self.log.durable(), &self.configuration);
+        durable < self.log.commit()
+            || match &self.role {
+                Role::Follower => false,
+                Role::Leader(leader) => {
+                    configuration.voters.len() < 2
+                        || !configuration.witnesses.is_empty()
+                        || leader.survivors.is_some()
+                        || leader.peers.values().any(|peer| peer.matched > durable)
+                }
+                Role::PreCandidate(_) | Role::Candidate(_) => true,
+            }
+    }
+}

@@ -1,0 +1,255 @@
+//! Membership changes (thesis ch. 4): when a leader may log one, and what a replica does when it applies one.
+//!
+//! [`super::conf_change`] defines the changes, and explains why they take effect when they are applied.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::conf_change::{Change, ConfChange};
+use super::effects::Refusal;
+use super::membership::{Configuration, Member, MemberRole, Membership};
+use super::progress::{Progress, Wanted};
+use super::quorum::{VoteResult, joint_vote};
+use super::{Group, OnRemoval, Role};
+use crate::block::EntryKind;
+use crate::types::{Index, NodeId};
+
+/// Entries that a learner may lack and still get a vote: what a leader commits while the change is on
+/// its way.
+pub(super) const PROMOTION_LAG: u64 = 1000;
+
+impl Group {
+    /// Whether a leader may log a change now.
+    pub(super) fn may_change(&self) -> bool {
+        let Role::Leader(leader) = &self.role else {
+            return false;
+        };
+        leader.pending_conf_change <= self.log.applied()
+            && leader.transferee.is_none()
+            && !leader.is_leaving
+            && self.has_committed_in_term()
+    }
+
+    pub(super) fn log_change(&mut self, change: &ConfChange) {
+        if let Err(reason) = self.append_conf_change(change) {
+            tracing::debug!(group = %self.id, %reason, "a change is logged later");
+        }
+    }
+
+    /// One that may not be logged now is replaced by an empty command, so that its index tells the
+    /// proposer what became of it, wherever it is.
+    pub(super) fn append_conf_change(&mut self, change: &ConfChange) -> Result<Index, Refusal> {
+        if let Some(reason) = self.why_not(change) {
+            tracing::debug!(group = %self.id, ?change, reason, "configuration change refused");
+            return self.append_proposal(EntryKind::Normal, Bytes::new());
+        }
+        let payload = self.with_own_incarnation(change).encode();
+        let index = self.append_proposal(EntryKind::ConfChange, payload)?;
+        let next = self.membership.changed(change, index);
+        let loses_vote = next.is_ok_and(|m| !m.configuration().votes(self.node));
+        if let Role::Leader(leader) = &mut self.role {
+            leader.pending_conf_change = index;
+            leader.is_leaving = loses_vote && self.limits.on_removal == OnRemoval::StepDown;
+        }
+        Ok(index)
+    }
+
+    /// One at a time (thesis §4.1), into joint and out again, and none that cannot apply.
+    fn why_not(&self, change: &ConfChange) -> Option<&'static str> {
+        let Role::Leader(leader) = &self.role else {
+            return None;
+        };
+        #[cfg(feature = "scenarios")]
+        if self.limits.unchecked_conf_changes {
+            return None;
+        }
+        if leader.pending_conf_change > self.log.applied() {
+            return Some("an earlier change may not be applied yet");
+        }
+        if leader.survivors.is_some() && self.next_shrinking().as_ref() != Some(change) {
+            return Some("the group is being shrunk to its survivors");
+        }
+        match (self.configuration.is_joint(), change.changes.is_empty()) {
+            (true, false) => return Some("the joint configuration must be left first"),
+            (false, true) => return Some("there is no joint configuration to leave"),
+            (true, true) | (false, false) => {}
+        }
+        if let [Change::Voter(id)] = change.changes[..]
+            && self.lags_too_much(id)
+        {
+            return Some(
+                "the learner is away or lacks too much: its vote would only make quorums slower",
+            );
+        }
+        let Ok(next) = self.membership.changed(change, self.log.last().next()) else {
+            return Some("it does not apply to this membership");
+        };
+        // By leaving and coming back in one change. Else: 1. the witness applies it before we do; 2. it gets more entries
+        // without what clients wrote, and takes them for data.
+        let was_witness = &self.configuration.witnesses;
+        let turns = |(id, member): (&NodeId, &Member)| {
+            let is_witness = member.role == MemberRole::Witness;
+            self.configuration.contains(*id) && was_witness.contains(id) != is_witness
+        };
+        if next.members.iter().any(turns) {
+            return Some(
+                "a witness has to be out of the group before it comes back with data, and the other way round",
+            );
+        }
+        let is_stranger = |change: &Change| match change {
+            Change::Remove(id) => !self.membership.members.contains_key(id),
+            _ => false,
+        };
+        if !change.changes.is_empty() && change.changes.iter().all(is_stranger) {
+            return Some("who is to be removed is no member");
+        }
+        if leader.survivors.is_some() {
+            return None;
+        }
+        let next = next.configuration();
+        if !self.keeps_barriers_in_reach(&next) {
+            return Some("a quorum would need voters that may lack both the log and a barrier");
+        }
+        (self.limits.check_quorum && !change.changes.is_empty() && !self.can_go_on_with(&next))
+            .then_some("too few of those who would vote then are reachable and up to date")
+    }
+
+    /// Whether a learner should not be given a vote yet (thesis §4.2.1). Else: 1. a dead learner becomes the fourth voter;
+    /// 2. one more voter fails; 3. the group has no quorum, which it would have kept with three.
+    fn lags_too_much(&self, id: NodeId) -> bool {
+        let is_learner =
+            self.membership.members.get(&id).map(|m| m.role) == Some(MemberRole::Learner);
+        let Role::Leader(leader) = &self.role else {
+            return false;
+        };
+        let since = (leader.ticks).saturating_sub(u64::from(self.limits.election_ticks));
+        let peer = leader.peers.get(&id).filter(|_| is_learner);
+        peer.is_some_and(|peer| {
+            !peer.is_near(self.log.commit(), PROMOTION_LAG) || !is_present(peer, since)
+        })
+    }
+
+    /// Whether a quorum of these voters is there now, if they are others than before. Else: 1. of three members one
+    /// is dead, and another one is removed; 2. the two that are left need each other: nothing is committed any
+    /// more, not even the way back.
+    fn can_go_on_with(&self, next: &Configuration) -> bool {
+        let Role::Leader(leader) = &self.role else {
+            return true;
+        };
+        let since = (leader.ticks).saturating_sub(u64::from(self.limits.election_ticks));
+        let is_there = |id: NodeId| match (leader.peers.get(&id), leader.rounds.get(&id)) {
+            _ if id == self.node => true,
+            (Some(peer), _) => {
+                let holds_log =
+                    self.configuration.votes(id) || peer.is_near(self.log.commit(), PROMOTION_LAG);
+                is_present(peer, since) && holds_log
+            }
+            (None, Some(round)) => round.tick >= since, // it asks to join
+            (None, None) => false,
+        };
+        let is_there = |id| Some(is_there(id));
+        next.halves() == self.configuration.halves()
+            || joint_vote(next.halves(), is_there) == VoteResult::Won
+    }
+
+    /// The configuration after the change in the log that is not applied yet, and where that is. There
+    /// is one at most (see [`super::conf_change`]).
+    pub(super) fn pending_configuration(&self) -> Option<(Index, Configuration)> {
+        self.logged_configurations().next()
+    }
+
+    /// The configuration after each change in the log that is not applied yet, and where that change is.
+    pub(super) fn logged_configurations(&self) -> impl Iterator<Item = (Index, Configuration)> {
+        let mut newest: Option<Membership> = None;
+        let changes = self.log.unapplied_conf_changes();
+        let changes = changes.filter(|change| change.0 > self.membership.index);
+        changes.filter_map(move |(index, change)| {
+            let before = newest.as_ref().unwrap_or(&self.membership);
+            let next = before.changed(change, *index).ok()?;
+            Some((*index, newest.insert(next).configuration()))
+        })
+    }
+
+    /// The apply stage has come to a change: from here on it counts.
+    pub(super) fn on_conf_change(&mut self, index: Index, change: &ConfChange) {
+        if index <= self.membership.index {
+            return; // applied again after a restart: the stored membership has it
+        }
+        self.judged = index;
+        match self.membership.changed(change, index) {
+            Ok(membership) => self.set_membership(membership),
+            Err(reason) => {
+                tracing::warn!(group = %self.id, %index, %reason, "configuration change without effect");
+            }
+        }
+        if change.formats.contains_key(&self.node) {
+            self.advance_join();
+        }
+    }
+
+    /// Follows a new configuration: other quorums, other peers.
+    pub(super) fn set_membership(&mut self, mut membership: Membership) {
+        membership.keep_founders_of(&self.membership);
+        self.configuration = Arc::new(membership.configuration());
+        // A returning replica can get a snapshot from before its removal, and must then follow all changes after that.
+        self.judged = membership.index;
+        self.membership = Arc::new(membership);
+        self.format_wait = 0;
+        self.wake_removed();
+        let last = self.log.last();
+        let Role::Leader(leader) = &mut self.role else {
+            return;
+        };
+        let all = self.configuration.all();
+        leader.peers.retain(|id, _| all.contains(id));
+        leader.met.retain(|id, _| all.contains(id));
+        leader.rounds.retain(|id, _| all.contains(id));
+        let is_lost =
+            |id: &NodeId| (leader.survivors.as_ref()).is_some_and(|left| !left.contains(id));
+        let peers = all.iter().filter(|&&id| id != self.node);
+        for id in peers.copied().filter(|id| !is_lost(id)) {
+            let joined = || Progress::joined(last).in_configuration(self.membership.index);
+            leader.peers.entry(id).or_insert_with(joined);
+        }
+        if !self.configuration.votes(self.node) {
+            match self.limits.on_removal {
+                OnRemoval::StepDown => return self.become_follower(self.hard_state.term, None),
+                OnRemoval::LeadOn => {}
+            }
+        }
+        leader.want_all(Wanted::Entries);
+        let preferred = self.membership.first_candidate(self.id.0);
+        let is_claimed = leader.claimant.is_some();
+        (leader.transferee)
+            .take_if(|to| !self.configuration.votes(*to) || (is_claimed && preferred != Some(*to)));
+        self.maybe_commit();
+        self.advance_reads(); // the new quorum may have echoed an open round already
+    }
+
+    /// Leaves a joint configuration that is to be left automatically, once it is applied.
+    pub(super) fn maybe_leave_joint(&mut self) {
+        let Role::Leader(leader) = &self.role else {
+            return;
+        };
+        let is_in_reach = || {
+            let next = self
+                .membership
+                .changed(&ConfChange::default(), self.log.last());
+            next.is_ok_and(|next| self.keeps_barriers_in_reach(&next.configuration()))
+        };
+        if self.configuration.auto_leave
+            && self.log.applied() >= leader.pending_conf_change
+            && (leader.survivors.is_some() || is_in_reach())
+            && let Err(reason) = self.append_conf_change(&ConfChange::default())
+        {
+            // Tried again at the next tick, and by whoever leads then.
+            tracing::debug!(group = %self.id, %reason, "the joint configuration is not left yet");
+        }
+    }
+}
+
+/// Whether a peer has responded since this tick, and is still reached.
+fn is_present(peer: &Progress, since: u64) -> bool {
+    peer.is_heard_since(since) && !peer.is_cut_off()
+}
