@@ -6,7 +6,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::raft::membership::notes::Note;
+use crate::compat::notes::Note;
 use crate::raft::membership::{Member, Membership, MembershipError};
 use crate::types::NodeId;
 

@@ -1,1 +1,16 @@
+//! The released forms of what the engine uses inside.
+//!
+//! Each release freezes its public types, its messages and its stored bytes. A fact that came later has to fit into one of those
+//! forms. This module holds all such conversions, so that the rest of the engine has one type for each meaning.
+//!
+//! | Module | Inside | Released form |
+//! |---|---|---|
+//! | [`messages`] | [`Rpc`](crate::raft::rpc::Rpc) | [`Message`](crate::raft::message::Message) |
+//! | [`notes`] | Optional facts about a replica | Duplicate member records in an encoded membership |
+//! | [`history`] | A replica's lineage and commit index | One of those notes |
+//! | [`raft_paths`] | The modules of [`crate::raft::extensions`] | Their paths directly below [`crate::raft`] |
+
+pub(crate) mod history;
+pub(crate) mod messages;
+pub(crate) mod notes;
 pub(crate) mod raft_paths;

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::message::{Message, VoteRequest};
+use super::message::VoteRequest;
 use super::quorum::{VoteResult, joint_vote};
+use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
@@ -110,12 +111,10 @@ impl Group {
                 continue;
             }
             if ask_only {
-                let mut envelope = self.envelope(peer, Message::PreVote(request));
-                envelope.term = self.hard_state.term.next();
-                self.effects().send.push(envelope);
+                self.send_in_term(peer, self.hard_state.term.next(), Rpc::PreVote(request));
             } else {
                 // Before our own disk is done: the answer names what it was for.
-                self.send(peer, Message::RequestVote(request));
+                self.send(peer, Rpc::RequestVote(request));
             }
         }
     }
@@ -124,11 +123,9 @@ impl Group {
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Term, request: VoteRequest) {
         let open = term > self.hard_state.term || self.may_vote_for(from);
         let granted = open && self.accepts(from, request);
-        let mut envelope = self.envelope(from, Message::PreVoteResponse { granted });
-        if granted {
-            envelope.term = term; // so that the asker knows which campaign is meant
-        }
-        self.effects().send.push(envelope);
+        // A grant names the campaign that it is for.
+        let response_term = if granted { term } else { self.hard_state.term };
+        self.send_in_term(from, response_term, Rpc::PreVoteResponse { granted });
         if !granted {
             self.on_vote_refused(from, request);
         }
@@ -150,7 +147,7 @@ impl Group {
             last_term,
             ..
         } = request;
-        let response = Message::RequestVoteResponse {
+        let response = Rpc::RequestVoteResponse {
             granted,
             last_index,
             last_term,

@@ -1,7 +1,8 @@
 //! What a follower does with a leader's messages.
 
-use super::message::{AppendResponse, Message};
+use super::message::AppendResponse;
 use super::read_index::ReadMode;
+use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::block::{Block, EntryKind};
 use crate::traits::Room;
@@ -62,7 +63,7 @@ impl Group {
             self.accept_up_to(from, last);
         } else {
             let response = AppendResponse::NoRoom { last };
-            self.promise(from, Message::AppendEntriesResponse(response));
+            self.promise(from, Rpc::AppendEntriesResponse(response));
         }
     }
 
@@ -77,7 +78,7 @@ impl Group {
             hint_term,
             last,
         };
-        self.promise(from, Message::AppendEntriesResponse(response));
+        self.promise(from, Rpc::AppendEntriesResponse(response));
     }
 
     /// Blocks from a peer must follow `prev` without a gap, in terms that rise up to ours.
@@ -140,7 +141,7 @@ impl Group {
         if self.awaits_barrier() {
             return;
         }
-        let echo = Message::HeartbeatResponse { read_round };
+        let echo = Rpc::HeartbeatResponse { read_round };
         if self.limits.reads != ReadMode::Index {
             self.age = 0;
             if self.log.durable() == Index::ZERO {

@@ -9,10 +9,11 @@ use litemap::LiteMap;
 use super::effects::{Refusal, Source};
 use super::extensions::joining::Round;
 use super::extensions::removal::Farewell;
-use super::message::{JoinRequest, Message};
+use super::message::JoinRequest;
 use super::progress::{Progress, Wanted};
 use super::quorum::{VoteResult, joint_vote};
 use super::read_index::{ReadMode, ReadRounds};
+use super::rpc::Rpc;
 use super::{Group, Limits, OnRemoval, Role};
 use crate::block::EntryKind;
 use crate::small_queue::SmallQueue;
@@ -349,7 +350,7 @@ impl Group {
         for (&to, peer) in &mut peers {
             let commit = commit.min(peer.matched);
             peer.on_commit_sent(commit);
-            self.send(to, Message::Heartbeat { commit, read_round });
+            self.send(to, Rpc::Heartbeat { commit, read_round });
         }
         if let Role::Leader(leader) = &mut self.role {
             leader.peers = peers;

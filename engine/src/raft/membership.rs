@@ -7,7 +7,6 @@
 )]
 
 pub(super) mod founders;
-pub(crate) mod notes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use self::founders::Founders;
 use super::extensions::formats::Formats;
-use super::extensions::lineage::Attached;
+use crate::compat::history::Attached;
 use crate::interner::Interner;
 use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
@@ -35,7 +34,7 @@ fn put_members(out: &mut BytesMut, members: &BTreeMap<NodeId, Member>) {
     }
 }
 
-fn put_member(out: &mut BytesMut, id: NodeId, member: &Member) {
+pub(crate) fn put_member(out: &mut BytesMut, id: NodeId, member: &Member) {
     out.put_u32_le(id.get());
     out.put_u8(match member.role {
         MemberRole::Voter => 1,
@@ -45,7 +44,7 @@ fn put_member(out: &mut BytesMut, id: NodeId, member: &Member) {
     put_address(out, &member.address);
 }
 
-/// A record replaces an earlier one with the same id: see [`notes`].
+/// A record replaces an earlier one with the same id: see [`crate::compat::notes`].
 fn take_members(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, Member>, MembershipError> {
     let bad = |_| MembershipError::Malformed;
     let mut members = BTreeMap::new();
@@ -56,7 +55,7 @@ fn take_members(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, Member>, Membershi
     Ok(members)
 }
 
-fn take_member(bytes: &mut &[u8]) -> Result<(NodeId, Member), MembershipError> {
+pub(crate) fn take_member(bytes: &mut &[u8]) -> Result<(NodeId, Member), MembershipError> {
     let bad = |_| MembershipError::Malformed;
     let id = bytes.try_get_u32_le().map_err(bad)?;
     let id = NodeId::new(id).ok_or(MembershipError::Malformed)?;

@@ -30,20 +30,6 @@ pub struct Envelope {
     pub message: Message,
 }
 
-impl Envelope {
-    /// An answer by a node that has no replica at hand, and so no term.
-    pub(crate) fn reply(&self, message: Message) -> Self {
-        Self {
-            group: self.group,
-            from: self.to,
-            to: self.from,
-            term: Term::ZERO,
-            incarnation: 0,
-            message,
-        }
-    }
-}
-
 /// The body of an [`Envelope`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
@@ -255,7 +241,7 @@ impl Message {
                 let named = change.changes.len() + change.incarnations.len() + change.formats.len();
                 named * MEMBER_BYTES + change.addresses.values().map(of_address).sum::<usize>()
             }
-            Self::AppendEntries { blocks, .. } => blocks.iter().map(|b| b.bytes().len() + 4).sum(),
+            Self::AppendEntries { blocks, .. } => blocks_bytes(blocks),
             Self::Propose { payloads, .. } => payloads.iter().map(|p| p.len() + 4).sum(),
             Self::PreVote(_)
             | Self::PreVoteResponse { .. }
@@ -274,14 +260,6 @@ impl Message {
             | Self::AmIMember
             | Self::JoinRefused(_) => 0,
         }
-    }
-
-    /// Whether it asks to put something into the membership that is no address. Every replica would keep it.
-    pub(super) fn proposes_malformed_address(&self) -> bool {
-        if let Self::ProposeConfChange { change, .. } = self {
-            return !change.addresses.values().all(PeerAddress::is_well_formed);
-        }
-        matches!(self, Self::Join(request) if !request.member.address.is_well_formed())
     }
 
     /// Whether it answers something that the receiver asked.
@@ -311,6 +289,11 @@ impl Message {
             | Self::JoinRefused(_) => false,
         }
     }
+}
+
+/// Returns the size of these blocks in a frame.
+pub(super) fn blocks_bytes(blocks: &[Block]) -> usize {
+    blocks.iter().map(|block| block.bytes().len() + 4).sum()
 }
 
 /// The body of a pre-vote or vote request.

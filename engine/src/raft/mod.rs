@@ -36,6 +36,7 @@ pub mod read_index;
 mod reconfiguration;
 #[cfg_attr(doc, doc(hidden))]
 pub mod replicate;
+pub(crate) mod rpc;
 #[cfg(feature = "scenarios")]
 pub mod scenarios;
 mod snapshots;
@@ -61,11 +62,13 @@ use self::leader::Leader;
 use self::lifecycle::Life;
 use self::log::RaftLog;
 use self::membership::{Configuration, Membership};
-use self::message::{AppendResponse, Envelope, Message};
+use self::message::{AppendResponse, Envelope};
 use self::persistence::PendingWrite;
 use self::progress::Progress;
 use self::read_index::ReadMode;
+use self::rpc::Rpc;
 use self::terms::LAST_TERM;
+use crate::compat::messages;
 use crate::description::{Description, Standing};
 use crate::small_queue::SmallQueue;
 use crate::traits::{Room, StoredGroup};
@@ -504,31 +507,37 @@ impl Group {
         self.effects.get_or_insert_default()
     }
 
-    fn envelope(&self, to: NodeId, message: Message) -> Envelope {
+    fn envelope(&self, to: NodeId, term: Term, rpc: Rpc) -> Envelope {
+        let (message, term) = messages::encode(rpc, term, self.effects.as_deref());
         Envelope {
             group: self.id,
             from: self.node,
             to,
-            term: self.hard_state.term,
+            term,
             incarnation: 0,
             message,
         }
     }
 
-    /// Sends what promises nothing about our disk.
-    fn send(&mut self, to: NodeId, message: Message) {
-        let envelope = self.envelope(to, message);
+    /// Sends a message that promises nothing about this replica's disk.
+    fn send(&mut self, to: NodeId, rpc: Rpc) {
+        self.send_in_term(to, self.hard_state.term, rpc);
+    }
+
+    /// Sends a message that speaks of another term than this replica's, such as a pre-vote.
+    fn send_in_term(&mut self, to: NodeId, term: Term, rpc: Rpc) {
+        let envelope = self.envelope(to, term, rpc);
         self.effects().send.push(envelope);
     }
 
-    /// Sends once everything this group has written up to this turn is durable.
-    fn promise(&mut self, to: NodeId, message: Message) {
-        let envelope = self.envelope(to, message);
+    /// Sends a message once all of this group's writes up to this turn are durable (thesis §3.8).
+    fn promise(&mut self, to: NodeId, rpc: Rpc) {
+        let envelope = self.envelope(to, self.hard_state.term, rpc);
         self.effects().send_when_durable.push(envelope);
     }
 
     fn accept_up_to(&mut self, leader: NodeId, last: Index) {
         let response = AppendResponse::Accepted { last };
-        self.promise(leader, Message::AppendEntriesResponse(response));
+        self.promise(leader, Rpc::AppendEntriesResponse(response));
     }
 }

@@ -6,6 +6,7 @@ use super::conf_change::{Change, ConfChange};
 use super::effects::{ProposalOutcome, Refusal};
 use super::message::Message;
 use super::progress::Wanted;
+use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::block::EntryKind;
 use crate::traits::Room;
@@ -50,7 +51,7 @@ impl Group {
         let first_request = request;
         self.send(
             leader,
-            Message::Propose {
+            Rpc::Propose {
                 first_request,
                 payloads,
             },
@@ -72,7 +73,7 @@ impl Group {
     /// Asks another node, a leader perhaps, for a change.
     pub(super) fn forward_conf_change(&mut self, to: NodeId, request: u64, change: ConfChange) {
         let change = Box::new(change);
-        self.send(to, Message::ProposeConfChange { request, change });
+        self.send(to, Rpc::ProposeConfChange { request, change });
     }
 
     fn tell_outcome(&mut self, request: u64, appended: Result<Index, Refusal>) {
@@ -169,7 +170,7 @@ impl Group {
         }
         self.send(
             to,
-            Message::ProposeResponse {
+            Rpc::ProposeResponse {
                 first_request,
                 count,
                 outcome,

@@ -34,8 +34,8 @@ use litemap::LiteMap;
 
 use self::overlap::Overlap;
 use super::effects::{ReadOutcome, Refusal};
-use super::message::Message;
 use super::quorum::joint_index;
+use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::small_queue::SmallQueue;
 use crate::types::{Index, Moment, NodeId, Term};
@@ -203,18 +203,15 @@ impl Group {
         }
         let may_ask = !self.leader_lost && !self.awaits_barrier();
         if let Some(leader) = self.leader.filter(|_| may_ask) {
-            self.send(leader, Message::ReadIndex { request });
+            self.send(leader, Rpc::ReadIndex { request });
         } else {
             let index = Err(Refusal::NoLeader);
             self.effects().reads.push(ReadOutcome { request, index });
         }
     }
 
-    /// A peer's client reads. `term` is the peer's; zero in the question for a barrier (`barrier.rs`).
+    /// A peer's client reads. `term` is the peer's.
     pub(super) fn on_forwarded_read(&mut self, from: NodeId, request: u64, term: Term) {
-        if term == Term::ZERO && self.names_barrier_alone(from, request) {
-            return;
-        }
         let reader = Reader { from, request };
         if matches!(self.role, Role::Leader(_)) {
             let is_answered = self.hard_state.term == term
@@ -222,17 +219,17 @@ impl Group {
                 && self.has_committed_in_term();
             if is_answered {
                 self.answer_read(reader, Ok(self.log.commit()));
-            } else if term > Term::ZERO || !self.has_waiting(reader) {
+            } else {
                 self.read_at_leader(reader);
             }
         } else {
             let index = None;
-            self.send(from, Message::ReadIndexResponse { request, index });
+            self.send(from, Rpc::ReadIndexResponse { request, index });
         }
     }
 
     /// A replica repeats the question for its barrier at each heartbeat, even while its leader has no quorum.
-    fn has_waiting(&self, reader: Reader) -> bool {
+    pub(super) fn has_waiting(&self, reader: Reader) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.reads.waiting.contains(&reader))
     }
 
@@ -242,7 +239,7 @@ impl Group {
         joint_index(self.configuration.halves(), speaks) == Some(Index(1))
     }
 
-    fn read_at_leader(&mut self, reader: Reader) {
+    pub(super) fn read_at_leader(&mut self, reader: Reader) {
         if self.has_lease() && self.has_committed_in_term() {
             self.answer_read(reader, Ok(self.log.commit()));
         } else if let Role::Leader(leader) = &mut self.role {
@@ -315,7 +312,7 @@ impl Group {
             if let Some(index) = index {
                 self.await_commit(from, index);
             }
-            self.send(from, Message::ReadIndexResponse { request, index });
+            self.send(from, Rpc::ReadIndexResponse { request, index });
         }
     }
 }

@@ -5,13 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use rand::Rng;
-
 use super::effects::Source;
 use super::membership::Configuration;
-use super::message::{AppendResponse, Message};
+use super::message::AppendResponse;
 use super::progress::{Progress, Wanted};
 use super::quorum::{blocking_index, joint_index};
+use super::rpc::Rpc;
 use super::{CommitNotice, Group, Role};
 use crate::block::Block;
 use crate::types::{Index, NodeId};
@@ -343,7 +342,7 @@ impl Group {
         peer.on_sent(last, bytes, commit, self.limits.window);
         self.send(
             to,
-            Message::AppendEntries {
+            Rpc::AppendEntries {
                 prev_index,
                 prev_term,
                 commit,

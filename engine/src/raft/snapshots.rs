@@ -5,8 +5,9 @@
 use rand::Rng;
 
 use super::effects::{Snapshot, SnapshotOutcome, Source};
-use super::message::{AppendResponse, Message};
+use super::message::AppendResponse;
 use super::progress::{Progress, Retry, Wanted};
+use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
@@ -53,7 +54,7 @@ impl Group {
         if self.configuration.witnesses.contains(&to) {
             peer.on_snapshot_ended(SnapshotOutcome::Sent);
         }
-        self.send(to, Message::InstallSnapshot { snapshot });
+        self.send(to, Rpc::InstallSnapshot { snapshot });
         true
     }
 
@@ -90,7 +91,7 @@ impl Group {
 
     /// Without state nothing can be applied. From zero on would mean that nothing of the log is here either.
     pub(super) fn ask_for_state(&mut self, leader: NodeId) {
-        let missing = |from| Message::AppendEntriesResponse(AppendResponse::StateMissing { from });
+        let missing = |from| Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from });
         let Some(barrier) = self.life.barrier() else {
             return self.send(leader, missing(self.log.state_floor().max(Index(1))));
         };

@@ -17,9 +17,11 @@ use super::Group;
 use super::effects::{ReadOutcome, Refusal};
 use super::extensions::recovery::epoch;
 use super::extensions::removal::Coverage;
-use super::message::{Envelope, Message, Scope};
+use super::message::{Envelope, Scope};
 use super::read_index::ReadMode;
-use crate::types::{Index, NodeId, Term};
+use super::rpc::{Incoming, Rpc, Sender};
+use crate::compat::messages::{self, Nonces};
+use crate::types::{NodeId, Term};
 
 /// No replica comes this far by elections and messages. One whose disk says so is lost: it could only drive
 /// its group's term up.
@@ -30,114 +32,126 @@ const MAX_TERM_STEP: u64 = 1 << 32;
 
 impl Group {
     pub(super) fn on_message(&mut self, envelope: Envelope) {
+        if envelope.to != self.node || envelope.from == self.node {
+            tracing::debug!(group = %self.id, from = %envelope.from, "misdirected message");
+            return;
+        }
         if self.is_stopped() || self.leaves_out(envelope.from) {
             return;
         }
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
-        if has_incarnations && envelope.to == self.node && envelope.from != self.node {
-            self.check_history(envelope);
+        let nonces = Nonces {
+            history: has_incarnations.then(|| self.history.nonce()),
+            barrier: self.life.barrier().map(|barrier| barrier.question),
+        };
+        let Incoming { sender, rpc } = messages::decode(envelope, nonces);
+        if has_incarnations {
+            self.check_history(sender, rpc);
         } else {
-            self.on_checked_message(envelope);
+            self.on_checked_message(sender, rpc);
         }
     }
 
-    pub(super) fn on_checked_message(&mut self, envelope: Envelope) {
-        if self.takes_barrier(&envelope) {
-            return;
+    pub(super) fn on_checked_message(&mut self, sender: Sender, rpc: Rpc) {
+        let (from, term) = (sender.node, sender.term);
+        if let Rpc::BarrierResponse { index, .. } = rpc {
+            return self.on_barrier_response(term, index);
         }
         if self.is_lost() {
-            self.on_message_while_lost(envelope);
+            return self.on_message_while_lost(sender, rpc);
+        }
+        // A new replica learns of its group from the requests of non-members. A response always comes from a member.
+        if rpc.is_response() && !self.configuration.contains(from) {
+            tracing::debug!(group = %self.id, %from, "message from no member");
             return;
         }
-        // Who is new learns of its group from requests of strangers; answers come from those asked.
-        let is_known =
-            !envelope.message.is_response() || self.configuration.contains(envelope.from);
-        if envelope.to != self.node || envelope.from == self.node || !is_known {
-            tracing::debug!(group = %self.id, from = %envelope.from, "message from no member");
+        if !self.is_admitted(sender, &rpc) {
+            tracing::debug!(group = %self.id, %from, "message from another incarnation of a member");
             return;
         }
-        if !self.is_admitted(&envelope) {
-            tracing::debug!(group = %self.id, from = %envelope.from, "message of a member's other life");
+        if rpc.proposes_malformed_address() {
+            tracing::debug!(group = %self.id, %from, "message with a malformed address");
             return;
         }
-        if envelope.message.proposes_malformed_address() {
-            tracing::debug!(group = %self.id, from = %envelope.from, "message with a malformed address");
+        if !self.configuration.contains(from) && self.refuses_stranger(from, term, &rpc) {
             return;
         }
-        let Envelope {
-            from,
-            term,
-            message,
-            ..
-        } = envelope;
-        if !self.configuration.contains(from) && self.refuses_stranger(from, term, &message) {
+        if self.takes_recovery_pre_vote(from, term, &rpc) {
             return;
         }
-        if self.takes_recovery_pre_vote(from, term, &message) {
-            return;
-        }
-        if message.scope() == Scope::AnyTerm || self.check_term(from, term, &message) {
-            self.dispatch(from, term, message);
+        if rpc.scope() == Scope::AnyTerm || self.check_term(from, term, &rpc) {
+            self.dispatch(from, term, rpc);
         }
     }
 
     /// The rules that all servers follow (Raft Figure 2): newer terms rule, older ones are told so. Returns whether
     /// the message is of this replica's term now, and still to be handled.
-    fn check_term(&mut self, from: NodeId, term: Term, message: &Message) -> bool {
+    fn check_term(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
         if term < self.hard_state.term {
-            self.on_old_term(from, message);
+            self.on_old_term(from, rpc);
             return false;
         }
-        term == self.hard_state.term || self.enter_newer_term(from, term, message)
+        term == self.hard_state.term || self.enter_newer_term(from, term, rpc)
     }
 
-    fn dispatch(&mut self, from: NodeId, term: Term, message: Message) {
-        match message {
-            Message::Propose {
+    fn dispatch(&mut self, from: NodeId, term: Term, rpc: Rpc) {
+        match rpc {
+            Rpc::Propose {
                 first_request,
                 payloads,
             } => {
                 self.on_forwarded_proposals(from, first_request, payloads);
             }
-            Message::ProposeResponse {
+            Rpc::ProposeResponse {
                 first_request,
                 count,
                 outcome,
             } => {
                 self.on_propose_response(first_request, count, outcome, term);
             }
-            Message::ReadIndex { request } => self.on_forwarded_read(from, request, term),
-            Message::ReadIndexResponse { request, index } => {
+            Rpc::ReadIndex { request } => self.on_forwarded_read(from, request, term),
+            Rpc::ReadIndexResponse { request, index } => {
                 let index = index.ok_or(Refusal::NoLeader);
                 self.effects().reads.push(ReadOutcome { request, index });
             }
-            Message::ProposeConfChange { request, change } => {
+            Rpc::ProposeConfChange { request, change } => {
                 self.on_forwarded_conf_change(from, request, *change);
             }
-            Message::TransferLeadership { to } => self.on_transfer(to),
-            Message::WantLeadership => self.on_want_leadership(from),
-            Message::AmIMember => self.on_am_i_member(from),
-            Message::Removed {
-                membership,
-                applied,
-            } => {
-                if let Some(account) = membership.account() {
+            Rpc::TransferLeadership { to } => self.on_transfer(to),
+            Rpc::LeadershipRequest | Rpc::LeadershipOffer => self.on_want_leadership(from),
+            Rpc::MembershipRequest | Rpc::WakeUp => self.on_membership_request(from),
+            Rpc::RemovalNotice(report)
+            | Rpc::CommitNotice(report)
+            | Rpc::HistoryResponse(report) => {
+                if let Some(account) = &report.history {
                     self.learn_commit(from, account);
                 }
-                self.on_removed(from, term, &membership, applied, Coverage::Unknown);
+                self.on_removed(
+                    from,
+                    term,
+                    &report.membership,
+                    report.applied,
+                    Coverage::Unknown,
+                );
             }
-            Message::Join(request) => self.on_join(from, *request),
-            Message::JoinRefused(reason) => self.on_join_refused(reason),
-            Message::PreVote(request) => self.on_pre_vote(from, term, request),
-            Message::RequestVote(request) => self.on_request_vote(from, request),
-            Message::PreVoteResponse { granted } => self.on_pre_vote_response(from, granted),
-            Message::RequestVoteResponse {
+            Rpc::BarrierRequest { nonce } => self.on_barrier_request(from, nonce),
+            // The steps before the dispatch have handled these. The term is the whole content of `StaleTerm`.
+            Rpc::HistoryRequest { .. }
+            | Rpc::HistoryUnsupported
+            | Rpc::BarrierResponse { .. }
+            | Rpc::StaleTerm => {}
+            Rpc::Join(request) => self.on_join(from, *request),
+            Rpc::JoinRefused(reason) => self.on_join_refused(reason),
+            Rpc::PreVote(request) => self.on_pre_vote(from, term, request),
+            Rpc::RequestVote(request) => self.on_request_vote(from, request),
+            Rpc::PreVoteResponse { granted } => self.on_pre_vote_response(from, granted),
+            Rpc::RequestVoteResponse {
                 granted,
                 last_index,
                 last_term,
             } => self.on_vote_response(from, granted, (last_index, last_term)),
-            Message::InstallSnapshot { snapshot } => self.on_install_snapshot(from, snapshot),
-            Message::AppendEntries {
+            Rpc::InstallSnapshot { snapshot } => self.on_install_snapshot(from, snapshot),
+            Rpc::AppendEntries {
                 prev_index,
                 prev_term,
                 commit,
@@ -145,35 +159,35 @@ impl Group {
             } => {
                 self.on_append(from, prev_index, prev_term, commit, &blocks);
             }
-            Message::Heartbeat { commit, read_round } => {
+            Rpc::Heartbeat { commit, read_round } => {
                 self.on_heartbeat(from, commit, read_round);
             }
-            Message::Rest { commit, ticks } => self.on_rest(from, commit, ticks),
-            Message::AppendEntriesResponse(response) => self.on_append_response(from, response),
-            Message::HeartbeatResponse { read_round } => {
+            Rpc::Quiesce { commit, ticks } => self.on_rest(from, commit, ticks),
+            Rpc::AppendEntriesResponse(response) => self.on_append_response(from, response),
+            Rpc::HeartbeatResponse { read_round } => {
                 self.on_heartbeat_response(from, read_round);
             }
-            Message::TimeoutNow => self.on_timeout_now(),
+            Rpc::TimeoutNow => self.on_timeout_now(),
         }
     }
 
     /// A message of a newer term. Returns whether it is still to be handled.
-    fn enter_newer_term(&mut self, from: NodeId, term: Term, message: &Message) -> bool {
-        match message {
-            Message::PreVote(request) | Message::RequestVote(request)
+    fn enter_newer_term(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
+        match rpc {
+            Rpc::PreVote(request) | Rpc::RequestVote(request)
                 if !request.transfer && self.leader_is_alive() =>
             {
                 false // thesis §4.2.3: a removed or cut-off server must not disturb the others
             }
-            Message::PreVote(request) => {
+            Rpc::PreVote(request) => {
                 self.on_pre_vote(from, term, *request); // promises nothing, so changes nothing
                 false
             }
-            Message::PreVoteResponse { granted: true } => {
+            Rpc::PreVoteResponse { granted: true } => {
                 self.on_pre_vote_response_ahead(from, term);
                 false
             }
-            _ => self.follow_term(term, (message.scope() == Scope::Leader).then_some(from)),
+            _ => self.follow_term(term, (rpc.scope() == Scope::Leader).then_some(from)),
         }
     }
 
@@ -196,15 +210,15 @@ impl Group {
     /// A message of an old term. Its sender learns the newer one (Raft Figure 2), or it could wait for ever: a
     /// node that came back with a higher term ignores the leader, and cannot tell the term by a campaign.
     /// With pre-vote and check-quorum the others ignore that; and who joins has no vote to campaign for.
-    fn on_old_term(&mut self, from: NodeId, message: &Message) {
-        match message {
-            Message::AppendEntries { .. } | Message::Heartbeat { .. } | Message::Rest { .. } => {
-                self.accept_up_to(from, Index::ZERO); // only its term matters
+    fn on_old_term(&mut self, from: NodeId, rpc: &Rpc) {
+        match rpc {
+            Rpc::AppendEntries { .. } | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => {
+                self.promise(from, Rpc::StaleTerm);
             }
-            Message::PreVote(_) => self.send(from, Message::PreVoteResponse { granted: false }),
+            Rpc::PreVote(_) => self.send(from, Rpc::PreVoteResponse { granted: false }),
             // Or two that campaign by turns, one always a few terms behind, could do so for ever.
-            Message::RequestVote(request) => {
-                let response = Message::RequestVoteResponse {
+            Rpc::RequestVote(request) => {
+                let response = Rpc::RequestVoteResponse {
                     granted: false,
                     last_index: request.last_index,
                     last_term: request.last_term,
@@ -237,30 +251,30 @@ const LEADERLESS_TIMEOUTS: u32 = 2;
 
 impl Group {
     /// Returns whether the message is dropped. A sender that waits for an answer gets a refusal.
-    pub(super) fn refuses_stranger(&mut self, from: NodeId, term: Term, message: &Message) -> bool {
+    pub(super) fn refuses_stranger(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
         let may_be_member = self.leader == Some(from) || self.may_lack_members();
         let is_left_out = epoch(term) < epoch(self.term());
-        match message {
-            Message::Propose {
+        match rpc {
+            Rpc::Propose {
                 first_request,
                 payloads,
             } => self.refuse_forwarded(from, *first_request, payloads.len(), Refusal::NoLeader),
-            Message::ProposeConfChange { request, .. } => {
+            Rpc::ProposeConfChange { request, .. } => {
                 self.refuse_forwarded(from, *request, 1, Refusal::NoLeader);
             }
-            Message::TransferLeadership { .. } => {}
-            Message::TimeoutNow if self.leader != Some(from) => {}
-            Message::Join(request) if request.node != from => {}
-            Message::JoinRefused(_) if !may_be_member => {}
+            Rpc::TransferLeadership { .. } => {}
+            Rpc::TimeoutNow if self.leader != Some(from) => {}
+            Rpc::Join(request) if request.node != from => {}
+            Rpc::JoinRefused(_) if !may_be_member => {}
             // A member that a recovery has left out must not learn the term. Else: 1. it is elected in a higher one by others
             // like it; 2. a survivor restarts, and follows it; 3. two histories are mixed.
-            _ if is_left_out && message.scope() != Scope::AnyTerm => {}
+            _ if is_left_out && rpc.scope() != Scope::AnyTerm => {}
             // A message of an older term changes nothing, and its sender is told the newer one.
-            _ if may_be_member || message.scope() == Scope::AnyTerm || term < self.term() => {
+            _ if may_be_member || rpc.scope() == Scope::AnyTerm || term < self.term() => {
                 return false;
             }
             // The question keeps a true leader from resting before this replica follows it.
-            Message::Heartbeat { .. } | Message::Rest { .. } => self.send(from, Message::AmIMember),
+            Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => self.send(from, Rpc::WakeUp),
             _ => {}
         }
         tracing::debug!(group = %self.id, %from, "refused a message from a node that is no member");

@@ -1,7 +1,7 @@
 //! Leadership transfer (thesis §3.10): the leader brings a voter up to date, and tells it to campaign at once.
 
-use super::message::Message;
 use super::progress::Wanted;
+use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::types::{Index, NodeId};
 
@@ -35,7 +35,7 @@ impl Group {
             }
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
                 if let Some(leader) = self.leader {
-                    self.send(leader, Message::TransferLeadership { to });
+                    self.send(leader, Rpc::TransferLeadership { to });
                 }
             }
         }
@@ -50,7 +50,7 @@ impl Group {
             && let Some(to) = leader.transferee
         {
             leader.timeout_now_sent = true;
-            self.send(to, Message::TimeoutNow);
+            self.send(to, Rpc::TimeoutNow);
         }
     }
 

@@ -16,9 +16,10 @@ use super::{ApplyTask, Shard, ShardInput};
 use crate::apply::Place;
 use crate::error::ProposeError;
 use crate::raft::message::Message;
+use crate::raft::rpc::Rpc;
 use crate::snapshot::Travelling;
 use crate::traits::Unsent;
-use crate::types::GroupId;
+use crate::types::{GroupId, Term};
 
 /// Ticks for which a group waits for its last write: its peers must not take it for dead.
 const PATIENCE: u64 = 3;
@@ -311,7 +312,10 @@ impl<P, R> Shard<P, R> {
                     let group = envelope.group;
                     if matches!(envelope.message, Message::Rest { .. }) {
                         // Evidence of the leader's end goes to all shards at once, and could overtake it.
-                        self.turn.out.send.push(envelope.reply(Message::AmIMember));
+                        self.turn
+                            .out
+                            .send
+                            .push(envelope.reply(Rpc::WakeUp, Term::ZERO));
                     } else {
                         self.send_after(group, ShardInput::Messages(vec![envelope]));
                     }

@@ -19,7 +19,8 @@ use crate::description::{Description, Standing};
 use crate::error::{JoinError, LeaveError, ReadError};
 use crate::events::GroupEvent;
 use crate::raft::membership::Membership;
-use crate::raft::message::{Envelope, Message};
+use crate::raft::message::Envelope;
+use crate::raft::rpc::{Report, Rpc};
 use crate::snapshot::{SnapshotDone, SnapshotTask};
 use crate::traits::{GroupWrite, StoredGroup};
 use crate::types::{GroupId, HardState, Index, Term};
@@ -315,20 +316,18 @@ impl<P, R> Shard<P, R> {
         let Some((kept, membership)) = self.left.get(&envelope.group) else {
             return;
         };
-        let is_asked = matches!(envelope.message, Message::AmIMember);
+        let is_asked = envelope.message.is_membership_request();
         // A replica that has given up its join leaves its caller's list of members, which no entry has made.
         let members = &membership.members;
         let is_hearsay = members.len() > 1 && members.contains_key(&self.turn.config.node);
         if is_asked && !is_hearsay && !membership.configuration().contains(envelope.from) {
-            let removed = Message::Removed {
+            let notice = Rpc::RemovalNotice(Report {
                 membership: Arc::clone(membership),
                 applied: membership.index,
-            };
-            // The term tells whether a recovery separates the two.
-            self.turn.out.send.push(Envelope {
-                term: kept.term,
-                ..envelope.reply(removed)
+                history: None,
             });
+            // The term tells whether a recovery separates the two.
+            self.turn.out.send.push(envelope.reply(notice, kept.term));
         }
     }
 

@@ -1,7 +1,7 @@
 //! The barrier of a replica that has no log: a committed entry that the group has named after the replica began.
 //!
 //! ```text
-//! replica ─ ReadIndex in term 0 ─▶ leader ─ a quorum without the replica confirms ─▶ the barrier
+//! replica ─ BarrierRequest ─▶ leader ─ a quorum without the replica confirms ─▶ the barrier
 //! ```
 //! A node id outlives its replicas, and a stale member cannot tell them apart:
 //!
@@ -27,9 +27,10 @@
 
 use crate::raft::effects::Snapshot;
 use crate::raft::membership::{Configuration, Membership};
-use crate::raft::message::{Envelope, Message};
 use crate::raft::progress::Progress;
 use crate::raft::quorum::{VoteResult, joint_vote, majority_vote};
+use crate::raft::read_index::Reader;
+use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
@@ -108,43 +109,47 @@ impl Group {
         self.is_joining() && self.barrier().is_none()
     }
 
-    /// The replica asks each node that may lead, because a follower does not pass the question on. The question has no term,
-    /// which a leader would take for a confirmation of its own (`read_index.rs`).
+    /// The replica asks each node that may lead, because a follower does not forward the request.
     pub(in crate::raft) fn ask_for_barrier(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
-        let Some(request) = self.life.barrier().map(|barrier| barrier.question) else {
+        let Some(nonce) = self.life.barrier().map(|barrier| barrier.question) else {
             return;
         };
         for node in nodes {
-            let question = Envelope {
-                term: Term::ZERO,
-                ..self.envelope(node, Message::ReadIndex { request })
-            };
-            self.effects().send.push(question);
+            self.send(node, Rpc::BarrierRequest { nonce });
         }
     }
 
-    /// Returns whether the message responds to this replica's question. Its sender may be a member that the replica does not know.
-    pub(in crate::raft) fn takes_barrier(&mut self, envelope: &Envelope) -> bool {
-        let Message::ReadIndexResponse { request, index } = envelope.message else {
-            return false;
+    /// A leader treats the request as a read, which a quorum must confirm. The asking replica counts for no quorum yet.
+    pub(in crate::raft) fn on_barrier_request(&mut self, from: NodeId, nonce: u64) {
+        if self.names_barrier_alone(from, nonce) {
+            return;
+        }
+        let reader = Reader {
+            from,
+            request: nonce,
         };
-        let Some(barrier) = self.life.barrier_mut().filter(|it| it.question == request) else {
-            return false;
-        };
-        let Some(index) = index else {
-            return true;
+        if !matches!(self.role, Role::Leader(_)) {
+            self.send(from, Rpc::BarrierResponse { nonce, index: None });
+        } else if !self.has_waiting(reader) {
+            self.read_at_leader(reader);
+        }
+    }
+
+    /// Stores the barrier from a response of `term`. Its sender may be a member that the replica does not know.
+    pub(in crate::raft) fn on_barrier_response(&mut self, term: Term, index: Option<Index>) {
+        let (Some(barrier), Some(index)) = (self.life.barrier_mut(), index) else {
+            return;
         };
         // Each response is a valid barrier. Only the lowest one lets the replica vote in the configuration that has added it.
         let is_lowest = barrier.entry.is_none_or(|(_, known)| index < known);
         if is_lowest {
-            barrier.entry = Some((envelope.term, index));
+            barrier.entry = Some((term, index));
         }
         if let Some(lost) = self.life.lost_mut() {
             lost.on_read_index(index);
         } else if is_lowest {
-            self.on_barrier(envelope.term);
+            self.on_barrier(term);
         }
-        true
     }
 
     fn on_barrier(&mut self, term: Term) {
@@ -176,7 +181,7 @@ impl Group {
     ///
     /// The changes in its log count too. Otherwise: 1. it logs the addition of a third voter, and fails; 2. the other two
     /// commit that change, and go on; 3. it returns, and names a barrier from before their entries.
-    pub(in crate::raft) fn names_barrier_alone(&mut self, to: NodeId, request: u64) -> bool {
+    fn names_barrier_alone(&mut self, to: NodeId, nonce: u64) -> bool {
         // A wiped founder that was bootstrapped again has the first configuration.
         let is_member = self.membership.index > Index::ZERO && !self.is_joining();
         let is_needed = is_member
@@ -189,11 +194,7 @@ impl Group {
             return false;
         };
         let index = Some(self.membership.index);
-        let response = Envelope {
-            term,
-            ..self.envelope(to, Message::ReadIndexResponse { request, index })
-        };
-        self.effects().send.push(response);
+        self.send_in_term(to, term, Rpc::BarrierResponse { nonce, index });
         true
     }
 

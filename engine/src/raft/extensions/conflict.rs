@@ -18,12 +18,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::history::Sender;
 use super::lineage::Account;
 use crate::block::{Block, EntryKind};
 use crate::raft::effects::Source;
 use crate::raft::membership::{MAX_MEMBERS, Membership};
 use crate::raft::quorum::{VoteResult, joint_vote};
+use crate::raft::rpc::{Rpc, Sender};
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
@@ -177,7 +177,7 @@ impl Group {
         }
         if is_new {
             self.learn_addresses(&membership);
-            self.tell_membership(sender.node);
+            self.send_report(sender.node, Rpc::HistoryResponse);
         }
         let rival = Rival {
             incarnation: sender.incarnation,

@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 
-use super::lineage::Attached;
+use crate::compat::history::Attached;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::membership::founders::Founders;
 use crate::raft::membership::{MemberRole, Membership};
@@ -46,7 +46,7 @@ pub struct Formats {
     /// The founding call. [`Membership`] itself was released without private fields.
     pub(in crate::raft) founders: Founders,
     /// Empty in a membership that is in use.
-    pub(in crate::raft) account: Attached,
+    pub(crate) account: Attached,
 }
 
 impl Formats {

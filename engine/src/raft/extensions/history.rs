@@ -8,9 +8,6 @@
 //! A check holds for one term and one connection. A candidate is checked if the membership has not recorded its incarnation,
 //! or if its log ends in a term that the voter has been in without getting an entry.
 //! Responses need no check, because their senders have checked this replica.
-//!
-//! Both messages have forms that every release knows. The account is a note in a `Removed`, which has no effect on a counted
-//! member. The question is a `RequestVote` of term 0. An earlier release refuses that vote, and so shows that it has no account.
 
 use std::sync::Arc;
 
@@ -22,7 +19,8 @@ use super::lineage::{Account, Evidence, Lineage, Mark, Relation};
 use super::recovery::epoch;
 use super::removal::Coverage;
 use crate::raft::membership::{MemberRole, Membership};
-use crate::raft::message::{Envelope, Message, Scope, VoteRequest};
+use crate::raft::message::{Scope, blocks_bytes};
+use crate::raft::rpc::{Incoming, Report, Rpc, Sender};
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
@@ -62,30 +60,13 @@ enum Export {
 /// Checks that are under way.
 #[derive(Debug, Default)]
 struct Pending {
-    held: Vec<Envelope>,
+    held: Vec<Incoming>,
     /// The peers that were asked in this tick, and have not responded.
     asked: Vec<NodeId>,
     /// A leader that has passed its check, and is not followed yet. One of an earlier release has no lineage.
     passed: Option<(Sender, Option<Lineage>)>,
     /// Ticks since the last question or account.
     age: u32,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) struct Sender {
-    pub node: NodeId,
-    pub incarnation: u64,
-    pub term: Term,
-}
-
-impl Sender {
-    fn of(envelope: &Envelope) -> Self {
-        Self {
-            node: envelope.from,
-            incarnation: envelope.incarnation,
-            term: envelope.term,
-        }
-    }
 }
 
 impl History {
@@ -100,6 +81,10 @@ impl History {
             conflict: None,
             export: Export::Disabled,
         }
+    }
+
+    pub(in crate::raft) fn nonce(&self) -> u64 {
+        self.random
     }
 
     /// Whether it needs ticks.
@@ -124,12 +109,12 @@ fn mix(seed: u64, number: u64) -> u64 {
     draw(draw(seed) ^ number)
 }
 
-fn is_from_leader(message: &Message) -> bool {
-    message.scope() == Scope::Leader || matches!(message, Message::TimeoutNow)
+fn is_from_leader(rpc: &Rpc) -> bool {
+    rpc.scope() == Scope::Leader || matches!(rpc, Rpc::TimeoutNow)
 }
 
-fn is_from_candidate(message: &Message) -> bool {
-    matches!(message, Message::PreVote(_) | Message::RequestVote(_))
+fn is_from_candidate(rpc: &Rpc) -> bool {
+    matches!(rpc, Rpc::PreVote(_) | Rpc::RequestVote(_))
 }
 
 impl Group {
@@ -180,9 +165,9 @@ impl Group {
 
     fn announce_lineage(&mut self, lineage: Lineage) {
         self.history.set_lineage(lineage);
-        let message = self.account_message(self.account());
+        let rpc = Rpc::HistoryResponse(self.report(self.account()));
         for peer in self.progress().map(|(id, _)| id).collect::<Vec<_>>() {
-            self.send(peer, message.clone());
+            self.send(peer, rpc.clone());
         }
     }
 
@@ -202,35 +187,27 @@ impl Group {
     }
 
     /// Passes a message on to the rules of Raft, if its sender has this replica's history.
-    pub(in crate::raft) fn check_history(&mut self, envelope: Envelope) {
-        let sender = Sender::of(&envelope);
-        match envelope.message {
-            Message::RequestVote(question) if sender.term == Term::ZERO => {
-                self.on_question(sender, question.last_index.0);
-            }
-            Message::RequestVoteResponse { last_index, .. }
-                if last_index.0 == self.history.random =>
-            {
-                self.on_no_account(sender);
-            }
-            Message::Removed {
-                membership,
-                applied,
-            } => self.on_account(sender, Arc::unwrap_or_clone(membership), applied),
+    pub(in crate::raft) fn check_history(&mut self, sender: Sender, rpc: Rpc) {
+        match rpc {
+            Rpc::HistoryRequest { nonce } => self.on_question(sender, nonce),
+            Rpc::HistoryUnsupported => self.on_no_account(sender),
+            Rpc::HistoryResponse(report)
+            | Rpc::RemovalNotice(report)
+            | Rpc::CommitNotice(report) => self.on_account(sender, report),
             _ if self.is_rival(sender) => {}
-            _ if self.needs_check(sender, &envelope.message) => self.hold(envelope),
-            _ => self.on_checked_message(envelope),
+            _ if self.needs_check(sender, &rpc) => self.hold(sender, rpc),
+            _ => self.on_checked_message(sender, rpc),
         }
     }
 
-    fn needs_check(&self, sender: Sender, message: &Message) -> bool {
+    fn needs_check(&self, sender: Sender, rpc: &Rpc) -> bool {
         if self.is_lost() {
             return false; // it neither follows nor votes
         }
-        if is_from_leader(message) {
+        if is_from_leader(rpc) {
             return !self.has_passed(sender);
         }
-        let (Message::PreVote(request) | Message::RequestVote(request)) = message else {
+        let (Rpc::PreVote(request) | Rpc::RequestVote(request)) = rpc else {
             return false;
         };
         let is_recorded =
@@ -250,17 +227,20 @@ impl Group {
         is_followed || passed.is_some_and(|(passed, _)| *passed == leader)
     }
 
-    fn hold(&mut self, envelope: Envelope) {
-        self.ask_for_account(envelope.from);
-        // The shard acts on a snapshot when it arrives.
-        let may_wait = !matches!(envelope.message, Message::InstallSnapshot { .. })
-            && envelope.message.payload_bytes() <= MOST_HELD_BYTES;
+    fn hold(&mut self, sender: Sender, rpc: Rpc) {
+        self.ask_for_account(sender.node);
+        let may_wait = match &rpc {
+            // The shard acts on a snapshot when it arrives.
+            Rpc::InstallSnapshot { .. } => false,
+            Rpc::AppendEntries { blocks, .. } => blocks_bytes(blocks) <= MOST_HELD_BYTES,
+            _ => true,
+        };
         if may_wait {
             let held = &mut self.history.pending().held;
             if held.len() == MOST_HELD {
                 held.remove(0);
             }
-            held.push(envelope);
+            held.push(Incoming { sender, rpc });
         }
     }
 
@@ -269,32 +249,22 @@ impl Group {
             return;
         }
         self.history.pending().asked.push(peer);
-        let request = VoteRequest {
-            last_index: Index(self.history.random),
-            last_term: Term::ZERO,
-            transfer: false,
-            // An earlier release then responds to any incarnation.
-            configuration: Index(u64::MAX),
-        };
-        let question = Envelope {
-            term: Term::ZERO,
-            ..self.envelope(peer, Message::RequestVote(request))
-        };
-        self.effects().send.push(question);
+        let nonce = self.history.random;
+        self.send(peer, Rpc::HistoryRequest { nonce });
     }
 
     fn on_question(&mut self, sender: Sender, question: u64) {
         let peer = self.progress().find(|(id, _)| *id == sender.node);
         let peer = peer.filter(|_| self.incarnation_of(sender.node) == Some(sender.incarnation));
-        let message = self.account_message(Account {
+        let report = self.report(Account {
             question,
             acknowledged: peer.map_or(Index::ZERO, |(_, peer)| peer.matched),
             ..self.account()
         });
         if self.membership.counts(sender.node, sender.incarnation) {
-            self.send(sender.node, message);
+            self.send(sender.node, Rpc::HistoryResponse(report));
         } else {
-            self.promise(sender.node, message); // it also tells of a removal
+            self.promise(sender.node, Rpc::RemovalNotice(report));
         }
     }
 
@@ -308,41 +278,22 @@ impl Group {
         }
     }
 
-    pub(in crate::raft) fn account_message(&self, account: Account) -> Message {
-        // Any node can ask again and again, so equal responses of a turn share their membership.
-        let queues = self
-            .effects
-            .iter()
-            .flat_map(|it| [&it.send, &it.send_when_durable]);
-        let earlier =
-            queues
-                .filter_map(|queue| queue.last())
-                .find_map(|last| match &last.message {
-                    Message::Removed { membership, .. }
-                        if membership.account() == Some(&account)
-                            && *membership == self.membership =>
-                    {
-                        Some(Arc::clone(membership))
-                    }
-                    _ => None,
-                });
-        Message::Removed {
-            membership: earlier
-                .unwrap_or_else(|| Arc::new(self.told_membership().with_account(account))),
-            applied: self.log.applied(),
-        }
-    }
-
-    fn told_membership(&self) -> Membership {
-        let mut membership = self.membership().clone();
+    /// Returns this replica's view of its group, with this history.
+    pub(in crate::raft) fn report(&self, history: Account) -> Report {
+        let mut membership = self.shared_membership();
         if self.is_joining() {
-            // Its membership is hearsay. One without voters and records tells of no removal.
-            membership = Membership::new(membership.members);
-            for member in membership.members.values_mut() {
+            // A joining replica has its membership only from its caller. A membership without voters and records proves no removal.
+            let mut members = membership.members.clone();
+            for member in members.values_mut() {
                 member.role = MemberRole::Learner;
             }
+            membership = Arc::new(Membership::new(members));
         }
-        membership
+        Report {
+            membership,
+            applied: self.log.applied(),
+            history: Some(Box::new(history)),
+        }
     }
 
     fn evidence<'a>(&'a self, account: &'a Account) -> Evidence<'a> {
@@ -375,8 +326,9 @@ impl Group {
         })
     }
 
-    fn on_account(&mut self, sender: Sender, mut told: Membership, applied: Index) {
-        let (mut own, mut theirs) = (self.account(), told.take_account().unwrap_or_default());
+    fn on_account(&mut self, sender: Sender, report: Report) {
+        let (told, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
+        let (mut own, mut theirs) = (self.account(), *report.history.unwrap_or_default());
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
         let relation = if self.awaits_election_beside(sender, &theirs) {
@@ -387,7 +339,7 @@ impl Group {
         };
         let mut held = self.take_held(sender);
         // The survivors of a recovery count an outcast until they have removed it, but their leader sends it nothing.
-        let is_led = self.is_rival(sender) || held.iter().any(|it| is_from_leader(&it.message));
+        let is_led = self.is_rival(sender) || held.iter().any(|it| is_from_leader(&it.rpc));
         let is_member = is_led && told.counts(self.node, self.incarnation);
         match relation {
             Relation::Same if self.has_contradicted(sender, &theirs) => self.on_rival(sender, told),
@@ -411,8 +363,7 @@ impl Group {
                 self.on_removed(sender.node, sender.term, &told, applied, coverage);
                 // A candidate that lacks a committed entry cannot win within one history (Raft §5.4.1).
                 held.retain(|it| {
-                    !is_from_candidate(&it.message)
-                        || !theirs.as_candidate_of(&own).contradicts(&own)
+                    !is_from_candidate(&it.rpc) || !theirs.as_candidate_of(&own).contradicts(&own)
                 });
                 if theirs.leads {
                     self.history.pending().passed = Some((sender, Some(theirs.lineage)));
@@ -432,13 +383,13 @@ impl Group {
     ///
     /// A candidate with a shorter log gets its refusal. This replica would otherwise not learn that candidate's term, and each
     /// of its own campaigns could be a term behind.
-    fn on_unproven(&mut self, sender: Sender, mut held: Vec<Envelope>) {
+    fn on_unproven(&mut self, sender: Sender, mut held: Vec<Incoming>) {
         self.forget_rival(sender.node);
         if self.membership.disowns(sender.node, sender.incarnation) {
-            return self.tell_membership(sender.node);
+            return self.send_report(sender.node, Rpc::RemovalNotice);
         }
         let own = (self.log.last_term(), self.log.last());
-        held.retain(|it| matches!(it.message, Message::RequestVote(asked) if (asked.last_term, asked.last_index) < own));
+        held.retain(|it| matches!(it.rpc, Rpc::RequestVote(asked) if (asked.last_term, asked.last_index) < own));
         self.release(held);
     }
 
@@ -466,8 +417,8 @@ impl Group {
         let is_replaced =
             !self.is_joining() && self.membership.disowns(sender.node, sender.incarnation);
         if is_replaced || self.is_rival(sender) {
-            self.tell_membership(sender.node);
-            self.send(sender.node, Message::AmIMember);
+            self.send_report(sender.node, Rpc::RemovalNotice);
+            self.send(sender.node, Rpc::MembershipRequest);
             return;
         }
         self.history.pending().passed = Some((sender, None));
@@ -477,9 +428,10 @@ impl Group {
     /// A peer has responded, so its next message may cause another question at once. Otherwise: 1. a candidate's pre-vote
     /// causes this tick's question; 2. its vote request comes in the same tick, and waits for an account that nobody asks for;
     /// 3. each later campaign ends the same way, and the group has no leader.
-    fn take_held(&mut self, sender: Sender) -> Vec<Envelope> {
-        let is_from =
-            |it: &mut Envelope| (it.from, it.incarnation) == (sender.node, sender.incarnation);
+    fn take_held(&mut self, sender: Sender) -> Vec<Incoming> {
+        let is_from = |it: &mut Incoming| {
+            (it.sender.node, it.sender.incarnation) == (sender.node, sender.incarnation)
+        };
         match &mut self.history.pending {
             Some(pending) => {
                 pending.asked.retain(|&node| node != sender.node);
@@ -489,11 +441,11 @@ impl Group {
         }
     }
 
-    fn release(&mut self, held: Vec<Envelope>) {
-        for envelope in held {
-            let would_follow = is_from_leader(&envelope.message) && envelope.term >= self.term();
-            if !would_follow || self.has_passed(Sender::of(&envelope)) {
-                self.on_checked_message(envelope);
+    fn release(&mut self, held: Vec<Incoming>) {
+        for Incoming { sender, rpc } in held {
+            let would_follow = is_from_leader(&rpc) && sender.term >= self.term();
+            if !would_follow || self.has_passed(sender) {
+                self.on_checked_message(sender, rpc);
             }
         }
     }
@@ -536,7 +488,7 @@ impl Group {
             self.history.checked = None;
         }
         if let Some(pending) = &mut self.history.pending {
-            pending.held.retain(|envelope| envelope.from != node);
+            pending.held.retain(|held| held.sender.node != node);
             pending.passed.take_if(|(sender, _)| sender.node == node);
         }
     }

@@ -41,14 +41,15 @@
 
 use crate::raft::Joins;
 use crate::raft::membership::{Member, MemberRole, Membership};
+use crate::raft::rpc::{Rpc, Sender};
 use crate::types::Index;
 use std::collections::BTreeMap;
 
 use super::formats::FIRST_FORMAT;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
-use crate::raft::message::{Envelope, Message, VoteRequest};
+use crate::raft::message::VoteRequest;
 use crate::raft::{Group, Role};
-use crate::types::{NodeId, Term};
+use crate::types::NodeId;
 
 /// A node, and which life of its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,57 +76,65 @@ impl Identity {
 impl Group {
     /// Whether a message may be taken from this life of its sender. A leader remembers whom it has met
     /// before the log says so.
-    pub(in crate::raft) fn is_admitted(&mut self, envelope: &Envelope) -> bool {
-        let (from, incarnation) = (envelope.from, envelope.incarnation);
+    pub(in crate::raft) fn is_admitted(&mut self, sender: Sender, rpc: &Rpc) -> bool {
+        let (from, incarnation) = (sender.node, sender.incarnation);
         let is_disowned = self.membership.disowns(from, incarnation);
-        let is_trusted = match &envelope.message {
+        let is_trusted = match rpc {
             // A joiner names the incarnation of its connection, and not 0 or that of its former life.
-            Message::Join(request) if request.node == from => {
+            Rpc::Join(request) if request.node == from => {
                 if is_disowned {
-                    self.tell_membership(from);
+                    self.send_report(from, Rpc::RemovalNotice);
                 }
                 return incarnation == 0 || request.incarnation == incarnation;
             }
             // The question for a barrier confirms nothing. A quarantined replica believes no member without its response.
-            Message::ReadIndex { .. } if envelope.term == Term::ZERO => {
+            Rpc::BarrierRequest { .. } => {
                 if is_disowned {
-                    self.tell_membership(from);
+                    self.send_report(from, Rpc::RemovalNotice);
                 }
                 return true;
             }
             // Another incarnation of a member can lead only in a later term than the one that recorded this one.
-            Message::AppendEntries { .. }
-            | Message::Heartbeat { .. }
-            | Message::Rest { .. }
-            | Message::InstallSnapshot { .. }
-            | Message::TimeoutNow => {
-                !is_disowned || Some(envelope.term) > self.log.term(self.membership.index)
+            Rpc::AppendEntries { .. }
+            | Rpc::Heartbeat { .. }
+            | Rpc::Quiesce { .. }
+            | Rpc::InstallSnapshot { .. }
+            | Rpc::TimeoutNow => {
+                !is_disowned || Some(sender.term) > self.log.term(self.membership.index)
             }
-            Message::AmIMember
-            | Message::Removed { .. }
-            | Message::Join(_)
-            | Message::JoinRefused(_) => true,
-            Message::PreVote(request) | Message::RequestVote(request) => {
+            Rpc::MembershipRequest
+            | Rpc::WakeUp
+            | Rpc::RemovalNotice(_)
+            | Rpc::CommitNotice(_)
+            | Rpc::HistoryRequest { .. }
+            | Rpc::HistoryResponse(_)
+            | Rpc::HistoryUnsupported
+            | Rpc::BarrierResponse { .. }
+            | Rpc::Join(_)
+            | Rpc::JoinRefused(_) => true,
+            Rpc::PreVote(request) | Rpc::RequestVote(request) => {
                 request.configuration > self.membership.index
             }
-            Message::PreVoteResponse { .. }
-            | Message::RequestVoteResponse { .. }
-            | Message::AppendEntriesResponse(_)
-            | Message::HeartbeatResponse { .. }
-            | Message::TransferLeadership { .. }
-            | Message::WantLeadership
-            | Message::ProposeConfChange { .. }
-            | Message::Propose { .. }
-            | Message::ProposeResponse { .. }
-            | Message::ReadIndex { .. }
-            | Message::ReadIndexResponse { .. } => false,
+            Rpc::PreVoteResponse { .. }
+            | Rpc::RequestVoteResponse { .. }
+            | Rpc::AppendEntriesResponse(_)
+            | Rpc::HeartbeatResponse { .. }
+            | Rpc::TransferLeadership { .. }
+            | Rpc::StaleTerm
+            | Rpc::LeadershipRequest
+            | Rpc::LeadershipOffer
+            | Rpc::ProposeConfChange { .. }
+            | Rpc::Propose { .. }
+            | Rpc::ProposeResponse { .. }
+            | Rpc::ReadIndex { .. }
+            | Rpc::ReadIndexResponse { .. } => false,
         };
         let is_periodic = matches!(
-            envelope.message,
-            Message::AmIMember | Message::Heartbeat { .. } | Message::Rest { .. }
+            rpc,
+            Rpc::MembershipRequest | Rpc::WakeUp | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. }
         );
         if is_disowned && (is_periodic || !is_trusted) {
-            self.tell_membership(from);
+            self.send_report(from, Rpc::RemovalNotice);
         }
         if incarnation == 0 || is_trusted {
             return true;
@@ -135,8 +144,8 @@ impl Group {
         if let Role::Leader(leader) = &mut self.role
             && known.is_none()
             && matches!(
-                envelope.message,
-                Message::AppendEntriesResponse(_) | Message::HeartbeatResponse { .. }
+                rpc,
+                Rpc::AppendEntriesResponse(_) | Rpc::HeartbeatResponse { .. }
             )
         {
             leader.met.insert(from, incarnation);

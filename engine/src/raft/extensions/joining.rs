@@ -24,7 +24,8 @@ use std::collections::BTreeSet;
 
 use crate::raft::conf_change::{Change, ChangeError, ConfChange, Transition};
 use crate::raft::membership::{Member, MemberRole};
-use crate::raft::message::{JoinRefusal, JoinRequest, Message};
+use crate::raft::message::{JoinRefusal, JoinRequest};
+use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Joins, Role};
 use crate::types::{Index, NodeId};
 
@@ -184,11 +185,11 @@ impl Group {
         let Some(to) = self.next_to_ask(self.leader, &others) else {
             return;
         };
-        let request = Message::Join(Box::new(request));
+        let request = Rpc::Join(Box::new(request));
         if !self.joins_as_witness() {
             self.send(to, request);
         } else if self.awaits_barrier() {
-            self.send(to, Message::AmIMember); // the response names the members, of which one leads
+            self.send(to, Rpc::MembershipRequest); // the response names the members, of which one leads
         } else {
             self.promise(to, request);
         }
@@ -261,13 +262,13 @@ impl Group {
             // Its answers and our appends need the way, before the change is applied.
             self.effects().learned.push((request.node, address));
             if let Err(reason) = self.admit(&request) {
-                self.send(request.node, Message::JoinRefused(reason));
+                self.send(request.node, Rpc::JoinRefused(reason));
             }
         } else if from == request.node
             && let Some(leader) = self.leader.filter(|&id| id != request.node)
         {
             self.effects().learned.push((request.node, address));
-            self.send(leader, Message::Join(Box::new(request)));
+            self.send(leader, Rpc::Join(Box::new(request)));
         }
     }
 
@@ -310,7 +311,7 @@ impl Group {
             && !self.configuration.contains(request.node)
             && let Err(reason) = self.admit(&request)
         {
-            self.send(request.node, Message::JoinRefused(reason));
+            self.send(request.node, Rpc::JoinRefused(reason));
         }
     }
 

@@ -13,23 +13,18 @@
 //! incarnations tell foundings apart: two foundings on different volumes share none.
 
 use std::collections::BTreeSet;
-use std::hash::{Hash, Hasher};
-
-use bytes::Bytes;
 
 use crate::raft::log::RaftLog;
-use crate::raft::membership::Membership;
-use crate::raft::membership::notes::Note;
 use crate::types::{Index, NodeId, Term};
 
 /// The marks that a lineage retains although all members have their entries. Release 0.4.0 reads only this many.
-const RETAINED_MARKS: usize = 16;
+pub(crate) const RETAINED_MARKS: usize = 16;
 /// The marks that a lineage retains for an absent member.
-const MAX_MARKS: usize = 256;
+pub(crate) const MAX_MARKS: usize = 256;
 
 /// One leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) struct Mark {
+pub(crate) struct Mark {
     pub term: Term,
     /// The leader's first entry.
     pub first: Index,
@@ -51,7 +46,7 @@ impl Mark {
 
 /// The marks of one log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::raft) struct Lineage {
+pub(crate) struct Lineage {
     /// The random number of the leader that wrote entry 1. An imported group and one of an earlier release have none.
     pub founding: Option<u32>,
     /// By rising term.
@@ -133,7 +128,7 @@ impl Lineage {
 /// What a replica tells a peer of its history. A stored account has only the lineage, and a joining witness's barrier as its
 /// last committed entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::raft) struct Account {
+pub(crate) struct Account {
     pub lineage: Lineage,
     /// The last committed entry.
     pub commit: (Index, Term),
@@ -192,57 +187,6 @@ impl Account {
     fn binding_marks(&self) -> impl Iterator<Item = Mark> {
         let marks = self.lineage.marks.iter().copied();
         marks.filter(|mark| self.leads || mark.first <= self.commit.0)
-    }
-
-    fn encode(&self) -> String {
-        let head = [
-            self.lineage.founding.map_or(u64::MAX, u64::from),
-            self.commit.0.0,
-            self.commit.1.0,
-            u64::from(self.leads),
-            self.question,
-            self.acknowledged.0,
-        ];
-        // The newest marks come first, because release 0.4.0 ignores the others.
-        let marks = &self.lineage.marks;
-        let (older, newest) = marks.split_at(marks.len().saturating_sub(RETAINED_MARKS));
-        let marks = newest.iter().chain(older).flat_map(|mark| {
-            [
-                mark.term.0,
-                mark.first.0,
-                mark.previous.0,
-                u64::from(mark.random),
-            ]
-        });
-        let numbers = head.into_iter().chain(marks);
-        let words: Vec<String> = numbers.map(|number| format!("{number:x}")).collect();
-        words.join(" ")
-    }
-
-    fn decode(text: &str) -> Option<Self> {
-        let words = text.split(' ');
-        let mut numbers = words.map(|word| u64::from_str_radix(word, 16).ok());
-        let mut next = || numbers.next().flatten();
-        let founding = u32::try_from(next()?).ok();
-        let commit = (Index(next()?), Term(next()?));
-        let (leads, question, acknowledged) = (next()? == 1, next()?, Index(next()?));
-        let marks = std::iter::from_fn(|| {
-            Some(Mark {
-                term: Term(next()?),
-                first: Index(next()?),
-                previous: Term(next()?),
-                random: u32::try_from(next()?).ok()?,
-            })
-        });
-        let mut marks: Box<[Mark]> = marks.take(MAX_MARKS).collect();
-        marks.sort_by_key(|mark| mark.term);
-        Some(Self {
-            lineage: Lineage { founding, marks },
-            commit,
-            leads,
-            question,
-            acknowledged,
-        })
     }
 }
 
@@ -326,59 +270,6 @@ impl Evidence<'_> {
     fn may_precede(&self, other: &Self) -> bool {
         let is_younger = self.account.lineage.founding.is_some() && !other.recorded.is_empty();
         self.recorded.is_empty() && !other.disowns(self) && !is_younger
-    }
-}
-
-/// An account on its way to the log or to a peer, as a note in a membership. It has no part in the equality of memberships.
-#[derive(Debug, Clone, Default)]
-pub(in crate::raft) struct Attached(Option<Box<Account>>);
-
-impl PartialEq for Attached {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for Attached {}
-
-impl Hash for Attached {
-    fn hash<H: Hasher>(&self, _: &mut H) {}
-}
-
-impl Attached {
-    /// Adds the account to an encoded membership.
-    pub(in crate::raft) fn write(&self, encoded: Bytes) -> Bytes {
-        match &self.0 {
-            Some(account) => Note::History.add_text(encoded, account.encode()),
-            None => encoded,
-        }
-    }
-
-    /// Reads what [`Self::write`] added.
-    pub(in crate::raft) fn read(encoded: &[u8]) -> Self {
-        let text = Note::History.find_text(encoded);
-        Self(text.and_then(|text| Account::decode(&text)).map(Box::new))
-    }
-}
-
-impl Membership {
-    pub(in crate::raft) fn with_account(mut self, account: Account) -> Self {
-        self.formats.account = Attached(Some(Box::new(account)));
-        self
-    }
-
-    pub(in crate::raft) fn account(&self) -> Option<&Account> {
-        self.formats.account.0.as_deref()
-    }
-
-    pub(in crate::raft) fn take_account(&mut self) -> Option<Account> {
-        self.formats.account.0.take().map(|account| *account)
-    }
-
-    /// Replaces a stored membership by a newer one, and keeps the replica's lineage.
-    pub(crate) fn renew(&mut self, mut newer: Self) {
-        newer.formats.account = std::mem::take(&mut self.formats.account);
-        *self = newer;
     }
 }
 

@@ -7,16 +7,16 @@
 //! so, or its disk is full.
 //!
 //! A node that leads too many groups offers some to other voters (`shard/spread.rs`). The offer is a
-//! [`Message::WantLeadership`] from the leader, and the voter accepts it with the same message.
+//! [`Rpc::LeadershipOffer`], and the voter accepts it with a [`Rpc::LeadershipRequest`].
 
 use rand::seq::IndexedRandom;
 
 use crate::raft::leader::WITNESS_PATIENCE;
 #[expect(unused_imports, reason = "for the documentation")]
 use crate::raft::membership::Membership;
-use crate::raft::message::Message;
 use crate::raft::progress::Progress;
 use crate::raft::reconfiguration::PROMOTION_LAG;
+use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Role};
 use crate::types::{NodeId, Term};
 
@@ -58,7 +58,7 @@ impl Group {
         leader.offered = voters.choose(&mut self.rng).map(|(id, _)| **id);
         if let Some(to) = leader.offered {
             self.wake(None);
-            self.send(to, Message::WantLeadership);
+            self.send(to, Rpc::LeadershipOffer);
         }
     }
 
@@ -74,7 +74,7 @@ impl Group {
         let is_ready =
             self.may_campaign() && self.log.commit().0 <= self.log.applied().0 + PROMOTION_LAG;
         if let Some(leader) = self.leader.filter(|_| is_ready) {
-            self.send(leader, Message::WantLeadership);
+            self.send(leader, Rpc::LeadershipRequest);
         }
     }
 

@@ -34,7 +34,8 @@ use crate::raft::Group;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::lifecycle::Life;
 use crate::raft::membership::{Member, Membership};
-use crate::raft::message::{Envelope, Message, Scope};
+use crate::raft::message::Scope;
+use crate::raft::rpc::{Rpc, Sender};
 use crate::types::{Index, NodeId, Term};
 
 /// Removal is proposed again each so many times that it asks: somebody may have added the replica again before
@@ -81,23 +82,29 @@ impl Group {
     }
 
     /// All that a lost replica takes of what is said to it.
-    pub(in crate::raft) fn on_message_while_lost(&mut self, envelope: Envelope) {
+    pub(in crate::raft) fn on_message_while_lost(&mut self, sender: Sender, rpc: Rpc) {
         let Some(lost) = self.life.lost_mut() else {
             return;
         };
-        let Envelope { from, term, .. } = envelope;
-        match envelope.message {
-            ref message
-                if message.scope() == Scope::Leader
-                    && lost.leader.is_none_or(|known| known.0 <= term) =>
+        let (from, term) = (sender.node, sender.term);
+        match rpc {
+            _ if rpc.scope() == Scope::Leader
+                && lost.leader.is_none_or(|known| known.0 <= term) =>
             {
                 lost.leader = Some((term, from));
                 self.silence = 0;
             }
-            Message::Removed {
-                membership,
-                applied,
-            } => self.on_removed(from, term, &membership, applied, Coverage::Unknown),
+            Rpc::RemovalNotice(report)
+            | Rpc::CommitNotice(report)
+            | Rpc::HistoryResponse(report) => {
+                self.on_removed(
+                    from,
+                    term,
+                    &report.membership,
+                    report.applied,
+                    Coverage::Unknown,
+                );
+            }
             _ => {} // silence is the rule, also for a kind of message that is added later
         }
     }
@@ -135,7 +142,7 @@ impl Group {
             self.ask_for_barrier(others.clone()); // it was refused if the membership has changed since
         }
         for other in others {
-            self.send(other, Message::AmIMember);
+            self.send(other, Rpc::MembershipRequest);
         }
     }
 }

@@ -43,19 +43,12 @@ use crate::raft::message::{Envelope, Message};
 use crate::raft::progress::{Progress, ProgressState};
 use crate::raft::quorum::{VoteResult, joint_vote};
 use crate::raft::read_index::ReadMode;
+use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId};
 
 /// The longest that somebody rests by the word of another one.
 const MOST_TICKS: u32 = 1 << 20;
-
-impl Message {
-    /// Whether the message may be all that wakes a quiesced replica. Only the end of its connection may lose it.
-    #[doc(hidden)]
-    pub fn is_wake_up_call(&self) -> bool {
-        matches!(self, Self::AmIMember)
-    }
-}
 
 impl Group {
     /// For how many ticks nothing happens here if nothing comes but these: they need not be told.
@@ -138,7 +131,7 @@ impl Group {
         if std::mem::take(&mut self.rest) > 0
             && let Some(leader) = unaware.filter(|&leader| leader != self.node)
         {
-            self.send(leader, Message::AmIMember); // a member gets no answer, but for a heartbeat
+            self.send(leader, Rpc::WakeUp); // a member gets no answer, but for a heartbeat
         }
     }
 
@@ -166,7 +159,7 @@ impl Group {
         others.remove(&self.node);
         others
             .into_iter()
-            .map(|peer| self.envelope(peer, Message::AmIMember))
+            .map(|peer| self.envelope(peer, self.term(), Rpc::WakeUp))
             .collect()
     }
 
@@ -190,7 +183,7 @@ impl Group {
         let peers = self.progress().map(|(id, _)| id);
         let may_sleep = |id: &NodeId| self.limits.rest_ticks > 0 && is_meant(self, *id);
         for peer in peers.filter(may_sleep).collect::<Vec<_>>() {
-            self.send(peer, Message::AmIMember);
+            self.send(peer, Rpc::WakeUp);
         }
     }
 
@@ -211,7 +204,7 @@ impl Group {
         self.election_elapsed = 0;
         self.rest = ticks - ticks / 4; // the others may count faster
         for to in peers {
-            self.send(to, Message::Rest { commit, ticks });
+            self.send(to, Rpc::Quiesce { commit, ticks });
         }
         true
     }
@@ -267,7 +260,7 @@ impl Group {
             let last = self.log.commit();
             self.accept_up_to(from, last);
         } else if is_doubted || is_stale {
-            self.send(from, Message::AmIMember);
+            self.send(from, Rpc::WakeUp);
         } else {
             self.rest = ticks.max(self.limits.rest_ticks).min(MOST_TICKS);
             self.rested_under = Some(from);
@@ -278,9 +271,7 @@ impl Group {
 /// Whether it is a word from this leader, or of its end.
 fn is_from(leader: NodeId, input: &Input) -> bool {
     match input {
-        Input::Message(envelope) => {
-            envelope.from == leader && !matches!(envelope.message, Message::AmIMember)
-        }
+        Input::Message(envelope) => envelope.from == leader && !envelope.message.is_wake_up_call(),
         Input::PeerDown(_) => true,
         _ => false,
     }
@@ -330,7 +321,7 @@ impl Group {
     fn wake_voters(&mut self, leader: NodeId) {
         for peer in self.configuration.all() {
             if peer != self.node && peer != leader && self.configuration.may_lead(peer) {
-                self.send(peer, Message::AmIMember);
+                self.send(peer, Rpc::WakeUp);
             }
         }
     }

@@ -29,10 +29,11 @@ use std::collections::BTreeSet;
 use crate::raft::candidate::Candidate;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::membership::{Configuration, MemberRole};
-use crate::raft::message::{Envelope, Message, Scope};
+use crate::raft::message::Scope;
 use crate::raft::progress::Progress;
 use crate::raft::quorum::{VoteResult, joint_vote};
 use crate::raft::read_index::ReadMode;
+use crate::raft::rpc::Rpc;
 use crate::raft::terms::LAST_TERM;
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
@@ -181,22 +182,22 @@ impl Group {
         &mut self,
         from: NodeId,
         term: Term,
-        message: &Message,
+        rpc: &Rpc,
     ) -> bool {
         if !(self.begins_recovery() && matches!(self.role, Role::PreCandidate(_))) {
             return false;
         }
-        match *message {
-            Message::PreVoteResponse { granted: true } if term == self.recovery_term() => {
+        match *rpc {
+            Rpc::PreVoteResponse { granted: true } if term == self.recovery_term() => {
                 self.count_survivor(from, true);
             }
-            Message::PreVoteResponse { granted: false } => {
+            Rpc::PreVoteResponse { granted: false } => {
                 self.count_survivor(from, false);
                 if term > self.term() {
                     self.follow_term(term, None); // the next attempt leaps beyond it
                 }
             }
-            _ => return message.scope() != Scope::AnyTerm,
+            _ => return rpc.scope() != Scope::AnyTerm,
         }
         true
     }
@@ -215,14 +216,13 @@ impl Group {
     /// from campaigning, so it is repeated to all of them.
     fn ask_survivors(&mut self) {
         let request = self.vote_request(true);
-        let (term, message) = match self.role {
-            Role::PreCandidate(_) => (self.recovery_term(), Message::PreVote(request)),
-            _ => (self.term(), Message::RequestVote(request)),
+        let (term, rpc) = match self.role {
+            Role::PreCandidate(_) => (self.recovery_term(), Rpc::PreVote(request)),
+            _ => (self.term(), Rpc::RequestVote(request)),
         };
         for survivor in self.survivors().cloned().unwrap_or_default() {
             if survivor != self.node {
-                let envelope = self.envelope(survivor, message.clone());
-                self.effects().send.push(Envelope { term, ..envelope });
+                self.send_in_term(survivor, term, rpc.clone());
             }
         }
     }

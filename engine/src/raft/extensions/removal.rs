@@ -2,8 +2,8 @@
 //!
 //! Who is removed may never get the entry that says so: the leader stops sending to it. So a replica
 //! that hears from no leader, or that is no member by its own word, asks the others: *am I a member?*
-//! ([`Message::AmIMember`]); who has applied a configuration without it tells so
-//! ([`Message::Removed`]). Until it may go it answers as before. Else:
+//! ([`Rpc::MembershipRequest`]); who has applied a configuration without it tells so
+//! ([`Rpc::RemovalNotice`]). Until it may go it answers as before. Else:
 //!
 //! 1. Leader 1 of {1, 2} removes itself. Both hold the entry: it is committed, and 1 applies it.
 //! 2. Node 1 deletes its replica. Node 2 does not know that the entry is committed.
@@ -35,8 +35,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::recovery::epoch;
 use crate::raft::membership::Membership;
-use crate::raft::message::Message;
 use crate::raft::quorum::{VoteResult, joint_vote};
+use crate::raft::rpc::{Report, Rpc};
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
@@ -103,7 +103,7 @@ impl Group {
             return;
         }
         for to in self.known_others() {
-            self.send(to, Message::AmIMember);
+            self.send(to, Rpc::MembershipRequest);
         }
     }
 
@@ -124,21 +124,23 @@ impl Group {
     }
 
     /// Tells the asker of its removal, or the commit index of a voter without a leader. The response waits for the disk.
-    pub(in crate::raft) fn on_am_i_member(&mut self, from: NodeId) {
+    pub(in crate::raft) fn on_membership_request(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
             leader.reads.forget_echo(from); // it may be the last call of a failed node
         }
-        if !self.configuration.contains(from) || self.is_leaderless_voter() {
-            self.tell_membership(from);
+        if !self.configuration.contains(from) {
+            self.send_report(from, Rpc::RemovalNotice);
+        } else if self.is_leaderless_voter() {
+            self.send_report(from, Rpc::CommitNotice);
         }
     }
 
-    /// Sends the membership to a node that it does not count.
-    pub(in crate::raft) fn tell_membership(&mut self, to: NodeId) {
+    /// Sends this replica's membership and history as a message of this kind, once they are durable. A joining replica has none.
+    pub(in crate::raft) fn send_report(&mut self, to: NodeId, kind: fn(Report) -> Rpc) {
         if self.is_joining() {
             return;
         }
-        self.promise(to, self.account_message(self.account()));
+        self.promise(to, kind(self.report(self.account())));
     }
 
     /// Tells the transport where the members of a told membership are reached.
@@ -207,7 +209,6 @@ impl Group {
                 term,
                 ..Farewell::default()
             };
-            farewell.newest.take_account(); // it describes the sender
         } else if membership.index == farewell.newest.index {
             farewell.told.insert(from, coverage);
             farewell.term = farewell.term.max(term);
@@ -278,7 +279,7 @@ impl Group {
     /// A refused candidate has applied the changes up to `known`.
     pub(in crate::raft) fn tell_commit(&mut self, to: NodeId, known: Index) {
         if known < self.membership.index && !self.configuration.votes(self.node) {
-            self.tell_membership(to);
+            self.send_report(to, Rpc::CommitNotice);
         }
     }
 

@@ -11,8 +11,8 @@ use std::hash::{Hash, Hasher};
 
 use bytes::{Bytes, BytesMut};
 
-use super::notes::Note;
 use super::{Member, MemberRole, Membership, put_member};
+use crate::compat::notes::Note;
 use crate::traits::PeerAddress;
 use crate::types::NodeId;
 

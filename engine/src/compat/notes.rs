@@ -6,7 +6,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{Member, MemberRole, put_member, take_member};
+use crate::raft::membership::{Member, MemberRole, put_member, take_member};
 use crate::traits::PeerAddress;
 
 /// The version and the index, which precede the number of member records.

@@ -1,0 +1,121 @@
+//! The released form of a replica's history: a [note](super::notes) in a [`Membership`].
+//!
+//! Both the `Removed` message and the description in the log were released with a membership and no spare field. A history
+//! therefore travels inside that membership, and is taken out on arrival. A membership in use has none.
+//!
+//! The note's text is hexadecimal numbers, separated by spaces: six for the head, then four for each mark.
+
+use std::hash::{Hash, Hasher};
+
+use bytes::Bytes;
+
+use super::notes::Note;
+use crate::raft::extensions::lineage::{Account, Lineage, MAX_MARKS, Mark, RETAINED_MARKS};
+use crate::raft::membership::Membership;
+use crate::types::{Index, Term};
+
+/// An account on its way to the log or to a peer, as a note in a membership. It has no part in the equality of memberships.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Attached(Option<Box<Account>>);
+
+impl PartialEq for Attached {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Attached {}
+
+impl Hash for Attached {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
+}
+
+impl Attached {
+    /// Adds the account to an encoded membership.
+    pub(crate) fn write(&self, encoded: Bytes) -> Bytes {
+        match &self.0 {
+            Some(account) => Note::History.add_text(encoded, account.encode()),
+            None => encoded,
+        }
+    }
+
+    /// Reads what [`Self::write`] added.
+    pub(crate) fn read(encoded: &[u8]) -> Self {
+        let text = Note::History.find_text(encoded);
+        Self(text.and_then(|text| Account::decode(&text)).map(Box::new))
+    }
+}
+
+impl Membership {
+    pub(crate) fn with_account(mut self, account: Account) -> Self {
+        self.formats.account = Attached(Some(Box::new(account)));
+        self
+    }
+
+    pub(crate) fn account(&self) -> Option<&Account> {
+        self.formats.account.0.as_deref()
+    }
+
+    pub(crate) fn take_account(&mut self) -> Option<Account> {
+        self.formats.account.0.take().map(|account| *account)
+    }
+
+    /// Replaces a stored membership by a newer one, and keeps the replica's lineage.
+    pub(crate) fn renew(&mut self, mut newer: Self) {
+        newer.formats.account = std::mem::take(&mut self.formats.account);
+        *self = newer;
+    }
+}
+
+impl Account {
+    pub(crate) fn encode(&self) -> String {
+        let head = [
+            self.lineage.founding.map_or(u64::MAX, u64::from),
+            self.commit.0.0,
+            self.commit.1.0,
+            u64::from(self.leads),
+            self.question,
+            self.acknowledged.0,
+        ];
+        // The newest marks come first, because release 0.4.0 ignores the others.
+        let marks = &self.lineage.marks;
+        let (older, newest) = marks.split_at(marks.len().saturating_sub(RETAINED_MARKS));
+        let marks = newest.iter().chain(older).flat_map(|mark| {
+            [
+                mark.term.0,
+                mark.first.0,
+                mark.previous.0,
+                u64::from(mark.random),
+            ]
+        });
+        let numbers = head.into_iter().chain(marks);
+        let words: Vec<String> = numbers.map(|number| format!("{number:x}")).collect();
+        words.join(" ")
+    }
+
+    pub(crate) fn decode(text: &str) -> Option<Self> {
+        let words = text.split(' ');
+        let mut numbers = words.map(|word| u64::from_str_radix(word, 16).ok());
+        let mut next = || numbers.next().flatten();
+        let founding = u32::try_from(next()?).ok();
+        let commit = (Index(next()?), Term(next()?));
+        let (leads, question, acknowledged) = (next()? == 1, next()?, Index(next()?));
+        let marks = std::iter::from_fn(|| {
+            Some(Mark {
+                term: Term(next()?),
+                first: Index(next()?),
+                previous: Term(next()?),
+                random: u32::try_from(next()?).ok()?,
+            })
+        });
+        let mut marks: Box<[Mark]> = marks.take(MAX_MARKS).collect();
+        marks.sort_by_key(|mark| mark.term);
+        Some(Self {
+            lineage: Lineage { founding, marks },
+            commit,
+            leads,
+            question,
+            acknowledged,
+        })
+    }
+}

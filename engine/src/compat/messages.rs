@@ -1,0 +1,291 @@
+//! Converts between the core's [`Rpc`] and the released [`Message`].
+//!
+//! `Message` was released as an exhaustive enum, and a peer closes a connection on an unknown kind. Later messages therefore
+//! use released forms that an earlier release ignores or refuses:
+//!
+//! | `Rpc` | Released form | Effect on an earlier release |
+//! |---|---|---|
+//! | `HistoryRequest` | `RequestVote` in term 0, with the nonce as its last index | It refuses the vote. |
+//! | `HistoryUnsupported` | That refusal, which repeats the nonce | |
+//! | `HistoryResponse`, `CommitNotice`, `RemovalNotice` | `Removed`, with the history as a [note](super::notes) in its membership | It skips the note, and ignores a membership that contains it. |
+//! | `BarrierRequest` | `ReadIndex` in term 0, with the nonce as its request | A leader confirms the read with a quorum. |
+//! | `BarrierResponse` | `ReadIndexResponse` with that nonce | |
+//! | `WakeUp`, `MembershipRequest` | `AmIMember` | It wakes, and responds only to a non-member. |
+//! | `LeadershipOffer`, `LeadershipRequest` | `WantLeadership` | A follower ignores it. |
+//! | `StaleTerm` | An accepted append that ends at index 0 | It adopts the term. |
+//!
+//! The messages of one row cannot be told apart on arrival, so the core handles them alike.
+
+use std::sync::Arc;
+
+use crate::raft::effects::Effects;
+use crate::raft::membership::Membership;
+use crate::raft::message::{AppendResponse, Envelope, Message, VoteRequest};
+use crate::raft::rpc::{Incoming, Report, Rpc, Sender};
+use crate::types::{Index, Term};
+
+/// The nonces by which a replica recognises the responses to its own requests.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Nonces {
+    /// `None` if either node has no incarnation. Such nodes compare no histories.
+    pub history: Option<u64>,
+    /// `None` if the replica needs no barrier.
+    pub barrier: Option<u64>,
+}
+
+/// Returns the meaning of a received message.
+#[inline]
+pub(crate) fn decode(envelope: Envelope, nonces: Nonces) -> Incoming {
+    let sender = Sender {
+        node: envelope.from,
+        incarnation: envelope.incarnation,
+        term: envelope.term,
+    };
+    let has_no_term = sender.term == Term::ZERO;
+    let rpc = match envelope.message {
+        Message::RequestVote(request) if has_no_term && nonces.history.is_some() => {
+            Rpc::HistoryRequest {
+                nonce: request.last_index.0,
+            }
+        }
+        Message::RequestVoteResponse { last_index, .. } if nonces.history == Some(last_index.0) => {
+            Rpc::HistoryUnsupported
+        }
+        Message::ReadIndex { request } if has_no_term => Rpc::BarrierRequest { nonce: request },
+        Message::ReadIndexResponse { request, index } if nonces.barrier == Some(request) => {
+            Rpc::BarrierResponse {
+                nonce: request,
+                index,
+            }
+        }
+        Message::Removed {
+            membership,
+            applied,
+        } => decode_report(membership, applied),
+        Message::AmIMember => Rpc::MembershipRequest,
+        Message::WantLeadership => Rpc::LeadershipRequest,
+        Message::Rest { commit, ticks } => Rpc::Quiesce { commit, ticks },
+        Message::PreVote(request) => Rpc::PreVote(request),
+        Message::PreVoteResponse { granted } => Rpc::PreVoteResponse { granted },
+        Message::RequestVote(request) => Rpc::RequestVote(request),
+        Message::RequestVoteResponse {
+            granted,
+            last_index,
+            last_term,
+        } => Rpc::RequestVoteResponse {
+            granted,
+            last_index,
+            last_term,
+        },
+        Message::AppendEntries {
+            prev_index,
+            prev_term,
+            commit,
+            blocks,
+        } => Rpc::AppendEntries {
+            prev_index,
+            prev_term,
+            commit,
+            blocks,
+        },
+        Message::AppendEntriesResponse(response) => Rpc::AppendEntriesResponse(response),
+        Message::Heartbeat { commit, read_round } => Rpc::Heartbeat { commit, read_round },
+        Message::HeartbeatResponse { read_round } => Rpc::HeartbeatResponse { read_round },
+        Message::InstallSnapshot { snapshot } => Rpc::InstallSnapshot { snapshot },
+        Message::TimeoutNow => Rpc::TimeoutNow,
+        Message::TransferLeadership { to } => Rpc::TransferLeadership { to },
+        Message::Propose {
+            first_request,
+            payloads,
+        } => Rpc::Propose {
+            first_request,
+            payloads,
+        },
+        Message::ProposeConfChange { request, change } => {
+            Rpc::ProposeConfChange { request, change }
+        }
+        Message::ProposeResponse {
+            first_request,
+            count,
+            outcome,
+        } => Rpc::ProposeResponse {
+            first_request,
+            count,
+            outcome,
+        },
+        Message::ReadIndex { request } => Rpc::ReadIndex { request },
+        Message::ReadIndexResponse { request, index } => Rpc::ReadIndexResponse { request, index },
+        Message::Join(request) => Rpc::Join(request),
+        Message::JoinRefused(reason) => Rpc::JoinRefused(reason),
+    };
+    Incoming { sender, rpc }
+}
+
+/// Returns the released form of a message, and the term for its envelope. `queued` has the sender's messages of this turn.
+#[inline]
+pub(crate) fn encode(rpc: Rpc, term: Term, queued: Option<&Effects>) -> (Message, Term) {
+    let message = match rpc {
+        Rpc::HistoryRequest { nonce } => return (history_request(nonce), Term::ZERO),
+        // A leader would take a request in its own term for the sender's confirmation of its leadership.
+        Rpc::BarrierRequest { nonce } => {
+            return (Message::ReadIndex { request: nonce }, Term::ZERO);
+        }
+        Rpc::BarrierResponse { nonce, index } => Message::ReadIndexResponse {
+            request: nonce,
+            index,
+        },
+        Rpc::HistoryResponse(report) | Rpc::CommitNotice(report) | Rpc::RemovalNotice(report) => {
+            encode_report(report, queued)
+        }
+        Rpc::HistoryUnsupported => {
+            unreachable!("only a peer without histories sends it, as a refused vote")
+        }
+        Rpc::WakeUp | Rpc::MembershipRequest => Message::AmIMember,
+        Rpc::LeadershipOffer | Rpc::LeadershipRequest => Message::WantLeadership,
+        Rpc::StaleTerm => {
+            Message::AppendEntriesResponse(AppendResponse::Accepted { last: Index::ZERO })
+        }
+        Rpc::Quiesce { commit, ticks } => Message::Rest { commit, ticks },
+        Rpc::PreVote(request) => Message::PreVote(request),
+        Rpc::PreVoteResponse { granted } => Message::PreVoteResponse { granted },
+        Rpc::RequestVote(request) => Message::RequestVote(request),
+        Rpc::RequestVoteResponse {
+            granted,
+            last_index,
+            last_term,
+        } => Message::RequestVoteResponse {
+            granted,
+            last_index,
+            last_term,
+        },
+        Rpc::AppendEntries {
+            prev_index,
+            prev_term,
+            commit,
+            blocks,
+        } => Message::AppendEntries {
+            prev_index,
+            prev_term,
+            commit,
+            blocks,
+        },
+        Rpc::AppendEntriesResponse(response) => Message::AppendEntriesResponse(response),
+        Rpc::Heartbeat { commit, read_round } => Message::Heartbeat { commit, read_round },
+        Rpc::HeartbeatResponse { read_round } => Message::HeartbeatResponse { read_round },
+        Rpc::InstallSnapshot { snapshot } => Message::InstallSnapshot { snapshot },
+        Rpc::TimeoutNow => Message::TimeoutNow,
+        Rpc::TransferLeadership { to } => Message::TransferLeadership { to },
+        Rpc::Propose {
+            first_request,
+            payloads,
+        } => Message::Propose {
+            first_request,
+            payloads,
+        },
+        Rpc::ProposeConfChange { request, change } => {
+            Message::ProposeConfChange { request, change }
+        }
+        Rpc::ProposeResponse {
+            first_request,
+            count,
+            outcome,
+        } => Message::ProposeResponse {
+            first_request,
+            count,
+            outcome,
+        },
+        Rpc::ReadIndex { request } => Message::ReadIndex { request },
+        Rpc::ReadIndexResponse { request, index } => Message::ReadIndexResponse { request, index },
+        Rpc::Join(request) => Message::Join(request),
+        Rpc::JoinRefused(reason) => Message::JoinRefused(reason),
+    };
+    (message, term)
+}
+
+fn history_request(nonce: u64) -> Message {
+    Message::RequestVote(VoteRequest {
+        last_index: Index(nonce),
+        last_term: Term::ZERO,
+        transfer: false,
+        // An earlier release then responds to any incarnation.
+        configuration: Index(u64::MAX),
+    })
+}
+
+fn decode_report(mut membership: Arc<Membership>, applied: Index) -> Rpc {
+    if membership.account().is_none() {
+        return Rpc::RemovalNotice(Report {
+            membership,
+            applied,
+            history: None,
+        });
+    }
+    let history = Arc::make_mut(&mut membership).take_account().map(Box::new);
+    Rpc::HistoryResponse(Report {
+        membership,
+        applied,
+        history,
+    })
+}
+
+/// Any node can ask for a report again and again, so consecutive equal reports share the copy of their membership.
+fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
+    let Report {
+        membership,
+        applied,
+        history,
+    } = report;
+    let Some(history) = history else {
+        return Message::Removed {
+            membership,
+            applied,
+        };
+    };
+    let queues = queued
+        .into_iter()
+        .flat_map(|it| [&it.send, &it.send_when_durable]);
+    let shared = queues
+        .filter_map(|queue| queue.last())
+        .find_map(|last| match &last.message {
+            Message::Removed {
+                membership: earlier,
+                ..
+            } if earlier.account() == Some(&history) && *earlier == membership => {
+                Some(Arc::clone(earlier))
+            }
+            _ => None,
+        });
+    let copy = || Arc::new(Arc::unwrap_or_clone(membership).with_account(*history));
+    Message::Removed {
+        membership: shared.unwrap_or_else(copy),
+        applied,
+    }
+}
+
+impl Message {
+    /// Whether the message may be all that wakes a quiesced replica. Only the end of its connection may lose it.
+    #[doc(hidden)]
+    pub fn is_wake_up_call(&self) -> bool {
+        matches!(self, Self::AmIMember)
+    }
+
+    /// Whether the message asks if its sender is still a member.
+    pub(crate) fn is_membership_request(&self) -> bool {
+        matches!(self, Self::AmIMember)
+    }
+}
+
+impl Envelope {
+    /// Returns the response of a node that has no replica of the group at hand.
+    pub(crate) fn reply(&self, rpc: Rpc, term: Term) -> Self {
+        let (message, term) = encode(rpc, term, None);
+        Self {
+            group: self.group,
+            from: self.to,
+            to: self.from,
+            term,
+            incarnation: 0,
+            message,
+        }
+    }
+}

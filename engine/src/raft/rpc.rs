@@ -1,0 +1,228 @@
+//! The messages between the replicas of a group, with one variant for each meaning.
+//!
+//! The released [`Message`](super::message::Message) cannot gain a variant, so several of these share one of its variants.
+//! [`crate::compat::messages`] converts between the two when a message enters or leaves the core.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::conf_change::ConfChange;
+use super::effects::{Refusal, Snapshot};
+use super::extensions::lineage::Account;
+use super::membership::Membership;
+use super::message::{AppendResponse, JoinRefusal, JoinRequest, Scope, VoteRequest};
+use crate::block::Block;
+use crate::traits::PeerAddress;
+use crate::types::{Index, NodeId, Term};
+
+/// A received message.
+#[derive(Debug)]
+pub(crate) struct Incoming {
+    pub sender: Sender,
+    pub rpc: Rpc,
+}
+
+/// The origin of a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Sender {
+    pub node: NodeId,
+    /// The id of the sender's data directory, or 0 if the transport does not know it.
+    pub incarnation: u64,
+    /// The sender's term (Raft §5.1). A pre-vote and its grant have the term of the planned election instead.
+    pub term: Term,
+}
+
+/// A request or a response.
+#[derive(Debug, Clone)]
+pub(crate) enum Rpc {
+    // Elections
+    /// Asks whether the receiver would vote in the next term. It changes no state (thesis §9.6).
+    PreVote(VoteRequest),
+    PreVoteResponse {
+        granted: bool,
+    },
+    /// Asks for the receiver's vote (Raft §5.2).
+    RequestVote(VoteRequest),
+    /// The response repeats the end of the candidate's log. A candidate asks before its own write is durable, so a crash can
+    /// make it ask again in the same term with a shorter log. A late vote for the longer log must not count then.
+    RequestVoteResponse {
+        granted: bool,
+        last_index: Index,
+        last_term: Term,
+    },
+    /// Tells a former leader the sender's newer term (Raft §5.1).
+    StaleTerm,
+
+    // Replication
+    /// Appends entries after `prev_index` (Raft §5.3). Without blocks, it probes the log or carries a commit index.
+    AppendEntries {
+        prev_index: Index,
+        prev_term: Term,
+        commit: Index,
+        blocks: Vec<Block>,
+    },
+    AppendEntriesResponse(AppendResponse),
+    /// Prevents elections, carries the commit index, and confirms the leadership for reads (thesis §6.4).
+    ///
+    /// The paper uses an empty append instead. A heartbeat checks no log position, so the transport can pack those of many groups
+    /// into one list. Its commit index therefore never exceeds what the receiver has acknowledged.
+    Heartbeat {
+        commit: Index,
+        read_round: u64,
+    },
+    HeartbeatResponse {
+        read_round: u64,
+    },
+    /// Replaces entries that the leader has compacted (Raft §7). It arrives when the snapshot's file is durable at the receiver.
+    InstallSnapshot {
+        snapshot: Snapshot,
+    },
+
+    // Leadership transfer
+    /// Tells the target of a transfer to campaign at once (thesis §3.10).
+    TimeoutNow,
+    /// Asks the leader for a transfer to this voter.
+    TransferLeadership {
+        to: NodeId,
+    },
+    /// Asks the leader for a transfer to the sender, which is the preferred leader or has got an offer.
+    LeadershipRequest,
+    /// Offers a transfer to a voter, because the leader's node leads too many groups.
+    LeadershipOffer,
+
+    // Requests that a follower forwards
+    /// Commands of clients. The sender numbers them consecutively from `first_request`.
+    Propose {
+        first_request: u64,
+        payloads: Vec<Bytes>,
+    },
+    ProposeConfChange {
+        request: u64,
+        change: Box<ConfChange>,
+    },
+    /// The index of the first of `count` proposals, which the leader has appended in the message's term, or their refusal.
+    ProposeResponse {
+        first_request: u64,
+        count: u32,
+        outcome: Result<Index, Refusal>,
+    },
+    /// Asks for the index that a linearizable read must wait for (thesis §6.4).
+    ReadIndex {
+        request: u64,
+    },
+    /// The index is `None` if the sender does not lead.
+    ReadIndexResponse {
+        request: u64,
+        index: Option<Index>,
+    },
+
+    // Quiescence
+    /// Announces that the leader sends no heartbeats for `ticks`.
+    Quiesce {
+        commit: Index,
+        ticks: u32,
+    },
+    /// Ends the receiver's quiescence.
+    WakeUp,
+
+    // Joining and removal
+    /// Asks for a place in the group. A follower forwards it to the leader.
+    Join(Box<JoinRequest>),
+    JoinRefused(JoinRefusal),
+    /// Asks for a committed index on behalf of a replica without a log. The nonce is unique to that replica's process.
+    BarrierRequest {
+        nonce: u64,
+    },
+    /// The index is `None` if the sender cannot name one.
+    BarrierResponse {
+        nonce: u64,
+        index: Option<Index>,
+    },
+    /// Asks whether the sender is still a member.
+    MembershipRequest,
+    /// Tells a replica that the sender's configuration lacks it, or has another incarnation of its node.
+    RemovalNotice(Report),
+    /// Tells a voter without a leader how far the log is committed, because it may hold a change that it has not applied.
+    CommitNotice(Report),
+
+    // Histories
+    /// Asks for the receiver's history, before the sender follows it or votes for it. The nonce is unique to the sender's process.
+    HistoryRequest {
+        nonce: u64,
+    },
+    /// The sender's history. A leader also sends it unasked, ahead of its first append, and so does a replica in conflict.
+    HistoryResponse(Report),
+    /// The response of a peer whose release keeps no history.
+    HistoryUnsupported,
+}
+
+/// A replica's view of its group.
+#[derive(Debug, Clone)]
+pub(crate) struct Report {
+    /// The membership at the applied index.
+    pub membership: Arc<Membership>,
+    pub applied: Index,
+    /// The sender's history. A deleted replica and a peer of release 0.3.0 or earlier have none.
+    pub history: Option<Box<Account>>,
+}
+
+impl Rpc {
+    /// Returns how the rules of terms apply to this message.
+    pub fn scope(&self) -> Scope {
+        match self {
+            Self::AppendEntries { .. }
+            | Self::Heartbeat { .. }
+            | Self::Quiesce { .. }
+            | Self::InstallSnapshot { .. } => Scope::Leader,
+            Self::PreVote(_)
+            | Self::PreVoteResponse { .. }
+            | Self::RequestVote(_)
+            | Self::RequestVoteResponse { .. }
+            | Self::StaleTerm
+            | Self::AppendEntriesResponse(_)
+            | Self::HeartbeatResponse { .. }
+            | Self::TimeoutNow => Scope::Term,
+            Self::TransferLeadership { .. }
+            | Self::LeadershipRequest
+            | Self::LeadershipOffer
+            | Self::Propose { .. }
+            | Self::ProposeConfChange { .. }
+            | Self::ProposeResponse { .. }
+            | Self::ReadIndex { .. }
+            | Self::ReadIndexResponse { .. }
+            | Self::WakeUp
+            | Self::Join(_)
+            | Self::JoinRefused(_)
+            | Self::BarrierRequest { .. }
+            | Self::BarrierResponse { .. }
+            | Self::MembershipRequest
+            | Self::RemovalNotice(_)
+            | Self::CommitNotice(_)
+            | Self::HistoryRequest { .. }
+            | Self::HistoryResponse(_)
+            | Self::HistoryUnsupported => Scope::AnyTerm,
+        }
+    }
+
+    /// Whether the message responds to a request of the receiver.
+    pub fn is_response(&self) -> bool {
+        matches!(
+            self,
+            Self::PreVoteResponse { .. }
+                | Self::RequestVoteResponse { .. }
+                | Self::AppendEntriesResponse(_)
+                | Self::HeartbeatResponse { .. }
+                | Self::ProposeResponse { .. }
+                | Self::ReadIndexResponse { .. }
+        )
+    }
+
+    /// Whether the message would put a malformed address into the membership, where each replica would keep it.
+    pub fn proposes_malformed_address(&self) -> bool {
+        if let Self::ProposeConfChange { change, .. } = self {
+            return !change.addresses.values().all(PeerAddress::is_well_formed);
+        }
+        matches!(self, Self::Join(request) if !request.member.address.is_well_formed())
+    }
+}
