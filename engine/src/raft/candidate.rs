@@ -61,7 +61,7 @@ impl Group {
             && !self.is_amnesiac()
             && !self.defers_to_rivals()
             && !self.has_stuck_disk()
-            && !self.log.has_waiting_conf_change(self.judged)
+            && !self.log.has_waiting_conf_change(self.applied_change)
             && self.hard_state.term < Term(u64::MAX)
     }
 
@@ -129,7 +129,10 @@ impl Group {
         if !granted {
             self.on_vote_refused(from, request);
         }
-        if self.leader_lost && self.configuration.voters.len() <= 3 && !self.knows_enough(request) {
+        if self.election.is_leader_down
+            && self.configuration.voters.len() <= 3
+            && !self.knows_enough(request)
+        {
             self.campaign(); // the only other candidate lacks entries
         }
     }

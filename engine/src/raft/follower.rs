@@ -22,7 +22,7 @@ impl Group {
             return;
         }
         if self.is_joining() {
-            self.life.on_told(commit);
+            self.lifecycle.on_told(commit);
             self.ask_for_state(from);
             return;
         }
@@ -40,7 +40,7 @@ impl Group {
             return;
         }
         // A busy log takes what is sent: leaders send a window, and would send it again.
-        let has_room = self.room != Room::Full || is_without_data(blocks);
+        let has_room = self.driver.log_space != Room::Full || is_without_data(blocks);
         let blocks = if has_room { blocks } else { &[] };
         match self.log.accept(blocks) {
             Ok(None) => {}
@@ -51,9 +51,9 @@ impl Group {
             }
         }
         let last = blocks.last().map_or(prev_index, Block::last);
-        let agreed = std::mem::replace(&mut self.agreed, (self.hard_state.term, last));
+        let agreed = std::mem::replace(&mut self.matched, (self.hard_state.term, last));
         let is_news = self.log.commit_to(commit.min(last));
-        if is_news && has_room && blocks.is_empty() && agreed == self.agreed {
+        if is_news && has_room && blocks.is_empty() && agreed == self.matched {
             return; // only the commit index is new, and the leader knows the rest; or it asks again
         }
         if self.would_lose_source(last) {
@@ -101,7 +101,7 @@ impl Group {
     /// but if our data may have a former life, it may mean what that life held: then only what this
     /// leader's appends were checked against.
     pub(super) fn trusted_end(&self) -> Index {
-        let (term, last) = self.agreed;
+        let (term, last) = self.matched;
         if self.is_confirmed() {
             self.log.last()
         } else if term == self.hard_state.term {
@@ -116,7 +116,7 @@ impl Group {
         if !self.follow(from) {
             return;
         }
-        self.life.on_told(Index::ZERO);
+        self.lifecycle.on_told(Index::ZERO);
         let end = self.trusted_end();
         self.log.commit_to(commit.min(end));
         if commit > end && !self.is_confirmed() {
@@ -143,7 +143,7 @@ impl Group {
         }
         let echo = Rpc::HeartbeatResponse { read_round };
         if self.limits.reads != ReadMode::Index {
-            self.age = 0;
+            self.election.promise_elapsed = 0;
             if self.log.durable() == Index::ZERO {
                 return self.promise(leader, echo);
             }
@@ -160,13 +160,13 @@ impl Group {
         if self.leader != Some(from) || !matches!(self.role, Role::Follower) {
             self.become_follower(self.hard_state.term, Some(from));
         }
-        if self.leader_lost {
+        if self.election.is_leader_down {
             self.reset_election_timer(); // it was shortened
         }
-        self.leader_lost = false;
-        self.election_elapsed = 0;
-        self.silence = 0;
-        self.rested_under = None;
+        self.election.is_leader_down = false;
+        self.election.elapsed = 0;
+        self.election.leaderless_ticks = 0;
+        self.quiescence.leader = None;
         self.adopt_history(from);
         true
     }

@@ -11,7 +11,8 @@ impl Group {
         let leads = matches!(self.role, Role::Leader(_));
         let has_campaigned = leads || matches!(self.role, Role::Candidate(_));
         let indexes = [log.applied(), log.applying(), log.commit(), log.last()];
-        let keeps_vote = self.written.vote.is_none() || self.written.vote == self.vote();
+        let keeps_vote =
+            self.writes.hard_state.vote.is_none() || self.writes.hard_state.vote == self.vote();
         let mut members = self.membership.members.iter();
         let rules = [
             (indexes.is_sorted(), "applied <= applying <= commit <= last"),
@@ -20,7 +21,7 @@ impl Group {
                 "only committed entries are compacted",
             ),
             (
-                self.judged <= log.commit().max(self.membership.index),
+                self.applied_change <= log.commit().max(self.membership.index),
                 "no change counts as followed before it is committed",
             ),
             (
@@ -28,15 +29,22 @@ impl Group {
                 "no entry has a future term",
             ),
             (
-                self.written.term < term || (self.written.term == term && keeps_vote),
+                self.writes.hard_state.term < term
+                    || (self.writes.hard_state.term == term && keeps_vote),
                 "a written vote stays in its term",
             ),
             (
-                self.pending.iter().is_sorted_by_key(|write| write.number),
+                self.writes
+                    .pending
+                    .iter()
+                    .is_sorted_by_key(|write| write.number),
                 "writes complete in order",
             ),
             (
-                self.pending.iter().all(|write| write.last <= log.last()),
+                self.writes
+                    .pending
+                    .iter()
+                    .all(|write| write.last <= log.last()),
                 "no write covers truncated entries",
             ),
             (

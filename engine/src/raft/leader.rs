@@ -208,7 +208,7 @@ impl Group {
         self.log.stage(term, EntryKind::Noop, Bytes::new());
         self.role = Role::Leader(Box::new(leader));
         self.note_own_leave();
-        self.first_candidate = false;
+        self.election.is_first_candidate = false;
         self.forget_hand_over();
         self.reset_election_timer();
         self.set_leader(Some(self.node));
@@ -229,7 +229,7 @@ impl Group {
     pub(super) fn learn_kinds(&mut self, source: &mut dyn Source) {
         let is_leader = matches!(self.role, Role::Leader(_));
         let may_be_asked = self.is_leaderless_voter() && self.configuration.needs(self.node);
-        let is_told_to_go = self.life.farewell().is_some_and(Farewell::needs_kinds);
+        let is_told_to_go = self.lifecycle.farewell().is_some_and(Farewell::needs_kinds);
         let is_needed = is_leader || is_told_to_go || self.may_stand_in() || may_be_asked;
         let is_readable = self.log.unreadable() <= self.log.applied();
         if !is_needed || !is_readable || !self.log.has_unknown_kinds() {
@@ -244,11 +244,11 @@ impl Group {
     }
 
     pub(super) fn on_leader_tick(&mut self) {
-        self.silence = 0;
-        self.calm = self.calm.saturating_add(1);
-        self.election_elapsed += 1;
-        if self.election_elapsed >= self.limits.election_ticks {
-            self.election_elapsed = 0;
+        self.election.leaderless_ticks = 0;
+        self.quiescence.idle_ticks = self.quiescence.idle_ticks.saturating_add(1);
+        self.election.elapsed += 1;
+        if self.election.elapsed >= self.limits.election_ticks {
+            self.election.elapsed = 0;
             let lacks_quorum = self.checks_quorum() && !self.has_live_quorum();
             let steps_down = if self.is_recovering() {
                 self.has_lost_survivor()
@@ -344,7 +344,9 @@ impl Group {
         };
         let read_round = leader.reads.next_round();
         if self.limits.reads != ReadMode::Index {
-            leader.reads.note_time(self.now, self.limits.election_ticks);
+            leader
+                .reads
+                .note_time(self.driver.now, self.limits.election_ticks);
         }
         let mut peers = std::mem::take(&mut leader.peers);
         for (&to, peer) in &mut peers {

@@ -52,7 +52,7 @@ use crate::types::{Index, NodeId};
 
 /// Where a replica is in its life. A member that wants no change holds nothing here.
 #[derive(Debug, Default)]
-pub(super) struct Life(Option<Box<Transit>>);
+pub(super) struct Lifecycle(Option<Box<Transit>>);
 
 #[derive(Debug, Default)]
 struct Transit {
@@ -82,7 +82,7 @@ struct Waiting {
     lost: Option<Lost>,
 }
 
-impl Life {
+impl Lifecycle {
     /// Whether it is a member that wants no change, and was told of none.
     pub fn is_settled(&self) -> bool {
         self.is_member() && self.pursuit().is_none() && self.farewell().is_none()
@@ -197,13 +197,14 @@ impl Group {
     /// Adds nodes that a joining or lost replica asks. A member keeps to its own membership.
     pub(crate) fn hear_of(&mut self, members: impl IntoIterator<Item = NodeId>) {
         if self.is_joining() {
-            self.life.change(|transit| transit.named.extend(members));
+            self.lifecycle
+                .change(|transit| transit.named.extend(members));
         }
     }
 
     /// The replica's stage, as the log stores it.
     pub fn standing(&self) -> Standing {
-        match self.life.as_waiting() {
+        match self.lifecycle.as_waiting() {
             None => Standing::Member,
             Some(Waiting { lost: None, .. }) => Standing::Joining,
             Some(Waiting { lost: Some(_), .. }) => Standing::Lost,
@@ -212,17 +213,17 @@ impl Group {
 
     /// Whether the replica is no member yet, or none any more: it is joining or lost.
     pub fn is_joining(&self) -> bool {
-        !self.life.is_member()
+        !self.lifecycle.is_member()
     }
 
     /// Whether the replica may have forgotten what it promised.
     pub fn is_lost(&self) -> bool {
-        self.life.lost().is_some()
+        self.lifecycle.lost().is_some()
     }
 
     /// Whether a leader has spoken to this joining replica: the group counts on it then. A witness may be counted
     /// from its barrier on, because it then asks to join. A later replica in its place might get no barrier.
     pub fn is_counted(&self) -> bool {
-        self.life.told().is_some() || (self.barrier_to_store().is_some() && !self.is_lost())
+        self.lifecycle.told().is_some() || (self.barrier_to_store().is_some() && !self.is_lost())
     }
 }

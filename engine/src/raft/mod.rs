@@ -55,19 +55,22 @@ pub use crate::compat::raft_paths::*;
 use self::candidate::Candidate;
 use self::effects::{Effects, Input, Refusal, Source};
 use self::extensions::barrier::Barrier;
+use self::extensions::formats::NodeFormat;
 use self::extensions::history::History;
 use self::extensions::incarnation::Identity;
 use self::extensions::quarantine::Lost;
+use self::extensions::quiescence::Quiescence;
 use self::leader::Leader;
-use self::lifecycle::Life;
+use self::lifecycle::Lifecycle;
 use self::log::RaftLog;
 use self::membership::{Configuration, Membership};
 use self::message::{AppendResponse, Envelope};
-use self::persistence::PendingWrite;
+use self::persistence::Writes;
 use self::progress::Progress;
 use self::read_index::ReadMode;
 use self::rpc::Rpc;
 use self::terms::LAST_TERM;
+use self::timers::ElectionTimer;
 use crate::compat::messages;
 use crate::description::{Description, Standing};
 use crate::small_queue::SmallQueue;
@@ -98,72 +101,71 @@ pub enum RoleName {
 
 /// One replica of one Raft group.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Group {
     id: GroupId,
     node: NodeId,
-    /// Of our own data; 0 if nobody asks.
+    /// The id of this node's data directory. With 0, the replica checks neither incarnations nor histories.
     incarnation: u64,
-    /// The newest form of commands that this node knows.
-    format: u32,
-    /// Ticks until the group is told of it again.
-    format_wait: u32,
     limits: Arc<Limits>,
-    membership: Arc<Membership>,
-    /// As the membership says.
-    configuration: Arc<Configuration>,
-    /// Up to where changes of the configuration are in force, or have had no effect.
-    judged: Index,
-    life: Life,
-    history: History,
+
+    // The state of the paper's Figure 2
+    /// The term never falls, and the vote changes only with the term. The current commit index is in `log`.
     hard_state: HardState,
-    /// As last written.
-    written: HardState,
-    leader: Option<NodeId>,
-    role: Role,
+    /// The last entry has no later term than `hard_state`, except on a quarantined replica.
     log: RaftLog,
+    role: Role,
+    /// The leader of the current term, if it is known. It is this node exactly if the role is `Leader`.
+    leader: Option<NodeId>,
+    /// The term and the last index of the latest append that matched this follower's log.
+    matched: (Term, Index),
+
+    // Membership (thesis ch. 4)
+    /// The members after the last applied change. A change in the log has no effect until it is applied.
+    membership: Arc<Membership>,
+    /// The quorum sets of `membership`.
+    configuration: Arc<Configuration>,
+    /// The index of the last change that the core has applied or rejected. It never exceeds the commit index, unless it is the
+    /// index of `membership`.
+    applied_change: Index,
+
+    // Time and I/O
+    election: ElectionTimer,
+    writes: Writes,
+    driver: Driver,
+    /// The source of all randomness, seeded by the caller.
     rng: SmallRng,
-    election_elapsed: u32,
-    election_timeout: u32,
-    /// Ticks for which the leader is silent, by its own word.
-    rest: u32,
-    /// The last word of this leader began a rest, so the election timer lacks the time since.
-    rested_under: Option<NodeId>,
-    /// Ticks in which nothing has happened.
-    calm: u32,
-    /// The leader's node is known to be gone: stickiness does not protect it.
-    leader_lost: bool,
-    first_candidate: bool,
-    /// It has given leadership away in this term; zero: it has not.
-    handed_over_in: Term,
-    /// Up to where the leader of this term has found our log to agree, last time.
-    agreed: (Term, Index),
-    write_number: u64,
-    pending: SmallQueue<PendingWrite>,
-    /// Ticks since the start or, with leases, since the last echo of a heartbeat; up to an election timeout.
-    age: u32,
-    /// Ticks since a leader was heard.
-    silence: u32,
-    /// Ticks since it asked whether the group counts it.
-    doubt: u32,
-    /// It began in this process as a member with an empty log.
+    /// The consecutive reads of the log that have failed.
+    failed_reads: u32,
+    /// The size of the last queued [`Rpc::Propose`], to which further proposals are added.
+    forwarded_bytes: usize,
+    /// The effects of the steps since the last [`Group::take_effects`]. An idle group allocates none.
+    effects: Option<Box<Effects>>,
+
+    // Extensions
+    lifecycle: Lifecycle,
+    history: History,
+    quiescence: Quiescence,
+    format: NodeFormat,
+    /// The term in which this replica has transferred its leadership away, or zero.
+    transferred_in: Term,
+    /// Ticks since the last membership request of a replica whose incarnation the group has not recorded.
+    membership_request_elapsed: u32,
+    /// Whether the replica began in this process, as an initial member with an empty log.
     is_new_founder: bool,
-    /// It logs no format: see [`Self::hold_format`].
-    holds_format: bool,
     /// See [`Self::expect_blank_voters`].
     #[cfg(feature = "scenarios")]
     has_blank_voters: bool,
+}
+
+/// The latest reports of the code that drives the core.
+#[derive(Debug)]
+struct Driver {
+    /// The reading of a monotonic clock, for leases. It never falls.
     now: Moment,
-    /// What the newest message of forwarded proposals counts for.
-    forwarding: usize,
-    /// Whether the node's log takes new entries.
-    room: Room,
-    /// How much of this group the apply stage takes now.
+    /// Whether the node's log accepts new entries.
+    log_space: Room,
+    /// The bytes of this group that the apply stage accepts.
     apply_bytes: usize,
-    /// Reads of the log that have failed one after the other.
-    failed_reads: u32,
-    /// Nearly all groups ask for nothing at the moment.
-    effects: Option<Box<Effects>>,
 }
 
 impl Group {
@@ -191,14 +193,14 @@ impl Group {
         let hard_state = Some(stored.hard_state).filter(|state| state.term <= LAST_TERM);
         let is_lost = standing == Standing::Lost || hard_state.is_none();
         let hard_state = hard_state.unwrap_or_default();
-        let life = if is_lost {
-            Life::waiting(Barrier::new(rng.random(), None), Some(Lost::default()))
+        let lifecycle = if is_lost {
+            Lifecycle::waiting(Barrier::new(rng.random(), None), Some(Lost::default()))
         } else if standing == Standing::Joining {
-            Life::waiting(Barrier::new(rng.random(), barrier), None)
+            Lifecycle::waiting(Barrier::new(rng.random(), barrier), None)
         } else {
-            Life::default()
+            Lifecycle::default()
         };
-        if life.is_member() {
+        if lifecycle.is_member() {
             // A membership becomes durable when its entry is committed; the commit index may not be. Else: 1. a
             // leader without others adds a peer that has no state yet, and crashes; 2. it takes the entry for
             // uncommitted, and the peer has to hold it; 3. the peer needs a snapshot in which it is a member,
@@ -207,57 +209,60 @@ impl Group {
         } else if standing != Standing::Lost || log.last() == Index::ZERO {
             log.await_state(); // a rolled-back replica is lost, but has its log and its state
         }
-        let is_new_founder = life.is_member() && log.last() == Index::ZERO;
+        let is_new_founder = lifecycle.is_member() && log.last() == Index::ZERO;
         let mut group = Self {
             id: stored.group,
             node: own.node,
             incarnation: own.incarnation,
-            format: own.format,
-            format_wait: 0,
             limits: Arc::clone(&limits),
-            configuration: Arc::new(membership.configuration()),
-            judged: membership.index,
-            membership: Arc::new(membership),
-            life,
-            history,
             hard_state: HardState {
                 commit: log.commit(),
                 ..hard_state
             },
-            written: hard_state,
-            leader: None,
-            role: Role::Follower,
             log,
-            rng,
-            election_elapsed: 0,
-            election_timeout: 0,
-            rest: 0,
-            rested_under: None,
-            calm: 0,
-            leader_lost: false,
-            first_candidate,
-            handed_over_in: Term::ZERO,
-            agreed: (Term::ZERO, Index::ZERO),
-            write_number: 0,
-            pending: SmallQueue::default(),
-            // Who was in no term yet has promised nothing that it could have forgotten.
-            age: if hard_state.term == Term::ZERO {
-                limits.election_ticks
-            } else {
-                0
+            role: Role::Follower,
+            leader: None,
+            matched: (Term::ZERO, Index::ZERO),
+            configuration: Arc::new(membership.configuration()),
+            applied_change: membership.index,
+            membership: Arc::new(membership),
+            election: ElectionTimer {
+                // A replica without a term has made no promise that the restart could have erased.
+                promise_elapsed: if hard_state.term == Term::ZERO {
+                    limits.election_ticks
+                } else {
+                    0
+                },
+                is_first_candidate: first_candidate,
+                ..ElectionTimer::default()
             },
-            silence: 0,
-            doubt: 0,
+            writes: Writes {
+                hard_state,
+                last_number: 0,
+                pending: SmallQueue::default(),
+            },
+            driver: Driver {
+                now: Moment::UNKNOWN,
+                log_space: Room::Free,
+                apply_bytes: limits.apply_bytes,
+            },
+            rng,
+            failed_reads: 0,
+            forwarded_bytes: 0,
+            effects: None,
+            lifecycle,
+            history,
+            quiescence: Quiescence::default(),
+            format: NodeFormat {
+                supported: own.format,
+                retry_ticks: 0,
+                is_deferred: false,
+            },
+            transferred_in: Term::ZERO,
+            membership_request_elapsed: 0,
             is_new_founder,
-            holds_format: false,
             #[cfg(feature = "scenarios")]
             has_blank_voters: false,
-            now: Moment::UNKNOWN,
-            forwarding: 0,
-            room: Room::Free,
-            apply_bytes: limits.apply_bytes,
-            failed_reads: 0,
-            effects: None,
         };
         group.reset_election_timer();
         let may_ask_early = limits.pre_vote
@@ -267,7 +272,7 @@ impl Group {
         if first_candidate && hard_state.term > Term::ZERO && may_ask_early {
             // All nodes may have been down: then somebody should lead soon, and not the same one in all groups. If only this one
             // was, it asks in vain, and its leader hears that it is back.
-            group.election_timeout = group.rng.random_range(EARLY_TICKS);
+            group.election.timeout = group.rng.random_range(EARLY_TICKS);
         }
         group
     }
@@ -309,17 +314,17 @@ impl Group {
 
     /// The same as [`Input::Time`].
     pub(crate) fn set_time(&mut self, now: Moment) {
-        self.now = now.max(self.now);
+        self.driver.now = now.max(self.driver.now);
     }
 
     /// Whether the node's log takes new entries from now on.
     pub fn set_room(&mut self, room: Room) {
-        self.room = room;
+        self.driver.log_space = room;
     }
 
     /// Whether the apply stage takes more of this group now.
     pub fn set_may_apply(&mut self, may_apply: bool) {
-        self.apply_bytes = if may_apply {
+        self.driver.apply_bytes = if may_apply {
             self.limits.apply_bytes
         } else {
             0
@@ -350,7 +355,7 @@ impl Group {
         self.send_appends(source);
         self.hard_state.commit = self.log.commit();
         self.queue_write();
-        match self.log.take_committed(self.apply_bytes, source) {
+        match self.log.take_committed(self.driver.apply_bytes, source) {
             Ok(blocks) => {
                 if !blocks.is_empty() {
                     self.failed_reads = 0;
@@ -493,12 +498,12 @@ impl Group {
             self.answer_read(reader, Err(Refusal::NoLeader));
         }
         if has_handed_over && !self.is_stateless() {
-            self.handed_over_in = self.hard_state.term;
+            self.transferred_in = self.hard_state.term;
         }
     }
 
     fn set_leader(&mut self, leader: Option<NodeId>) {
-        self.leader_lost = false;
+        self.election.is_leader_down = false;
         self.leader = leader;
         self.effects().leader = Some((self.hard_state.term, leader));
     }

@@ -5,8 +5,20 @@
 
 use super::candidate::OwnVote;
 use super::{Group, Role};
+use crate::small_queue::SmallQueue;
 use crate::traits::GroupWrite;
 use crate::types::{HardState, Index};
+
+/// The writes that a replica has handed to its driver.
+#[derive(Debug)]
+pub(super) struct Writes {
+    /// The hard state in the last write that had one. Its term and commit index never exceed the current ones.
+    pub hard_state: HardState,
+    /// The number of the last write. The first write has number 1.
+    pub last_number: u64,
+    /// The writes that are not durable yet, by rising number. None covers an entry beyond the log's end.
+    pub pending: SmallQueue<PendingWrite>,
+}
 
 /// A write on its way to the disk.
 #[derive(Debug)]
@@ -25,35 +37,40 @@ impl Group {
     /// Hands out what must become durable. A new commit index alone is not worth a write.
     pub(super) fn queue_write(&mut self) {
         let promise_state = HardState {
-            commit: self.written.commit,
+            commit: self.writes.hard_state.commit,
             ..self.hard_state
         };
         let own_vote = self.take_own_vote();
         let has_install = (self.effects.as_ref()).is_some_and(|all| all.install.is_some());
         let is_needed = own_vote.is_some() || has_install;
-        if !self.log.has_unwritten() && promise_state == self.written && !is_needed {
+        if !self.log.has_unwritten() && promise_state == self.writes.hard_state && !is_needed {
             return;
         }
         let mut write = GroupWrite::new(self.id);
         self.log.take_unwritten(&mut write);
-        if self.hard_state != self.written {
+        if self.hard_state != self.writes.hard_state {
             write.hard_state = Some(self.hard_state);
-            self.written = self.hard_state;
+            self.writes.hard_state = self.hard_state;
         }
-        self.write_number += 1;
-        self.pending.push_back(PendingWrite {
-            number: self.write_number,
+        self.writes.last_number += 1;
+        self.writes.pending.push_back(PendingWrite {
+            number: self.writes.last_number,
             last: self.log.last(),
             own_vote,
             age: 0,
         });
-        self.effects().write = Some((self.write_number, write));
+        self.effects().write = Some((self.writes.last_number, write));
     }
 
     /// Our own disk says: everything up to write `number` is durable.
     pub(super) fn on_durable(&mut self, number: u64) {
-        while self.pending.front().is_some_and(|w| w.number <= number) {
-            let write = self.pending.pop_front().expect("looked at");
+        while self
+            .writes
+            .pending
+            .front()
+            .is_some_and(|w| w.number <= number)
+        {
+            let write = self.writes.pending.pop_front().expect("looked at");
             self.log.on_durable(write.last);
             if let Some(own) = write.own_vote {
                 self.on_own_vote_durable(own);
@@ -67,15 +84,15 @@ impl Group {
 
     /// Whether something that it wanted written is not durable yet.
     pub fn has_writes(&self) -> bool {
-        !self.pending.is_empty()
+        !self.writes.pending.is_empty()
     }
 
     /// The written hard state with a commit index that covers all applied entries, if the log lacks that.
     pub(crate) fn unwritten_commit(&self) -> Option<HardState> {
         let commit = self.log.applying().min(self.log.durable());
-        (commit > self.written.commit).then_some(HardState {
+        (commit > self.writes.hard_state.commit).then_some(HardState {
             commit,
-            ..self.written
+            ..self.writes.hard_state
         })
     }
 
@@ -83,7 +100,7 @@ impl Group {
     /// their place. Else: 1. entry 5 of term 1 is on its way to the disk; 2. entry 5 of term 2
     /// replaces it; 3. the first write's completion would count the second as durable.
     pub(super) fn on_cut(&mut self, cut: Index) {
-        for write in self.pending.iter_mut() {
+        for write in self.writes.pending.iter_mut() {
             write.last = write.last.min(cut.prev());
         }
     }
@@ -92,7 +109,10 @@ impl Group {
     /// neither leads nor campaigns: the others would vote for it, and its own vote would never count.
     pub(super) fn has_stuck_disk(&self) -> bool {
         let limit = self.limits.stuck_disk_ticks;
-        self.pending.front().is_some_and(|write| write.age >= limit)
+        self.writes
+            .pending
+            .front()
+            .is_some_and(|write| write.age >= limit)
     }
 
     /// Whether the completion of its writes would commit, apply or send anything.

@@ -26,7 +26,7 @@ impl Group {
             self.tell_outcome(request, appended);
             return;
         }
-        let Some(leader) = self.leader.filter(|_| !self.leader_lost) else {
+        let Some(leader) = self.leader.filter(|_| !self.election.is_leader_down) else {
             self.refuse_proposal(request, Refusal::NoLeader);
             return;
         };
@@ -40,13 +40,13 @@ impl Group {
             } = &mut last.message
             && last.to == leader
             && *first_request + payloads.len() as u64 == request
-            && self.forwarding + bytes <= most
+            && self.forwarded_bytes + bytes <= most
         {
             payloads.push(payload);
-            self.forwarding += bytes;
+            self.forwarded_bytes += bytes;
             return;
         }
-        self.forwarding = bytes;
+        self.forwarded_bytes = bytes;
         let payloads = vec![payload];
         let first_request = request;
         self.send(
@@ -63,7 +63,7 @@ impl Group {
         if matches!(self.role, Role::Leader(_)) {
             let appended = self.append_conf_change(&change);
             self.tell_outcome(request, appended);
-        } else if let Some(leader) = self.leader.filter(|_| !self.leader_lost) {
+        } else if let Some(leader) = self.leader.filter(|_| !self.election.is_leader_down) {
             self.forward_conf_change(leader, request, change);
         } else {
             self.refuse_proposal(request, Refusal::NoLeader);
@@ -191,7 +191,7 @@ impl Group {
             return;
         }
         if let Ok(index) = outcome {
-            self.life.on_told(index); // the next request counts up to there
+            self.lifecycle.on_told(index); // the next request counts up to there
         }
         for i in 0..u64::from(count) {
             let Some(request) = first_request.checked_add(i) else {
@@ -235,7 +235,7 @@ impl Group {
         if leader.transferee.is_some() || leader.is_leaving {
             return Err(Refusal::Transferring); // the new leader must not lack it (thesis §3.10)
         }
-        if self.room != Room::Free && kind == EntryKind::Normal && !payload.is_empty() {
+        if self.driver.log_space != Room::Free && kind == EntryKind::Normal && !payload.is_empty() {
             return Err(Refusal::Busy); // changes of the configuration are small, and may help
         }
         if self.log.has_unknown_kinds() {

@@ -201,7 +201,7 @@ impl Group {
             self.read_at_leader(Reader { from, request });
             return;
         }
-        let may_ask = !self.leader_lost && !self.awaits_barrier();
+        let may_ask = !self.election.is_leader_down && !self.awaits_barrier();
         if let Some(leader) = self.leader.filter(|_| may_ask) {
             self.send(leader, Rpc::ReadIndex { request });
         } else {
@@ -261,7 +261,8 @@ impl Group {
         let confirmed = self.confirmed_round();
         let sent_at = leader.reads.sent_at.iter().find(|sent| sent.0 == confirmed);
         let length = self.limits.election_ticks.saturating_sub(drift_ticks);
-        self.now != Moment::UNKNOWN && sent_at.is_some_and(|sent| self.now < sent.1.after(length))
+        self.driver.now != Moment::UNKNOWN
+            && sent_at.is_some_and(|sent| self.driver.now < sent.1.after(length))
     }
 
     /// The newest round that a quorum has echoed.
@@ -284,7 +285,7 @@ impl Group {
             let Role::Leader(leader) = &mut self.role else {
                 return;
             };
-            if leader.reads.start_at(commit, self.now) {
+            if leader.reads.start_at(commit, self.driver.now) {
                 self.send_heartbeats();
             } else if !leader.reads.is_open() {
                 return; // nobody waits
@@ -293,7 +294,8 @@ impl Group {
             let Role::Leader(leader) = &mut self.role else {
                 return;
             };
-            let Some((readers, index)) = leader.reads.take_confirmed(confirmed, self.now) else {
+            let Some((readers, index)) = leader.reads.take_confirmed(confirmed, self.driver.now)
+            else {
                 return;
             };
             for reader in readers {

@@ -176,7 +176,7 @@ impl Group {
         if index <= self.membership.index {
             return; // applied again after a restart: the stored membership has it
         }
-        self.judged = index;
+        self.applied_change = index;
         match self.membership.changed(change, index) {
             Ok(membership) => self.set_membership(membership),
             Err(reason) => {
@@ -193,9 +193,9 @@ impl Group {
         membership.keep_founders_of(&self.membership);
         self.configuration = Arc::new(membership.configuration());
         // A returning replica can get a snapshot from before its removal, and must then follow all changes after that.
-        self.judged = membership.index;
+        self.applied_change = membership.index;
         self.membership = Arc::new(membership);
-        self.format_wait = 0;
+        self.format.retry_ticks = 0;
         self.wake_removed();
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {

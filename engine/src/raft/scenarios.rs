@@ -32,7 +32,7 @@ impl Group {
     /// called.
     pub fn has_effects(&self) -> bool {
         let state = HardState {
-            commit: self.written.commit,
+            commit: self.writes.hard_state.commit,
             ..self.hard_state
         };
         let is_own_vote_due = match &self.role {
@@ -43,7 +43,7 @@ impl Group {
         };
         is_own_vote_due
             || (self.effects.as_ref()).is_some_and(|all| !all.is_empty())
-            || state != self.written
+            || state != self.writes.hard_state
             || self.log.has_unwritten()
             || self.log.has_committed(self.limits.apply_bytes)
     }
@@ -56,7 +56,7 @@ impl Group {
 
     /// Sets the election timeout in use, until it is drawn anew. For scenarios.
     pub fn set_election_timeout(&mut self, ticks: u32) {
-        self.election_timeout = ticks;
+        self.election.timeout = ticks;
     }
 
     /// New voters start as members with an empty membership, so they need no barrier. Only a scenario has such replicas.
@@ -68,7 +68,7 @@ impl Group {
     /// The ticks since the election timer was last restarted.
     #[doc(hidden)]
     pub fn election_timer(&self) -> u32 {
-        self.election_elapsed
+        self.election.elapsed
     }
 
     /// The term and vote that a shard keeps of a deleted replica.
@@ -98,7 +98,7 @@ impl Group {
     /// The configuration by which the replica believes itself removed, and the number of members that it has believed.
     #[doc(hidden)]
     pub fn believed_removal(&self) -> Option<(Index, usize)> {
-        let farewell = self.life.farewell().filter(|it| it.has_begun())?;
+        let farewell = self.lifecycle.farewell().filter(|it| it.has_begun())?;
         Some((farewell.newest().index, farewell.told.len()))
     }
 

@@ -92,7 +92,7 @@ impl Group {
     /// Without state nothing can be applied. From zero on would mean that nothing of the log is here either.
     pub(super) fn ask_for_state(&mut self, leader: NodeId) {
         let missing = |from| Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from });
-        let Some(barrier) = self.life.barrier() else {
+        let Some(barrier) = self.lifecycle.barrier() else {
             return self.send(leader, missing(self.log.state_floor().max(Index(1))));
         };
         if barrier.entry.is_none() {
@@ -113,7 +113,7 @@ impl Group {
             return;
         }
         let term = self.term();
-        if let Some(barrier) = self.life.barrier_mut()
+        if let Some(barrier) = self.lifecycle.barrier_mut()
             && !barrier.is_covered_by(&snapshot)
         {
             barrier.declined = barrier
@@ -164,9 +164,9 @@ impl Group {
             tracing::warn!(group = %self.id, %index, "a snapshot of a membership without us: ignored");
             return;
         }
-        self.life.become_member();
+        self.lifecycle.become_member();
         self.log.restart_after(index, term);
-        for write in self.pending.iter_mut() {
+        for write in self.writes.pending.iter_mut() {
             write.last = Index::ZERO; // its entries are gone
         }
         self.set_membership(*snapshot.membership.clone());

@@ -42,7 +42,7 @@ impl Group {
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
         let nonces = Nonces {
             history: has_incarnations.then(|| self.history.nonce()),
-            barrier: self.life.barrier().map(|barrier| barrier.question),
+            barrier: self.lifecycle.barrier().map(|barrier| barrier.question),
         };
         let Incoming { sender, rpc } = messages::decode(envelope, nonces);
         if has_incarnations {
@@ -234,14 +234,15 @@ impl Group {
     /// That promise outlasts its term. Otherwise: 1. a follower echoes a heartbeat; 2. a late response tells it a candidate's
     /// term, in which it knows no leader; 3. it votes, and the former leader serves stale reads by its lease.
     pub(super) fn may_back_lease(&self) -> bool {
-        self.limits.reads != ReadMode::Index && self.age < self.limits.election_ticks
+        self.limits.reads != ReadMode::Index
+            && self.election.promise_elapsed < self.limits.election_ticks
     }
 
     /// Whether a leader may live that counts on our patience (thesis §6.2, §4.2.3).
     fn leader_is_alive(&self) -> bool {
         let is_heard = self.leader.is_some()
-            && !self.leader_lost
-            && self.election_elapsed < self.limits.election_ticks;
+            && !self.election.is_leader_down
+            && self.election.elapsed < self.limits.election_ticks;
         self.limits.check_quorum && (is_heard || self.may_back_lease())
     }
 }
@@ -286,6 +287,6 @@ impl Group {
         self.is_joining()
             || self.log.may_hold_conf_change()
             || !self.limits.check_quorum
-            || self.silence >= LEADERLESS_TIMEOUTS * self.limits.election_ticks
+            || self.election.leaderless_ticks >= LEADERLESS_TIMEOUTS * self.limits.election_ticks
     }
 }

@@ -9,29 +9,48 @@ use super::read_index::ReadMode;
 use super::{Group, Role};
 use crate::types::{NodeId, Term};
 
+/// The tick counts that decide when a replica campaigns, and when it may vote.
+#[derive(Debug, Default)]
+pub(super) struct ElectionTimer {
+    /// Ticks since the last message of the leader, granted vote or campaign. A leader counts the period of its quorum check here.
+    pub elapsed: u32,
+    /// The value of `elapsed` at which the replica campaigns. Each reset draws it anew.
+    pub timeout: u32,
+    /// Ticks since the last message of any leader. Unlike `elapsed`, no vote or campaign resets it.
+    pub leaderless_ticks: u32,
+    /// Ticks since the last promise not to vote, up to one election timeout. With leases, each heartbeat response is such a
+    /// promise. The start counts as one too, because the promise is not stored.
+    pub promise_elapsed: u32,
+    /// Whether the transport has reported the leader's node as down. The replica then grants votes without waiting.
+    pub is_leader_down: bool,
+    /// Whether this replica is the preferred leader, and has not led yet. It campaigns at once in a new group.
+    pub is_first_candidate: bool,
+}
+
 impl Group {
     pub(super) fn on_tick(&mut self) {
-        for write in self.pending.iter_mut() {
+        for write in self.writes.pending.iter_mut() {
             write.age += 1;
         }
-        self.age = (self.age + 1).min(self.limits.election_ticks);
+        self.election.promise_elapsed =
+            (self.election.promise_elapsed + 1).min(self.limits.election_ticks);
         self.tick_checks();
         self.tick_conflict();
         self.pursue();
         self.tell_format();
-        if self.rest > 0 {
-            self.rest -= 1;
+        if self.quiescence.remaining_ticks > 0 {
+            self.quiescence.remaining_ticks -= 1;
             return;
         }
         match self.role {
             Role::Leader(_) => self.on_leader_tick(),
             _ if self.begins_recovery() => self.tick_recovery(),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
-                self.election_elapsed = self.election_elapsed.saturating_add(1);
-                if self.election_elapsed >= self.election_timeout {
+                self.election.elapsed = self.election.elapsed.saturating_add(1);
+                if self.election.elapsed >= self.election.timeout {
                     self.on_election_timeout();
                 }
-                self.silence = self.silence.saturating_add(1);
+                self.election.leaderless_ticks = self.election.leaderless_ticks.saturating_add(1);
                 self.maybe_ask();
             }
         }
@@ -40,13 +59,13 @@ impl Group {
     /// No leader was heard for so long that there may be none.
     pub(super) fn on_election_timeout(&mut self) {
         if self.may_lead() || self.may_stand_in() {
-            self.election_elapsed = 0;
+            self.election.elapsed = 0;
             // Evidence of the leader's end made it ask soon: it asks less and less often. Else a member that alone cannot
             // reach the leader would ask the others several times a second, for each group.
             if self.hard_state.term > Term::ZERO
-                && self.election_timeout < self.limits.election_ticks
+                && self.election.timeout < self.limits.election_ticks
             {
-                self.election_timeout *= 2;
+                self.election.timeout *= 2;
             }
             self.campaign();
         }
@@ -59,14 +78,15 @@ impl Group {
 
     /// Draws the timeout anew, so that ties are rare (Raft §5.2).
     pub(super) fn reset_election_timer(&mut self) {
-        self.election_elapsed = 0;
-        self.rested_under = None;
+        self.election.elapsed = 0;
+        self.quiescence.leader = None;
         let base = self.limits.election_ticks;
-        self.election_timeout = if self.first_candidate && self.hard_state.term == Term::ZERO {
-            1 + self.rng.random_range(0..2)
-        } else {
-            self.rng.random_range(base..2 * base) + self.limits.election_priority * base
-        };
+        self.election.timeout =
+            if self.election.is_first_candidate && self.hard_state.term == Term::ZERO {
+                1 + self.rng.random_range(0..2)
+            } else {
+                self.rng.random_range(base..2 * base) + self.limits.election_priority * base
+            };
     }
 
     /// The peer's node is gone. Evidence, not proof: a pre-vote after a short grace asks
@@ -80,11 +100,12 @@ impl Group {
             }
             leader.want_entries(&self.configuration.witnesses);
         } else if self.leader == Some(node) && self.limits.reads == ReadMode::Index {
-            self.leader_lost = true;
+            self.election.is_leader_down = true;
             let grace = self.grace_after(node);
-            self.election_timeout = self
-                .election_timeout
-                .min(self.election_elapsed.saturating_add(grace));
+            self.election.timeout = self
+                .election
+                .timeout
+                .min(self.election.elapsed.saturating_add(grace));
         }
     }
 
@@ -109,11 +130,11 @@ impl Group {
     pub(crate) fn only_counts(&self, ticks: u32) -> bool {
         matches!(self.role, Role::Follower)
             && self.leader.is_some()
-            && self.rest == 0
-            && self.rested_under.is_none()
-            && self.silence < ticks
-            && self.election_elapsed.saturating_add(ticks) < self.election_timeout
-            && self.life.is_settled()
+            && self.quiescence.remaining_ticks == 0
+            && self.quiescence.leader.is_none()
+            && self.election.leaderless_ticks < ticks
+            && self.election.elapsed.saturating_add(ticks) < self.election.timeout
+            && self.lifecycle.is_settled()
             && self.is_confirmed()
             && !self.has_news_of_format()
     }

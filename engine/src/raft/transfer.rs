@@ -26,7 +26,7 @@ impl Group {
                     return; // it is under way
                 }
                 leader.claimant = None;
-                self.election_elapsed = 0;
+                self.election.elapsed = 0;
                 if peer.matched == last {
                     leader.timeout_now_due = true;
                 } else {

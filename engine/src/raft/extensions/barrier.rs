@@ -97,7 +97,7 @@ impl Configuration {
 impl Group {
     /// The barrier of a joining or lost replica, if the group has named it.
     pub(in crate::raft) fn barrier(&self) -> Option<(Term, Index)> {
-        self.life.barrier()?.entry
+        self.lifecycle.barrier()?.entry
     }
 
     pub(in crate::raft) fn barrier_to_store(&self) -> Option<(Term, Index)> {
@@ -111,7 +111,7 @@ impl Group {
 
     /// The replica asks each node that may lead, because a follower does not forward the request.
     pub(in crate::raft) fn ask_for_barrier(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
-        let Some(nonce) = self.life.barrier().map(|barrier| barrier.question) else {
+        let Some(nonce) = self.lifecycle.barrier().map(|barrier| barrier.question) else {
             return;
         };
         for node in nodes {
@@ -137,7 +137,7 @@ impl Group {
 
     /// Stores the barrier from a response of `term`. Its sender may be a member that the replica does not know.
     pub(in crate::raft) fn on_barrier_response(&mut self, term: Term, index: Option<Index>) {
-        let (Some(barrier), Some(index)) = (self.life.barrier_mut(), index) else {
+        let (Some(barrier), Some(index)) = (self.lifecycle.barrier_mut(), index) else {
             return;
         };
         // Each response is a valid barrier. Only the lowest one lets the replica vote in the configuration that has added it.
@@ -145,7 +145,7 @@ impl Group {
         if is_lowest {
             barrier.entry = Some((term, index));
         }
-        if let Some(lost) = self.life.lost_mut() {
+        if let Some(lost) = self.lifecycle.lost_mut() {
             lost.on_read_index(index);
         } else if is_lowest {
             self.on_barrier(term);

@@ -75,7 +75,8 @@ impl Group {
         };
         let may_vote = |id| Some(!conflict.rivals.contains_key(&id));
         let is_outvoted = joint_vote(self.configuration.halves(), may_vote) != VoteResult::Won;
-        let is_overdue = self.silence >= LEADERLESS_TIMEOUTS * self.limits.election_ticks;
+        let is_overdue =
+            self.election.leaderless_ticks >= LEADERLESS_TIMEOUTS * self.limits.election_ticks;
         self.leader.is_none() && (is_outvoted || is_overdue || self.defers_to_rivals())
     }
 

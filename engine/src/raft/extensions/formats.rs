@@ -120,10 +120,21 @@ impl Membership {
     }
 }
 
+/// The format of the local node, which a replica announces to its group.
+#[derive(Debug)]
+pub(in crate::raft) struct NodeFormat {
+    /// The newest format that this node supports.
+    pub supported: u32,
+    /// Ticks until the replica repeats its announcement.
+    pub retry_ticks: u32,
+    /// Whether the announcement waits until a rejoining replica has its role again.
+    pub is_deferred: bool,
+}
+
 impl Group {
     /// Whether the group has to be told which form of commands this node knows.
     pub(in crate::raft) fn has_news_of_format(&self) -> bool {
-        if self.membership.formats.of(self.node) == self.format {
+        if self.membership.formats.of(self.node) == self.format.supported {
             return false;
         }
         let applies = self.configuration.may_lead(self.node)
@@ -132,21 +143,21 @@ impl Group {
         let is_recorded =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
         // One that cannot apply would not see that it is logged, and ask for ever.
-        applies && is_recorded && !self.holds_format && !self.is_stateless()
+        applies && is_recorded && !self.format.is_deferred && !self.is_stateless()
     }
 
     /// Has it logged which form of commands this node knows, if the group has another one for it. Asked again
     /// until it is so: the request, or its entry, may be lost. Another change that overtakes it ends the wait.
     pub(in crate::raft) fn tell_format(&mut self) {
         if !self.has_news_of_format() || self.is_joining() || self.configuration.is_joint() {
-            self.format_wait = 0;
+            self.format.retry_ticks = 0;
             return;
         }
-        if self.format_wait > 0 {
-            self.format_wait -= 1;
+        if self.format.retry_ticks > 0 {
+            self.format.retry_ticks -= 1;
             return;
         }
-        let told = pack(self.format, self.membership.formats.founded_in());
+        let told = pack(self.format.supported, self.membership.formats.founded_in());
         let change = ConfChange {
             expected: Some(self.membership.index),
             formats: BTreeMap::from([(self.node, told)]),
@@ -158,7 +169,7 @@ impl Group {
             }
         } else if let Some(leader) = self.leader {
             let request = 0; // nobody waits for this number
-            self.format_wait = self.limits.election_ticks;
+            self.format.retry_ticks = self.limits.election_ticks;
             self.forward_conf_change(leader, request, change);
         }
     }

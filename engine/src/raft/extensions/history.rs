@@ -298,7 +298,10 @@ impl Group {
 
     fn evidence<'a>(&'a self, account: &'a Account) -> Evidence<'a> {
         // A removed replica follows its group from one told membership to the next.
-        let told = self.life.farewell().map(|told| &told.newest().incarnations);
+        let told = self
+            .lifecycle
+            .farewell()
+            .map(|told| &told.newest().incarnations);
         let own = &self.membership.incarnations;
         let has_records = !own.is_empty() && (self.is_lost() || !self.is_joining());
         let recorded = own.iter().chain(told.into_iter().flatten());

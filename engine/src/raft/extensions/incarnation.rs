@@ -273,7 +273,7 @@ impl Membership {
 impl Group {
     /// The newest membership that this replica was told, if that one does not count it.
     pub(crate) fn disowned_by(&self) -> Option<&Membership> {
-        let told = self.life.farewell()?.newest();
+        let told = self.lifecycle.farewell()?.newest();
         let is_current = told.index >= self.membership.index;
         (is_current && told.disowns(self.node, self.incarnation)).then_some(told)
     }
@@ -283,7 +283,7 @@ impl Group {
     pub(crate) fn place_to_rejoin(&self) -> Option<Member> {
         let told = self.disowned_by()?;
         let has_data = self.log.last() > Index::ZERO || self.is_lost();
-        if has_data && !self.life.farewell()?.has_quorum() {
+        if has_data && !self.lifecycle.farewell()?.has_quorum() {
             return None;
         }
         if let Some(wished) = self.wished_place().filter(|_| self.is_joining()) {
@@ -299,7 +299,7 @@ impl Group {
         }
         // A learner without a format lost its disk on the way to its vote.
         let is_unfinished =
-            place.role == MemberRole::Learner && told.formats.of(self.node) < self.format;
+            place.role == MemberRole::Learner && told.formats.of(self.node) < self.format.supported;
         if is_unfinished && named.role == MemberRole::Voter {
             place.role = MemberRole::Voter;
         }
@@ -308,7 +308,7 @@ impl Group {
 
     /// A rejoining replica logs its format only when it has its role. Its next incarnation can then tell it from an observer.
     pub(crate) fn hold_format(&mut self, holds: bool) {
-        self.holds_format = holds;
+        self.format.is_deferred = holds;
     }
 
     /// Whether a stranger's membership shows that an earlier incarnation got this replica's founding call.
@@ -338,8 +338,8 @@ impl Group {
         } else {
             return false;
         };
-        self.doubt = (self.doubt + 1) % period;
-        self.doubt == 0
+        self.membership_request_elapsed = (self.membership_request_elapsed + 1) % period;
+        self.membership_request_elapsed == 0
     }
 }
 

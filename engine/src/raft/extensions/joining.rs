@@ -65,8 +65,8 @@ impl Group {
     /// What this node wants; `None`: nothing any more.
     pub(in crate::raft) fn on_wish(&mut self, wish: Option<Wish>) {
         // Who wishes again and again asks one after the other all the same.
-        let asked = self.life.pursuit().and_then(|pursuit| pursuit.asked);
-        self.life.set_pursuit(wish.map(|wish| Pursuit {
+        let asked = self.lifecycle.pursuit().and_then(|pursuit| pursuit.asked);
+        self.lifecycle.set_pursuit(wish.map(|wish| Pursuit {
             wish,
             wait: 0,
             asked,
@@ -77,7 +77,7 @@ impl Group {
 
     /// Renews a refused wish. The next request waits for an election timeout.
     pub(crate) fn wish_later(&mut self, wish: Wish) {
-        self.life.set_pursuit(Some(Pursuit {
+        self.lifecycle.set_pursuit(Some(Pursuit {
             wish,
             wait: self.limits.election_ticks,
             asked: None,
@@ -87,7 +87,7 @@ impl Group {
 
     /// The place that this node wants to have, if it wants one.
     pub fn wished_place(&self) -> Option<Member> {
-        match &self.life.pursuit()?.wish {
+        match &self.lifecycle.pursuit()?.wish {
             Wish::Join(member) => Some(member.clone()),
             Wish::Leave => None,
         }
@@ -106,14 +106,14 @@ impl Group {
 
     /// Whether this node wants to join, and does not have its place yet.
     pub(in crate::raft) fn wants_to_join(&self) -> bool {
-        let wish = self.life.pursuit().map(|pursuit| &pursuit.wish);
+        let wish = self.lifecycle.pursuit().map(|pursuit| &pursuit.wish);
         matches!(wish, Some(Wish::Join(member)) if !self.has_place(member))
     }
 
     /// One step towards what is wished, at most two in an election timeout unless an event ends the pause.
     pub(in crate::raft) fn pursue(&mut self) {
         let pause = (self.limits.election_ticks / 2).max(1);
-        let Some(pursuit) = self.life.pursuit_mut() else {
+        let Some(pursuit) = self.lifecycle.pursuit_mut() else {
             return;
         };
         if pursuit.wait > 0 {
@@ -125,11 +125,11 @@ impl Group {
             self.ask_for_removal();
             return;
         }
-        let Some(pursuit) = self.life.pursuit() else {
+        let Some(pursuit) = self.lifecycle.pursuit() else {
             return;
         };
         match pursuit.wish.clone() {
-            Wish::Join(member) if self.has_place(&member) => self.life.set_pursuit(None),
+            Wish::Join(member) if self.has_place(&member) => self.lifecycle.set_pursuit(None),
             Wish::Join(member) => self.ask_to_join(member),
             Wish::Leave => self.leave(),
         }
@@ -151,7 +151,7 @@ impl Group {
 
     /// Ends the pause before the next request.
     pub(in crate::raft) fn pursue_now(&mut self) {
-        if let Some(pursuit) = self.life.pursuit_mut() {
+        if let Some(pursuit) = self.lifecycle.pursuit_mut() {
             pursuit.wait = 0;
             self.pursue();
         }
@@ -177,7 +177,7 @@ impl Group {
             return;
         }
         let mut others = self.configuration.all();
-        others.extend(self.life.named());
+        others.extend(self.lifecycle.named());
         others.remove(&self.node);
         if self.awaits_barrier() && !self.is_amnesiac() {
             self.ask_for_barrier(others.clone());
@@ -201,7 +201,7 @@ impl Group {
         leader: Option<NodeId>,
         others: &BTreeSet<NodeId>,
     ) -> Option<NodeId> {
-        let pursuit = self.life.pursuit_mut()?;
+        let pursuit = self.lifecycle.pursuit_mut()?;
         let others = || others.iter().copied().filter(|&id| id != self.node);
         let leader = leader.filter(|&id| id != self.node);
         let next = || others().find(|&id| Some(id) > pursuit.asked);
@@ -216,7 +216,7 @@ impl Group {
             return; // it is done: the others tell so
         }
         let known = if self.is_joining() {
-            self.life.told().unwrap_or_default() // its membership is that of its former life
+            self.lifecycle.told().unwrap_or_default() // its membership is that of its former life
         } else {
             self.membership.index
         };
@@ -243,7 +243,7 @@ impl Group {
         }
         let heir = self.heir(0, |_| true).map(|(id, _)| id);
         let has_offered = self
-            .life
+            .lifecycle
             .pursuit_mut()
             .is_none_or(|pursuit| std::mem::replace(&mut pursuit.has_offered, true));
         match heir {
@@ -434,7 +434,7 @@ impl Group {
     /// The leader says that this node cannot be what it asked for.
     pub(in crate::raft) fn on_join_refused(&mut self, reason: JoinRefusal) {
         if self.wants_to_join() {
-            self.life.set_pursuit(None);
+            self.lifecycle.set_pursuit(None);
             self.effects().join_refused = Some(reason);
         }
     }

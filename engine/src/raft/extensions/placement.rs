@@ -26,7 +26,7 @@ impl Group {
         self.leader != Some(self.node)
             && self.is_preferred(self.node)
             && self.limits.election_priority == 0
-            && self.handed_over_in == Term::ZERO
+            && self.transferred_in == Term::ZERO
     }
 
     pub(crate) fn is_preferred(&self, node: NodeId) -> bool {
@@ -35,12 +35,12 @@ impl Group {
 
     /// What it has given away it may have again.
     pub fn forget_hand_over(&mut self) {
-        self.handed_over_in = Term::ZERO;
+        self.transferred_in = Term::ZERO;
     }
 
     /// Whether this replica has given the leadership away since its start.
     pub(crate) fn has_handed_over(&self) -> bool {
-        self.handed_over_in != Term::ZERO
+        self.transferred_in != Term::ZERO
     }
 
     /// Offers the leadership to a random voter. A group with an absent voter stays, because the others stand in for that one.

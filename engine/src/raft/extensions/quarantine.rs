@@ -32,7 +32,7 @@ use super::barrier::Barrier;
 use super::removal::{Coverage, Farewell};
 use crate::raft::Group;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
-use crate::raft::lifecycle::Life;
+use crate::raft::lifecycle::Lifecycle;
 use crate::raft::membership::{Member, Membership};
 use crate::raft::message::Scope;
 use crate::raft::rpc::{Rpc, Sender};
@@ -66,14 +66,14 @@ impl Group {
             rolled_back: place.map(|(_, place)| place.clone()),
             ..Lost::default()
         };
-        self.life = Life::waiting(Barrier::new(self.rng.random(), None), Some(lost));
+        self.lifecycle = Lifecycle::waiting(Barrier::new(self.rng.random(), None), Some(lost));
         self.hear_of(told.configuration().all());
         self.learn_addresses(told);
     }
 
     /// The place to which the replica returns, if it has just noticed its rollback.
     pub(crate) fn take_rollback(&mut self) -> Option<Member> {
-        self.life.lost_mut()?.rolled_back.take()
+        self.lifecycle.lost_mut()?.rolled_back.take()
     }
 
     /// Whether who has applied this much may not know of the last return of a lost replica.
@@ -83,7 +83,7 @@ impl Group {
 
     /// All that a lost replica takes of what is said to it.
     pub(in crate::raft) fn on_message_while_lost(&mut self, sender: Sender, rpc: Rpc) {
-        let Some(lost) = self.life.lost_mut() else {
+        let Some(lost) = self.lifecycle.lost_mut() else {
             return;
         };
         let (from, term) = (sender.node, sender.term);
@@ -92,7 +92,7 @@ impl Group {
                 && lost.leader.is_none_or(|known| known.0 <= term) =>
             {
                 lost.leader = Some((term, from));
-                self.silence = 0;
+                self.election.leaderless_ticks = 0;
             }
             Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report)
@@ -112,12 +112,12 @@ impl Group {
     /// One step towards a group that goes on without this replica.
     pub(in crate::raft) fn ask_for_removal(&mut self) {
         let (Some(&Lost { leader, known, .. }), Some(&Barrier { question, .. })) =
-            (self.life.lost(), self.life.barrier())
+            (self.lifecycle.lost(), self.lifecycle.barrier())
         else {
             return;
         };
         let others = self.known_others();
-        let is_heard = self.silence <= 2 * self.limits.election_ticks;
+        let is_heard = self.election.leaderless_ticks <= 2 * self.limits.election_ticks;
         let leader = leader.filter(|_| is_heard).map(|(_, leader)| leader);
         if self.awaits_barrier() {
             self.ask_for_barrier(others);
@@ -126,11 +126,11 @@ impl Group {
         let Some(to) = self.next_to_ask(leader, &others) else {
             return;
         };
-        let lost = self.life.lost_mut().expect("looked at above");
+        let lost = self.lifecycle.lost_mut().expect("looked at above");
         let asks = lost.asks;
         lost.asks += 1;
         let is_repeated = asks.is_multiple_of(ASKS_A_PROPOSAL);
-        if is_repeated || !self.life.farewell().is_some_and(Farewell::has_begun) {
+        if is_repeated || !self.lifecycle.farewell().is_some_and(Farewell::has_begun) {
             let remove = vec![Change::Remove(self.node)];
             let change = ConfChange {
                 expected: Some(known),

@@ -50,26 +50,37 @@ use crate::types::{Index, NodeId};
 /// The longest that somebody rests by the word of another one.
 const MOST_TICKS: u32 = 1 << 20;
 
+/// The state of a replica's quiescence.
+#[derive(Debug, Default)]
+pub(in crate::raft) struct Quiescence {
+    /// Ticks until the quiescence ends by itself. It is 0 while the replica is awake.
+    pub remaining_ticks: u32,
+    /// The leader whose last message quiesced this follower. The election timer has not counted the time since.
+    pub leader: Option<NodeId>,
+    /// Ticks that a leader has had without a request or a message.
+    pub idle_ticks: u32,
+}
+
 impl Group {
     /// For how many ticks nothing happens here if nothing comes but these: they need not be told.
     pub fn rest(&self) -> u32 {
         if self.has_own_business() {
             0
         } else {
-            self.rest
+            self.quiescence.remaining_ticks
         }
     }
 
     /// Whether the replica expects no heartbeats, or sends none.
     pub fn is_resting(&self) -> bool {
-        self.rest > 0
+        self.quiescence.remaining_ticks > 0
     }
 
     /// Of the ticks of [`Self::rest`] so many are left. The others have passed for the leader too; who was there when they began
     /// has been silent because it was told to.
     pub fn go_on_resting(&mut self, left: u32) {
-        let passed = self.rest.saturating_sub(left);
-        self.rest -= passed;
+        let passed = self.quiescence.remaining_ticks.saturating_sub(left);
+        self.quiescence.remaining_ticks -= passed;
         if let Role::Leader(leader) = &mut self.role {
             leader.ticks += u64::from(passed);
             for (_, peer) in &mut leader.peers {
@@ -80,7 +91,7 @@ impl Group {
 
     /// Gives back the room of empty queues: a resting replica needs none.
     pub(crate) fn shrink_queues(&mut self) {
-        self.pending.shrink_to_fit();
+        self.writes.pending.shrink_to_fit();
         self.log.shrink_queues();
         if let Role::Leader(leader) = &mut self.role {
             leader.shrink_queues();
@@ -89,9 +100,9 @@ impl Group {
 
     /// Whether it counts ticks for something else than its leader.
     fn has_own_business(&self) -> bool {
-        !self.pending.is_empty()
-            || self.age < self.limits.election_ticks
-            || self.life.pursuit().is_some()
+        !self.writes.pending.is_empty()
+            || self.election.promise_elapsed < self.limits.election_ticks
+            || self.lifecycle.pursuit().is_some()
             || self.has_news_of_format()
             || self.disowned_by().is_some()
             || self.history.is_busy()
@@ -124,11 +135,11 @@ impl Group {
 
     /// Ends a rest, and that of a leader that does not know the cause.
     pub(in crate::raft) fn wake(&mut self, unaware: Option<NodeId>) {
-        self.calm = 0;
+        self.quiescence.idle_ticks = 0;
         if let Role::Leader(leader) = &mut self.role {
             leader.reads.on_work();
         }
-        if std::mem::take(&mut self.rest) > 0
+        if std::mem::take(&mut self.quiescence.remaining_ticks) > 0
             && let Some(leader) = unaware.filter(|&leader| leader != self.node)
         {
             self.send(leader, Rpc::WakeUp); // a member gets no answer, but for a heartbeat
@@ -201,8 +212,8 @@ impl Group {
         }
         let peers = leader.peers.iter().filter(|(_, peer)| !peer.is_cut_off());
         let peers: Vec<NodeId> = peers.map(|(&id, _)| id).collect();
-        self.election_elapsed = 0;
-        self.rest = ticks - ticks / 4; // the others may count faster
+        self.election.elapsed = 0;
+        self.quiescence.remaining_ticks = ticks - ticks / 4; // the others may count faster
         for to in peers {
             self.send(to, Rpc::Quiesce { commit, ticks });
         }
@@ -232,7 +243,7 @@ impl Group {
         };
         // A voter that is away wakes the others when it is back: it hears nothing, and asks for their votes. But it may only have
         // missed a message, and be there: then it answers a heartbeat.
-        let is_calm = self.calm >= self.limits.election_ticks;
+        let is_calm = self.quiescence.idle_ticks >= self.limits.election_ticks;
         let is_away =
             |id, peer: &Progress| is_calm && peer.is_away() && self.configuration.may_lead(id);
         let rests = |(&id, peer)| answers(id, peer) || is_away(id, peer);
@@ -245,10 +256,10 @@ impl Group {
     /// The leader will be silent, for a shorter time than it says. Who does not have all that it thinks says so, which wakes it.
     pub(in crate::raft) fn on_rest(&mut self, from: NodeId, commit: Index, ticks: u32) {
         // Else: 1. the leader's node dies; 2. the evidence overtakes its last message; 3. no more evidence comes.
-        let is_doubted = self.leader != Some(from) || self.leader_lost;
+        let is_doubted = self.leader != Some(from) || self.election.is_leader_down;
         // Newer entries have overtaken it. One may have removed this replica, which no leader would wake again.
         let is_stale = commit < self.log.last();
-        self.rest = 0;
+        self.quiescence.remaining_ticks = 0;
         if !self.follow(from) {
             return;
         }
@@ -262,8 +273,8 @@ impl Group {
         } else if is_doubted || is_stale {
             self.send(from, Rpc::WakeUp);
         } else {
-            self.rest = ticks.max(self.limits.rest_ticks).min(MOST_TICKS);
-            self.rested_under = Some(from);
+            self.quiescence.remaining_ticks = ticks.max(self.limits.rest_ticks).min(MOST_TICKS);
+            self.quiescence.leader = Some(from);
         }
     }
 }
@@ -290,7 +301,11 @@ impl Progress {
 impl Group {
     /// Acts on the nodes that have been silent for an election timeout, if the replica is awake or this input wakes it.
     pub(crate) fn heed_silence(&mut self, silent: &[NodeId], input: &Input) {
-        let Some(leader) = self.rested_under.filter(|leader| silent.contains(leader)) else {
+        let Some(leader) = self
+            .quiescence
+            .leader
+            .filter(|leader| silent.contains(leader))
+        else {
             return;
         };
         let is_asked_to_vote = match input {
@@ -303,15 +318,15 @@ impl Group {
             return;
         }
         // A replica whose own timer has expired asks again, because the others ignored it then.
-        self.rested_under = None;
-        self.leader_lost = self.leader.is_some();
-        self.election_elapsed = 0;
-        self.election_timeout = self.grace_after(leader);
+        self.quiescence.leader = None;
+        self.election.is_leader_down = self.leader.is_some();
+        self.election.elapsed = 0;
+        self.election.timeout = self.grace_after(leader);
         if is_asked_to_vote {
-            self.election_timeout += 1; // a campaign within this tick would split the votes
-        } else if self.election_timeout == 1 {
+            self.election.timeout += 1; // a campaign within this tick would split the votes
+        } else if self.election.timeout == 1 {
             self.on_election_timeout();
-            self.election_timeout = 1; // the other nodes may have heard the leader a moment longer
+            self.election.timeout = 1; // the other nodes may have heard the leader a moment longer
         } else {
             self.wake_voters(leader);
         }

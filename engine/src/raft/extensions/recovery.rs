@@ -142,7 +142,7 @@ impl Group {
             return Err(RecoveryRefusal::Leaving);
         }
         // It decides by the membership that it knows.
-        if self.log.has_waiting_conf_change(self.judged) {
+        if self.log.has_waiting_conf_change(self.applied_change) {
             return Err(RecoveryRefusal::Changing);
         }
         if seen != self.seen() {
@@ -229,8 +229,8 @@ impl Group {
 
     /// One tick of a replica that waits for the survivors' votes.
     pub(in crate::raft) fn tick_recovery(&mut self) {
-        self.election_elapsed += 1;
-        if self.election_elapsed < SILENT_TIMEOUTS * self.limits.election_ticks {
+        self.election.elapsed += 1;
+        if self.election.elapsed < SILENT_TIMEOUTS * self.limits.election_ticks {
             return self.ask_survivors();
         }
         let nodes = self.missing_votes();

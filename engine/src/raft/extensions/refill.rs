@@ -105,7 +105,7 @@ impl Group {
 
     /// Whether this replica is to be elected without its state, for the others have had the time to.
     pub(in crate::raft) fn may_stand_in(&self) -> bool {
-        self.silence >= STAND_IN * self.limits.election_ticks
+        self.election.leaderless_ticks >= STAND_IN * self.limits.election_ticks
             && self.is_stateless()
             && !self.is_joining()
             && self.configuration.may_lead(self.node)
@@ -118,7 +118,7 @@ impl Group {
             return Vec::new(); // one that is skipped would be missing for ever
         }
         let changes = self.log.unapplied_conf_changes();
-        let waits = |index| self.judged < index && index <= self.log.commit();
+        let waits = |index| self.applied_change < index && index <= self.log.commit();
         changes.filter(|change| waits(change.0)).cloned().collect()
     }
 

@@ -98,7 +98,8 @@ impl Group {
         } else {
             PATIENCE * election
         };
-        let is_due = self.silence > 0 && self.silence.is_multiple_of(period);
+        let is_due = self.election.leaderless_ticks > 0
+            && self.election.leaderless_ticks.is_multiple_of(period);
         if !(self.tick_doubt() || is_due) || self.wants_to_join() || self.is_lost() {
             return;
         }
@@ -110,10 +111,10 @@ impl Group {
     /// All others who are members by what is known here, or by what was told.
     pub(in crate::raft) fn known_others(&self) -> BTreeSet<NodeId> {
         let mut all = self.configuration.all();
-        if let Some(farewell) = self.life.farewell() {
+        if let Some(farewell) = self.lifecycle.farewell() {
             all.extend(farewell.newest.configuration().all());
         }
-        all.extend(self.life.named());
+        all.extend(self.lifecycle.named());
         all.remove(&self.node);
         all
     }
@@ -185,13 +186,13 @@ impl Group {
         let is_return = is_disowned && self.is_joining() && !self.is_amnesiac();
         let comes_back = self.wants_to_join() && !self.is_lost() && !is_return;
         // The sender may not know that we have come.
-        let is_behind = self.is_joining() && !is_return && Some(applied) < self.life.told();
+        let is_behind = self.is_joining() && !is_return && Some(applied) < self.lifecycle.told();
         if is_old || is_behind || !is_without_us || comes_back || self.may_have_forgotten(applied) {
             return;
         }
         let is_readable = self.log.unreadable() <= self.log.applied();
         let needs_kinds = is_readable && self.log.has_unknown_kinds();
-        self.life.farewell_mut().needs_kinds = needs_kinds;
+        self.lifecycle.farewell_mut().needs_kinds = needs_kinds;
         let last_change = if is_readable {
             self.log.last_conf_change()
         } else {
@@ -201,7 +202,7 @@ impl Group {
             return; // it asks again
         }
         self.learn_addresses(membership);
-        let farewell = self.life.farewell_mut();
+        let farewell = self.lifecycle.farewell_mut();
         if farewell.told.is_empty() || membership.index > farewell.newest.index {
             *farewell = Farewell {
                 newest: membership.clone(),
@@ -219,14 +220,14 @@ impl Group {
     /// Whether a recovery separates this log from the members that have told of its removal. They may lack its entries.
     pub(crate) fn is_cast_out(&self) -> bool {
         let differs = |told: &Farewell| epoch(told.term) != epoch(self.log.last_term());
-        let farewell = self.life.farewell().filter(|told| told.has_begun());
+        let farewell = self.lifecycle.farewell().filter(|told| told.has_begun());
         !self.is_joining() && !self.is_lost() && farewell.is_some_and(differs)
     }
 
     /// Whether the quorum that goes on without this replica may lack some of its data. A removal that somebody has asked for
     /// needs no further proof. An uncounted or rolled-back replica goes by its own decision, and does.
     pub(crate) fn may_hold_last_copy(&self) -> bool {
-        let Some(told) = self.life.farewell() else {
+        let Some(told) = self.lifecycle.farewell() else {
             return false;
         };
         if self.log.last() == Index::ZERO || self.log.last_term() > self.term() {
@@ -245,26 +246,26 @@ impl Group {
     pub(crate) fn stop_for_good(&mut self) {
         self.become_follower(self.hard_state.term, None);
         self.log.commit_to(self.log.last());
-        self.life.farewell_mut().is_final = true;
+        self.lifecycle.farewell_mut().is_final = true;
         // Outcasts that have applied their whole logs before a restart may have been rivals since.
         self.history.conflict = None;
     }
 
     /// Whether the replica waits for its export. It takes no message, and does not campaign.
     pub(in crate::raft) fn is_stopped(&self) -> bool {
-        self.life.farewell().is_some_and(|told| told.is_final)
+        self.lifecycle.farewell().is_some_and(|told| told.is_final)
     }
 
     /// Lets a stopped outcast take messages again. Only a recovery may follow, because its whole log counts as committed.
     pub(crate) fn forget_farewell(&mut self) {
-        self.life.forget_farewell();
+        self.lifecycle.forget_farewell();
     }
 
     fn maybe_go(&mut self) {
         if self.disowned_by().is_some() {
             return self.on_disowned();
         }
-        let Some(farewell) = self.life.farewell().filter(|told| told.has_quorum()) else {
+        let Some(farewell) = self.lifecycle.farewell().filter(|told| told.has_quorum()) else {
             return;
         };
         let newest = farewell.newest.clone();
@@ -285,7 +286,7 @@ impl Group {
 
     /// Whether this replica votes, and has heard no leader for an election timeout.
     pub(in crate::raft) fn is_leaderless_voter(&self) -> bool {
-        let is_leaderless = self.silence >= self.limits.election_ticks;
+        let is_leaderless = self.election.leaderless_ticks >= self.limits.election_ticks;
         is_leaderless && self.configuration.votes(self.node)
     }
 
