@@ -193,7 +193,7 @@ impl<P, R> Shard<P, R> {
         self.insert(stored, loaded);
         self.with(group, |replica, turn| {
             if let Some(wish) = replica.wish_of_lost()
-                && replica.rejoins_as().is_none()
+                && replica.raft.rejoins_as().is_none()
             {
                 replica.step(turn, Input::Wish(Some(wish)));
             }

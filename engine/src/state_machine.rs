@@ -4,13 +4,11 @@
 //! snapshot or from a peer, while the node's other groups continue. A [`StateMachine::Error`], such as a failing disk, affects
 //! all groups and stops the node from serving.
 
-mod withdrawal;
-
 use bytes::Bytes;
 
-#[doc(hidden)]
-pub use self::withdrawal::Withdrawal;
 use crate::block::Entry;
+#[doc(hidden)]
+pub use crate::compat::withdrawal::Withdrawal;
 use crate::leading::Leading;
 use crate::snapshot::{SnapshotIn, SnapshotView};
 use crate::types::{GroupId, Index, Term};
@@ -168,7 +166,7 @@ pub type Outputs<O> = Vec<Result<O, GroupError>>;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
     /// The group's stored state is corrupt, or applying an entry failed unexpectedly. The replica rebuilds its state.
-    #[error("{prefix}{0}", prefix = withdrawal::prefix(.0))]
+    #[error("{prefix}{0}", prefix = crate::compat::withdrawal::prefix(.0))]
     Damaged(String),
     /// A newer version of the program wrote the entry or the state. Skipping it would make the replicas diverge, so the
     /// replica waits at this point until its node is upgraded.

@@ -8,9 +8,11 @@
 //! | [`messages`] | [`Rpc`](crate::raft::rpc::Rpc) | [`Message`](crate::raft::message::Message) |
 //! | [`notes`] | Optional facts about a replica | Duplicate member records in an encoded membership |
 //! | [`history`] | A replica's lineage and commit index | One of those notes |
+//! | [`withdrawal`] | The reason for which an intact replica does not serve | A fixed text in a `GroupError` |
 //! | [`raft_paths`] | The modules of [`crate::raft::extensions`] | Their paths directly below [`crate::raft`] |
 
 pub(crate) mod history;
 pub(crate) mod messages;
 pub(crate) mod notes;
 pub(crate) mod raft_paths;
+pub(crate) mod withdrawal;

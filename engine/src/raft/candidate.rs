@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::lifecycle::Leads;
 use super::message::VoteRequest;
 use super::quorum::{VoteResult, joint_vote};
 use super::rpc::Rpc;
@@ -55,9 +56,8 @@ impl Group {
     /// hangs; and not with a committed configuration change that is not in force: see
     /// [`super::conf_change`].
     pub(super) fn may_campaign(&self) -> bool {
-        !matches!(self.role, Role::Leader(_))
-            && (self.may_lead() || self.may_stand_in())
-            && !self.is_stopped()
+        self.may_lead()
+            && !matches!(self.role, Role::Leader(_))
             && !self.is_amnesiac()
             && !self.defers_to_rivals()
             && !self.has_stuck_disk()
@@ -72,8 +72,12 @@ impl Group {
 
     /// Whether this replica could be a leader by its role and data.
     pub(super) fn may_lead(&self) -> bool {
-        let has_state = !self.is_joining() && !self.is_stateless();
-        self.configuration.may_lead(self.node) && has_state
+        let is_allowed = match self.phase().rights().leads {
+            Leads::Never => false,
+            Leads::AsLastResort => self.may_stand_in(),
+            Leads::Yes => true,
+        };
+        is_allowed && self.configuration.may_lead(self.node)
     }
 
     fn become_pre_candidate(&mut self) {

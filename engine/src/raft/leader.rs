@@ -230,7 +230,8 @@ impl Group {
         let is_leader = matches!(self.role, Role::Leader(_));
         let may_be_asked = self.is_leaderless_voter() && self.configuration.needs(self.node);
         let is_told_to_go = self.lifecycle.farewell().is_some_and(Farewell::needs_kinds);
-        let is_needed = is_leader || is_told_to_go || self.may_stand_in() || may_be_asked;
+        let stands_in = self.is_stateless() && self.may_lead();
+        let is_needed = is_leader || is_told_to_go || stands_in || may_be_asked;
         let is_readable = self.log.unreadable() <= self.log.applied();
         if !is_needed || !is_readable || !self.log.has_unknown_kinds() {
             return;

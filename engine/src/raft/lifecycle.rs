@@ -1,229 +1,279 @@
-//! The life of a replica, from its creation to what is left of it: one state machine.
+//! The lifecycle of a replica, from its creation to its deletion, as one state machine.
+//!
+//! The paper assumes that a server keeps its disk and its state machine. A replica here can lose either, and can leave its group
+//! and return. Its [`Phase`] says what it may do meanwhile. [`Phase::rights`] is the table of those rules, and
+//! [`Phase::may_become`] is the table of transitions.
 //!
 //! ```text
-//!              1 bootstrap                  6 removed            7 deleted
-//!  (nothing) ───────────────────▶ Member ─────────────▶ Ending ───────────▶ Left
-//!      │                           ▲  │                  ▲  ▲                │
-//!      │ 2 join        3 snapshot  │  │ 4 log given up   │  │                │
-//!      │         ┌─────────────────┘  ▼        6 removed │  │                │
-//!      ▼         │                  Lost ────────────────┘  │                │
-//!   Joining ─────┴──────────────────────────────────────────┘                │
-//!      ▲                       5 given up, 6 removed                         │
-//!      └───────────────────────────── 2 join ────────────────────────────────┘
+//!               bootstrap                                  a quorum confirms the removal
+//! (no replica) ───────────────────────▶ Member ────────────────────────────────────────────────▶ Deleting ─▶ Left
+//!      │ join                          ▲ ▲ │ │                                                    ▲ ▲  │
+//!      ▼        a snapshot that        │ │ │ ├─▶ Uncounted, Quarantined ─── a quorum confirms ────┘ │  │
+//!   Joining ─── covers the barrier ────┤ │ │ └─▶ Exporting, Outcast ─────── the export ends ────────┘  │
+//!                                      │ │ ▼                                                           │
+//!                                      │ Halted, Refilling, InConflict, Unverified                     │
+//!                                      │                                                               │
+//!                                 AwaitingRole ◀─── Rejoining ◀─── after a wiped or rolled-back disk ──┘
 //! ```
 //!
-//! | stage | takes entries | votes | the log stores |
-//! |---|---|---|---|
-//! | Member | yes | yes; a candidate counts only voters and witnesses | [`Standing::Member`] |
-//! | Joining | no | only in a configuration from its barrier on (`raft/extensions/barrier.rs`) | [`Standing::Joining`] |
-//! | Lost | no | never | [`Standing::Lost`] |
-//! | Ending, Left | no | never | [`Standing::Left`]: term, vote, last membership |
+//! A phase is computed from the facts that the rules of Raft need anyway: [`Lifecycle`], the log and the history. It therefore
+//! cannot disagree with them. Several facts can hold at once, such as a conflict and a missing state. The first matching variant
+//! of [`Phase`] then applies.
 //!
-//! 1. Every first member gets the same call (`shard/bootstrap.rs`). An import takes steps 2 and 3 in one write,
-//!    with a snapshot of its own.
-//! 2. The node asks the members until the leader has logged it as a learner or a witness ([`super::extensions::joining`]).
-//!    The caller waits in `shard/joining.rs`.
-//! 3. The leader's snapshot brings state and membership. A learner that wants a vote goes on asking. The leader
-//!    logs which [`super::extensions::incarnation`] of the node's data is the member.
-//! 4. A repair has dropped the replica's part of the log, its stored term is absurd, or its disk went back: its promises may be
-//!    forgotten. The replica is silent, asks for its removal, and joins again when it has left ([`super::extensions::quarantine`]).
-//! 5. The caller gives up, leaves or is refused while the replica knows no leader (`shard/joining.rs`). A witness
-//!    that a leader has spoken to stays: the group may need its vote.
-//! 6. A quorum of a configuration without the replica has applied that configuration (`raft/extensions/removal.rs`). The
-//!    replica has asked to leave, or an operator has removed it. The last member needs no quorum. Until then a
-//!    removed replica answers as before. A replica that its group does not count takes steps 6, 7 and 2 by itself
-//!    (`raft/extensions/incarnation.rs`).
-//! 7. The log forgets the entries, then state and snapshots are deleted (`Removing` in `shard/removal.rs`).
-//!    Of a replica that has promised nothing, nothing is left.
-//!
-//! The core exists in the first three stages; the shard alone holds the last two. A member may [`super::extensions::quiescence`],
-//! move to another shard (`shard/moving.rs`), or lose its state and get it again ([`super::extensions::refill`]). It has
-//! forgotten no promise then, and stays a member.
+//! Quiescence and a move to another shard are no phases, because they change none of a replica's rights.
 
-use std::collections::BTreeSet;
+mod state;
+#[cfg(test)]
+mod tests;
 
+pub(super) use self::state::Lifecycle;
+use self::state::Stop;
 use super::Group;
-use super::extensions::barrier::Barrier;
-use super::extensions::joining::Pursuit;
-use super::extensions::quarantine::Lost;
-use super::extensions::removal::Farewell;
 use crate::description::Standing;
-use crate::types::{Index, NodeId};
+use crate::raft::membership::{Member, Membership};
+use crate::types::NodeId;
 
-/// Where a replica is in its life. A member that wants no change holds nothing here.
-#[derive(Debug, Default)]
-pub(super) struct Lifecycle(Option<Box<Transit>>);
-
-#[derive(Debug, Default)]
-struct Transit {
-    stage: Stage,
-    /// What this node wants of its membership.
-    pursuit: Option<Pursuit>,
-    /// What the replica was told of configurations without it.
-    farewell: Option<Farewell>,
-    /// The members that a call to join, or a leader, has named. The stored membership of a joining or lost replica can be outdated.
-    named: BTreeSet<NodeId>,
-}
-
-#[derive(Debug, Default)]
-enum Stage {
-    #[default]
+/// The status of a replica. An earlier variant takes precedence over a later one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Phase {
+    /// Only the term, the vote and the last membership remain. The shard keeps them, and the core no longer exists.
+    Left,
+    /// The shard deletes the entries, the state and the snapshots. The group cannot be created again on this node meanwhile.
+    Deleting,
+    /// The group continues without the replica, and may lack some of its data. The replica has stopped until its export ends.
+    Exporting,
+    /// A quorum recovery has excluded the replica. It has stopped until its export ends, or until another recovery includes it.
+    Outcast,
+    /// The replica may have forgotten a vote or an acknowledged entry, so it has to leave its group and join again.
+    Quarantined,
+    /// The replica joins in place of an uncounted or rolled-back one. No caller has to wait for that.
+    Rejoining,
+    /// The replica is new, and waits for its barrier and its first snapshot.
+    Joining,
+    /// The group has recorded another incarnation of this node as the member.
+    Uncounted,
+    /// The state machine cannot apply the next entry.
+    Halted,
+    /// The state is missing, or a snapshot is replacing it. The log and all promises are intact.
+    Refilling,
+    /// The replica has no leader, and members with another history of the group keep it from electing one.
+    InConflict,
+    /// The replica is too far behind to compare its history with the leader's. It follows that leader after an export.
+    Unverified,
+    /// A rejoining replica has its state, and waits for the role that its predecessor had.
+    AwaitingRole,
+    /// The replica has its log and its state. Its role in the configuration decides the rest.
     Member,
-    Waiting(Waiting),
 }
 
-/// A replica that is joining or lost. It counts for no quorum until the group has named its barrier.
-#[derive(Debug)]
-struct Waiting {
-    barrier: Barrier,
-    /// How far the group was when a leader last spoke to a joining replica; `None`: no leader has.
-    told: Option<Index>,
-    /// The group may still count on what the replica has forgotten, so it has to leave first.
-    lost: Option<Lost>,
+/// What a replica may do in a phase. The rules of Raft and the replica's role in the configuration restrict it further.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Rights {
+    pub votes: Votes,
+    pub leads: Leads,
+    /// Whether the replica accepts clients and reports that it is ready.
+    pub serves: bool,
+    pub deletion: Deletion,
 }
 
-impl Lifecycle {
-    /// Whether it is a member that wants no change, and was told of none.
-    pub fn is_settled(&self) -> bool {
-        self.is_member() && self.pursuit().is_none() && self.farewell().is_none()
-    }
+/// The candidates that can get a replica's vote.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Votes {
+    Never,
+    /// Only a candidate that has applied the replica's barrier ([`super::extensions::barrier`]).
+    FromBarrier,
+    /// Only a candidate with a newer configuration than the one that excludes this incarnation.
+    InNewerConfiguration,
+    Yes,
+}
 
-    /// Step 2, or step 4 for a lost replica.
-    pub(super) fn waiting(barrier: Barrier, lost: Option<Lost>) -> Self {
-        let mut life = Self::default();
-        let waiting = Waiting {
-            barrier,
-            told: None,
-            lost,
+/// Whether a replica may campaign.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Leads {
+    Never,
+    /// Only after all other members have had the time to win ([`super::extensions::refill`]).
+    AsLastResort,
+    Yes,
+}
+
+/// The condition for deleting a replica's data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Deletion {
+    /// The deletion has begun or ended.
+    Begun,
+    /// The replica has no entries. Its node may delete it, unless a leader or a quorum depends on it.
+    OnRequest,
+    /// A quorum must confirm that the group continues without the replica ([`super::extensions::removal`]).
+    AfterRemoval,
+    /// The data may exist nowhere else, so the node must export it first.
+    AfterExport,
+}
+
+impl Phase {
+    /// The table of rights.
+    #[rustfmt::skip]
+    pub(crate) const fn rights(self) -> Rights {
+        use Deletion::{AfterExport, AfterRemoval, Begun, OnRequest};
+        let (votes, leads, serves, deletion) = match self {
+            Self::Left | Self::Deleting    => (Votes::Never,                Leads::Never,        false, Begun),
+            Self::Exporting                => (Votes::Never,                Leads::Never,        false, AfterExport),
+            // An outcast has no leader, so it serves only reads of its own state.
+            Self::Outcast                  => (Votes::Never,                Leads::Never,        true,  AfterExport),
+            Self::Quarantined              => (Votes::Never,                Leads::Never,        false, AfterRemoval),
+            Self::Rejoining                => (Votes::FromBarrier,          Leads::Never,        false, AfterRemoval),
+            Self::Joining                  => (Votes::FromBarrier,          Leads::Never,        false, OnRequest),
+            Self::Uncounted                => (Votes::InNewerConfiguration, Leads::Never,        false, AfterRemoval),
+            Self::Halted | Self::Refilling => (Votes::Yes,                  Leads::AsLastResort, false, AfterRemoval),
+            Self::InConflict               => (Votes::Yes,                  Leads::Yes,          false, AfterExport),
+            Self::Unverified
+            | Self::AwaitingRole           => (Votes::Yes,                  Leads::Yes,          false, AfterRemoval),
+            Self::Member                   => (Votes::Yes,                  Leads::Yes,          true,  AfterRemoval),
         };
-        life.change(|transit| transit.stage = Stage::Waiting(waiting));
-        life
+        Rights { votes, leads, serves, deletion }
     }
 
-    /// Step 3.
-    pub(super) fn become_member(&mut self) {
-        self.change(|transit| {
-            transit.stage = Stage::Member;
-            transit.named.clear();
-        });
-    }
-
-    /// A leader has told a joining replica that the group has come this far.
-    pub(super) fn on_told(&mut self, index: Index) {
-        if let Some(waiting) = self.as_waiting_mut() {
-            waiting.told = Some(index).max(waiting.told);
-        }
-    }
-
-    /// The node begins or ceases to ask for step 2 or step 6.
-    pub(super) fn set_pursuit(&mut self, pursuit: Option<Pursuit>) {
-        self.change(|transit| transit.pursuit = pursuit);
-    }
-
-    /// A member has told of a configuration without the replica: step 6 may have begun.
-    pub(super) fn farewell_mut(&mut self) -> &mut Farewell {
-        let transit = self.0.get_or_insert_default();
-        transit.farewell.get_or_insert_default()
-    }
-
-    pub(super) fn forget_farewell(&mut self) {
-        self.change(|transit| transit.farewell = None);
-    }
-
-    pub(super) fn is_member(&self) -> bool {
-        self.as_waiting().is_none()
-    }
-
-    /// How far a leader has told a joining replica that the group is.
-    pub(super) fn told(&self) -> Option<Index> {
-        self.as_waiting()?.told
-    }
-
-    pub(super) fn barrier(&self) -> Option<&Barrier> {
-        Some(&self.as_waiting()?.barrier)
-    }
-
-    pub(super) fn barrier_mut(&mut self) -> Option<&mut Barrier> {
-        Some(&mut self.as_waiting_mut()?.barrier)
-    }
-
-    pub(super) fn lost(&self) -> Option<&Lost> {
-        self.as_waiting()?.lost.as_ref()
-    }
-
-    pub(super) fn lost_mut(&mut self) -> Option<&mut Lost> {
-        self.as_waiting_mut()?.lost.as_mut()
-    }
-
-    pub(super) fn pursuit(&self) -> Option<&Pursuit> {
-        self.0.as_ref()?.pursuit.as_ref()
-    }
-
-    pub(super) fn pursuit_mut(&mut self) -> Option<&mut Pursuit> {
-        self.0.as_mut()?.pursuit.as_mut()
-    }
-
-    pub(super) fn farewell(&self) -> Option<&Farewell> {
-        self.0.as_ref()?.farewell.as_ref()
-    }
-
-    pub(super) fn named(&self) -> impl Iterator<Item = &NodeId> {
-        self.0.iter().flat_map(|transit| &transit.named)
-    }
-
-    fn as_waiting(&self) -> Option<&Waiting> {
-        match &self.0.as_ref()?.stage {
-            Stage::Member => None,
-            Stage::Waiting(waiting) => Some(waiting),
-        }
-    }
-
-    fn as_waiting_mut(&mut self) -> Option<&mut Waiting> {
-        match &mut self.0.as_mut()?.stage {
-            Stage::Member => None,
-            Stage::Waiting(waiting) => Some(waiting),
-        }
-    }
-
-    fn change(&mut self, change: impl FnOnce(&mut Transit)) {
-        change(self.0.get_or_insert_default());
-        if self.is_member() && self.pursuit().is_none() && self.farewell().is_none() {
-            self.0 = None;
-        }
+    /// The table of transitions. A phase that follows `Deleting` or `Left` belongs to a new replica.
+    pub(crate) fn may_become(self, next: Self) -> bool {
+        let is_new = matches!(next, Self::Joining | Self::Rejoining);
+        let has_stopped = matches!(next, Self::Outcast | Self::Exporting | Self::Deleting);
+        let has_log = next >= Self::Uncounted;
+        let is_allowed = match self {
+            Self::Left => is_new,
+            Self::Deleting => is_new || next == Self::Left,
+            Self::Exporting => next == Self::Deleting,
+            Self::Outcast => has_stopped || has_log,
+            // No snapshot can restore a forgotten promise.
+            Self::Quarantined => has_stopped,
+            Self::Joining | Self::Rejoining => next != Self::Left,
+            Self::Uncounted
+            | Self::Halted
+            | Self::Refilling
+            | Self::InConflict
+            | Self::Unverified
+            | Self::AwaitingRole
+            | Self::Member => has_stopped || has_log || next == Self::Quarantined,
+        };
+        self == next || is_allowed
     }
 }
 
 impl Group {
-    /// Adds nodes that a joining or lost replica asks. A member keeps to its own membership.
-    pub(crate) fn hear_of(&mut self, members: impl IntoIterator<Item = NodeId>) {
-        if self.is_joining() {
-            self.lifecycle
-                .change(|transit| transit.named.extend(members));
+    /// The replica's phase.
+    pub(crate) fn phase(&self) -> Phase {
+        let phase = self.witness_phase();
+        if self.log.has_pending_snapshot() {
+            phase.min(Phase::Refilling)
+        } else {
+            phase
         }
     }
 
-    /// The replica's stage, as the log stores it.
+    /// The phase of a witness, which has no state that a snapshot could replace.
+    pub(crate) fn witness_phase(&self) -> Phase {
+        let rejoins = self.rejoins_as().is_some();
+        match (self.lifecycle.stop(), self.standing()) {
+            (Some(Stop::Exporting(_)), _) => Phase::Exporting,
+            (Some(Stop::Outcast), _) => Phase::Outcast,
+            (None, Standing::Lost) => Phase::Quarantined,
+            (None, Standing::Joining) if rejoins => Phase::Rejoining,
+            (None, Standing::Joining) => Phase::Joining,
+            _ if self.disowned_by().is_some() => Phase::Uncounted,
+            _ if self.log.is_halted() => Phase::Halted,
+            _ if self.is_in_conflict() => Phase::InConflict,
+            _ if self.needs_export() => Phase::Unverified,
+            _ if rejoins => Phase::AwaitingRole,
+            _ => Phase::Member,
+        }
+    }
+
+    /// The part of the phase that the log stores. A restart derives the other parts again.
     pub fn standing(&self) -> Standing {
-        match self.lifecycle.as_waiting() {
-            None => Standing::Member,
-            Some(Waiting { lost: None, .. }) => Standing::Joining,
-            Some(Waiting { lost: Some(_), .. }) => Standing::Lost,
+        if self.is_lost() {
+            Standing::Lost
+        } else if self.is_joining() {
+            Standing::Joining
+        } else {
+            Standing::Member
         }
     }
 
-    /// Whether the replica is no member yet, or none any more: it is joining or lost.
+    /// Whether the replica is joining or quarantined, and so accepts no entries.
     pub fn is_joining(&self) -> bool {
         !self.lifecycle.is_member()
     }
 
-    /// Whether the replica may have forgotten what it promised.
+    /// Whether the replica is quarantined: it may have forgotten a vote or an acknowledged entry.
     pub fn is_lost(&self) -> bool {
         self.lifecycle.lost().is_some()
     }
 
-    /// Whether a leader has spoken to this joining replica: the group counts on it then. A witness may be counted
-    /// from its barrier on, because it then asks to join. A later replica in its place might get no barrier.
+    /// Whether the group may depend on this joining replica, which is so after the first message of a leader.
+    ///
+    /// A witness may be counted as soon as it has its barrier, because it then asks to join. A later replica in its place might
+    /// get no barrier.
     pub fn is_counted(&self) -> bool {
         self.lifecycle.told().is_some() || (self.barrier_to_store().is_some() && !self.is_lost())
+    }
+
+    /// Adds nodes to which a joining or quarantined replica sends its requests. A member uses only its own membership.
+    pub(crate) fn hear_of(&mut self, members: impl IntoIterator<Item = NodeId>) {
+        if self.is_joining() {
+            self.lifecycle.add_named(members);
+        }
+    }
+
+    /// The role and the address to which an uncounted or rolled-back replica returns without a caller.
+    pub(crate) fn rejoins_as(&self) -> Option<&Member> {
+        self.lifecycle.rejoins_as()
+    }
+
+    pub(crate) fn set_rejoins_as(&mut self, member: Option<Member>) {
+        self.lifecycle.set_rejoins_as(member);
+    }
+
+    /// Enters [`Phase::Outcast`], unless the replica is exporting already.
+    pub(crate) fn become_outcast(&mut self) {
+        if self.after_export().is_none() {
+            self.stop(Stop::Outcast);
+        }
+    }
+
+    /// Enters [`Phase::Exporting`]. The deletion after the export records this membership.
+    pub(crate) fn become_exporting(&mut self, membership: Membership) {
+        self.stop(Stop::Exporting(Box::new(membership)));
+    }
+
+    /// The membership that an exporting replica records when it is deleted.
+    pub(crate) fn after_export(&self) -> Option<&Membership> {
+        match self.lifecycle.stop()? {
+            Stop::Exporting(membership) => Some(membership),
+            Stop::Outcast => None,
+        }
+    }
+
+    /// Ends the replica's part in its group, and commits its whole log for the export. Otherwise:
+    ///
+    /// 1. A write is acknowledged.
+    /// 2. Its holders crash before they store the commit index.
+    /// 3. A recovery excludes them, and their exports lack the write.
+    fn stop(&mut self, stop: Stop) {
+        self.become_follower(self.hard_state.term, None);
+        self.log.commit_to(self.log.last());
+        self.lifecycle.set_stop(Some(stop));
+        // Two outcasts that committed their whole logs before a restart can have been in conflict since.
+        self.history.conflict = None;
+    }
+
+    /// Whether the replica is an outcast or exporting. It then ignores all messages.
+    pub(super) fn is_stopped(&self) -> bool {
+        self.lifecycle.stop().is_some()
+    }
+
+    /// Leaves [`Phase::Outcast`]. Only a recovery may follow, because the whole log counts as committed.
+    pub(crate) fn end_outcast(&mut self) {
+        if self.phase() == Phase::Outcast {
+            self.lifecycle.set_stop(None);
+            self.lifecycle.forget_farewell();
+        }
     }
 }

@@ -193,13 +193,12 @@ impl Group {
         let hard_state = Some(stored.hard_state).filter(|state| state.term <= LAST_TERM);
         let is_lost = standing == Standing::Lost || hard_state.is_none();
         let hard_state = hard_state.unwrap_or_default();
-        let lifecycle = if is_lost {
-            Lifecycle::waiting(Barrier::new(rng.random(), None), Some(Lost::default()))
+        let mut lifecycle = Lifecycle::default();
+        if is_lost {
+            lifecycle.become_waiting(Barrier::new(rng.random(), None), Some(Lost::default()));
         } else if standing == Standing::Joining {
-            Lifecycle::waiting(Barrier::new(rng.random(), barrier), None)
-        } else {
-            Lifecycle::default()
-        };
+            lifecycle.become_waiting(Barrier::new(rng.random(), barrier), None);
+        }
         if lifecycle.is_member() {
             // A membership becomes durable when its entry is committed; the commit index may not be. Else: 1. a
             // leader without others adds a peer that has no state yet, and crashes; 2. it takes the entry for
@@ -256,7 +255,6 @@ impl Group {
             format: NodeFormat {
                 supported: own.format,
                 retry_ticks: 0,
-                is_deferred: false,
             },
             transferred_in: Term::ZERO,
             membership_request_elapsed: 0,

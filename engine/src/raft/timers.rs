@@ -58,7 +58,7 @@ impl Group {
 
     /// No leader was heard for so long that there may be none.
     pub(super) fn on_election_timeout(&mut self) {
-        if self.may_lead() || self.may_stand_in() {
+        if self.may_lead() {
             self.election.elapsed = 0;
             // Evidence of the leader's end made it ask soon: it asks less and less often. Else a member that alone cannot
             // reach the leader would ask the others several times a second, for each group.

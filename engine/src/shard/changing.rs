@@ -7,7 +7,7 @@ use super::refill::Failures;
 use super::replica::Replica;
 use super::{ApplyTask, JoinReply, LeaveReply, MembershipReply};
 use crate::raft::conf_change::ConfChange;
-use crate::raft::membership::{Member, Membership};
+use crate::raft::membership::Member;
 use crate::raft::message::JoinRefusal;
 use crate::types::{Index, Term};
 
@@ -27,12 +27,8 @@ pub(super) struct Changing<P> {
     pub joiners: Vec<(Member, JoinReply)>,
     /// Callers that wait for this node to be out of it.
     pub leavers: Vec<LeaveReply>,
-    /// The place to which an uncounted replica returns ([`super::rejoining`]).
-    pub rejoins_as: Option<Member>,
-    /// The leader's last refusal of that place.
+    /// The leader's last refusal of a rejoining replica's request ([`super::rejoining`]).
     pub refusal: Option<JoinRefusal>,
-    /// The membership by which the replica ends, once it is exported ([`super::keeping`]).
-    pub after_export: Option<Box<Membership>>,
     pub failures: Failures,
     /// Clients that wait for an entry while no apply stage has the group ([`super::moving`]).
     pub detached: Option<Vec<(Index, Term, P)>>,
@@ -48,9 +44,7 @@ impl<P> Default for Changing<P> {
             placed_changes: BTreeMap::new(),
             joiners: Vec::new(),
             leavers: Vec::new(),
-            rejoins_as: None,
             refusal: None,
-            after_export: None,
             failures: Failures::default(),
             detached: None,
         }
@@ -76,8 +70,6 @@ impl<P> Changing<P> {
         !self.is_awaited()
             && !self.is_reconfiguring()
             && self.held.is_none()
-            && self.rejoins_as.is_none()
-            && self.after_export.is_none()
             && self.detached.is_none()
             && self.failures.is_empty()
     }

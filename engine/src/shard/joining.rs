@@ -7,6 +7,7 @@ use crate::description::{Description, Standing};
 use crate::error::{JoinError, LeaveError};
 use crate::raft::effects::Input;
 use crate::raft::extensions::joining::Wish;
+use crate::raft::lifecycle::Deletion;
 use crate::raft::membership::{Member, MemberRole, Membership};
 use crate::raft::message::JoinRefusal;
 use crate::traits::LogError;
@@ -49,7 +50,7 @@ impl Rejoin {
 impl<P, R> Replica<P, R> {
     /// What is left to do for this replica when it is gone.
     pub(super) fn take_rejoin(&mut self) -> Option<Rejoin> {
-        let stored = self.rejoins_as().cloned();
+        let stored = self.raft.rejoins_as().cloned();
         let leavers = stored
             .as_ref()
             .map(|_| std::mem::take(&mut self.changing().leavers));
@@ -66,9 +67,8 @@ impl<P, R> Replica<P, R> {
     /// go on without it first. A witness is needed for a quorum even where the leader has fallen silent since.
     fn may_just_go(&self) -> bool {
         let is_needed = self.is_witness && self.raft.is_counted();
-        let is_waiting =
-            self.raft.is_joining() && !self.raft.is_lost() && self.rejoins_as().is_none();
-        is_waiting && !is_needed && self.raft.leader().is_none()
+        let is_allowed = self.phase().rights().deletion == Deletion::OnRequest;
+        is_allowed && !is_needed && self.raft.leader().is_none()
     }
 
     /// Why this replica's node cannot leave, if so: somebody with data and a vote must stay.
@@ -104,7 +104,7 @@ impl<P, R> Replica<P, R> {
         self.changing().leavers.push(reply);
         if self.may_just_go() {
             self.go(turn);
-        } else if self.rejoins_as().is_none() {
+        } else if self.raft.rejoins_as().is_none() {
             self.step(turn, Input::Wish(Some(Wish::Leave)));
         }
     }
@@ -115,7 +115,7 @@ impl<P, R> Replica<P, R> {
         self.changing().joiners.clear();
         self.changing().leavers.clear();
         let is_forlorn = self.may_just_go();
-        let own = self.rejoins_as().cloned().map(Wish::Join);
+        let own = self.raft.rejoins_as().cloned().map(Wish::Join);
         self.step(turn, Input::Wish(own.or_else(|| self.wish_of_lost())));
         if is_forlorn {
             self.go(turn);
@@ -134,7 +134,7 @@ impl<P, R> Replica<P, R> {
             let refused = self.changing().joiners.drain(..);
             let refused = refused.map(|(_, reply)| Answer::Join(reply, Err(reason.into())));
             turn.out.answers.extend(refused);
-            if self.rejoins_as().is_some() {
+            if self.raft.rejoins_as().is_some() {
                 self.on_rejoin_refused(turn, reason);
             } else if self.changing().leavers.is_empty() {
                 self.on_give_up(turn);

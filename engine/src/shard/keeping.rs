@@ -16,23 +16,12 @@ use super::rejoining::Uncounted;
 use super::replica::Replica;
 use super::turn::Turn;
 use crate::raft::effects::Input;
+use crate::raft::lifecycle::Phase;
 use crate::raft::membership::Membership;
 use crate::state_machine::Withdrawal;
 use crate::types::GroupId;
 
 impl<P, R> Replica<P, R> {
-    /// Whether the replica serves nothing although it has its state.
-    pub(super) fn is_withdrawn(&self) -> bool {
-        self.is_uncounted()
-            || self.raft.is_in_conflict()
-            || self.awaits_export()
-            || self.raft.needs_export()
-    }
-
-    pub(super) fn awaits_export(&self) -> bool {
-        self.is_changing(|changing| changing.after_export.is_some())
-    }
-
     /// A quorum has told that the group goes on without this replica, by this membership.
     pub(super) fn on_dismissed(&mut self, turn: &mut Turn<P, R>, told: Membership) {
         if self.raft.may_hold_last_copy() && !self.is_witness {
@@ -50,9 +39,8 @@ impl<P, R> Replica<P, R> {
 
     fn set_aside(&mut self, turn: &mut Turn<P, R>, told: Membership) {
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
-        self.raft.stop_for_good();
-        self.changing().after_export = Some(Box::new(told));
-        self.stop_serving(turn, Withdrawal::Kept.error());
+        self.raft.become_exporting(told);
+        self.stop_serving(turn, Withdrawal::Kept);
         turn.supervision.unexported.lock().insert(self.group);
         self.touch(turn);
         turn.out.wants_turn = true;
@@ -70,25 +58,28 @@ impl<P, R> Replica<P, R> {
         } else if log.applied() >= log.commit() && supervision.unexported.lock().insert(self.group)
         {
             tracing::warn!(group = %self.group, "the group has had too many leaders since this replica's last entry to show that it has that entry: the replica follows after its export");
-            self.stop_serving(turn, Withdrawal::Kept.error());
+            self.stop_serving(turn, Withdrawal::Kept);
         }
     }
 
     fn resume_after_export(&mut self, turn: &mut Turn<P, R>) {
         self.raft.on_exported();
-        if !self.awaits_export() {
+        if self.phase() != Phase::Exporting {
             turn.supervision.unexported.lock().remove(&self.group);
+        }
+        if self.failure().is_none() {
+            self.on_ready(turn); // a restore that ended meanwhile could not report it
         }
     }
 
     /// Leave was called. Returns whether the replica goes without asking its group, which it cannot reach.
     pub(super) fn leaves_alone(&mut self, turn: &mut Turn<P, R>) -> bool {
-        if !self.awaits_export() {
+        if self.phase() != Phase::Exporting {
             let told = self.raft.rival_membership();
             let Some(told) = told.filter(|_| self.raft.is_in_conflict()).cloned() else {
                 return false;
             };
-            self.changing().rejoins_as = None;
+            self.raft.set_rejoins_as(None);
             self.step(turn, Input::Wish(None));
             self.set_aside(turn, told);
         }
@@ -97,19 +88,14 @@ impl<P, R> Replica<P, R> {
 
     /// Acts on the replica's rivals, and on a Leave that no export will follow.
     pub(super) fn tend_kept(&mut self, turn: &mut Turn<P, R>) {
-        if let Some(changing) = &self.changing
-            && let Some(told) = &changing.after_export
-        {
-            if !changing.leavers.is_empty() && !turn.supervision.has_exports() {
-                self.end(turn, *told.clone());
+        if let Some(told) = self.raft.after_export() {
+            let is_leaving = self.is_changing(|changing| !changing.leavers.is_empty());
+            if is_leaving && !turn.supervision.has_exports() {
+                self.end(turn, told.clone());
             }
         } else if self.raft.is_in_conflict() {
             self.on_conflict(turn);
-        } else if self
-            .failure()
-            .is_some_and(|it| *it == Withdrawal::Conflict.error())
-            && self.is_uncounted()
-        {
+        } else if self.withdrawal() == Some(Withdrawal::Conflict) && self.is_uncounted() {
             self.stop_serving(turn, self.rejoin_cause());
         }
     }
@@ -120,18 +106,18 @@ impl<P, R> Replica<P, R> {
         } else {
             Withdrawal::Conflict
         };
-        if self.failure().and_then(Withdrawal::of) != Some(reason) {
+        if self.withdrawal() != Some(reason) {
             let nodes: Vec<u32> = self.raft.rivals().iter().map(|id| id.get()).collect();
             let (cause, remedy) = (reason.cause(), reason.remedy());
             tracing::error!(group = %self.group, ?nodes, "{cause}. {remedy}");
-            self.stop_serving(turn, reason.error());
+            self.stop_serving(turn, reason);
         }
         if turn.uncounted == Uncounted::Rejoins
             && let Some(told) = self.raft.gives_way_to().cloned()
             && let Some(place) = told.members.get(&self.raft.node())
         {
             tracing::warn!(group = %self.group, "this replica has no client data, and joins the other history");
-            self.changing().rejoins_as = Some(place.clone());
+            self.raft.set_rejoins_as(Some(place.clone()));
             self.end(turn, told);
         }
     }
@@ -154,8 +140,8 @@ impl<P, R> Shard<P, R> {
             if replica.raft.needs_export() {
                 replica.resume_after_export(turn);
                 replica.touch(turn);
-            } else if let Some(told) = replica.changing().after_export.clone() {
-                replica.end(turn, *told);
+            } else if let Some(told) = replica.raft.after_export().cloned() {
+                replica.end(turn, told);
             }
         });
     }

@@ -182,7 +182,7 @@ impl<P, R> Replica<P, R> {
     /// What the log says of this replica is to change with this turn.
     pub(super) fn describe(&mut self, turn: &mut Turn<P, R>) {
         self.changing().meta_writes += 1;
-        let description = self.description().encode_rejoining(self.rejoins_as());
+        let description = self.description().encode_rejoining(self.raft.rejoins_as());
         turn.descriptions.insert(self.group, description);
     }
 

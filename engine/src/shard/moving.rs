@@ -15,6 +15,7 @@ use super::turn::Turn;
 use super::{ApplyTask, Shard, ShardInput};
 use crate::apply::Place;
 use crate::error::ProposeError;
+use crate::raft::lifecycle::Phase;
 use crate::raft::message::Message;
 use crate::raft::rpc::Rpc;
 use crate::snapshot::Travelling;
@@ -99,9 +100,7 @@ impl<P, R> Replica<P, R> {
         self.has_settled_membership()
             && self.snapshots.works() == 0
             && self.failure().is_none()
-            && !self.raft.log().has_pending_snapshot()
-            && !self.raft.log().is_halted()
-            && !self.raft.is_joining()
+            && self.raft.phase() == Phase::Member
             && !self.raft.is_resting()
     }
 

@@ -14,7 +14,7 @@ use super::turn::Turn;
 use crate::error::ReadError;
 use crate::events::GroupEvent;
 use crate::raft::effects::{Input, Snapshot};
-use crate::state_machine::GroupError;
+use crate::state_machine::{GroupError, Withdrawal};
 use crate::types::{Index, Term};
 
 /// The election timeouts before the second round of remedies. The wait doubles with each round.
@@ -32,11 +32,42 @@ enum Remedy {
     Wait,
 }
 
+/// The reason for which a replica has stopped serving.
+#[derive(Debug, Clone)]
+pub(super) enum Failure {
+    /// Its state or its log is unusable.
+    State(GroupError),
+    /// Its data is intact, but its phase forbids serving.
+    Withdrawn(Withdrawal),
+}
+
+impl From<GroupError> for Failure {
+    fn from(error: GroupError) -> Self {
+        Self::State(error)
+    }
+}
+
+impl From<Withdrawal> for Failure {
+    fn from(reason: Withdrawal) -> Self {
+        Self::Withdrawn(reason)
+    }
+}
+
+impl Failure {
+    /// The form that events and the status have.
+    pub(super) fn to_error(&self) -> GroupError {
+        match self {
+            Self::State(error) => error.clone(),
+            Self::Withdrawn(reason) => reason.error(),
+        }
+    }
+}
+
 /// What a replica remembers of failures.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
     /// Why it serves nothing, until it has its state again.
-    error: Option<GroupError>,
+    error: Option<Failure>,
     /// Where the state failed last, and what was tried then.
     last: Option<(Index, Remedy)>,
     /// The rounds of remedies that have failed at that entry.
@@ -75,8 +106,16 @@ impl Failures {
 
 impl<P, R> Replica<P, R> {
     /// Why this replica serves nothing, if it does not for a failure's sake.
-    pub(super) fn failure(&self) -> Option<&GroupError> {
+    pub(super) fn failure(&self) -> Option<&Failure> {
         self.changing.as_ref()?.failures.error.as_ref()
+    }
+
+    /// The reason for which a replica with intact data has stopped serving.
+    pub(super) fn withdrawal(&self) -> Option<Withdrawal> {
+        match self.failure()? {
+            Failure::Withdrawn(reason) => Some(*reason),
+            Failure::State(_) => None,
+        }
     }
 
     /// The newest state from which the log here can go on.
@@ -207,23 +246,20 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Clients are told to ask another node.
-    pub(super) fn stop_serving(&mut self, turn: &mut Turn<P, R>, error: GroupError) {
-        let group = self.group;
+    pub(super) fn stop_serving(&mut self, turn: &mut Turn<P, R>, failure: impl Into<Failure>) {
+        let (group, failure) = (self.group, failure.into());
         let readers = self.take_readers();
         let refused = readers.map(|reader| (reader, Err(ReadError::Stateless(group))));
         turn.out.reads.extend(refused);
         self.is_ready = false;
-        self.changing().failures.error = Some(error.clone());
+        let error = failure.to_error();
+        self.changing().failures.error = Some(failure);
         turn.tell(GroupEvent::Halted { group, error });
     }
 
     /// A replica that stopped serving has its state again.
     pub(super) fn maybe_serve_again(&mut self, turn: &mut Turn<P, R>) {
-        if self.failure().is_none()
-            || self.is_withdrawn()
-            || self.awaits_state()
-            || self.raft.log().is_halted()
-        {
+        if self.failure().is_none() || !self.phase().rights().serves {
             return;
         }
         let failures = &mut self.changing().failures;

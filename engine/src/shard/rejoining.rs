@@ -20,9 +20,10 @@ use super::turn::Turn;
 use crate::events::GroupEvent;
 use crate::raft::effects::Input;
 use crate::raft::extensions::joining::Wish;
+use crate::raft::lifecycle::Phase;
 use crate::raft::membership::{Member, Membership};
 use crate::raft::message::{Envelope, JoinRefusal, Message};
-use crate::state_machine::{GroupError, Withdrawal};
+use crate::state_machine::Withdrawal;
 use crate::traits::PeerAddress;
 use crate::types::NodeId;
 
@@ -35,20 +36,15 @@ pub(crate) enum Uncounted {
 }
 
 impl<P, R> Replica<P, R> {
-    /// The place that this replica asks for without a caller.
-    pub(super) fn rejoins_as(&self) -> Option<&Member> {
-        self.changing.as_ref()?.rejoins_as.as_ref()
-    }
-
     pub(super) fn is_uncounted(&self) -> bool {
-        self.rejoins_as().is_some() || self.raft.disowned_by().is_some()
+        self.raft.rejoins_as().is_some() || self.raft.disowned_by().is_some()
     }
 
-    pub(super) fn rejoin_cause(&self) -> GroupError {
+    pub(super) fn rejoin_cause(&self) -> Withdrawal {
         if self.raft.is_lost() {
-            Withdrawal::RolledBack.error()
+            Withdrawal::RolledBack
         } else {
-            Withdrawal::Uncounted.error()
+            Withdrawal::Uncounted
         }
     }
 
@@ -57,7 +53,7 @@ impl<P, R> Replica<P, R> {
         if let Some(place) = self.raft.take_rollback() {
             let cause = Withdrawal::RolledBack.cause();
             tracing::error!(group = %self.group, "{cause}: it does not vote, and rejoins when the other voters have a quorum");
-            let place = self.rejoins_as().cloned().unwrap_or(place);
+            let place = self.raft.rejoins_as().cloned().unwrap_or(place);
             self.resume_rejoin(turn, place);
         }
     }
@@ -67,8 +63,7 @@ impl<P, R> Replica<P, R> {
         if self.raft.has_place(&place) {
             return;
         }
-        self.changing().rejoins_as = Some(place.clone());
-        self.raft.hold_format(true);
+        self.raft.set_rejoins_as(Some(place.clone()));
         self.stop_serving(turn, self.rejoin_cause());
         turn.tell(GroupEvent::MembershipChanged {
             group: self.group,
@@ -95,20 +90,21 @@ impl<P, R> Replica<P, R> {
 
     /// A caller's place replaces the replica's own.
     pub(super) fn wish_to_join(&mut self, turn: &mut Turn<P, R>, place: Member) {
-        if let Some(own) = &mut self.changing().rejoins_as {
-            own.clone_from(&place);
+        if self.raft.rejoins_as().is_some() {
+            self.raft.set_rejoins_as(Some(place.clone()));
         }
         self.step(turn, Input::Wish(Some(Wish::Join(place))));
     }
 
     /// Takes the next step of the diagram, if it is due.
     pub(super) fn advance_rejoin(&mut self, turn: &mut Turn<P, R>) {
-        if self.awaits_export() {
+        if self.phase() == Phase::Exporting {
             return;
         }
         if let Some(told) = self.raft.disowned_by().cloned() {
             self.on_uncounted(turn, told);
         } else if self
+            .raft
             .rejoins_as()
             .is_some_and(|place| self.raft.has_place(place))
         {
@@ -124,12 +120,12 @@ impl<P, R> Replica<P, R> {
                 Uncounted::Stays => "remove this member, and add it again",
             };
             tracing::warn!(group = %self.group, "{}: {remedy}", Withdrawal::Uncounted.cause());
-            self.stop_serving(turn, Withdrawal::Uncounted.error());
+            self.stop_serving(turn, Withdrawal::Uncounted);
         }
         if turn.uncounted == Uncounted::Rejoins
             && let Some(place) = self.raft.place_to_rejoin()
         {
-            self.changing().rejoins_as = Some(place);
+            self.raft.set_rejoins_as(Some(place));
             self.on_dismissed(turn, told);
         }
     }
@@ -141,15 +137,14 @@ impl<P, R> Replica<P, R> {
         }
         if reason == JoinRefusal::OtherRole || !self.changing().leavers.is_empty() {
             self.end_rejoin(turn);
-        } else if let Some(place) = self.rejoins_as().cloned() {
+        } else if let Some(place) = self.raft.rejoins_as().cloned() {
             self.raft.wish_later(Wish::Join(place));
         }
     }
 
     /// A call of Leave has waited until now, because the leader ignores the request of an uncounted replica.
     fn end_rejoin(&mut self, turn: &mut Turn<P, R>) {
-        self.changing().rejoins_as = None;
-        self.raft.hold_format(false);
+        self.raft.set_rejoins_as(None);
         if !self.changing().leavers.is_empty() {
             self.step(turn, Input::Wish(Some(Wish::Leave)));
             turn.out.wants_turn = true;
@@ -171,7 +166,7 @@ impl<P, R> Shard<P, R> {
         let replica = self.groups.get(&envelope.group)?;
         let recorded = replica.raft.membership().members.get(&envelope.from)?;
         let is_called = replica.is_changing(|changing| !changing.joiners.is_empty());
-        (replica.rejoins_as().is_some() && replica.raft.is_joining())
+        (replica.raft.rejoins_as().is_some() && replica.raft.is_joining())
             .then_some((&recorded.address, is_called))
     }
 }

@@ -18,6 +18,7 @@ use super::{Answer, ApplyTask, BatchInFlight, LeaveReply, Shard};
 use crate::description::{Description, Standing};
 use crate::error::{JoinError, LeaveError, ReadError};
 use crate::events::GroupEvent;
+use crate::raft::lifecycle::Phase;
 use crate::raft::membership::Membership;
 use crate::raft::message::Envelope;
 use crate::raft::rpc::{Report, Rpc};
@@ -62,7 +63,7 @@ impl Removing {
 impl<P, R> Replica<P, R> {
     pub(super) fn cast_out(&mut self, turn: &mut Turn<P, R>) {
         tracing::warn!(group = %self.group, "a recovery has cast this replica out: it stays until its export succeeds");
-        self.raft.stop_for_good();
+        self.raft.become_outcast();
         turn.supervision.outcasts.lock().insert(self.group);
         self.touch(turn);
     }
@@ -70,7 +71,7 @@ impl<P, R> Replica<P, R> {
     /// An operator has chosen this replica as the survivor, so it is no outcast of an earlier recovery any more.
     pub(super) fn readmit(&mut self, turn: &mut Turn<P, R>) {
         if turn.supervision.outcasts.lock().remove(&self.group) {
-            self.raft.forget_farewell();
+            self.raft.end_outcast();
         }
     }
 
@@ -134,7 +135,7 @@ impl<P, R> Shard<P, R> {
     /// Deletes the replica without the consent of its group. Its term and vote stay, as after any removal.
     pub fn discard(&mut self, group: GroupId) {
         self.with(group, |replica, turn| {
-            replica.changing().rejoins_as = None;
+            replica.raft.set_rejoins_as(None);
             let membership = replica.raft.membership().clone();
             turn.leaving.insert(group, membership);
         });
@@ -143,14 +144,26 @@ impl<P, R> Shard<P, R> {
     /// Whether something of an earlier replica of the group is still being deleted: what a new one puts in its place would
     /// go too.
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
-        self.removing.contains_key(&group)
-            || self.turn.leaving.contains_key(&group)
-            || self.forgetting.contains_key(&group)
-            || self.turn.supervision.is_outcast(group)
-            || self
-                .groups
-                .get(&group)
-                .is_some_and(|it| it.awaits_export() && it.rejoins_as().is_none())
+        match self.phase_of(group) {
+            Some(Phase::Deleting | Phase::Outcast) => true,
+            // A replica that rejoins after its export accepts a call to join.
+            Some(Phase::Exporting) => {
+                (self.groups.get(&group)).is_some_and(|replica| replica.raft.rejoins_as().is_none())
+            }
+            _ => false,
+        }
+    }
+
+    /// The phase of this node's replica of a group, or `None` if the node has no trace of one.
+    pub(super) fn phase_of(&self, group: GroupId) -> Option<Phase> {
+        let is_deleting = self.turn.leaving.contains_key(&group)
+            || self.removing.contains_key(&group)
+            || self.forgetting.contains_key(&group);
+        if is_deleting {
+            return Some(Phase::Deleting);
+        }
+        let left = || self.left.contains_key(&group).then_some(Phase::Left);
+        self.groups.get(&group).map(Replica::phase).or_else(left)
     }
 
     /// A snapshot came of a group that is not here: away with it.
@@ -206,7 +219,7 @@ impl<P, R> Shard<P, R> {
         self.turn.spread.lock().set(group, None);
         self.turn.supervision.outcasts.lock().remove(&group);
         self.turn.supervision.unexported.lock().remove(&group);
-        if replica.rejoins_as().is_none() {
+        if replica.raft.rejoins_as().is_none() {
             replica.tell_removal(&mut self.turn, &membership);
         }
         let was_lost = replica.raft.is_lost();

@@ -20,6 +20,7 @@ use crate::error::{JoinError, LeaveError, ProposeError, ReadError};
 use crate::events::GroupEvent;
 use crate::raft::Group;
 use crate::raft::effects::{Effects, Input, ReadOutcome, Snapshot};
+use crate::raft::lifecycle::Phase;
 use crate::raft::membership::DataMembers;
 use crate::raft::read_index::overlap::Overlap;
 use crate::small_queue::SmallQueue;
@@ -101,6 +102,15 @@ impl<P, R> Replica<P, R> {
         }
     }
 
+    /// The replica's phase, which determines what it may do.
+    pub(super) fn phase(&self) -> Phase {
+        if self.is_witness {
+            self.raft.witness_phase()
+        } else {
+            self.raft.phase()
+        }
+    }
+
     /// Whom to ask for the group's data, if this replica is a witness. It never takes a read or a
     /// proposal of a client: 1. a read would find nothing where there is data; 2. a proposal would
     /// commit, and its result would never be known here.
@@ -131,7 +141,15 @@ impl<P, R> Replica<P, R> {
         self.raft.heed_silence(&turn.silence.silent, &input);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.before_input(&self.raft, &input));
+        let before = turn.checks_invariants.then(|| self.phase());
         self.raft.step(input);
+        if let Some(before) = before {
+            let (group, after) = (self.group, self.phase());
+            assert!(
+                before.may_become(after),
+                "group {group}: {before:?} became {after:?}"
+            );
+        }
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.after_input(&mut self.raft));
         self.check_invariants(turn);
@@ -160,7 +178,7 @@ impl<P, R> Replica<P, R> {
 
     /// The replica has its state; told once, and again after it had lost it.
     pub(super) fn on_ready(&mut self, turn: &mut Turn<P, R>) {
-        if !self.is_withdrawn() && !std::mem::replace(&mut self.is_ready, true) {
+        if self.phase().rights().serves && !std::mem::replace(&mut self.is_ready, true) {
             turn.tell(GroupEvent::MemberReady {
                 group: self.group,
                 membership: self.raft.shared_membership(),
@@ -185,7 +203,7 @@ impl<P, R> Replica<P, R> {
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.on_effects(&self.raft, &effects));
         let is_unsaved = self.raft.take_unsaved();
-        let meta = is_unsaved.then(|| self.description().encode_rejoining(self.rejoins_as()));
+        let meta = is_unsaved.then(|| self.description().encode_rejoining(self.raft.rejoins_as()));
         if let Some((number, mut write)) = effects.write.take() {
             write.meta = meta;
             if let Some(snapshot) = effects.install.take() {

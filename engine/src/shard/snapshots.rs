@@ -459,8 +459,8 @@ impl<P, R> Replica<P, R> {
                 self.take_as_newest(snapshot);
                 turn.tell_snapshot(group, index, SnapshotEvent::Recovered);
                 turn.tell_removed(group, &removed);
-                self.on_ready(turn);
                 self.step(turn, Input::Applied(index));
+                self.on_ready(turn);
                 self.forget_unreadable(turn);
                 self.serve_reads(turn, index);
                 self.restore_next(turn);
@@ -564,7 +564,7 @@ impl<P, R> Replica<P, R> {
             .split_off(&snapshot.index.next());
         let covered = std::mem::replace(&mut self.changing().placed_changes, later).into_values();
         turn.out.answers.extend(covered.map(PlacedChange::answer));
-        write.meta = Some(self.description().encode_rejoining(self.rejoins_as()));
+        write.meta = Some(self.description().encode_rejoining(self.raft.rejoins_as()));
         self.changing().meta_writes += 1;
         batch.descriptions.push(self.group);
         batch.installs.push((self.group, snapshot));

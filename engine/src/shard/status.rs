@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::refill::Failure;
 use super::replica::Replica;
 use super::{Answer, RecoverReply, Shard};
 use crate::error::RecoverError;
@@ -97,7 +98,9 @@ impl<P, R> Replica<P, R> {
             && raft.leader().is_none_or(|leader| leader == raft.node());
         let lost =
             || GroupError::Damaged("the state is missing, and no leader sends it".to_owned());
-        self.failure().cloned().or_else(|| is_lost.then(lost))
+        self.failure()
+            .map(Failure::to_error)
+            .or_else(|| is_lost.then(lost))
     }
 }
 

@@ -26,6 +26,7 @@
 //! whether or not it leads. A leader refuses any other change after which the quorums would need replicas without a barrier.
 
 use crate::raft::effects::Snapshot;
+use crate::raft::lifecycle::Votes;
 use crate::raft::membership::{Configuration, Membership};
 use crate::raft::progress::Progress;
 use crate::raft::quorum::{VoteResult, joint_vote, majority_vote};
@@ -170,10 +171,13 @@ impl Group {
     /// change unapplied; 2. the other two commit entries; 3. one of them returns as a new replica, by a barrier that the other
     /// has named alone; 4. it elects K before it has these entries again.
     pub(in crate::raft) fn votes_in(&self, candidate: NodeId, known: Index) -> bool {
-        if self.is_joining() {
-            self.barrier().is_some_and(|(_, barrier)| barrier <= known)
-        } else {
-            self.membership.index <= known || self.configuration.votes(candidate)
+        match self.phase().rights().votes {
+            Votes::Never => false,
+            Votes::FromBarrier => self.barrier().is_some_and(|(_, barrier)| barrier <= known),
+            // `has_vote_for` compares the configuration of an uncounted replica.
+            Votes::InNewerConfiguration | Votes::Yes => {
+                self.membership.index <= known || self.configuration.votes(candidate)
+            }
         }
     }
 

@@ -127,8 +127,6 @@ pub(in crate::raft) struct NodeFormat {
     pub supported: u32,
     /// Ticks until the replica repeats its announcement.
     pub retry_ticks: u32,
-    /// Whether the announcement waits until a rejoining replica has its role again.
-    pub is_deferred: bool,
 }
 
 impl Group {
@@ -142,8 +140,10 @@ impl Group {
         // Only one change is logged at a time, and the record of incarnations is the more urgent one.
         let is_recorded =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
+        // A rejoining replica waits until it has its role. Its next incarnation can then tell it from a permanent learner.
+        let is_rejoining = self.rejoins_as().is_some();
         // One that cannot apply would not see that it is logged, and ask for ever.
-        applies && is_recorded && !self.format.is_deferred && !self.is_stateless()
+        applies && is_recorded && !is_rejoining && !self.is_stateless()
     }
 
     /// Has it logged which form of commands this node knows, if the group has another one for it. Asked again

@@ -306,11 +306,6 @@ impl Group {
         Some(place)
     }
 
-    /// A rejoining replica logs its format only when it has its role. Its next incarnation can then tell it from an observer.
-    pub(crate) fn hold_format(&mut self, holds: bool) {
-        self.format.is_deferred = holds;
-    }
-
     /// Whether a stranger's membership shows that an earlier incarnation got this replica's founding call.
     ///
     /// The other founders may all have been replaced since.

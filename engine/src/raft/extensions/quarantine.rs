@@ -32,7 +32,6 @@ use super::barrier::Barrier;
 use super::removal::{Coverage, Farewell};
 use crate::raft::Group;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
-use crate::raft::lifecycle::Lifecycle;
 use crate::raft::membership::{Member, Membership};
 use crate::raft::message::Scope;
 use crate::raft::rpc::{Rpc, Sender};
@@ -66,7 +65,8 @@ impl Group {
             rolled_back: place.map(|(_, place)| place.clone()),
             ..Lost::default()
         };
-        self.lifecycle = Lifecycle::waiting(Barrier::new(self.rng.random(), None), Some(lost));
+        let barrier = Barrier::new(self.rng.random(), None);
+        self.lifecycle.become_waiting(barrier, Some(lost));
         self.hear_of(told.configuration().all());
         self.learn_addresses(told);
     }

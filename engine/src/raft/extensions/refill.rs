@@ -106,9 +106,6 @@ impl Group {
     /// Whether this replica is to be elected without its state, for the others have had the time to.
     pub(in crate::raft) fn may_stand_in(&self) -> bool {
         self.election.leaderless_ticks >= STAND_IN * self.limits.election_ticks
-            && self.is_stateless()
-            && !self.is_joining()
-            && self.configuration.may_lead(self.node)
             && self.log.applying() >= self.log.unreadable()
     }
 

@@ -57,8 +57,6 @@ pub(in crate::raft) struct Farewell {
     pub(in crate::raft) told: BTreeMap<NodeId, Coverage>,
     /// The highest term of the members in `told`.
     pub(in crate::raft) term: Term,
-    /// The replica takes no message any more.
-    pub(in crate::raft) is_final: bool,
     /// Where changes are in our own log has to be known first.
     needs_kinds: bool,
 }
@@ -239,26 +237,6 @@ impl Group {
         let is_unasked = self.is_lost() || self.disowned_by().is_some();
         epoch(told.term) != epoch(self.log.last_term())
             || (is_unasked && !told.has_quorum_of(|it| it == Coverage::Proven))
-    }
-
-    /// Ends an outcast's part in its group, and applies its whole log. Otherwise: 1. a write is acknowledged; 2. its holders
-    /// crash before they store the commit index; 3. a recovery casts them out, and their exports lack the write.
-    pub(crate) fn stop_for_good(&mut self) {
-        self.become_follower(self.hard_state.term, None);
-        self.log.commit_to(self.log.last());
-        self.lifecycle.farewell_mut().is_final = true;
-        // Outcasts that have applied their whole logs before a restart may have been rivals since.
-        self.history.conflict = None;
-    }
-
-    /// Whether the replica waits for its export. It takes no message, and does not campaign.
-    pub(in crate::raft) fn is_stopped(&self) -> bool {
-        self.lifecycle.farewell().is_some_and(|told| told.is_final)
-    }
-
-    /// Lets a stopped outcast take messages again. Only a recovery may follow, because its whole log counts as committed.
-    pub(crate) fn forget_farewell(&mut self) {
-        self.lifecycle.forget_farewell();
     }
 
     fn maybe_go(&mut self) {

@@ -1,3 +1,4 @@
+use crate::raft::message::{Envelope, Message};
 use bytes::Bytes;
 
 use super::*;

@@ -2,7 +2,7 @@
 //!
 //! [`GroupError`] was released without a variant for them, so each travels as a fixed text in [`GroupError::Damaged`].
 
-use super::GroupError;
+use crate::state_machine::GroupError;
 
 /// The reason that needs an operator most comes first.
 #[doc(hidden)]
@@ -90,6 +90,6 @@ impl Withdrawal {
 }
 
 /// The words before the text of a [`GroupError::Damaged`]. An operator must not take a good copy for a damaged one.
-pub(super) fn prefix(text: &str) -> &'static str {
+pub(crate) fn prefix(text: &str) -> &'static str {
     Withdrawal::named_in(text).map_or("its state is damaged: ", |_| "")
 }
