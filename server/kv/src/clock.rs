@@ -17,8 +17,8 @@ static PEERS: RwLock<Vec<Reading>> = RwLock::new(Vec::new());
 pub struct Reading {
     /// The peer's time since 1970.
     pub shown: Duration,
-    pub asked: Instant,
-    pub answered: Instant,
+    pub requested_at: Instant,
+    pub responded_at: Instant,
 }
 
 /// A reading of this machine's wall clock and monotonic clock.
@@ -38,8 +38,8 @@ impl LocalClocks {
 
     /// Returns the peer's current time, or the local time if the two may agree. The peer's time is estimated from above.
     fn vote_of(self, peer: &Reading) -> Duration {
-        let [earliest, latest] =
-            [peer.answered, peer.asked].map(|at| peer.shown + self.monotonic.duration_since(at));
+        let [earliest, latest] = [peer.responded_at, peer.requested_at]
+            .map(|at| peer.shown + self.monotonic.duration_since(at));
         if earliest > self.wall + TOLERANCE || latest + TOLERANCE < self.wall {
             latest
         } else {
@@ -103,16 +103,16 @@ mod tests {
 
     #[test]
     fn only_a_majority_overrules_the_own_clock() {
-        let (asked, seconds) = (Instant::now(), Duration::from_secs);
+        let (requested_at, seconds) = (Instant::now(), Duration::from_secs);
         // The requests were sent ten seconds ago, and the responses took two seconds.
         let reading = |now: &u64| Reading {
             shown: seconds(now - 10),
-            asked,
-            answered: asked + seconds(2),
+            requested_at,
+            responded_at: requested_at + seconds(2),
         };
         let own = LocalClocks {
             wall: seconds(500),
-            monotonic: asked + seconds(10),
+            monotonic: requested_at + seconds(10),
         };
         for (peers, agreed, offset) in [
             (&[][..], 500, 0.0),

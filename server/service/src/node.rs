@@ -282,7 +282,7 @@ impl Node {
         background.spawn_boxed(driver::run(parts.clone(), health.clone()));
         let connection_rate = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
         let mut port = Listener::new(api, tls, process::files_for_clients(), connection_rate);
-        background.spawn_boxed(group_ports::keep(parts.clone(), port.doors()));
+        background.spawn_boxed(group_ports::keep(parts.clone(), port.extra_listeners()));
         listeners::open(&settings, &mut port, &mut background).await?;
         let server = serve(&operations, health_service, page, console, port, stopped)?;
         let about = &parts.about;

@@ -105,7 +105,7 @@ pub fn with_condition(mut report: ReportRequest, condition: NodeCondition) -> Re
 /// An update about one group for the directory's leader. A report may get lost, so the node repeats the update until the group's
 /// record changes.
 #[derive(Debug, Clone)]
-pub enum News {
+pub enum GroupUpdate {
     /// The group's state, as its leader sees it.
     Seen(Box<Sighting>),
     /// The record with this revision lists the node, which has no replica.
@@ -113,11 +113,14 @@ pub enum News {
 }
 
 /// Adds the groups' updates to a report.
-pub fn with_news(mut report: ReportRequest, updates: BTreeMap<GroupId, News>) -> ReportRequest {
+pub fn with_updates(
+    mut report: ReportRequest,
+    updates: BTreeMap<GroupId, GroupUpdate>,
+) -> ReportRequest {
     for (group, update) in updates {
         match update {
-            News::Seen(sighting) => report.groups.push(*sighting),
-            News::Absent(revision) => drop(report.absent.insert(group.0, revision)),
+            GroupUpdate::Seen(sighting) => report.groups.push(*sighting),
+            GroupUpdate::Absent(revision) => drop(report.absent.insert(group.0, revision)),
         }
     }
     report

@@ -34,18 +34,18 @@ use multiraft_engine::raft::quorum::{VoteResult, joint_vote};
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::peer::PeerRequest;
 
-pub use self::calls::{Calls, LONG_WAIT, StreamPatience};
+pub use self::calls::{Calls, LONG_WAIT, OutageTimer};
 use self::disk_space::FullDisks;
 use self::followers::Followers;
 use self::journal::Journal;
 pub use self::journal::{Change, PeerState, Topic};
-pub use self::leadership::{HAND_OVER_TIME, Leadership, Shift};
+pub use self::leadership::{Leadership, Shift, TRANSFER_TIMEOUT};
 pub use self::observations::{
-    Admission, Condition, Disk, Enrolment, Follower, Input, LedGroup, Lookups, Observations, Pace,
-    Replica, Room, Standing, Unsettled,
+    Admission, Condition, Disk, Enrolment, Follower, FreeSpace, Input, LedGroup, Lookups,
+    Observations, Pace, Replica, Standing, Unsettled,
 };
 use self::peers::Peers;
-pub use self::peers::{Question, padding_for};
+pub use self::peers::{CheckKind, padding_for};
 use self::progress::Progress;
 pub use self::progress::Scope;
 use self::readiness::Readiness;
@@ -77,8 +77,8 @@ impl Settings {
 /// An action that the node performs after a step.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Send a health check or probe to a peer. The outcome is [`Input::Responded`] or [`Input::Unanswered`].
-    Ask(NodeId, Question),
+    /// Send a health check or probe to a peer. The outcome is [`Input::Responded`] or [`Input::NoResponse`].
+    Ask(NodeId, CheckKind),
     /// Send the parts of a disk space notice to a peer, in order. The outcome is always [`Input::Notified`], even after a
     /// failure.
     Notify(NodeId, Arc<[PeerRequest]>),
@@ -200,7 +200,7 @@ impl Health {
         for input in inputs {
             match input {
                 Input::Responded(peer, health) => self.peers.on_response(now, peer, health),
-                Input::Unanswered(peer) => self.peers.on_silence(peer),
+                Input::NoResponse(peer) => self.peers.on_silence(peer),
                 Input::Notice(peer, notice) => self.full_disks.on_notice(now, peer, &notice),
                 Input::Notified(peer) => self.full_disks.on_notified(peer),
                 Input::TestPassed(group) => self.followers.on_passed(now, group),

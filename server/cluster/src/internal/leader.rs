@@ -19,7 +19,7 @@ use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{Changed, ClusterRecord, NodeRecord, Records, ReportRequest};
 use tonic::Status;
 
-use super::leading::{check_log, decide, no_leader, strangers, two_histories};
+use super::leading::{check_log, decide, no_leader, nodes_to_compare, two_histories};
 use crate::change::{BATCH_RECORDS, split};
 use crate::record::KEPT_MILLIS;
 use crate::{Directory, Now, tenures};
@@ -218,7 +218,7 @@ impl Leader {
 
     /// Returns the nodes whose copies should be compared now, and the interval until the next comparison.
     pub fn next_comparison(&mut self, own: NodeId) -> (Vec<NodeId>, Duration) {
-        let nodes = strangers(&self.directory, own);
+        let nodes = nodes_to_compare(&self.directory, own);
         self.compare_interval = match nodes[..] {
             [] => COMPARE_INTERVALS[0],
             _ => COMPARE_INTERVALS[1].min(2 * self.compare_interval),

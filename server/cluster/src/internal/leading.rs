@@ -47,7 +47,7 @@ pub(super) fn check_log(
 /// it to the other.
 ///
 /// The list includes nodes that a recovery has retired, because they may still run the former directory among themselves.
-pub fn strangers(directory: &Directory, leader: NodeId) -> Vec<NodeId> {
+pub fn nodes_to_compare(directory: &Directory, leader: NodeId) -> Vec<NodeId> {
     let catalog = directory.catalog();
     let is_retired = |node: &&NodeRecord| node.wish() == Wish::Retired;
     let is_vacant = |node: &&NodeRecord| {

@@ -21,7 +21,7 @@ use multiraft_proto::cluster::r#move::Reason;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{GroupRecord, Move, Sighting};
 
-use super::follow::{CURRENT, News};
+use super::follow::{CURRENT, GroupUpdate};
 use super::recovery::is_unrecorded;
 use super::steward::{Action, Steward, report};
 
@@ -33,7 +33,7 @@ const COPY_PERCENT: u64 = 90;
 /// The leader's next step in a move.
 enum Next {
     Change(Vec<Change>),
-    HandOver(NodeId),
+    TransferLeadership(NodeId),
     /// Holds the progress in percent, and a text that says what the move waits for.
     Wait(u64, String),
 }
@@ -105,7 +105,7 @@ impl Steward<'_> {
         } else if let Some(step) = step.filter(|_| seen.nodes == record.nodes) {
             match self.next(step, status) {
                 Next::Change(changes) => change.changes = changes,
-                Next::HandOver(target) => return Action::HandOver(target),
+                Next::TransferLeadership(target) => return Action::TransferLeadership(target),
                 Next::Wait(percent, what) => {
                     (seen.percent, seen.waits_for) = (u32::try_from(percent).unwrap_or(0), what);
                 }
@@ -115,7 +115,7 @@ impl Steward<'_> {
             return report(record, seen);
         }
         "a majority of the old and of the new voters".clone_into(&mut seen.waits_for);
-        Action::Change(change.into(), step.map(|_| News::Seen(seen.into())))
+        Action::Change(change.into(), step.map(|_| GroupUpdate::Seen(seen.into())))
     }
 
     fn next(&self, step: Move, status: &GroupStatus) -> Next {
@@ -164,7 +164,7 @@ impl Steward<'_> {
             if let Some(target) =
                 targets.max_by_key(|node| follower(status, *node).map(|it| it.matched))
             {
-                return Next::HandOver(target);
+                return Next::TransferLeadership(target);
             }
         }
         Next::Change(

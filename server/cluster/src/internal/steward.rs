@@ -28,7 +28,7 @@ use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, Sighting, Voter};
 use multiraft_proto::kv_command::{Fence, GroupName};
 
-use super::follow::News;
+use super::follow::GroupUpdate;
 use super::recovery::{epoch, is_purged_tenant, is_unrecorded};
 use crate::record::is_sealed;
 use crate::{
@@ -108,9 +108,9 @@ pub enum Action {
     Confirm,
     Propose(Bytes),
     /// Propose a membership change. If it is refused, report the update to the directory.
-    Change(Box<ConfChange>, Option<News>),
-    HandOver(NodeId),
-    Publish(News),
+    Change(Box<ConfChange>, Option<GroupUpdate>),
+    TransferLeadership(NodeId),
+    Publish(GroupUpdate),
     Stop,
     /// Export the replica to a file, and discard it if that succeeds.
     SetAside,
@@ -186,7 +186,7 @@ impl Task {
                 }
             }
             (Need::ReportAbsence, Some(record)) if waited > ABSENCE_TIME => {
-                Action::Publish(News::Absent(record.revision))
+                Action::Publish(GroupUpdate::Absent(record.revision))
             }
             _ => Action::Wait,
         })
@@ -212,7 +212,7 @@ impl Task {
         let mut seen = sighting(self.group, &status.membership, logged);
         seen.epoch = epoch(status.term);
         let Some(record) = steward.catalog.group(self.group.0) else {
-            return Action::Publish(News::Seen(seen.into()));
+            return Action::Publish(GroupUpdate::Seen(seen.into()));
         };
         if let Some(command) = steward.fence_command(record) {
             return Action::Propose(command);
@@ -275,7 +275,7 @@ fn needs_report(record: &GroupRecord, seen: &Sighting) -> bool {
 
 pub(super) fn report(record: &GroupRecord, seen: Sighting) -> Action {
     if needs_report(record, &seen) {
-        Action::Publish(News::Seen(seen.into()))
+        Action::Publish(GroupUpdate::Seen(seen.into()))
     } else {
         Action::Wait
     }

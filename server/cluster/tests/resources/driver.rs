@@ -7,8 +7,9 @@ use std::time::Duration;
 use multiraft_engine::raft::membership::Configuration;
 use multiraft_engine::types::{GroupId, Index, NodeId};
 use multiraft_server_cluster::internal::health::{
-    Action, Calls, Disk, Enrolment, Follower, HAND_OVER_TIME, Health, Input, LedGroup, Lookups,
-    Observations, Pace, Question, Replica, Scope, Settings, Shift, Standing, Unsettled, Verdicts,
+    Action, Calls, CheckKind, Disk, Enrolment, Follower, Health, Input, LedGroup, Lookups,
+    Observations, Pace, Replica, Scope, Settings, Shift, Standing, TRANSFER_TIMEOUT, Unsettled,
+    Verdicts,
 };
 use multiraft_server_cluster::internal::seats::Unhealed;
 use prost::Message;
@@ -132,7 +133,7 @@ impl World {
         let is_hung = node.ailment == Some(Ailment::Hung);
         Disk {
             has_failed: false,
-            room: node.volume.free_space(),
+            free_space: node.volume.free_space(),
             pace: if is_hung { Pace::Stuck } else { Pace::Normal },
         }
     }
@@ -192,7 +193,7 @@ impl World {
         }
     }
 
-    fn ask(&mut self, id: NodeId, peer: NodeId, question: Question) {
+    fn ask(&mut self, id: NodeId, peer: NodeId, question: CheckKind) {
         let request = question.request();
         if self.carries(id, peer, request.encoded_len()) {
             let health = request
@@ -201,17 +202,17 @@ impl World {
             let delay = Duration::from_millis(self.rng.random_range(0..500));
             self.deliver(id, delay, Input::Responded(peer, health));
         } else {
-            self.deliver(id, INQUIRY_TIMEOUT, Input::Unanswered(peer));
+            self.deliver(id, INQUIRY_TIMEOUT, Input::NoResponse(peer));
         }
     }
 
     fn shift(&mut self, id: NodeId, shift: Shift) {
         self.trace(format_args!("node {id}: {shift:?}"));
-        let end = self.now + HAND_OVER_TIME;
+        let end = self.now + TRANSFER_TIMEOUT;
         let process = &mut self.node(id).process;
         process.gives_way = shift != Shift::LeadAgain;
         process.hand_over = None;
-        if let Shift::HandOver(heirs) = shift {
+        if let Shift::TransferLeadership(heirs) = shift {
             process.hand_over = Some((heirs, end));
             self.count("hand-over");
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use multiraft_engine::space::Priority;
 use multiraft_engine::types::{GroupId, NodeId};
-use multiraft_server_cluster::internal::health::{Action, Room, Shift, Standing};
+use multiraft_server_cluster::internal::health::{Action, FreeSpace, Shift, Standing};
 
 use crate::clients::{Call, Load, Outcome};
 use crate::faults::Ailment;
@@ -48,7 +48,7 @@ pub struct Judge {
 
 impl Judge {
     pub fn on_action(&mut self, node: NodeId, action: &Action) {
-        if let Action::Shift(Shift::HandOver(_)) = action {
+        if let Action::Shift(Shift::TransferLeadership(_)) = action {
             let count = self.hand_overs.entry(node).or_default();
             *count += 1;
             assert!(
@@ -161,7 +161,7 @@ impl World {
         let mut replicas = node.replicas.values();
         let is_in_service =
             replicas.all(|it| it.standing == Standing::Current && it.leader.is_some());
-        let is_troubled = node.volume.free_space() != Room::Puts
+        let is_troubled = node.volume.free_space() != FreeSpace::Puts
             || node.replicas.values().any(|it| it.leader.is_none());
         [
             (USELESS, !(is_useless && is_ready)),
@@ -244,8 +244,8 @@ impl World {
             .replicas
             .values()
             .partition(|it| it.standing == Standing::Current);
-        let can_catch_up =
-            node.volume.free_space() == Room::Puts && behind.iter().any(|it| it.leader.is_some());
+        let can_catch_up = node.volume.free_space() == FreeSpace::Puts
+            && behind.iter().any(|it| it.leader.is_some());
         assert!(
             !current.is_empty() && !can_catch_up,
             "a node is not ready before it has caught up: node {id}"

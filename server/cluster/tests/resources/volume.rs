@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use multiraft_engine::space::{self, Account, Priority, RESERVE_BYTES};
-use multiraft_server_cluster::internal::health::Room;
+use multiraft_server_cluster::internal::health::FreeSpace;
 
 pub const MIB: u64 = 1 << 20;
 const SEGMENT_BYTES: u64 = 32 * MIB;
@@ -67,16 +67,16 @@ impl Volume {
         self.account.measure();
     }
 
-    pub fn free_space(&self) -> Room {
+    pub fn free_space(&self) -> FreeSpace {
         let levels = [
-            (Priority::Puts, Room::Puts),
-            (Priority::SharedEntries, Room::Deletions),
-            (Priority::Entries, Room::FewDeletions),
+            (Priority::Puts, FreeSpace::Puts),
+            (Priority::SharedEntries, FreeSpace::Deletions),
+            (Priority::Entries, FreeSpace::FewDeletions),
         ];
         let admitted = levels
             .into_iter()
             .find(|(priority, _)| self.account.admits(*priority));
-        admitted.map_or(Room::Nothing, |(_, room)| room)
+        admitted.map_or(FreeSpace::Nothing, |(_, room)| room)
     }
 
     /// One round of the log's background. Returns whether it has deleted spares.

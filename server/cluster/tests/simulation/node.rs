@@ -10,7 +10,7 @@ use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{ClusterRecord, NodeRecord, Records, ReportRequest, ReportResponse};
 use multiraft_server_cluster::Catalog;
 use multiraft_server_cluster::internal::RECORDS_VERSION;
-use multiraft_server_cluster::internal::follow::{self, Contact, News};
+use multiraft_server_cluster::internal::follow::{self, Contact, GroupUpdate};
 use multiraft_server_cluster::internal::seats::SEAT_STRIDE;
 use multiraft_server_cluster::internal::steward::{
     Action, JOIN_TIME, Steward, Task, changed_groups,
@@ -43,7 +43,7 @@ pub struct Node {
     tasks: BTreeMap<GroupId, (Task, Duration)>,
     /// The ends of attempts to join.
     joins: BTreeMap<GroupId, Duration>,
-    news: BTreeMap<GroupId, News>,
+    updates: BTreeMap<GroupId, GroupUpdate>,
     seen: (u32, u64),
 }
 
@@ -77,7 +77,7 @@ impl Node {
             contact: None,
             tasks: BTreeMap::new(),
             joins: BTreeMap::new(),
-            news: BTreeMap::new(),
+            updates: BTreeMap::new(),
             seen: (0, 0),
         }
     }
@@ -191,8 +191,8 @@ impl World {
 
     fn follow(&mut self, id: NodeId, phase: u64) {
         let (now, node) = (self.now(), self.nodes.get_mut(&id).unwrap());
-        let news = std::mem::take(&mut node.news);
-        if news.is_empty() && !phase.is_multiple_of(REPORT_PERIOD) {
+        let updates = std::mem::take(&mut node.updates);
+        if updates.is_empty() && !phase.is_multiple_of(REPORT_PERIOD) {
             return;
         }
         let mut report = node.report();
@@ -200,7 +200,7 @@ impl World {
             if phase.is_multiple_of(follow::UNFIT_PERIOD.as_secs() * SECOND) {
                 report.unfit = node.steward(now).unfit_voters();
             }
-            return self.exchange(id, leader, follow::with_news(report, news), 0);
+            return self.exchange(id, leader, follow::with_updates(report, updates), 0);
         }
         for peer in follow::search_targets(&node.catalog, id, self.rng.random::<u16>().into()) {
             self.exchange(id, peer, report.clone(), 1);
@@ -331,14 +331,14 @@ impl World {
                 let answer = node.engine.ask(tick, |reply| {
                     ShardInput::ChangeMembership(group, *change, reply)
                 });
-                return node.news.extend(
+                return node.updates.extend(
                     refusal
                         .filter(|_| matches!(answer, Some(Err(_))))
-                        .map(|news| (group, news)),
+                        .map(|update| (group, update)),
                 );
             }
-            Action::HandOver(heir) => ShardInput::TransferLeadership(group, heir),
-            Action::Publish(news) => return node.news.extend([(group, news)]),
+            Action::TransferLeadership(heir) => ShardInput::TransferLeadership(group, heir),
+            Action::Publish(update) => return node.updates.extend([(group, update)]),
             Action::Stop => {
                 node.engine.shard.cast_out(group);
                 return self.judge.on_stop(id, group);

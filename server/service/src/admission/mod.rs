@@ -90,13 +90,13 @@ const MAX_AUDITED_CALLS: usize = 30;
 /// Threads that may look up the sender of a write, for one group.
 const MAX_IDENTITY_LOOKUPS: usize = 2;
 /// Expensive writes of one group that may be admitted and not yet applied.
-pub(crate) const MOST_EXPENSIVE_WRITES: usize = 8;
+pub(crate) const MAX_EXPENSIVE_WRITES: usize = 8;
 /// Threads that may wait for the disk, for one [`Lane`] of a group. The node has several hundred.
-pub(crate) const MOST_STORE_READS: usize = 4;
+pub(crate) const MAX_STORE_READS: usize = 4;
 /// Concurrent exports and imports of one group. The limit leaves capacity for other groups.
-pub(crate) const MOST_BACKUPS_OF_GROUP: usize = 2;
+pub(crate) const MAX_BACKUPS_PER_GROUP: usize = 2;
 /// Concurrent exports and imports of the node. Each holds a blocking thread, which store reads need too.
-pub(crate) const MOST_BACKUPS: usize = 16;
+pub(crate) const MAX_BACKUPS: usize = 16;
 
 /// All budgets and limits of a node.
 #[derive(Debug)]
@@ -156,15 +156,15 @@ impl Admission {
             responses,
             growth: Growth::default(),
             identity_lookups: ConcurrencyLimit::new(MAX_IDENTITY_LOOKUPS),
-            expensive_writes: ConcurrencyLimit::new(MOST_EXPENSIVE_WRITES),
-            store_reads: ConcurrencyLimit::new(MOST_STORE_READS),
+            expensive_writes: ConcurrencyLimit::new(MAX_EXPENSIVE_WRITES),
+            store_reads: ConcurrencyLimit::new(MAX_STORE_READS),
             password_hashes: NestedLimit {
                 group: ConcurrencyLimit::new(1),
                 node: ConcurrencyLimit::new((cores / 2).max(1)), // half of the cores stay free, however many clients log in
             },
             backups: NestedLimit {
-                group: ConcurrencyLimit::new(MOST_BACKUPS_OF_GROUP),
-                node: ConcurrencyLimit::new(MOST_BACKUPS),
+                group: ConcurrencyLimit::new(MAX_BACKUPS_PER_GROUP),
+                node: ConcurrencyLimit::new(MAX_BACKUPS),
             },
         })
     }

@@ -20,5 +20,6 @@ type Reply<T> = Result<tonic::Response<T>, tonic::Status>;
 
 /// Returns how long a call may wait for other nodes.
 fn call_timeout<T>(request: &tonic::Request<T>) -> std::time::Duration {
-    crate::groups::convert::patience(request.metadata()).unwrap_or(crate::operations::PATIENCE)
+    crate::groups::convert::patience(request.metadata())
+        .unwrap_or(crate::operations::OPERATION_TIMEOUT)
 }

@@ -9,7 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{ReportRequest, ReportResponse};
-use multiraft_server_cluster::internal::follow::{self, CURRENT, Contact, News};
+use multiraft_server_cluster::internal::follow::{self, CURRENT, Contact, GroupUpdate};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Agent;
@@ -25,7 +25,7 @@ const SIZE_STEP: u64 = 64 << 10;
 
 impl Agent {
     /// Queues an update about a group for the next report to the directory's leader.
-    pub(super) fn publish(&self, group: GroupId, update: News) {
+    pub(super) fn publish(&self, group: GroupId, update: GroupUpdate) {
         self.outbox.0.lock().insert(group, update);
         self.outbox.1.notify_one();
     }
@@ -190,7 +190,7 @@ impl Agent {
             let report = ReportRequest {
                 group_bytes: group_bytes.clone(),
                 unfit,
-                ..follow::with_news(self.report(true).await, groups)
+                ..follow::with_updates(self.report(true).await, groups)
             };
             if self.exchange(leader, report).await.is_some() {
                 reported.extend(group_bytes);

@@ -349,7 +349,7 @@ impl Leader {
         if !request.is_dry_run {
             self.write(Input::Enrol(adoption.nodes.clone())).await?;
             let own = self.agent.node.about.node;
-            let silent = leading::strangers(self.core.lock().directory(), own);
+            let silent = leading::nodes_to_compare(self.core.lock().directory(), own);
             drop(timeout(PROPAGATION_TIMEOUT, self.notify(silent)).await);
             self.await_reports().await;
             self.agent.await_records(&found).await;

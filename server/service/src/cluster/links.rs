@@ -62,7 +62,7 @@ pub(crate) enum Lane {
 type Key = (NodeId, Lane);
 
 /// Why a forwarded call has no response.
-pub(crate) enum Unanswered {
+pub(crate) enum CallFailure {
     /// The peer has not received the call.
     NotSent,
     /// As `NotSent`, but the peer may only be slow: a dial or a ping is overdue.
@@ -94,22 +94,22 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Sends a call, and waits for the head of its response.
-    pub async fn call(mut self, request: Request<Body>) -> Result<Response<Body>, Unanswered> {
+    pub async fn call(mut self, request: Request<Body>) -> Result<Response<Body>, CallFailure> {
         match self.sender.try_send_request(request).await {
             Ok(response) => Ok(response.map(Body::new)),
-            Err(error) if error.message().is_some() => Err(Unanswered::NotSent),
-            Err(_) => Err(Unanswered::Lost),
+            Err(error) if error.message().is_some() => Err(CallFailure::NotSent),
+            Err(_) => Err(CallFailure::Lost),
         }
     }
 
     /// As [`Self::call`], for a call that is safe to repeat at another member.
     /// The call is abandoned as soon as the peer counts as down.
-    pub async fn try_call(self, request: Request<Body>) -> Result<Response<Body>, Unanswered> {
+    pub async fn try_call(self, request: Request<Body>) -> Result<Response<Body>, CallFailure> {
         let mut is_down = self.is_down.subscribe();
         tokio::select! {
             biased;
-            called = self.call(request) => called.map_err(|_| Unanswered::NotSent),
-            _ = is_down.wait_for(|is_down| *is_down) => Err(Unanswered::Overdue),
+            called = self.call(request) => called.map_err(|_| CallFailure::NotSent),
+            _ = is_down.wait_for(|is_down| *is_down) => Err(CallFailure::Overdue),
         }
     }
 }
@@ -135,7 +135,7 @@ impl Service<Request<tonic::body::Body>> for Channel {
             let key = (peer, Lane::Control);
             let called = match links.open(key, links.link(key), &address).await {
                 Some(connection) => connection.call(request.map(Body::new)).await,
-                None => Err(Unanswered::NotSent),
+                None => Err(CallFailure::NotSent),
             };
             called.map_err(|_| Status::unavailable(format!("node {peer} does not answer")))
         })
@@ -184,18 +184,22 @@ impl Links {
     }
 
     /// Returns a tunnel for a forwarded call. It does not wait for a peer that counts as down.
-    pub async fn connect(&self, key: Key, address: &PeerAddress) -> Result<Connection, Unanswered> {
+    pub async fn connect(
+        &self,
+        key: Key,
+        address: &PeerAddress,
+    ) -> Result<Connection, CallFailure> {
         let shared = self.link(key);
         let mut is_down = shared.is_down.subscribe();
         let connection = tokio::select! {
             biased;
-            opened = self.open(key, shared, address) => opened.ok_or(Unanswered::NotSent)?,
-            _ = is_down.wait_for(|is_down| *is_down) => return Err(Unanswered::Overdue),
+            opened = self.open(key, shared, address) => opened.ok_or(CallFailure::NotSent)?,
+            _ = is_down.wait_for(|is_down| *is_down) => return Err(CallFailure::Overdue),
         };
         let is_overdue = *is_down.borrow();
         (!is_overdue)
             .then_some(connection)
-            .ok_or(Unanswered::Overdue)
+            .ok_or(CallFailure::Overdue)
     }
 
     fn link(&self, key: Key) -> SharedLink {

@@ -36,7 +36,7 @@ use multiraft_proto::cluster::{
 };
 use multiraft_server_client::NOT_ENROLLED;
 use multiraft_server_cluster::internal::RECORDS_VERSION;
-use multiraft_server_cluster::internal::follow::{CURRENT, News};
+use multiraft_server_cluster::internal::follow::{CURRENT, GroupUpdate};
 use multiraft_server_cluster::internal::leading::{no_leader, two_histories};
 use multiraft_server_cluster::{address, position};
 use multiraft_transport::socket::is_wildcard;
@@ -67,7 +67,7 @@ pub(crate) struct Agent {
     /// Set while this node leads the directory.
     leading: Mutex<Option<Arc<Leader>>>,
     /// The updates about groups that are queued for the directory's leader, and the signal that one was added.
-    outbox: (Mutex<BTreeMap<GroupId, News>>, Notify),
+    outbox: (Mutex<BTreeMap<GroupId, GroupUpdate>>, Notify),
     /// Wakes the steward for replicas that were started manually.
     new_replicas: Notify,
     /// The start time and the result of the last read barrier in [`Self::confirm`].

@@ -166,12 +166,12 @@ impl Agent {
             }
             Action::Change(change, refusal) => {
                 let changed = timeout(2 * CURRENT, host.change_membership(group, *change)).await?;
-                if let Some(news) = refusal.filter(|_| changed.is_err()) {
-                    self.publish(group, news);
+                if let Some(update) = refusal.filter(|_| changed.is_err()) {
+                    self.publish(group, update);
                 }
             }
-            Action::HandOver(successor) => host.transfer_leadership(group, successor),
-            Action::Publish(news) => self.publish(group, news),
+            Action::TransferLeadership(successor) => host.transfer_leadership(group, successor),
+            Action::Publish(update) => self.publish(group, update),
             Action::Stop => host.cast_out(group),
             Action::SetAside => {
                 self.export_outcast(group).await?;

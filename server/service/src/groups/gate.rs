@@ -655,7 +655,7 @@ pub(crate) fn txn_bytes(txn: &TxnRequest) -> usize {
 }
 
 /// Returns the error for a write that has taken effect, but whose response is too large.
-pub(crate) fn unanswered() -> Status {
+pub(crate) fn response_too_large() -> Status {
     Status::resource_exhausted(
         "multiraft: the request has taken effect, but what it has read is too large to be answered",
     )
@@ -713,7 +713,7 @@ fn is_refused_if_corrupt(request: &command::Request) -> bool {
 fn mismatched(group: GroupId, response: &Response) -> Status {
     match response {
         Response::Skipped => return BackendError::Timeout.into(),
-        Response::Unanswered => return unanswered(),
+        Response::Unanswered => return response_too_large(),
         _ => {}
     }
     tracing::error!(%group, ?response, "the outcome is not that of the request");

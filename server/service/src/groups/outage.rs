@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use multiraft_engine::types::GroupId;
-use multiraft_server_cluster::internal::health::StreamPatience;
+use multiraft_server_cluster::internal::health::OutageTimer;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -109,7 +109,7 @@ impl OutageMonitor {
 
 /// The outage of a group, as one stream has seen it.
 #[derive(Debug, Default)]
-pub struct Outage(StreamPatience);
+pub struct Outage(OutageTimer);
 
 impl Outage {
     /// Records the result of a check. Returns its error if the stream must end: when the outage has lasted too long, the group

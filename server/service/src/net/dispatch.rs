@@ -48,9 +48,9 @@ use tonic::codegen::{BoxFuture, Service};
 use self::responses::{hosted, refused};
 use super::authority;
 use super::cork::Corked;
-use super::door::Protocols;
 use super::forward::{self, Credentials, ForwardTarget, Forwarder, Protocol};
 use super::gateway::{self, Endpoint};
+use super::listen_options::Protocols;
 use super::listener::Listener;
 use crate::access::{Principal, SharedAccess, audit_refusal};
 use crate::admission::address::Outcome;
@@ -494,7 +494,7 @@ pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
             Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
         };
         let certificate_invalid = port.certificate_invalid(&connection);
-        let closed = Box::pin(connection.door.closed());
+        let closed = Box::pin(connection.options.closed());
         let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
         let batches = Arc::<Batches>::default();
         connection.pace(Arc::clone(&batches));
@@ -502,8 +502,8 @@ pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
             dispatcher: Arc::clone(&dispatcher),
             principal: Principal::new(access, connection.certificate.clone()),
             from: connection.from,
-            group: connection.door.group,
-            protocols: connection.door.protocols,
+            group: connection.options.group,
+            protocols: connection.options.protocols,
             usage: dispatcher
                 .admission
                 .connections

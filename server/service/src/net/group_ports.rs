@@ -11,7 +11,7 @@ use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::GroupId;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::door::{Door, ExtraListeners};
+use super::listen_options::{ExtraListeners, ListenOptions};
 use crate::groups::route::host_of;
 use crate::groups::{Backend, NodeParts};
 
@@ -19,7 +19,7 @@ use crate::groups::{Backend, NodeParts};
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// Opens and closes ports to match the groups' options, until the future is dropped.
-pub(crate) async fn keep(node: NodeParts, doors: ExtraListeners) {
+pub(crate) async fn keep(node: NodeParts, extra_listeners: ExtraListeners) {
     let backend = node.gate.backend();
     let (mut port_changes, mut records) =
         (node.host.machine().ports(), backend.records().changes());
@@ -51,8 +51,10 @@ pub(crate) async fn keep(node: NodeParts, doors: ExtraListeners) {
                 }
                 let shifted = backend.shifted_port(port)?;
                 if let Entry::Vacant(vacant) = open.entry((group, port)) {
-                    let door = Door::of_group(group);
-                    let accepting = doors.clone().accept(backend.listen(port).await?, door);
+                    let options = ListenOptions::of_group(group);
+                    let accepting = extra_listeners
+                        .clone()
+                        .accept(backend.listen(port).await?, options);
                     vacant.insert(tasks.spawn(accepting));
                 }
                 let host = host_of(&node.about.api_address)

@@ -30,7 +30,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use super::authority::Escaper;
-use super::door::{Accepted, Door, ExtraListeners, Io, accept};
+use super::listen_options::{Accepted, ExtraListeners, Io, ListenOptions, accept};
 use crate::access::certificate::ClientCertificate;
 use crate::access::chain::without_unrelated;
 use crate::access::tls::{Certificates, handshake_failure};
@@ -47,9 +47,9 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub(crate) struct Listener {
     incoming: Bound,
     /// The options of the address of `incoming`.
-    pub door: Door,
+    pub options: ListenOptions,
     /// The connections of additional listen addresses. They share all limits.
-    others: (ExtraListeners, mpsc::Receiver<(Accepted, Door)>),
+    others: (ExtraListeners, mpsc::Receiver<(Accepted, ListenOptions)>),
     certificates: Option<Certificates>,
     connection_rate: ConnectionRate,
     handshakes: JoinSet<io::Result<Connection>>,
@@ -61,7 +61,7 @@ pub(crate) struct Listener {
 /// A connection that has finished its handshake.
 pub(crate) struct Connection {
     pub from: SocketAddr,
-    pub door: Door,
+    pub options: ListenOptions,
     pub certificate: Option<ClientCertificate>,
     /// The bytes sent since the counter was last reset.
     pub written: Arc<AtomicU64>,
@@ -93,7 +93,7 @@ impl Connection {
     fn new(from: SocketAddr, stream: Box<dyn Io>) -> Self {
         Self {
             from,
-            door: Door::default(),
+            options: ListenOptions::default(),
             certificate: None,
             written: Arc::default(),
             chain: Arc::default(),
@@ -169,7 +169,7 @@ impl Listener {
         let slots = ConnectionSlots::new(files);
         Self {
             incoming: listener.into(),
-            door: Door::default(),
+            options: ListenOptions::default(),
             others: (ExtraListeners(sender, slots.budget()), others),
             certificates,
             connection_rate,
@@ -180,7 +180,7 @@ impl Listener {
         }
     }
 
-    pub fn doors(&self) -> ExtraListeners {
+    pub fn extra_listeners(&self) -> ExtraListeners {
         self.others.0.clone()
     }
 
@@ -190,12 +190,12 @@ impl Listener {
             let finished = tokio::select! {
                 biased;
                 Some(finished) = self.handshakes.join_next() => finished,
-                Some((stream, door)) = self.others.1.recv() => {
-                    self.begin_handshake(stream, door);
+                Some((stream, options)) = self.others.1.recv() => {
+                    self.begin_handshake(stream, options);
                     continue;
                 }
                 stream = accept(&self.incoming) => {
-                    self.begin_handshake(stream, self.door.clone());
+                    self.begin_handshake(stream, self.options.clone());
                     continue;
                 }
             };
@@ -230,7 +230,7 @@ impl Listener {
         }
     }
 
-    fn begin_handshake(&mut self, (stream, from): Accepted, mut door: Door) {
+    fn begin_handshake(&mut self, (stream, from): Accepted, mut options: ListenOptions) {
         let mut slot = self.slots.handshakes.admit(from.ip());
         let tls = self.certificates.as_ref().map(Certificates::acceptor);
         let (paid, time) = (
@@ -239,14 +239,14 @@ impl Listener {
         );
         let handshaking = async move {
             let is_throttled = timeout(time, paid).await?;
-            timeout(time, door.detect_scheme(&stream)).await??;
-            let (stream, tls) = (Box::new(stream), tls.filter(|_| !door.is_plain));
+            timeout(time, options.detect_scheme(&stream)).await??;
+            let (stream, tls) = (Box::new(stream), tls.filter(|_| !options.is_plain));
             let mut connection =
                 timeout(time, handshake(stream, from, tls, is_throttled)).await??;
-            if door.is_plain {
+            if options.is_plain {
                 connection.certificate = Some(ClientCertificate::nameless());
             }
-            connection.door = door;
+            connection.options = options;
             Ok(connection)
         };
         self.handshakes.spawn(async move {
@@ -408,7 +408,7 @@ mod tests {
         let further = bind().await;
         tokio::select! {
             biased;
-            () = port.doors().accept(further, Door::default()) => panic!("it has ended"),
+            () = port.extra_listeners().accept(further, ListenOptions::default()) => panic!("it has ended"),
             () = async { assert_eq!(free(), before - 1) } => {}
         }
         assert_eq!(free(), before);

@@ -10,7 +10,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use super::{NodeError, host_and_port};
 use crate::api::http::metrics::{self, Metrics};
 use crate::config::{EtcdMember, Listen, NodeSettings};
-use crate::net::door::{Door, Protocols};
+use crate::net::listen_options::{ListenOptions, Protocols};
 use crate::net::listener::Listener;
 
 /// The service of a listener and the flag that sets its port, for error messages.
@@ -57,7 +57,7 @@ async fn listen_further(
 }
 
 /// Returns the protocols and the TLS mode for one address of an etcd member. An address may be listed with both schemes.
-fn door(member: &EtcdMember, host: &str, port: u16) -> Door {
+fn listen_options(member: &EtcdMember, host: &str, port: u16) -> ListenOptions {
     let is_here = |one: &Listen| one.host == host && one.port == port;
     let has = |has_tls| {
         member
@@ -65,13 +65,13 @@ fn door(member: &EtcdMember, host: &str, port: u16) -> Door {
             .iter()
             .any(|one| is_here(one) && one.has_tls == has_tls)
     };
-    let mut door = Door::default();
-    door.protocols = Protocols {
+    let mut options = ListenOptions::default();
+    options.protocols = Protocols {
         lacks_gateway: member.lacks_gateway,
         is_http_only: member.http_only.iter().any(is_here),
     };
-    (door.is_plain, door.detects_tls) = (has(false), has(false) && has(true));
-    door
+    (options.is_plain, options.detects_tls) = (has(false), has(false) && has(true));
+    options
 }
 
 /// Configures the API's main listener for an etcd member, and spawns a listener for each of its further client URLs.
@@ -83,17 +83,17 @@ pub(super) async fn open(
     let (Some(member), config) = (settings.mode.member(), &settings.config) else {
         return Ok(());
     };
-    port.door = door(member, &config.api_host, config.api_port);
-    port.door.is_plain &= config.tls.is_some();
+    port.options = listen_options(member, &config.api_host, config.api_port);
+    port.options.is_plain &= config.tls.is_some();
     let mut bound = BTreeSet::from([(&config.api_host, config.api_port)]);
     for address in &member.listeners {
         if bound.insert((&address.host, address.port))
             && let Some(listener) = listen_further(settings, address, API).await?
         {
-            tasks.spawn(
-                port.doors()
-                    .accept(listener, door(member, &address.host, address.port)),
-            );
+            tasks.spawn(port.extra_listeners().accept(
+                listener,
+                listen_options(member, &address.host, address.port),
+            ));
         }
     }
     Ok(())

@@ -31,7 +31,7 @@ use tonic::{Status, Streaming};
 
 use self::upload::Upload;
 use super::{Operations, POLL_INTERVAL};
-use crate::admission::{MOST_BACKUPS, MOST_BACKUPS_OF_GROUP};
+use crate::admission::{MAX_BACKUPS, MAX_BACKUPS_PER_GROUP};
 use crate::error::BackendError;
 use crate::groups::{Backend, convert};
 use crate::methods::ETCD_VERSION;
@@ -142,9 +142,9 @@ impl Operations {
         };
         let limit = &self.node.gate.admission.backups;
         let of_group = limit.group.try_take(group);
-        let of_group = of_group.ok_or_else(|| taken(MOST_BACKUPS_OF_GROUP, "of the group"))?;
+        let of_group = of_group.ok_or_else(|| taken(MAX_BACKUPS_PER_GROUP, "of the group"))?;
         let permit = limit.node.try_take(());
-        let permit = permit.ok_or_else(|| taken(MOST_BACKUPS, "of groups"))?;
+        let permit = permit.ok_or_else(|| taken(MAX_BACKUPS, "of groups"))?;
         Ok((permit, of_group))
     }
 

@@ -7,7 +7,7 @@ use multiraft_engine::types::{GroupId, Index, NodeId};
 use multiraft_proto::admin::{DrainResponse, KeptLeadership};
 use tonic::Status;
 
-use super::{Operations, PATIENCE};
+use super::{OPERATION_TIMEOUT, Operations};
 use crate::groups::convert;
 
 impl Operations {
@@ -43,7 +43,7 @@ impl Operations {
 
     /// Transfers all leaderships of this node, concurrently.
     pub async fn drain(&self) -> DrainResponse {
-        let HandedOver { moved, kept } = self.node.host.drain(PATIENCE).await;
+        let HandedOver { moved, kept } = self.node.host.drain(OPERATION_TIMEOUT).await;
         let kept = kept.into_iter().map(|(group, reason)| KeptLeadership {
             group_id: group.0,
             reason: reason.to_owned(),

@@ -17,7 +17,7 @@ use multiraft_proto::node::MemberConfig;
 use multiraft_server_cluster::internal::recovery::check_survivor;
 use tonic::Status;
 
-use super::{Operations, PATIENCE};
+use super::{OPERATION_TIMEOUT, Operations};
 use crate::groups::convert::{self, role_of};
 
 /// The pause between two attempts at a change that the leader does not accept yet.
@@ -196,7 +196,7 @@ impl Operations {
                 tokio::time::sleep(RETRY_PERIOD).await;
             }
         };
-        let asked = tokio::time::timeout(PATIENCE, asking).await;
+        let asked = tokio::time::timeout(OPERATION_TIMEOUT, asking).await;
         asked.unwrap_or_else(|_| {
             let reason = reason.unwrap_or_else(|| "the leader did not answer".to_owned());
             Err(Status::unavailable(format!(

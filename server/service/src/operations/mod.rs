@@ -32,7 +32,7 @@ use crate::cluster::Agent;
 use crate::groups::NodeParts;
 
 /// How long an operation waits for its result, unless its client gives up sooner.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between two polls of a group's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of polls after which a request is repeated. A leader abandons a leadership transfer after an election timeout.
@@ -67,7 +67,7 @@ impl Operations {
         found.ok_or_else(|| Status::not_found(format!("group {group} is not on this node")))
     }
 
-    /// Repeats a request until the group's status satisfies the predicate, for at most [`PATIENCE`].
+    /// Repeats a request until the group's status satisfies the predicate, for at most [`OPERATION_TIMEOUT`].
     async fn request_until(
         &self,
         group: GroupId,
@@ -93,7 +93,7 @@ impl Operations {
                 "group {group} did not get there: look at its status"
             ))
         };
-        tokio::time::timeout(PATIENCE, polling)
+        tokio::time::timeout(OPERATION_TIMEOUT, polling)
             .await
             .map_err(too_long)?
     }

@@ -30,7 +30,7 @@ const MAX_READING_AGE: Duration = Duration::from_secs(600);
 /// The polling state of one peer.
 #[derive(Default)]
 struct Peer {
-    asked: Option<Instant>,
+    requested_at: Option<Instant>,
     has_responded: bool,
     /// The last reading of the peer's clock. A peer of an earlier release gives none.
     reading: Option<Reading>,
@@ -65,8 +65,8 @@ async fn round(node: &NodeParts, peers: &mut BTreeMap<NodeId, Peer>) {
     let asking = choose(node, connected).into_iter().map(|(id, address)| {
         let mut peer = peers.remove(&id).unwrap_or_default();
         peer.reading
-            .take_if(|it| it.asked.elapsed() > MAX_READING_AGE);
-        let is_due = peer.asked.is_none_or(|at| at.elapsed() > PERIOD)
+            .take_if(|it| it.requested_at.elapsed() > MAX_READING_AGE);
+        let is_due = peer.requested_at.is_none_or(|at| at.elapsed() > PERIOD)
             || peer.reading.is_some_and(|it| !it.agrees())
             || (!peer.has_responded && connected.contains(&id));
         async move {
@@ -100,18 +100,18 @@ impl Peer {
             subject: Some(Subject::Clock(true)),
             ..PeerRequest::default()
         };
-        let (request, asked) = (request.encode_to_vec(), Instant::now());
+        let (request, requested_at) = (request.encode_to_vec(), Instant::now());
         let response = node
             .transport
             .inquire(id, address, &request, REQUEST_TIMEOUT)
             .await;
-        (self.asked, self.has_responded) = (Some(asked), response.is_ok());
+        (self.requested_at, self.has_responded) = (Some(requested_at), response.is_ok());
         if let Ok(response) = response {
             let micros = Clock::decode(&response[..]).unwrap_or_default().micros;
             self.reading = micros.map(|micros| Reading {
                 shown: Duration::from_micros(micros),
-                asked,
-                answered: Instant::now(),
+                requested_at,
+                responded_at: Instant::now(),
             });
         }
     }

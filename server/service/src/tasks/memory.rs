@@ -58,7 +58,8 @@ pub(crate) async fn watch(node: NodeParts) {
         let shares = MemoryShares::beside(&admission.settings, limit.bytes, memory.index_bytes);
         admission.resize(&shares);
 
-        let interval = Duration::from_millis(memory.room_bytes() / GROWTH_BYTES_PER_MILLISECOND);
+        let interval =
+            Duration::from_millis(memory.headroom_bytes() / GROWTH_BYTES_PER_MILLISECOND);
         tokio::time::sleep(interval.clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
     }
 }

@@ -75,7 +75,7 @@ pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), F
         defer_output_error(create_planned(directory, &planned, &args, &flags).await)?;
     }
     for group in by_hand {
-        defer_output_error(create_by_hand(directory.as_ref(), group, &args, &flags).await)?;
+        defer_output_error(create_manually(directory.as_ref(), group, &args, &flags).await)?;
     }
     output_error.map_or(Ok(()), Err)
 }
@@ -118,7 +118,7 @@ async fn create_planned(
     }
 }
 
-async fn create_by_hand(
+async fn create_manually(
     directory: Option<&Directory>,
     group: &GroupRef,
     args: &CreateArgs,

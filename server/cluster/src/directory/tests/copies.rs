@@ -3,7 +3,7 @@
 use multiraft_engine::types::NodeId;
 
 use super::*;
-use crate::internal::leading::strangers;
+use crate::internal::leading::nodes_to_compare;
 
 #[test]
 fn a_copy_has_news_for_exactly_the_earlier_ones() {
@@ -45,7 +45,7 @@ fn a_recovery_revives_its_founder_and_retires_and_informs_the_lost() {
         };
         assert_eq!(wishes, [founder, wish, Wish::Retired]);
         let [leader, others @ ..] = [1, 2, 3].map(|id| NodeId::new(id).unwrap());
-        assert_eq!(strangers(&directory, leader), others, "{wish:?}");
+        assert_eq!(nodes_to_compare(&directory, leader), others, "{wish:?}");
     }
 }
 

@@ -10,7 +10,7 @@ use multiraft_engine::shard::{FollowerStatus, GroupStatus};
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 
 use super::*;
-use crate::internal::follow::News;
+use crate::internal::follow::GroupUpdate;
 use crate::internal::names::{is_stopped, named};
 use crate::internal::recovery::{check_survivor, is_export_kept};
 use crate::internal::steward::{Action, Logged, Replicas, Steward, Task};
@@ -238,7 +238,9 @@ fn the_progress_of_a_move_follows_its_copy() {
             ..Replica::default()
         };
         match replica.lead(&directory, true) {
-            Action::Publish(News::Seen(seen)) => assert_eq!(seen.percent, want, "{copied:?}"),
+            Action::Publish(GroupUpdate::Seen(seen)) => {
+                assert_eq!(seen.percent, want, "{copied:?}")
+            }
             action => panic!("{copied:?}: {action:?}"),
         }
     }

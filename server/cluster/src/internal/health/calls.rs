@@ -78,9 +78,9 @@ impl Calls {
 
 /// The first and last time at which one stream found its replica out of service.
 #[derive(Debug, Default)]
-pub struct StreamPatience(Option<(Duration, Duration)>);
+pub struct OutageTimer(Option<(Duration, Duration)>);
 
-impl StreamPatience {
+impl OutageTimer {
     /// Records that the replica is out of service. Returns whether the outage has lasted long enough to end the stream.
     pub fn on_outage(&mut self, now: Duration) -> bool {
         let unbroken = self

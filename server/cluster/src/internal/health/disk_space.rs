@@ -18,7 +18,7 @@ use multiraft_proto::peer::PeerRequest;
 
 use super::progress::Progress;
 use super::timing::Backoff;
-use super::{Action, LedGroup, Room, StepContext, Verdicts, is_quorum};
+use super::{Action, FreeSpace, LedGroup, StepContext, Verdicts, is_quorum};
 use crate::is_directory;
 
 /// How often a node repeats its notice while the notice reports a lack of space.
@@ -170,7 +170,7 @@ impl FullDisks {
         );
 
         let (needing, mut declined) = self.divide_groups(at, verdicts);
-        if needing.is_empty() || at.seen.disk.room < Room::FewDeletions {
+        if needing.is_empty() || at.seen.disk.free_space < FreeSpace::FewDeletions {
             declined.clear();
         }
         self.needing = Arc::new(needing);

@@ -16,7 +16,7 @@ use super::Condition;
 use super::timing::Backoff;
 
 /// The time limit for one attempt to transfer the leaderships. All delays between attempts start from this value.
-pub const HAND_OVER_TIME: Duration = Duration::from_secs(5);
+pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between two searches for a group whose leadership can be transferred.
 const SEARCH_PERIOD: Duration = Duration::from_secs(1);
 /// The number of consecutive outages that can be chance, and cause no delay.
@@ -31,8 +31,8 @@ const RESET_TIME: Duration = Duration::from_secs(60);
 pub enum Shift {
     /// The node stops asking for the leadership of any group.
     GiveWay,
-    /// The node transfers its leaderships to these peers, for up to [`HAND_OVER_TIME`]. Any later shift cancels the transfers.
-    HandOver(BTreeSet<NodeId>),
+    /// The node transfers its leaderships to these peers, for up to [`TRANSFER_TIMEOUT`]. Any later shift cancels the transfers.
+    TransferLeadership(BTreeSet<NodeId>),
     /// The node asks again for the leadership of the groups whose preferred leader it is.
     LeadAgain,
 }
@@ -92,9 +92,9 @@ impl Leadership {
             outage.known_targets.extend(targets);
             outage.next_search = now + SEARCH_PERIOD;
             if can_move() {
-                outage.attempts.on_attempt(now, HAND_OVER_TIME);
+                outage.attempts.on_attempt(now, TRANSFER_TIMEOUT);
                 outage.has_transferred = true;
-                shifts.push(Shift::HandOver(targets.clone()));
+                shifts.push(Shift::TransferLeadership(targets.clone()));
             }
         }
         shifts
@@ -123,7 +123,7 @@ impl Leadership {
 
     fn delay(&self) -> Duration {
         match self.outages.checked_sub(UNDELAYED_OUTAGES) {
-            Some(doublings) => HAND_OVER_TIME * (1 << doublings.min(MAX_DOUBLINGS)),
+            Some(doublings) => TRANSFER_TIMEOUT * (1 << doublings.min(MAX_DOUBLINGS)),
             None => Duration::ZERO,
         }
     }

@@ -55,7 +55,7 @@ pub trait Lookups {
 pub enum Input {
     /// A peer's response. The health is `None` for a probe, and for a peer of an older release.
     Responded(NodeId, Option<PeerHealth>),
-    Unanswered(NodeId),
+    NoResponse(NodeId),
     Notice(NodeId, Box<PeerRequest>),
     Notified(NodeId),
     TestPassed(GroupId),
@@ -67,13 +67,13 @@ pub enum Input {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Disk {
     pub has_failed: bool,
-    pub room: Room,
+    pub free_space: FreeSpace,
     pub pace: Pace,
 }
 
 /// The writes for which a disk has free space, from most space to least.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Room {
+pub enum FreeSpace {
     #[default]
     Puts,
     /// Deletions and the entries that leaders send, but no puts from this node's clients.
@@ -110,7 +110,7 @@ impl Disk {
     pub fn condition(self) -> Condition {
         if self.has_failed {
             Condition::Failed
-        } else if self.room == Room::Nothing {
+        } else if self.free_space == FreeSpace::Nothing {
             Condition::Full
         } else if self.pace == Pace::Stuck {
             Condition::Stuck
@@ -122,7 +122,7 @@ impl Disk {
     }
 
     pub fn refuses_puts(self) -> bool {
-        self.room != Room::Puts
+        self.free_space != FreeSpace::Puts
     }
 
     /// Whether the disk is full, slow or failed, so that peers should transfer no leadership to this node.

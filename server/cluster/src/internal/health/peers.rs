@@ -26,14 +26,14 @@ const SILENT_PROBES: u32 = 3;
 
 /// The kind of request that is sent to a peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Question {
+pub enum CheckKind {
     #[default]
     Health,
     /// The smallest request, with an empty response.
     Probe,
 }
 
-impl Question {
+impl CheckKind {
     pub fn request(self) -> PeerRequest {
         match self {
             Self::Health => PeerRequest {
@@ -65,7 +65,7 @@ pub(super) struct Peers(BTreeMap<NodeId, Peer>);
 #[derive(Debug, Default)]
 struct Peer {
     /// The kind of the request in flight, or of the next request if none is in flight.
-    check: Question,
+    check: CheckKind,
     in_flight_since: Option<Duration>,
     due: Duration,
     /// The response to the last health check.
@@ -101,15 +101,15 @@ impl Peers {
     pub fn on_response(&mut self, now: Duration, node: NodeId, health: Option<PeerHealth>) {
         let (peer, asked_at) = self.finish_request(node);
         match peer.check {
-            Question::Health => {
+            CheckKind::Health => {
                 *peer = Peer {
                     due: peer.due,
                     response: Some(Response { asked_at, health }),
                     ..Peer::default()
                 };
             }
-            Question::Probe => {
-                peer.check = Question::Health;
+            CheckKind::Probe => {
+                peer.check = CheckKind::Health;
                 peer.due = now;
             }
         }
@@ -119,11 +119,11 @@ impl Peers {
         let (peer, _) = self.finish_request(node);
         match (&mut peer.failure, peer.check) {
             (None, _) => peer.failure = Some(Failure::default()),
-            (Some(failure), Question::Health) => {
+            (Some(failure), CheckKind::Health) => {
                 failure.rounds = failure.rounds.saturating_add(1);
                 failure.failed_probes = 0;
             }
-            (Some(failure), Question::Probe) => {
+            (Some(failure), CheckKind::Probe) => {
                 failure.failed_probes = failure.failed_probes.saturating_add(1);
                 if failure.failed_probes >= SILENT_PROBES {
                     failure.rounds = 0;
@@ -131,7 +131,7 @@ impl Peers {
             }
         }
         peer.response = None;
-        peer.check = Question::Probe;
+        peer.check = CheckKind::Probe;
     }
 
     /// Ends a peer's request in flight. Returns the peer, and the time at which the request was sent.

@@ -14,7 +14,7 @@ use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::GroupId;
 
 use super::timing::Onsets;
-use super::{Action, Admission, Enrolment, Replica, Room, Standing, StepContext, Verdicts};
+use super::{Action, Admission, Enrolment, FreeSpace, Replica, Standing, StepContext, Verdicts};
 use crate::internal::leading::two_histories;
 use crate::internal::seats::Unhealed;
 
@@ -104,7 +104,7 @@ impl Readiness {
         };
         self.behind.retain(|group| {
             let replica = lookups.replica(*group);
-            let has_space = at.seen.disk.room == Room::Puts;
+            let has_space = at.seen.disk.free_space == FreeSpace::Puts;
             if is_behind(replica) && follows(replica) && has_space {
                 self.could_catch_up_at = at.now;
             }

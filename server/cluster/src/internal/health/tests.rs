@@ -167,41 +167,46 @@ fn an_outage_of_a_thousand_groups_takes_four_lines() {
 #[test]
 fn only_a_serving_node_stops_waiting_and_only_for_a_replica_that_cannot_catch_up() {
     use Standing::{Current, Replaying, Stateless};
-    for case @ (behind, other, room, is_ready) in [
-        (replica(Replaying, 0), replica(Current, 2), Room::Puts, true),
+    for case @ (behind, other, free_space, is_ready) in [
         (
-            replica(Replaying, 2),
+            replica(Replaying, 0),
             replica(Current, 2),
-            Room::Nothing,
+            FreeSpace::Puts,
             true,
         ),
         (
             replica(Replaying, 2),
             replica(Current, 2),
-            Room::Puts,
+            FreeSpace::Nothing,
+            true,
+        ),
+        (
+            replica(Replaying, 2),
+            replica(Current, 2),
+            FreeSpace::Puts,
             false,
         ),
         (
             replica(Stateless, 2),
             replica(Current, 2),
-            Room::Puts,
+            FreeSpace::Puts,
             false,
         ),
         (
             replica(Replaying, 0),
             replica(Replaying, 0),
-            Room::Puts,
+            FreeSpace::Puts,
             false,
         ),
         (
             replica(Stateless, 1),
             replica(Stateless, 1),
-            Room::Puts,
+            FreeSpace::Puts,
             false,
         ),
     ] {
         let mut script = Script::new(vec![behind, other]);
-        script.disk.room = room;
+        script.disk.free_space = free_space;
         script.run(100);
         assert_eq!(
             script.health.last.unready,
@@ -234,7 +239,7 @@ fn a_lone_founder_is_announced_and_stays_unready() {
 fn a_full_follower_forwards_to_its_full_leader() {
     let [follower, leader, other] = [1, 2, 3].map(|id| {
         let mut verdicts = Verdicts::new(node(id));
-        verdicts.disk.room = Room::Nothing;
+        verdicts.disk.free_space = FreeSpace::Nothing;
         verdicts.fitness(GroupId(7), replica(Standing::Current, 2), || None)
     });
     let declined = vec![(node(3), other), (node(2), leader)];
@@ -255,7 +260,7 @@ fn hand_overs(situation: impl Fn(u64) -> (Condition, u32)) -> Vec<u64> {
         );
         shifts
             .iter()
-            .any(|shift| matches!(shift, Shift::HandOver(_)))
+            .any(|shift| matches!(shift, Shift::TransferLeadership(_)))
     };
     (0..300).filter(hands_over).collect()
 }

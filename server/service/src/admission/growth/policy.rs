@@ -82,7 +82,7 @@ impl Memory {
     }
 
     /// Returns the bytes by which the indexes may still grow.
-    pub fn room_bytes(self) -> u64 {
+    pub fn headroom_bytes(self) -> u64 {
         self.estimated_free_bytes().min(self.measured_free_bytes())
     }
 
@@ -139,7 +139,7 @@ pub(crate) fn decide(memory: Memory, groups: &[Footprint], before: &Verdict) -> 
         if memory.index_bytes + unloaded <= memory.guaranteed_bytes() {
             continue;
         }
-        let free_bytes = memory.room_bytes().saturating_sub(unloaded);
+        let free_bytes = memory.headroom_bytes().saturating_sub(unloaded);
         is_low |= free_bytes < capacity / 3 + hysteresis(before.warning.is_some());
         let is_due = |stop: &Stop| {
             let holds = before.stops.get(&tenant.group) >= Some(stop);

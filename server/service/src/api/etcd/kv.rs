@@ -19,7 +19,7 @@ use crate::admission::responses::{ResponseReservation, counted};
 use crate::api::Reply;
 use crate::error::has_cause;
 use crate::groups::backend::Backend;
-use crate::groups::gate::{Gate, txn_bytes, unanswered};
+use crate::groups::gate::{Gate, response_too_large, txn_bytes};
 use crate::groups::outcome::Answer;
 use crate::groups::status::refused;
 use crate::telemetry::traces::Kind;
@@ -207,7 +207,7 @@ impl<B: Backend> KvService<B> {
         self.gate
             .answers()
             .reply_to_write(group, response)
-            .ok_or_else(unanswered)
+            .ok_or_else(response_too_large)
     }
 
     /// Serves a read-only transaction like a range: even on a full disk and, if it is serializable, without a quorum.

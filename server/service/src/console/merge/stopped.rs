@@ -11,7 +11,7 @@ use crate::console::diagnosis::is_down;
 #[derive(Default)]
 pub(super) struct Obstacles {
     pub alarmed: BTreeSet<u32>,
-    without_room: BTreeSet<u32>,
+    lacking_space: BTreeSet<u32>,
     /// The groups with an undamaged replica.
     served: BTreeSet<u32>,
 }
@@ -29,7 +29,7 @@ impl Obstacles {
             }
             let is_served = |id: &&u32| served.contains(*id);
             all.alarmed.extend(report.alarmed.iter().filter(is_served));
-            all.without_room
+            all.lacking_space
                 .extend(report.without_room.iter().filter(is_served));
             all.served.extend(served);
         }
@@ -42,7 +42,7 @@ impl Obstacles {
             Health::NoLeader => false,
             Health::Damaged if !self.served.contains(id) => true,
             Health::Quota | Health::Damaged if at_quota.contains_key(id) => true,
-            _ => self.alarmed.contains(id) || self.without_room.contains(id),
+            _ => self.alarmed.contains(id) || self.lacking_space.contains(id),
         });
         u32::try_from(stopped.count()).unwrap_or(u32::MAX)
     }

@@ -134,23 +134,25 @@ impl EventHub {
     pub(crate) fn remote_data_members(&self) -> Vec<(NodeId, PeerAddress)> {
         let node_state = self.node_state.lock();
         let groups = node_state.groups.values();
-        let stateless = groups.filter(|group| self.is_stateless(group));
+        let without_state = groups.filter(|group| self.lacks_state(group));
         let replaying = node_state
             .replays
             .keys()
             .filter_map(|group| node_state.groups.get(group));
-        let stateless = stateless.chain(replaying).map(|group| &group.membership);
-        self.with_data(node_state.left.values().chain(stateless))
+        let without_state = without_state
+            .chain(replaying)
+            .map(|group| &group.membership);
+        self.with_data(node_state.left.values().chain(without_state))
     }
 
     /// Whether any local replica is a witness, awaits a snapshot, or is still catching up.
-    pub(crate) fn has_stateless(&self) -> bool {
+    pub(crate) fn has_unready_replica(&self) -> bool {
         let node_state = self.node_state.lock();
         let mut groups = node_state.groups.values();
-        !node_state.replays.is_empty() || groups.any(|group| self.is_stateless(group))
+        !node_state.replays.is_empty() || groups.any(|group| self.lacks_state(group))
     }
 
-    fn is_stateless(&self, group: &GroupState) -> bool {
+    fn lacks_state(&self, group: &GroupState) -> bool {
         let own = group.membership.members.get(&self.node);
         !group.is_ready() || own.is_some_and(|own| own.role == MemberRole::Witness)
     }

@@ -6,13 +6,13 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::*;
-use crate::admission::MOST_STORE_READS;
+use crate::admission::MAX_STORE_READS;
 use crate::groups::testing::{GROUPS, GroupOfOne};
 
 #[tokio::test]
 async fn the_sender_of_a_write_is_looked_up_while_background_work_has_all_turns_and_the_rate() {
     let (gate, group) = (Gate::new(GroupOfOne::new()), GROUPS[0]);
-    let _turns: Vec<_> = (0..MOST_STORE_READS)
+    let _turns: Vec<_> = (0..MAX_STORE_READS)
         .map(|_| {
             gate.admission
                 .store_reads

@@ -154,7 +154,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::admission::MOST_EXPENSIVE_WRITES;
+    use crate::admission::MAX_EXPENSIVE_WRITES;
     use crate::config::ClientLimits;
     use crate::groups::testing::{GROUPS, GroupOfOne};
 
@@ -241,7 +241,7 @@ mod tests {
         let gate = Gate::new(Arc::clone(&backend));
         put(gate.clone(), 1).await;
         hold(&backend, &gate);
-        for count in 1..=MOST_EXPENSIVE_WRITES {
+        for count in 1..=MAX_EXPENSIVE_WRITES {
             let client = tokio::spawn(put(gate.clone(), 0));
             proposed(&backend, count).await;
             client.abort();

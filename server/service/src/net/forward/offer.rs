@@ -19,7 +19,7 @@ use super::{
     Credentials, DECLINED, Forwarder, LAST_RESORT, LEADS, ROUTE_TIMEOUT, Route, SICK, envelope,
 };
 use crate::admission::connection::OpenCall;
-use crate::cluster::links::{LARGE_HEAD_BYTES, Lane, USUAL_HEAD_BYTES, Unanswered};
+use crate::cluster::links::{CallFailure, LARGE_HEAD_BYTES, Lane, USUAL_HEAD_BYTES};
 use crate::error::{BackendError, ELSEWHERE};
 use crate::groups::gate::NEEDS_LEADER;
 use crate::groups::local::health::attempts::Attempt;
@@ -206,9 +206,9 @@ impl<'a> Offer<'a> {
         };
         let (response, start) = match called.await {
             Ok(called) => called,
-            Err(Unanswered::NotSent) => return Ok(Reply::Declined(Fitness::Unable)),
-            Err(Unanswered::Overdue) => return Ok(Reply::Overdue),
-            Err(Unanswered::Lost) => return Err(BackendError::Timeout),
+            Err(CallFailure::NotSent) => return Ok(Reply::Declined(Fitness::Unable)),
+            Err(CallFailure::Overdue) => return Ok(Reply::Overdue),
+            Err(CallFailure::Lost) => return Err(BackendError::Timeout),
         };
         if response.status() == StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE {
             return Ok(Reply::Declined(Fitness::Unable)); // a member of an earlier release

@@ -24,7 +24,7 @@ use crate::admission::responses::{ResponseBudget, ResponseReservation};
 use crate::admission::{Admission, request_body};
 use crate::cluster::links::{CALL_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::error::BackendError;
-use crate::groups::gate::unanswered;
+use crate::groups::gate::response_too_large;
 use crate::methods::{Method, PREFIX_BYTES, Shape};
 
 /// A client that takes no frame for this long counts as not reading.
@@ -162,7 +162,7 @@ pub(super) async fn relay(
             if method.is_repeatable() {
                 busy
             } else {
-                unanswered()
+                response_too_large()
             }
         })? {
             head.extensions.insert(charged);

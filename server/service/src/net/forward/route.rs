@@ -231,7 +231,10 @@ impl Forwarder {
     ///
     /// etcd's clients then reopen the stream at another endpoint. `NOT_FOUND` would end it for good.
     pub(super) fn check_stream(&self, route: &Route, method: Method) -> Result<(), Status> {
-        if route.id.is_none() && method.has_response_stream() && self.node.events.has_stateless() {
+        if route.id.is_none()
+            && method.has_response_stream()
+            && self.node.events.has_unready_replica()
+        {
             return Err(Status::unavailable(
                 "multiraft: the group's name is unknown on this node, which has replicas without names: ask another node",
             ));

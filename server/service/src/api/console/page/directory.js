@@ -17,7 +17,7 @@ import { card, counted, groupLink, h, number, size, soft, table, time } from './
  *   moves: MoveState[], blocked: Blocked[], moveCount: number, blockedCount: number, guardedCells: number[] }} Survey
  */
 
-const MOST_ROWS = 20;
+const MAX_ROWS = 20;
 /** @type {Record<string, string>} */
 const TONES = { SILENT: 'LAGGING', DEAD: 'NO_LEADER' };
 /** @type {[string, number][]} */
@@ -109,10 +109,10 @@ function blockedTable(blocked) {
  */
 export function plannerCards({ moves, moveCount, blocked, blockedCount }) {
   /** @param {number} count */
-  const rest = count => count > MOST_ROWS && soft(`${number(count - MOST_ROWS)} more are not shown. `, h('code', 'multiraft cluster plan'), ' lists them.');
+  const rest = count => count > MAX_ROWS && soft(`${number(count - MAX_ROWS)} more are not shown. `, h('code', 'multiraft cluster plan'), ' lists them.');
   return [
-    moveCount > 0 && card(`${counted(moveCount, 'move')} under way`, moveTable(moves.slice(0, MOST_ROWS)), rest(moveCount)),
-    blockedCount > 0 && card(counted(blockedCount, 'blocked group'), blockedTable(blocked.slice(0, MOST_ROWS)), rest(blockedCount)),
+    moveCount > 0 && card(`${counted(moveCount, 'move')} under way`, moveTable(moves.slice(0, MAX_ROWS)), rest(moveCount)),
+    blockedCount > 0 && card(counted(blockedCount, 'blocked group'), blockedTable(blocked.slice(0, MAX_ROWS)), rest(blockedCount)),
   ];
 }
 

@@ -7,7 +7,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::peer::{PeerRequest, PeerResponse};
 use multiraft_server_cluster::address;
 use multiraft_server_cluster::internal::health::{
-    Action, Input, LedGroup, Question, STEP_PERIOD, Scope,
+    Action, CheckKind, Input, LedGroup, STEP_PERIOD, Scope,
 };
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
@@ -45,8 +45,8 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
         let actions = std::mem::take(&mut monitor.stepper.lock().actions);
         for action in actions {
             match action {
-                Action::Ask(peer, question) => {
-                    drop(tasks.spawn_boxed(ask(node.clone(), peer, question)));
+                Action::Ask(peer, kind) => {
+                    drop(tasks.spawn_boxed(ask(node.clone(), peer, kind)));
                 }
                 Action::Notify(peer, parts) => {
                     drop(tasks.spawn_boxed(notify(node.clone(), peer, parts)));
@@ -77,10 +77,10 @@ fn look_at_reads(node: &NodeParts) {
     }
 }
 
-async fn ask(node: NodeParts, peer: NodeId, question: Question) -> Input {
-    match send(&node, peer, &question.request()).await {
+async fn ask(node: NodeParts, peer: NodeId, kind: CheckKind) -> Input {
+    match send(&node, peer, &kind.request()).await {
         Some(response) => Input::Responded(peer, response.health),
-        None => Input::Unanswered(peer),
+        None => Input::NoResponse(peer),
     }
 }
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use multiraft_engine::host::Host;
 use multiraft_kv::KvMachine;
-use multiraft_server_cluster::internal::health::{Change, Disk, HAND_OVER_TIME, Pace, Room, Shift};
+use multiraft_server_cluster::internal::health::{
+    Change, Disk, FreeSpace, Pace, Shift, TRANSFER_TIMEOUT,
+};
 use tokio::task::JoinSet;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -12,16 +14,16 @@ use tonic_health::server::HealthReporter;
 use crate::groups::condition::tell;
 use crate::groups::probe::Probe;
 
-pub(crate) fn observe_disk(host: &Host<KvMachine>, log_has_room: impl FnOnce() -> bool) -> Disk {
+pub(crate) fn observe_disk(host: &Host<KvMachine>, log_has_space: impl FnOnce() -> bool) -> Disk {
     let machine = host.machine();
-    let room = if machine.lacks_room() || !log_has_room() {
-        Room::Nothing
+    let free_space = if machine.lacks_room() || !log_has_space() {
+        FreeSpace::Nothing
     } else if machine.lacks_room_to_share() {
-        Room::FewDeletions
+        FreeSpace::FewDeletions
     } else if machine.lacks_room_to_grow() {
-        Room::Deletions
+        FreeSpace::Deletions
     } else {
-        Room::Puts
+        FreeSpace::Puts
     };
     let pace = if host.is_stuck() || machine.has_failing_disk() {
         Pace::Stuck
@@ -32,7 +34,7 @@ pub(crate) fn observe_disk(host: &Host<KvMachine>, log_has_room: impl FnOnce() -
     };
     Disk {
         has_failed: host.metrics().fenced.get() != 0,
-        room,
+        free_space,
         pace,
     }
 }
@@ -40,7 +42,7 @@ pub(crate) fn observe_disk(host: &Host<KvMachine>, log_has_room: impl FnOnce() -
 pub(crate) struct HostDriver {
     host: Arc<Host<KvMachine>>,
     service: HealthReporter,
-    room: Probe<()>,
+    free_space: Probe<()>,
     transfers: JoinSet<()>,
 }
 
@@ -49,7 +51,7 @@ impl HostDriver {
         Self {
             host,
             service,
-            room: Probe::default(),
+            free_space: Probe::default(),
             transfers: JoinSet::new(),
         }
     }
@@ -57,7 +59,7 @@ impl HostDriver {
     /// Measures the free space. The last figure stays in use while the file system hangs.
     pub async fn measure(&self) {
         let machine = Arc::clone(self.host.machine());
-        self.room.ask(move || machine.look_for_room()).await;
+        self.free_space.ask(move || machine.look_for_room()).await;
     }
 
     /// Logs a change, and updates the health service if the node's condition has changed.
@@ -85,11 +87,11 @@ impl HostDriver {
         match shift {
             Shift::GiveWay => self.host.give_way(),
             Shift::LeadAgain => self.host.lead_again(),
-            Shift::HandOver(successors) => {
+            Shift::TransferLeadership(successors) => {
                 let host = Arc::clone(&self.host);
                 self.transfers.spawn(async move {
                     let is_successor = |node| successors.is_empty() || successors.contains(&node);
-                    host.hand_over_to(is_successor, HAND_OVER_TIME).await;
+                    host.hand_over_to(is_successor, TRANSFER_TIMEOUT).await;
                 });
             }
         }

@@ -44,7 +44,7 @@ impl Protocols {
 
 /// The options of the listen address to which a client has connected.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Door {
+pub(crate) struct ListenOptions {
     /// The only group that the address serves, if it is a group's own port.
     pub group: Option<GroupId>,
     /// Whether the address has no TLS, even if the main API address has.
@@ -56,7 +56,7 @@ pub(crate) struct Door {
     open: Option<watch::Receiver<()>>,
 }
 
-impl Door {
+impl ListenOptions {
     pub fn of_group(group: GroupId) -> Self {
         Self {
             group: Some(group),
@@ -90,20 +90,20 @@ impl Door {
 /// A handle that feeds the connections of additional listen addresses into a [`Listener`](super::listener::Listener).
 #[derive(Clone)]
 pub(crate) struct ExtraListeners(
-    pub(super) mpsc::Sender<(Accepted, Door)>,
+    pub(super) mpsc::Sender<(Accepted, ListenOptions)>,
     pub(super) Arc<Budget<IpAddr>>,
 );
 
 impl ExtraListeners {
     /// Accepts connections on `listener` until this future or the main listener is dropped.
-    pub async fn accept(self, listener: impl Into<Bound>, mut door: Door) {
+    pub async fn accept(self, listener: impl Into<Bound>, mut options: ListenOptions) {
         let _slot = self.1.force_take(Ipv4Addr::UNSPECIFIED.into(), 1);
         let serving = watch::Sender::new(());
-        door.open = Some(serving.subscribe());
+        options.open = Some(serving.subscribe());
         let incoming = listener.into();
         while self
             .0
-            .send((accept(&incoming).await, door.clone()))
+            .send((accept(&incoming).await, options.clone()))
             .await
             .is_ok()
         {}
