@@ -1,6 +1,6 @@
-//! Compiles the `.proto` files: messages and services into Rust, descriptors into one set.
+//! Compiles the `.proto` files into Rust messages and services, and into one descriptor set.
 //!
-//! `protox` does what `protoc` would, so that there is nothing to install.
+//! `protox` replaces `protoc`, so the build needs no external tool.
 
 use std::path::PathBuf;
 use std::{env, error, fs};
@@ -35,9 +35,9 @@ fn main() -> Result<(), Box<dyn error::Error>> {
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
     let mut config = tonic_prost_build::Config::new();
-    config.enable_type_names(); // how a generated type finds its descriptor, for proto3 JSON
+    config.enable_type_names(); // proto3 JSON finds a generated type's descriptor by this name
     tonic_prost_build::configure()
-        // Keys and values are shared by log, network and store: no copies.
+        // The log, the network and the store share keys and values without copying them.
         .bytes(".authpb")
         .bytes(".etcdserverpb")
         .bytes(".mvccpb")
