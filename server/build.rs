@@ -1,4 +1,5 @@
-//! Gives `--version` the commit. Its sources are `SOURCE_COMMIT`, then `git archive`, then the checkout. All may be missing.
+//! Finds the commit that `--version` prints. The sources are `SOURCE_COMMIT`, `git archive` and the checkout, in this order. All
+//! may be missing.
 //!
 //! Cargo runs this script again only when that variable or the checkout's HEAD changes. Uncommitted changes are not marked.
 
@@ -33,7 +34,7 @@ fn checked_out() -> Option<String> {
     Some(commit)
 }
 
-/// Asks only the workspace's own repository. A copy of the sources may lie inside another one.
+/// Runs git on the workspace's own repository only, because a copy of the sources may lie inside another repository.
 fn git(arguments: &[&str]) -> Option<String> {
     let mut git = Command::new("git");
     let output = git.arg("--git-dir=../.git").args(arguments).output().ok()?;

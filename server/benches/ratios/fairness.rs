@@ -1,16 +1,17 @@
-//! The p99 of quiet groups beside an abusive one, against its usual value.
+//! Measures the p99 latency of quiet groups beside an abusive group, relative to its usual value.
 //!
-//! It has no bound, because separate etcd clusters on one machine slow each other too. `tests/benchmarks/neighbours.py` judges by those.
+//! The ratio has no bound, because separate etcd clusters on one machine slow each other too. `tests/benchmarks/neighbours.py`
+//! compares with such clusters.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::support::abuse::{Abuse, INTERVAL, abuse, hundred_groups, others};
 
-/// The quiet groups have stalls of their own, which decide single rounds.
+/// Several rounds are needed, because the quiet groups' own stalls can dominate a single round.
 const ROUNDS: usize = 7;
 
-/// Medians of alternating rounds. The node needs a moment to notice an abuser, which is told apart.
+/// Prints the medians of alternating rounds. The time that the node needs to detect the abuser is reported separately.
 pub async fn run() {
     let cluster = hundred_groups().await;
     let node = &cluster.nodes[0];

@@ -1,4 +1,4 @@
-//! What a lone request costs, beside what its parts cost in the same run: no timer may hide in its path.
+//! Compares the latency of a single request with the latency of its parts in the same run, to detect a timer on its path.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -18,8 +18,8 @@ use crate::support::{Cluster, PATIENCE};
 const GROUP: u32 = 1;
 /// Requests of each kind to each node.
 const ROUNDS: u32 = 101;
-/// What a request may cost, in units of one sync and one empty call: wide enough for a debug build on
-/// a busy machine. A timer of 40 ms is far beyond it.
+/// The maximum latency of a request, in units of one sync plus one empty call. The limit allows for a debug build on a busy
+/// machine. A timer of 40 ms exceeds it by far.
 const AT_MOST: u32 = 10;
 
 pub async fn run() {
@@ -30,14 +30,14 @@ pub async fn run() {
     let mut slow = Vec::new();
     for node in &cluster.nodes {
         let mut client = Client::connect(node.api_port).await;
-        // The first connection, the first leader and the first pages are not what is measured.
+        // Warm up, to exclude the first connection, the first election and the first page faults.
         let began = Instant::now();
         while client.put().await.is_none() {
             assert!(began.elapsed() < PATIENCE, "node {} takes no put", node.id);
         }
         let [mut syncs, mut calls, mut puts, mut gets] = [(); 4].map(|()| Vec::new());
         for _ in 0..ROUNDS {
-            // In turns: whatever else the machine does hits all four alike.
+            // The four measurements alternate, so that other load on the machine affects them equally.
             let mut began = Instant::now();
             let mut lap = || std::mem::replace(&mut began, Instant::now()).elapsed();
             disk.write_all(&[1; 4096]).unwrap();
@@ -68,7 +68,7 @@ fn median(mut times: Vec<Duration>) -> Duration {
     times[times.len() / 2]
 }
 
-/// A server of this process that does nothing but answer; its port.
+/// Starts an in-process server that only responds, and returns its port.
 fn empty_server() -> u16 {
     let (_, service) = tonic_health::server::health_reporter();
     let listener = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -78,10 +78,10 @@ fn empty_server() -> u16 {
     port
 }
 
-/// A client that sends a PING beside each request, as those of Go do to measure the connection.
+/// A client that sends a PING with each request, as Go's clients do to measure the connection.
 ///
-/// The server's answer to the PING is a small segment that the client does not acknowledge at once. A
-/// server whose socket is without `TCP_NODELAY` then holds the response back until it does, 40 ms later.
+/// The server's reply to the PING is a small segment that the client does not acknowledge at once. A server without
+/// `TCP_NODELAY` then delays the response until the acknowledgement arrives, 40 ms later.
 struct Client {
     requests: SendRequest<Bytes>,
     pings: PingPong,
@@ -125,7 +125,7 @@ impl Client {
         self.call("grpc.health.v1.Health/Check", &request).await
     }
 
-    /// The answer, if there is one.
+    /// Sends a request, and returns its response if there is one.
     async fn call<T: Message + Default>(
         &mut self,
         method: &str,

@@ -1,4 +1,4 @@
-//! Times beside a yardstick of the same run: `cargo bench --bench ratios -- [latency] [locks] [fairness] [throttling]`.
+//! Timings relative to a baseline of the same run: `cargo bench --bench ratios -- [latency] [locks] [fairness] [throttling]`.
 //!
 //! Each part prints its figures, and fails if a ratio exceeds its bound. The machine must be otherwise idle.
 #![allow(clippy::unwrap_used, reason = "a failed call ends the measurement")]

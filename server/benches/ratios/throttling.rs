@@ -1,4 +1,4 @@
-//! An abusive group is throttled, and the others are served. The load must saturate the machine.
+//! Checks that an abusive group is throttled while other groups are served. The load must saturate the machine.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

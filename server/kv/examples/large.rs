@@ -1,5 +1,5 @@
-//! What groups cost a node in memory, and how long they take to come back: fills a machine without a log and without
-//! peers, opens it again, and reads a key of each group.
+//! Measures the memory and the restart time of large groups. Fills a state machine without a log or peers, reopens it, and reads
+//! one key of each group.
 //!
 //! ```sh
 //! cargo run --release -p multiraft-kv --example large -- DIR GROUPS KEYS VALUE_BYTES
@@ -22,7 +22,7 @@ use rand::{RngCore, SeedableRng};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
-/// Entries of one call, as a busy log gives them.
+/// The entries in one call, as many as a busy log delivers.
 const BATCH: u64 = 256;
 
 fn main() -> Result<(), Failure> {
@@ -91,7 +91,7 @@ fn fill(dir: &Path, groups: u32, keys: u64, value_bytes: usize) -> Result<(), Fa
     Ok(())
 }
 
-/// A name as long as those of Kubernetes are.
+/// Returns a key that is as long as a typical Kubernetes key.
 fn key(at: u64) -> Bytes {
     format!(
         "/registry/configmaps/namespace-{:03}/object-{at:09}",

@@ -7,7 +7,7 @@ use multiraft_server_client::Options;
 
 use crate::internal::Error;
 
-/// What keeps tenants apart.
+/// The ways to isolate tenants from each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Isolation {
     /// Each tenant has a multiraft group.

@@ -29,7 +29,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of blocked groups that an error names for each obstacle.
 const MAX_NAMED_GROUPS: usize = 20;
 
-/// What happens to the operator's request if the wait fails.
+/// Whether the operator's request is kept or undone if the wait fails.
 #[derive(Clone, Copy)]
 enum OnFailure {
     KeepRequest,

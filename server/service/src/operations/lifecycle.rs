@@ -28,7 +28,7 @@ use crate::groups::events::EventHub;
 type Groups = Vec<(GroupId, Membership)>;
 pub(crate) type Refusals = Vec<(GroupId, Status)>;
 
-/// What a bootstrap does once the host has started its groups.
+/// The behaviour of a bootstrap after the host has started its groups.
 #[derive(Clone, Copy)]
 pub(crate) enum BootstrapMode {
     /// The bootstrap registers a new group in the directory, and corrects the addresses of an existing one within this time.

@@ -25,7 +25,7 @@ const RETRY_PERIOD: Duration = Duration::from_millis(100);
 /// The number of refusals after which [`OnRefusal::Fail`] applies. A single refusal may be due to a concurrent change.
 const MAX_REFUSALS: usize = 5;
 
-/// What a call does while the leader refuses its change.
+/// The behaviour of a call while the leader refuses its change.
 #[derive(Clone, Copy)]
 pub(crate) enum OnRefusal {
     Wait,

@@ -71,7 +71,7 @@ pub enum Obstacle {
     CutOff,
 }
 
-/// What happens to a replica's open streams.
+/// The verdict on a replica's open streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Streams {
     Stay,
