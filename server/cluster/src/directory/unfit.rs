@@ -30,7 +30,7 @@ pub(super) struct Unfit {
     first: Option<Duration>,
     last: Duration,
     /// Whether the voter's own node has reported that the replica has no usable state.
-    is_stateless: bool,
+    lacks_state: bool,
     /// Whether the series has lasted for `--dead-after`, or a move to this node has stalled.
     has_failed: bool,
 }
@@ -41,7 +41,7 @@ impl Directory {
         for Voter { group_id, node_id } in voters {
             let unfit = self.unfit.entry((group_id, node_id)).or_default();
             unfit.last = self.now.led;
-            unfit.is_stateless |= reporter == node_id;
+            unfit.lacks_state |= reporter == node_id;
             unfit.has_failed |= *unfit.first.get_or_insert(unfit.last) + dead_after <= unfit.last;
         }
     }
@@ -79,7 +79,7 @@ impl Directory {
         let mut heard = record.nodes.clone();
         heard.retain(|&node| {
             let unfit = self.unfit.get(&(record.group_id, node));
-            self.health(node) == Health::Up && unfit.is_none_or(|it| !it.is_stateless)
+            self.health(node) == Health::Up && unfit.is_none_or(|it| !it.lacks_state)
         });
         let is_majority = 2 * heard.len() > record.nodes.len();
         heard.retain(|node| !survivors.nodes.contains(node));

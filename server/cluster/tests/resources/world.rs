@@ -107,7 +107,7 @@ impl Group {
 impl Replica {
     pub fn empty(volume: &Volume) -> Self {
         Self {
-            standing: Standing::Stateless,
+            standing: Standing::NoState,
             leader: None,
             last: 0,
             compacted: 0,
@@ -123,7 +123,7 @@ impl Replica {
         self.store.resize(state_bytes);
         self.last = index;
         self.compacted = index;
-        if self.standing == Standing::Stateless {
+        if self.standing == Standing::NoState {
             self.standing = Standing::Replaying;
         }
     }

@@ -203,17 +203,15 @@ impl Backend for HostBackend {
         }
         match self.events.standing(group) {
             Standing::Absent => Err(self.locate_error(BackendError::UnknownGroup(group))),
-            Standing::Witness | Standing::Stateless => {
-                Err(match self.events.data_elsewhere(group) {
-                    Some(members) => read_error(ReadError::Witness(members)),
-                    None if self.events.is_in_conflict(group) => {
-                        let (cause, remedy) =
-                            (Withdrawal::Conflict.cause(), Withdrawal::Conflict.remedy());
-                        BackendError::Unavailable(format!("group {group}: {cause}. {remedy}"))
-                    }
-                    None => without_state(group),
-                })
-            }
+            Standing::Witness | Standing::NoState => Err(match self.events.data_elsewhere(group) {
+                Some(members) => read_error(ReadError::Witness(members)),
+                None if self.events.is_in_conflict(group) => {
+                    let (cause, remedy) =
+                        (Withdrawal::Conflict.cause(), Withdrawal::Conflict.remedy());
+                    BackendError::Unavailable(format!("group {group}: {cause}. {remedy}"))
+                }
+                None => without_state(group),
+            }),
             Standing::Replaying | Standing::Current => {
                 let is_fenced = self.host.metrics().fenced.get() != 0; // the log or the store has failed
                 (!is_fenced)

@@ -143,7 +143,7 @@ impl Backend for GroupOfOne {
         if *self.leaves.lock().unwrap() {
             self.machine.remove_group(group).unwrap();
         }
-        self.advance(Standing::Stateless, Standing::Replaying);
+        self.advance(Standing::NoState, Standing::Replaying);
         self.check_local(group).map(|_| applied)
     }
 

@@ -204,7 +204,7 @@ pub struct Replica {
 pub enum Standing {
     Absent,
     Witness,
-    Stateless,
+    NoState,
     /// The replica has not applied a read index since it started, or since its state was rebuilt.
     Replaying,
     Current,

@@ -155,7 +155,7 @@ fn is_behind(replica: Replica) -> bool {
     match replica.standing {
         Standing::Absent | Standing::Current => false,
         Standing::Witness => replica.leader.is_none(),
-        Standing::Stateless | Standing::Replaying => true,
+        Standing::NoState | Standing::Replaying => true,
     }
 }
 

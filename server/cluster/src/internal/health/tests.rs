@@ -166,7 +166,7 @@ fn an_outage_of_a_thousand_groups_takes_four_lines() {
 
 #[test]
 fn only_a_serving_node_stops_waiting_and_only_for_a_replica_that_cannot_catch_up() {
-    use Standing::{Current, Replaying, Stateless};
+    use Standing::{Current, NoState, Replaying};
     for case @ (behind, other, free_space, is_ready) in [
         (
             replica(Replaying, 0),
@@ -187,7 +187,7 @@ fn only_a_serving_node_stops_waiting_and_only_for_a_replica_that_cannot_catch_up
             false,
         ),
         (
-            replica(Stateless, 2),
+            replica(NoState, 2),
             replica(Current, 2),
             FreeSpace::Puts,
             false,
@@ -199,8 +199,8 @@ fn only_a_serving_node_stops_waiting_and_only_for_a_replica_that_cannot_catch_up
             false,
         ),
         (
-            replica(Stateless, 1),
-            replica(Stateless, 1),
+            replica(NoState, 1),
+            replica(NoState, 1),
             FreeSpace::Puts,
             false,
         ),

@@ -173,7 +173,7 @@ impl Verdicts {
     /// Returns the most serious reason why the local replica cannot serve, if there is one.
     pub fn obstacle(&self, group: GroupId, replica: Replica) -> Option<Obstacle> {
         let wait = match (replica.standing, replica.leader) {
-            (Standing::Absent | Standing::Witness | Standing::Stateless, _) => {
+            (Standing::Absent | Standing::Witness | Standing::NoState, _) => {
                 return Some(Obstacle::NoState);
             }
             (Standing::Replaying, _) => Some(Obstacle::Replaying),

@@ -1,7 +1,7 @@
 //! Tracks whether each local replica has caught up far enough to serve. A replay is that phase of catching up.
 //!
 //! ```text
-//! Stateless ─ a start, a refill or a first snapshot ─▶ Replaying ─ it applies a read index ─▶ Current ─ damage ─▶ Stateless
+//! NoState ─ a start, a refill or a first snapshot ─▶ Replaying ─ it applies a read index ─▶ Current ─ damage ─▶ NoState
 //! ```
 //! A refill replaces a damaged state from a snapshot or from the log.
 //!
@@ -55,7 +55,7 @@ impl EventHub {
         let standing = if own.is_some_and(|own| own.role == MemberRole::Witness) {
             Standing::Witness
         } else if !replica.is_ready() {
-            Standing::Stateless
+            Standing::NoState
         } else if node_state.replays.contains_key(&group) {
             Standing::Replaying
         } else {
@@ -130,7 +130,7 @@ mod tests {
         };
         let (first, error) = (begin(), GroupError::Damaged(String::new()));
         hub.on_events(vec![GroupEvent::Halted { group, error }]);
-        assert_eq!(hub.standing(group), Standing::Stateless);
+        assert_eq!(hub.standing(group), Standing::NoState);
         let second = begin();
         hub.end_replay(group, first);
         assert_eq!(hub.replay(group), Some(second));

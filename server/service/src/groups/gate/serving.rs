@@ -133,7 +133,7 @@ mod tests {
     #[tokio::test]
     async fn a_read_that_has_waited_for_the_first_snapshot_is_served() {
         let (gate, group) = (Gate::new(GroupOfOne::new()), GROUPS[0]);
-        *gate.backend.standing.lock().expect("no panic") = Standing::Stateless;
+        *gate.backend.standing.lock().expect("no panic") = Standing::NoState;
         gate.barrier(group, false).await.expect("it has a quorum");
         let read = gate.read_counted(group, &Credentials::None, |_, _, _| Ok(()));
         read.await.expect("the replica is current");
