@@ -1,11 +1,20 @@
-//! The loop over many groups: one synchronous turn, called by a thread in production and by tests.
+//! A shard: the single-threaded event loop that drives some of a node's Raft groups.
 //!
-//! A shard owns some of the node's groups. [`Shard::turn`] takes everything that happened since the
-//! last turn and returns everything to be done, already in order: write, send, apply, answer.
-//! It never reads a clock, never waits, never touches a file or a socket: entries that are not in memory
-//! are read elsewhere (`fetches`).
+//! One iteration of the loop is a **turn**. [`Shard::turn`] takes all inputs since the previous turn, and returns the work that
+//! they cause, in order: write, send, apply, respond. The caller does that work. It is a thread of the host in production, and
+//! the test itself otherwise. A shard never reads a clock, blocks, or uses a file or a socket. Even log entries that are not in
+//! memory are read by another thread (see [`Fetch`]).
 //!
-//! `P` and `R` are the waiting proposals and reads: one-shot senders in production.
+//! | Term | Meaning |
+//! |---|---|
+//! | Core | The Raft state machine of one replica, [`Group`] |
+//! | Apply stage | The [worker](crate::apply) that applies committed entries to the state machine |
+//! | Batch, ticket | The log writes of one turn, and the sequence number of that batch |
+//! | Description | The [metadata](Description) that the log stores for a replica, such as its membership |
+//! | Fenced | The state of a shard after its log or state machine has failed. It then serves nothing. |
+//! | Witness | A voter that stores entry headers, but no payloads and no state |
+//!
+//! The type parameters `P` and `R` are the handles of waiting proposals and reads. They are one-shot senders in production.
 
 mod applying;
 mod booking;
@@ -75,44 +84,46 @@ use crate::raft::message::Envelope;
 use crate::traits::{GroupWrite, Log, LogError, StoredGroup, Unsent, WriteBatch};
 use crate::types::{GroupId, HardState, Index, NodeId};
 
-/// What is known of a group besides its log when the node starts.
+/// The state of a replica at startup, apart from its log.
 #[derive(Debug, Clone)]
 pub struct Loaded {
-    /// As the log describes it.
+    /// The replica's metadata.
     pub description: Description,
-    /// What the state machine has applied; of a witness, which has none, where its log begins.
+    /// The state machine's applied index. A witness has no state machine, and uses the start of its log.
     pub applied: Index,
-    /// The newest snapshot that belongs to the log.
+    /// The newest snapshot that matches the log.
     pub newest: Option<Snapshot>,
-    /// The snapshot from which the state machine has just been restored, if it had to be.
+    /// The index of the snapshot from which this startup has restored the state machine, if any.
     pub recovered: Option<Index>,
-    /// The membership is that of a snapshot, and newer than what the log says of the group: the log has to say so too.
-    /// Else: 1. the change is in the state, and never applied again; 2. the snapshot is deleted; 3. the next start
-    /// knows the older membership, for ever.
+    /// Whether the membership comes from a snapshot, and is newer than the one in the log. The shard then writes it to the log.
+    /// Otherwise:
+    /// 1. The state includes the change, so it is never applied again.
+    /// 2. The snapshot is deleted.
+    /// 3. The next startup loads the older membership, and keeps it forever.
     pub is_renewed: bool,
 }
 
-/// A batch on its way to the disk.
+/// The work that waits until a batch is durable.
 #[derive(Default)]
 struct BatchInFlight {
     ticket: u64,
-    /// The tick in which it went to the log.
+    /// The tick in which the batch was submitted to the log.
     queued_at: u64,
-    /// The group writes in it, by their groups' numbers.
+    /// The writes to report to the cores, each with its group and its write number.
     writes: Vec<(GroupId, u64)>,
-    /// The promises that it, or an earlier batch, makes true.
+    /// Messages that may be sent only when this batch and all earlier ones are durable.
     messages: Vec<Envelope>,
-    /// The bootstraps that wait for it.
+    /// Callbacks of the bootstrap calls that the batch completes.
     replies: Vec<BootstrapReply>,
-    /// Groups whose changed description is in it.
+    /// Groups whose new description is in the batch.
     descriptions: Vec<GroupId>,
-    /// Snapshots that the state machine may take over then.
+    /// Snapshots that the state machine may restore afterwards.
     installs: Vec<(GroupId, Snapshot)>,
-    /// Groups that the log has forgotten then.
+    /// Groups that the batch removes from the log.
     removals: Vec<GroupId>,
 }
 
-/// Some of a node's groups.
+/// The replicas of some of a node's groups, and the event loop that drives them.
 pub struct Shard<P, R> {
     id: u32,
     groups: Replicas<P, R>,
@@ -120,33 +131,33 @@ pub struct Shard<P, R> {
     turn: Turn<P, R>,
     ticket: u64,
     in_flight: VecDeque<BatchInFlight>,
-    /// An emptied batch, for the room of its lists.
+    /// An empty batch, kept to reuse its allocations.
     spare_batch: BatchInFlight,
-    /// Groups of this turn.
+    /// The first writes of the replicas that this turn has created.
     created: Vec<(GroupWrite, Option<BootstrapReply>)>,
-    /// Bootstraps of this turn for groups that are here already.
+    /// This turn's bootstrap calls for groups that already exist.
     repeated: Vec<BootstrapReply>,
-    /// What the log is to forget with this turn.
+    /// This turn's writes that remove groups from the log.
     removals: Vec<GroupWrite>,
     /// Replicas that are being deleted.
     removing: BTreeMap<GroupId, Removing>,
-    /// Snapshots that came for groups that are not here, and are being deleted.
+    /// Pending deletions of snapshots that arrived for groups without a replica here.
     forgetting: BTreeMap<GroupId, Forgetting>,
-    /// Groups that this node has left: what it promised, and the membership by which it is gone.
+    /// Groups that this node has left, each with its last hard state and the membership that removed the node.
     left: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
-    /// Empty writes of the last turn with nothing before them on its way to the disk.
+    /// Empty writes of the previous turn that had no batch to wait for. The next turn reports them as durable.
     settled: Vec<(GroupId, u64)>,
-    /// The same for snapshots to be taken over.
+    /// Snapshot installations of the previous turn that had no batch to wait for.
     settled_installs: Vec<(GroupId, Snapshot)>,
-    /// A group that is about to go to another shard.
+    /// The group that is moving to another shard.
     moving: Option<Moving<P, R>>,
-    /// Groups that have gone, and where.
+    /// Groups that have moved away, each with its destination shard.
     moved: BTreeMap<GroupId, u32>,
 }
 
 impl<P, R> Shard<P, R> {
-    /// An empty shard. `keeps_state` as the state machine says ([`crate::state_machine::StateMachine::keeps_state`]);
-    /// `seed` feeds the election timeouts and the request numbers.
+    /// Creates an empty shard. `keeps_state` is the result of [`crate::state_machine::StateMachine::keeps_state`].
+    /// `seed` initializes the random election timeouts and the request numbers.
     pub fn new(id: u32, config: Config, log: Arc<dyn Log>, keeps_state: bool, seed: u64) -> Self {
         Self {
             id,
@@ -177,14 +188,14 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// Has a replica do something, if it is here.
+    /// Calls `act` on the group's replica, if this shard has one.
     fn with(&mut self, group: GroupId, act: impl FnOnce(&mut Replica<P, R>, &mut Turn<P, R>)) {
         if let Some(replica) = self.groups.get_mut(&group) {
             act(replica, &mut self.turn);
         }
     }
 
-    /// A group that the log holds, with what its state machine has applied and its newest snapshot.
+    /// Adds a replica that was found in the log at startup.
     pub fn restore(&mut self, stored: &StoredGroup, loaded: Loaded) {
         let group = stored.group;
         if let Some(index) = loaded.recovered {
@@ -211,7 +222,7 @@ impl<P, R> Shard<P, R> {
         let turn = &mut self.turn;
         let (group, node) = (stored.group, turn.config.node);
         let first = description.membership.first_candidate(group.0) == Some(node);
-        // Two replicas of a group in one process must not draw the same numbers for their questions.
+        // Two replicas of a group in one process must not draw the same request numbers.
         let seed = turn.number_request() ^ (u64::from(group.0) << 32) ^ u64::from(node.get());
         let limits = Arc::clone(&turn.limits);
         let own = Identity {
@@ -240,7 +251,7 @@ impl<P, R> Shard<P, R> {
         self.groups.insert(group, replica);
     }
 
-    /// One round: all of `inbox` in, everything that follows out.
+    /// Runs one turn: handles all inputs in `inbox`, and returns the work that they cause.
     pub fn turn(&mut self, inbox: impl IntoIterator<Item = ShardInput<P, R>>) -> TurnEffects<P, R> {
         self.turn.begin();
         self.remove_leaving();
@@ -259,15 +270,15 @@ impl<P, R> Shard<P, R> {
         self.turn.out.wants_turn |= self.wants_to_apply();
         self.evict_entries();
         self.go_on_moving();
-        self.run_steps(); // of a group that stays after all
-        self.turn.out.wants_turn |= !self.turn.dirty.is_empty(); // its effects have caused a further step
+        self.run_steps(); // queued inputs of a group whose move was cancelled
+        self.turn.out.wants_turn |= !self.turn.dirty.is_empty(); // collecting effects has caused another step
         self.turn.out.fetches = self.turn.fetches.take_due();
         self.turn.out.visits = self.groups.take_visits();
         std::mem::take(&mut self.turn.out)
     }
 
-    /// The write after the last turn: the commit indexes that were worth no write so far. The next start then applies all that
-    /// was served here, even without a quorum, and whatever the state machine has stored.
+    /// Returns the batch to write at shutdown. It holds the commit indexes that have not been written yet. The next startup can
+    /// then apply all entries that this node has served, even without a quorum and whatever the state machine has persisted.
     pub(crate) fn last_write(&mut self) -> Option<WriteBatch> {
         let writes = self.groups.iter_mut().filter_map(|(_, replica)| {
             Some(GroupWrite {
@@ -289,7 +300,7 @@ impl<P, R> Shard<P, R> {
         self.turn.supervision = supervision;
     }
 
-    /// Whether no client waits for a message of the last turn, so that it may be delayed.
+    /// Whether a message of the previous turn may be delayed, because no client waits for it.
     #[doc(hidden)]
     pub fn may_defer(&self, envelope: &Envelope) -> bool {
         let replica = self.groups.get(&envelope.group);
@@ -327,14 +338,14 @@ impl<P, R> Shard<P, R> {
             ShardInput::Halted(halted) => self.on_halted(halted),
             ShardInput::Unreadable(group, index) => self.step(group, Input::Unreadable(index)),
             ShardInput::Damaged(group, error) => self.with(group, |_, turn| {
-                // Behind what the apply stage still has of the group.
+                // The task is ordered after the group's pending apply tasks.
                 turn.out.apply.push(ApplyTask::Stop(group, error));
             }),
             ShardInput::Detached(group, place) => self.on_detached(group, place),
             ShardInput::Adopt(moved) => self.on_adopt(*moved),
             ShardInput::SnapshotDone(group, done) => self.on_snapshot_done(group, done),
             ShardInput::SnapshotSending(sent, sending) => self.on_snapshot_sending(sent, sending),
-            _ if self.turn.fenced.is_some() => {} // silent, so that the others elect
+            _ if self.turn.fenced.is_some() => {} // a fenced node stays silent, so that its peers elect new leaders
             ShardInput::Tick => self.on_tick(),
             ShardInput::Messages(envelopes) => {
                 for envelope in envelopes {
@@ -427,7 +438,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Nothing becomes durable any more: promise nothing, serve nothing, say so.
+    /// Stops the shard permanently, because no write can become durable any more. All waiting requests fail.
     fn on_fence(&mut self, error: LogError) {
         let Self { groups, turn, .. } = self;
         for (_, replica) in groups.iter_mut() {
@@ -446,7 +457,7 @@ impl<P, R> Shard<P, R> {
         self.give_up_moving();
     }
 
-    /// Gathers what the dirty groups want, in one batch.
+    /// Runs the queued steps, collects the effects of all dirty replicas, and merges their writes into one batch.
     fn collect(&mut self) {
         let mut batch = std::mem::take(&mut self.spare_batch);
         batch.ticket = self.ticket + 1;
@@ -480,8 +491,8 @@ impl<P, R> Shard<P, R> {
         self.hand_out(batch, writes.all);
     }
 
-    /// What waits for the disk goes with this turn's batch; without one, with the newest on its
-    /// way; and at once when everything is durable.
+    /// Submits the turn's writes. Without writes, the work in `batch` waits for the newest batch in flight instead. If there is
+    /// none, that work is released at once.
     fn hand_out(&mut self, mut batch: BatchInFlight, writes: Vec<GroupWrite>) {
         let out = &mut self.turn.out;
         if !writes.is_empty() {
@@ -514,16 +525,16 @@ impl<P, R> Shard<P, R> {
     }
 }
 
-/// What the groups of one turn write: one unit for each.
+/// The writes of one turn, merged into one for each group.
 struct Writes {
     all: Vec<GroupWrite>,
-    /// Where the write is of a group that was created or changed its membership in this turn. A walk
-    /// over them for each write would be quadratic after a bootstrap of thousands of groups.
+    /// The positions in `all` of the writes that create, remove or describe a group. A linear search for each write would take
+    /// quadratic time after a bootstrap of thousands of groups.
     with_meta: BTreeMap<GroupId, usize>,
 }
 
 impl Writes {
-    /// Begins with what creates, removes and describes groups.
+    /// Starts with the writes that create, remove or describe groups.
     fn new(with_meta: Vec<GroupWrite>) -> Self {
         let places = with_meta.iter().enumerate();
         Self {
@@ -532,7 +543,7 @@ impl Writes {
         }
     }
 
-    /// Adds what a group's core wants written.
+    /// Adds the write of a group's core.
     fn merge(&mut self, write: GroupWrite) {
         if write.is_empty() {
             return;

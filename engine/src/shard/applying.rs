@@ -1,8 +1,8 @@
-//! How much of committed entries is at the apply stage, in all groups together.
+//! The shard's memory budget for committed entries that wait to be applied.
 //!
-//! Each group has a limit of its own ([`crate::raft::Limits::apply_bytes`]). But a node may start far behind in thousands
-//! of groups, and must not hold in memory all that it has to apply. Beyond the budget
-//! ([`crate::config::Config::apply_bytes`]) groups wait, and are asked again, a few in a turn, when there is room.
+//! Each group has its own limit ([`crate::raft::Limits::apply_bytes`]). That is not enough, because a node may start far behind
+//! in thousands of groups. While the shared budget ([`crate::config::Config::apply_bytes`]) is used up, groups submit no more
+//! entries to the apply stage. They resume when it has capacity again, a few in each turn (iteration of the shard's loop).
 
 use std::collections::BTreeSet;
 
@@ -10,14 +10,14 @@ use super::Shard;
 use super::replica::Replica;
 use crate::types::GroupId;
 
-/// Groups that are asked again in one turn.
+/// The maximum number of waiting groups that resume in one turn.
 const ASKED_A_TURN: usize = 64;
 
-/// See the module's documentation.
+/// The bytes that all groups of a shard have in the apply stage, and their limit.
 pub(super) struct Applying {
     limit: usize,
     bytes: usize,
-    /// Groups that had more to apply when there was no room.
+    /// Groups that had more entries to apply when the budget was used up.
     waiting: BTreeSet<GroupId>,
 }
 
@@ -30,12 +30,12 @@ impl Applying {
         }
     }
 
-    /// Whether a group may hand out more. The first one always may.
+    /// Whether a group may submit more entries. An empty apply stage always accepts some.
     pub(super) fn has_room(&self) -> bool {
         self.bytes == 0 || self.bytes < self.limit
     }
 
-    /// The group has so many bytes there now, after `before`, and has to wait with more, or not.
+    /// Updates a group's usage from `before` to `bytes`, and records whether the group waits for the budget.
     pub(super) fn note(
         &mut self,
         group: GroupId,
@@ -53,7 +53,7 @@ impl Applying {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Groups that had to wait have another turn.
+    /// Resumes waiting groups, if the budget allows it.
     pub(super) fn go_on_applying(&mut self) {
         for _ in 0..ASKED_A_TURN {
             let applying = &mut self.turn.applying;
@@ -67,7 +67,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// There is room again, and nothing else may come that would begin a turn.
+    /// Whether a waiting group could resume. The shard must then request a turn, because no input may arrive to start one.
     pub(super) fn wants_to_apply(&self) -> bool {
         let applying = &self.turn.applying;
         applying.has_room() && !applying.waiting.is_empty()

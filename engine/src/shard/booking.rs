@@ -1,9 +1,11 @@
-//! The slot and the disk space that a replica reserves before it writes a snapshot file.
+//! The transfer slot and the disk space that a replica reserves before it writes a snapshot file.
+//!
+//! A slot limits the files that wait for one peer. The disk space comes from the node's [space account](crate::space).
 //!
 //! ```text
-//! a peer needs a file ─▶ a slot in that peer's queue ─▶ a loan from the account ─▶ written ─▶ sent ─▶ the slot is free
+//! a peer needs a file ─▶ take a slot for that peer ─▶ claim disk space ─▶ write ─▶ send ─▶ release the slot
 //! ```
-//! A replica that gets neither asks again at its next input, or at the next sweep ([`super::retention`]).
+//! A replica whose reservation fails retries at its next input, or at the next periodic sweep ([`super::retention`]).
 
 use std::sync::Arc;
 
@@ -13,19 +15,19 @@ use crate::raft::progress::{Progress, ProgressState};
 use crate::space::{Claim, Purpose, Slot};
 use crate::types::NodeId;
 
-/// The sweeps that a file may hold its slot while its peer refuses it. Otherwise a few groups that the peer cannot take
-/// would hold up all others.
+/// The number of sweeps for which a file keeps its slot while the peer refuses it. Without this limit, a few groups that the
+/// peer cannot accept would block all other groups.
 const STALLED_SWEEPS: u32 = 10;
 
-/// What one replica has reserved.
+/// The reservations of one replica.
 #[derive(Debug, Default)]
 pub(super) struct Booking {
     slot: Option<Box<Slot>>,
-    /// The file's writer shares it.
+    /// The reserved disk space, shared with the file's writer.
     claim: Option<Arc<Claim>>,
-    /// The sweeps at which the file was awaited, but not being sent.
+    /// The number of sweeps at which a peer needed the file, but no transfer was running.
     stalled_sweeps: u32,
-    /// The account has refused the last request.
+    /// Whether the space account refused the last claim.
     pub lacks_room: bool,
 }
 
@@ -38,7 +40,7 @@ impl Booking {
         self.stalled_sweeps >= STALLED_SWEEPS
     }
 
-    /// The file is written, or has been given up.
+    /// Releases the claim after the file was written or abandoned.
     pub fn on_save_ended(&mut self) {
         self.claim = None;
     }
@@ -50,20 +52,20 @@ impl Booking {
 }
 
 impl<P, R> Replica<P, R> {
-    /// The peers that need a snapshot or are getting one, whether they live or not.
+    /// The peers that need a snapshot or are receiving one, including unresponsive peers.
     fn receivers(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
         let floor = self.raft.log().state_floor();
         let peers = self.raft.progress();
         peers.filter(move |(_, peer)| peer.awaits_snapshot(floor))
     }
 
-    /// Whether the file for a peer may be written now.
+    /// Reserves a slot and disk space for a peer's snapshot. Returns whether the file may be written now.
     pub(super) fn book_transfer(&mut self, turn: &Turn<P, R>) -> bool {
         self.booking.slot = None;
         let bytes = (turn.snapshot_bytes)(self.group);
         let waiting = self.receivers().filter(|(_, peer)| !is_being_sent(peer));
         let receiver = waiting.max_by_key(|(_, peer)| peer.recent_active);
-        // The core also wants a file for a peer whose entries it cannot read.
+        // The core also requests a file when it cannot read the entries that a peer needs.
         let receiver = receiver.map_or(self.raft.node(), |(id, _)| id);
         let Some(slot) = turn.peer_budget.slots.take(receiver, bytes) else {
             return false;
@@ -76,7 +78,7 @@ impl<P, R> Replica<P, R> {
         is_booked
     }
 
-    /// Whether the account has room for a file of this replica's state.
+    /// Claims disk space for a snapshot of this replica. Returns whether the claim was granted.
     pub(super) fn book(&mut self, turn: &Turn<P, R>, purpose: Purpose) -> bool {
         let bytes = (turn.snapshot_bytes)(self.group);
         let booked = turn.peer_budget.account.book(self.group, purpose, bytes);
@@ -85,7 +87,7 @@ impl<P, R> Replica<P, R> {
         !self.booking.lacks_room
     }
 
-    /// Gives up a slot that no transfer uses, and repeats a request that was refused.
+    /// Releases a slot that no transfer uses, and retries a refused claim.
     pub(super) fn sweep_booking(&mut self, turn: &mut Turn<P, R>) {
         if self.snapshots.works() > 0 {
             return;
@@ -104,12 +106,12 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether the peer has refused the file for a long time, and is not getting it now.
+    /// Whether the peer has refused the file for a long time, and no transfer is running.
     pub(super) fn has_stalled_transfer(&self) -> bool {
         self.booking.is_stalled() && !self.receivers().any(|(_, peer)| is_being_sent(peer))
     }
 
-    /// Whether a peer that has been heard lately needs a snapshot.
+    /// Whether a peer that has responded within `elections` election timeouts needs a snapshot.
     pub(super) fn is_snapshot_awaited(&self, elections: u32) -> bool {
         let floor = self.raft.log().state_floor();
         let mut peers = self.raft.live_peers(elections);

@@ -1,4 +1,6 @@
-//! Starting new groups.
+//! Creates new groups, either empty (bootstrap) or from a snapshot (import).
+//!
+//! The caller gets its response when the group's first write is durable. Repeating a bootstrap call is not an error.
 
 use super::{Answer, BootstrapReply, Loaded, Shard};
 use crate::description::{Description, Standing};
@@ -20,7 +22,7 @@ impl<P, R> Shard<P, R> {
             return;
         }
         if self.membership_of(group).is_some() {
-            // The same call again: it holds once all that was written so far is durable.
+            // The call repeats an earlier one. It succeeds once all writes so far are durable.
             self.repeated.push(reply);
             return;
         }
@@ -29,8 +31,8 @@ impl<P, R> Shard<P, R> {
         self.create(group, description, HardState::default(), None, Some(reply));
     }
 
-    /// Begins with the state of another group: created, restarted behind the snapshot and given its
-    /// membership in one write, so that after a crash there is all of it or nothing.
+    /// Creates a group from a snapshot of another group. One write creates the group, starts its log after the snapshot, and
+    /// stores its membership. A crash therefore leaves either all of these or none.
     pub(super) fn on_import(&mut self, group: GroupId, snapshot: Snapshot, reply: BootstrapReply) {
         let exists = self
             .membership_of(group)
@@ -56,7 +58,7 @@ impl<P, R> Shard<P, R> {
         });
     }
 
-    /// A replica without a log or a state; `hard_state` is what the log has kept of an earlier one.
+    /// Creates a replica with an empty log and no state. `hard_state` is the term and vote of this node's earlier replica, if any.
     pub(super) fn create(
         &mut self,
         group: GroupId,

@@ -1,31 +1,31 @@
-//! How much of their logs the groups of a shard keep in memory, and whose goes first.
+//! The shard's memory budget for cached log entries, and the order of eviction.
 //!
-//! A group keeps what a peer still lacks, up to a limit of its own; with thousands of groups and a peer that
-//! is away these add up. Beyond the budget ([`crate::config::Config::entry_cache_bytes`]) groups give back
-//! what is durable, by turns.
+//! A group caches the entries that a peer still lacks, up to its own limit. With thousands of groups and one peer down, these
+//! caches add up. Above the shared budget ([`crate::config::Config::entry_cache_bytes`]), the groups evict their durable entries
+//! in round-robin order.
 
 use std::collections::VecDeque;
 
 use super::Shard;
 use crate::types::GroupId;
 
-/// Groups that a turn asks in vain to give entries back: when all that is left is not durable yet, asking
-/// everybody would be a walk over all groups in each turn.
+/// The maximum number of eviction attempts in one turn that free nothing. Without this limit, each turn would visit all groups
+/// while the remaining entries are not durable yet.
 const VAIN_EVICTIONS: usize = 64;
 
-/// See the module's documentation.
+/// The bytes that all groups of a shard have cached, and their limit.
 pub(super) struct Cached {
     limit: usize,
     bytes: usize,
-    /// Groups that have kept something since they were asked last, and perhaps nothing now.
+    /// The eviction queue: groups that have cached entries since their last eviction. Their caches may be empty by now.
     order: VecDeque<GroupId>,
 }
 
-/// What one group keeps.
+/// The cache usage of one group.
 #[derive(Debug, Default)]
 pub(super) struct Kept {
     bytes: usize,
-    /// It has its place in the order.
+    /// Whether the group is in the eviction queue.
     is_listed: bool,
 }
 
@@ -38,7 +38,7 @@ impl Cached {
         }
     }
 
-    /// The group keeps so many bytes now.
+    /// Records that the group now caches `bytes`.
     pub(super) fn note(&mut self, group: GroupId, kept: &mut Kept, bytes: usize) {
         self.bytes = self.bytes - std::mem::replace(&mut kept.bytes, bytes) + bytes;
         if bytes > 0 && !std::mem::replace(&mut kept.is_listed, true) {
@@ -46,7 +46,7 @@ impl Cached {
         }
     }
 
-    /// Whose entries go next.
+    /// Takes the next group from the eviction queue, if the budget is exceeded.
     fn take_over_budget(&mut self) -> Option<GroupId> {
         let is_over = self.bytes > self.limit;
         is_over.then(|| self.order.pop_front()).flatten()
@@ -54,7 +54,7 @@ impl Cached {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Entries beyond the budget leave the memory, as far as they are durable.
+    /// Evicts durable entries while the budget is exceeded.
     pub(super) fn evict_entries(&mut self) {
         let Self { groups, turn, .. } = self;
         let mut in_vain = 0;
@@ -66,8 +66,8 @@ impl<P, R> Shard<P, R> {
                 let before = replica.kept.bytes;
                 let after = replica.raft.evict_entries();
                 replica.kept.is_listed = false;
-                turn.cached.note(group, &mut replica.kept, after); // behind all others
-                in_vain += usize::from(after == before && before > 0); // who has nothing is asked once
+                turn.cached.note(group, &mut replica.kept, after); // at the back of the queue
+                in_vain += usize::from(after == before && before > 0); // an empty cache is not queued again
             }
         }
     }

@@ -1,4 +1,7 @@
-//! The part of a replica that exists only while its membership, its state or its shard changes.
+//! The state that a replica needs only during a transition: a membership change, a join or leave, the repair of its state, or
+//! a move to another shard.
+//!
+//! It is allocated on demand, which keeps the thousands of replicas without a transition small.
 
 use std::collections::BTreeMap;
 
@@ -11,26 +14,26 @@ use crate::raft::membership::Member;
 use crate::raft::message::JoinRefusal;
 use crate::types::{Index, Term};
 
-/// See the module's documentation.
+/// The transitions in progress for one replica, and the callers that wait for them.
 pub(super) struct Changing<P> {
-    /// Configuration changes that the apply stage has come to, for the next turn.
+    /// Committed configuration changes that the next turn passes to the core ([`super::membership`]).
     pub due: Vec<(Index, ConfChange)>,
-    /// What is to be applied once the membership before it is durable.
+    /// Apply tasks that are held back until the new membership is durable.
     pub held: Option<Vec<ApplyTask<P>>>,
-    /// Memberships on their way to the disk.
+    /// The number of description writes that are not durable yet.
     pub meta_writes: u32,
-    /// Callers that wait for a change that the core or another node has, by number.
+    /// Proposed changes whose log index is not known yet, by request number. Each has its arrival tick and its callback.
     pub changes: BTreeMap<u64, (u64, MembershipReply)>,
-    /// The same once its place in the log is known.
+    /// Proposed changes whose log index is known, by that index.
     pub placed_changes: BTreeMap<Index, PlacedChange>,
-    /// Callers that wait for this node to have a place in the group.
+    /// Callers that wait for this node to join, each with the role and address that it requested.
     pub joiners: Vec<(Member, JoinReply)>,
-    /// Callers that wait for this node to be out of it.
+    /// Callers that wait for this node to leave.
     pub leavers: Vec<LeaveReply>,
-    /// The leader's last refusal of a rejoining replica's request ([`super::rejoining`]).
+    /// The leader's last reason for refusing that rejoin.
     pub refusal: Option<JoinRefusal>,
     pub failures: Failures,
-    /// Clients that wait for an entry while no apply stage has the group ([`super::moving`]).
+    /// Appended proposals that wait while the group is detached from the apply stage ([`super::moving`]).
     pub detached: Option<Vec<(Index, Term, P)>>,
 }
 
@@ -60,12 +63,12 @@ impl<P> Changing<P> {
             && self.leavers.is_empty())
     }
 
-    /// Whether a configuration change is on its way into the core or to the disk.
+    /// Whether a configuration change waits to be passed to the core, or to become durable.
     pub fn is_reconfiguring(&self) -> bool {
         !self.due.is_empty() || self.meta_writes > 0
     }
 
-    /// Whether nothing is left in it.
+    /// Whether all transitions have ended, so that this state can be dropped.
     pub fn is_over(&self) -> bool {
         !self.is_awaited()
             && !self.is_reconfiguring()
@@ -76,12 +79,12 @@ impl<P> Changing<P> {
 }
 
 impl<P, R> Replica<P, R> {
-    /// The changing part, made if there is none. The end of the turn drops an empty one.
+    /// Returns the transition state, and allocates it if necessary. The end of the turn drops it if it is empty.
     pub(super) fn changing(&mut self) -> &mut Changing<P> {
         self.changing.get_or_insert_default()
     }
 
-    /// Whether there is a changing part of which this is true.
+    /// Whether the replica has transition state that satisfies `holds`.
     pub(super) fn is_changing(&self, holds: impl FnOnce(&Changing<P>) -> bool) -> bool {
         self.changing.as_deref().is_some_and(holds)
     }

@@ -1,6 +1,10 @@
-//! Which replicas count ticks: those with work, or with a peer that hears from them. All others rest, and cost nothing.
+//! Decides which replicas receive ticks, so that idle groups cost no CPU time.
 //!
-//! A follower that hears its leader gets its ticks with its next input, or [`LAZY_TICKS`] at a time.
+//! | Mode | Replicas | Ticks |
+//! |---|---|---|
+//! | Awake | Those with work, or with heartbeats to send | Each one |
+//! | Lazy | Followers that only count ticks between their leader's messages | With the next input, or [`LAZY_TICKS`] at a time |
+//! | Quiesced | Those of [idle groups](crate::raft::extensions::quiescence) | None. A timer ends the quiescence period. |
 
 use std::collections::BTreeSet;
 
@@ -15,37 +19,37 @@ use crate::types::{GroupId, NodeId};
 
 const LAZY_TICKS: u32 = 4;
 
-/// See the module's documentation.
+/// The tick schedule of all replicas of a shard.
 #[derive(Debug, Default)]
 pub(super) struct Clocks {
-    /// Groups that are told of each tick, and whether lazily.
+    /// The groups that receive ticks. The value is true for a lazy replica.
     awake: FxHashMap<GroupId, bool>,
-    /// Changes of `awake` in their order; `None` removes. Their cache misses overlap when they are made together.
+    /// Pending updates of `awake`, in order. `None` removes the group. Applying them together overlaps their CPU cache misses.
     changes: Vec<(GroupId, Option<bool>)>,
-    /// The timers of the others. A timer outlives a rest that ends early, and serves the next one.
+    /// The timers of quiesced replicas. A timer stays when its replica wakes early, and is reused for the next quiescence.
     rests: BTreeSet<(u64, GroupId)>,
-    /// Nodes that have connected, and the ticks in which their leaders wake.
+    /// Peers that have connected, each with the tick in which the leaders here that consider it absent wake.
     connected: Vec<(u64, NodeId)>,
 }
 
-/// What the shard's clocks know of one replica.
+/// The tick schedule of one replica.
 #[derive(Debug, Default)]
 pub(super) struct Clock {
-    /// The replica is among those that are told of each tick.
+    /// Whether the replica receives ticks, lazily or not.
     is_awake: bool,
-    /// The last tick that a lazy replica was told of.
+    /// The last tick that the core has received, if the replica is lazy.
     lazy_at: Option<u64>,
-    /// The tick in which its rest is over; 0: it does not rest.
+    /// The tick in which quiescence ends, or 0 if the replica is not quiesced.
     rests_until: u64,
-    /// The tick of its timer; 0: it has none.
+    /// The tick in which the replica's timer fires, or 0 if it has none.
     timer: u64,
-    /// The replica has come from another shard, whose last tick may be a moment ago. It skips the next one: a
-    /// follower's promise to a leader with a lease is counted in whole periods.
+    /// Whether to skip the next tick. A replica that has moved here may have had a tick on its former shard a moment ago. Two
+    /// ticks in one period would shorten the lease that a follower has promised its leader.
     skips_tick: bool,
 }
 
 impl Clock {
-    /// Of a replica that comes from another shard.
+    /// Returns the clock for a replica that arrives from another shard.
     pub(super) fn adopted() -> Self {
         Self {
             skips_tick: true,
@@ -55,7 +59,7 @@ impl Clock {
 }
 
 impl Clocks {
-    /// Those that are visited for this tick. With nobody else anybody waits for anything.
+    /// Returns the groups to visit in this tick, sorted. No other group has a waiting request.
     pub(super) fn due(&mut self, tick: u64) -> Vec<GroupId> {
         for (group, is_lazy) in std::mem::take(&mut self.changes) {
             match is_lazy {
@@ -73,17 +77,17 @@ impl Clocks {
         awake
     }
 
-    /// The group is here from now on, and awake.
+    /// Adds a group that has moved to this shard, as awake.
     pub(super) fn adopt(&mut self, group: GroupId) {
         self.changes.push((group, Some(false)));
     }
 
-    /// The group, which is awake, is not here any more.
+    /// Stops the ticks of a group that has quiesced or is no longer on this shard.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.changes.push((group, None));
     }
 
-    /// Whose rest may end with this tick.
+    /// Takes the timers that are due by `tick`.
     fn take_rested(&mut self, tick: u64) -> BTreeSet<(u64, GroupId)> {
         let later = self.rests.split_off(&(tick + 1, GroupId(0)));
         std::mem::replace(&mut self.rests, later)
@@ -91,7 +95,7 @@ impl Clocks {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether somebody waits here for something that takes time, or may never come.
+    /// Whether a request or a retry is pending. The replica then needs ticks for its timeouts.
     fn is_awaited(&self) -> bool {
         !(self.proposals.is_empty()
             && self.questions.is_empty()
@@ -100,7 +104,7 @@ impl<P, R> Replica<P, R> {
             || self.is_changing(|it| it.is_awaited() || it.failures.wait_ticks > 0)
     }
 
-    /// The core learns how much time has passed up to this tick, before anything else happens to it.
+    /// Passes the time that has elapsed up to `tick` to a lazy or quiesced core. Call this before any other input.
     pub(super) fn catch_up(&mut self, tick: u64) {
         if let Some(told) = &mut self.clock.lazy_at {
             for _ in std::mem::replace(told, tick)..tick {
@@ -112,7 +116,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// It is told of ticks again, from this one on.
+    /// Resumes the replica's ticks from the current one.
     fn wake(&mut self, turn: &mut Turn<P, R>, is_lazy: bool) {
         self.catch_up(turn.ticks);
         self.clock.rests_until = 0;
@@ -121,7 +125,7 @@ impl<P, R> Replica<P, R> {
         turn.clocks.changes.push((self.group, Some(is_lazy)));
     }
 
-    /// The replica was asked what it wants: from now on it is told of ticks, or not.
+    /// Chooses the replica's mode, after its effects have been collected.
     pub(super) fn set_clock(&mut self, turn: &mut Turn<P, R>) {
         let rest = self.raft.rest();
         let is_busy = self.is_awaited() || self.snapshots.is_paused(turn.ticks);
@@ -145,7 +149,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The replica's timer goes off at the end of its rest, or earlier.
+    /// Ensures that the timer fires no later than the end of quiescence.
     fn set_timer(&mut self, turn: &mut Turn<P, R>) {
         let Clock {
             rests_until, timer, ..
@@ -192,7 +196,8 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// A node has connected. The news waits for a whole tick, because the end of its last connection may be in the mailbox.
+    /// Records that a peer has connected. The replicas are notified after a full tick, because the `PeerDown` of the peer's
+    /// previous connection may still be in the mailbox.
     #[doc(hidden)]
     pub fn on_peer_up(&mut self, node: NodeId) {
         self.turn.clocks.connected.push((self.turn.ticks + 2, node));
@@ -231,7 +236,7 @@ impl<P, R> Shard<P, R> {
         }
         self.queue.shrink();
         (self.spare_batch, turn.spare_effects) = Default::default();
-        // A walk over the set takes as long as its capacity is.
+        // Iterating over a hash map takes time in proportion to its capacity.
         let awake = &mut turn.clocks.awake;
         awake.shrink_to(4 * awake.len());
         self.ask_for_leads();
@@ -242,7 +247,7 @@ impl<P, R> Shard<P, R> {
             .ticks
             .is_multiple_of(u64::from(turn.config.forward_ticks.max(1)));
         if is_due {
-            self.run_steps(); // answers may wait there
+            self.run_steps(); // the queue may hold responses to these requests
             self.expire_requests();
         }
     }

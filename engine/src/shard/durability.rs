@@ -1,8 +1,9 @@
-//! When a replica learns that its write is durable.
+//! Notifies a replica that its write is durable, without an extra visit where possible.
 //!
-//! The shard sends the responses that have waited for a batch by itself. The replica usually needs the news only with its next message,
-//! and finds it then by its batch's ticket. It is visited for the news alone only while something [waits for
-//! it](crate::raft::Group::awaits_disk). A replica with a pending write gets ticks, so it learns in any case.
+//! The shard itself sends the responses that have waited for a batch. The replica usually needs the notification only at its next
+//! input. It then compares the ticket (sequence number) of its batch with that of the newest durable one. The shard visits it
+//! just for the notification only if [work depends on it](crate::raft::Group::awaits_disk). A replica with a pending write
+//! receives ticks, so it is always notified eventually.
 
 use std::collections::VecDeque;
 
@@ -11,7 +12,7 @@ use super::replica::Replica;
 use super::turn::Turn;
 use crate::raft::effects::Input;
 
-/// A write that its batch does not list.
+/// A write that is not in its batch's list of notifications. The replica checks for its completion itself.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UnlistedWrite {
     ticket: u64,
@@ -19,14 +20,14 @@ pub(super) struct UnlistedWrite {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Begins a visit.
+    /// Reports the unlisted write to the core if it is durable. Called at the start of a visit.
     pub(super) fn learn_durable(&mut self, turn: &Turn<P, R>) {
         if let Some(write) = self.unlisted.take_if(|write| write.ticket <= turn.durable) {
             self.tell(turn, Input::Durable(write.number));
         }
     }
 
-    /// Notes a write in this turn's batch.
+    /// Records that this turn's batch contains the replica's write `number`.
     pub(super) fn on_write(&mut self, number: u64, has_entries: bool, batch: &mut BatchInFlight) {
         if has_entries && self.unlisted.is_none() {
             self.unlisted = Some(UnlistedWrite {
@@ -38,7 +39,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Ends a visit.
+    /// Adds the unlisted write to its batch's list if work now depends on it. Called at the end of a visit.
     pub(super) fn await_durable(
         &mut self,
         in_flight: &mut VecDeque<BatchInFlight>,

@@ -1,4 +1,4 @@
-//! What goes into a shard's turn and what comes out.
+//! The inputs and outputs of [`super::Shard::turn`], one iteration of a shard's event loop.
 
 use std::collections::BTreeSet;
 
@@ -22,100 +22,100 @@ use crate::state_machine::GroupError;
 use crate::traits::{LogError, PeerAddress, Unsent, WriteBatch};
 use crate::types::{GroupId, Index, Moment, NodeId, Term};
 
-/// Answers a bootstrap.
+/// The callback for the result of a bootstrap or an import.
 pub type BootstrapReply = Box<dyn FnOnce(Result<(), BootstrapError>) + Send>;
-/// Answers a change of the membership.
+/// The callback for the result of a membership change.
 pub type MembershipReply = Box<dyn FnOnce(Result<Membership, ChangeMembershipError>) + Send>;
-/// Answers a request to join.
+/// The callback for the result of a request to join.
 pub type JoinReply = Box<dyn FnOnce(Result<(), JoinError>) + Send>;
-/// Answers a request to leave.
+/// The callback for the result of a request to leave.
 pub type LeaveReply = Box<dyn FnOnce(Result<(), LeaveError>) + Send>;
-/// Answers a request to go on without a quorum.
+/// The callback for the result of a quorum recovery.
 pub type RecoverReply = Box<dyn FnOnce(Result<(), RecoverError>) + Send>;
-/// Answers a question for the state of groups.
+/// The callback for the result of a status request.
 pub type StatusReply = Box<dyn FnOnce(Vec<GroupStatus>) + Send>;
 
-/// What may happen to a shard.
+/// An event or a request for a shard.
 pub enum ShardInput<P, R> {
     /// One tick passed for all groups.
     Tick,
-    /// The clock's reading when the inputs that follow were taken up.
+    /// The clock reading at which the following inputs were dequeued.
     Time(Moment),
-    /// Messages of peers, for groups of this shard.
+    /// Messages from peers for groups of this shard.
     Messages(Vec<Envelope>),
-    /// A client proposes.
+    /// A client's proposal.
     Propose(GroupId, bytes::Bytes, P),
-    /// A client reads.
+    /// A client's linearizable read.
     Read(GroupId, R),
     /// All batches up to this ticket are durable.
     Durable(u64),
-    /// The apply stage is done up to these indexes.
+    /// The apply stage has applied each group's entries up to the given index.
     Applied(Vec<(GroupId, Index)>),
-    /// The transport has dropped these appends of the last turn.
+    /// The transport has dropped these appends of the previous turn.
     Unsent(Vec<Unsent>),
-    /// Entries of a group came from the log.
+    /// A [`Fetch`] has completed.
     Fetched(Fetched),
-    /// The apply stage has stopped these groups: their state failed.
+    /// The apply stage has halted these groups, because their state has failed.
     Halted(Vec<Halted>),
-    /// The log cannot give this entry of a group back.
+    /// The log cannot read this entry.
     Unreadable(GroupId, Index),
-    /// A reader has met damage in a group's state.
+    /// A reader has found damage in a group's state.
     Damaged(GroupId, GroupError),
-    /// A node is gone.
+    /// The connection to this peer has ended.
     PeerDown(NodeId),
-    /// The log has given back the space of a group's entries up to this one.
+    /// The log has freed the disk space of a group's entries up to this index.
     Reclaimed(GroupId, Index),
-    /// Start a group with these members.
+    /// Creates a group with these initial members.
     Bootstrap(GroupId, Membership, BootstrapReply),
-    /// Start a group from this snapshot, whose file is here.
+    /// Creates a group from this snapshot, whose file is already on this node.
     Import(GroupId, Snapshot, BootstrapReply),
-    /// Somebody here wants another membership.
+    /// Proposes a membership change.
     ChangeMembership(GroupId, ConfChange, MembershipReply),
-    /// Make this node a member of a running group: in the role it has here, by asking the others here.
+    /// Joins a running group. The membership gives this node's role, and the peers to contact.
     Join(GroupId, Membership, JoinReply),
-    /// Take this node out of a group, and delete what is here of it.
+    /// Removes this node from a group, and deletes its replica.
     Leave(GroupId, LeaveReply),
-    /// Nobody waits any more for this node to join the group, or to leave it.
+    /// Cancels the pending requests to join or leave the group.
     GiveUp(GroupId),
-    /// Go on with only these members of a group that has lost its quorum, if the replica is as was seen.
+    /// Recovers a group that has lost its quorum, with only these members. The replica must still match [`Seen`].
     Recover(GroupId, BTreeSet<NodeId>, Seen, RecoverReply),
-    /// Hand leadership of a group over to this voter.
+    /// Transfers a group's leadership to this voter.
     TransferLeadership(GroupId, NodeId),
-    /// Ask for no group until [`ShardInput::LeadAgain`]: this node hands over what it leads.
+    /// Stops requesting leaderships until [`ShardInput::LeadAgain`], because this node is transferring its leaderships away.
     GiveWay,
-    /// Ask for the groups again that this node has given away, though it is to lead them.
+    /// Resumes requesting the leadership of the groups whose preferred leader is this node.
     LeadAgain,
-    /// Hand a group over to this shard of the same node, if it can go now.
+    /// Moves a group to the given shard of the same node, if it can move now.
     Move(GroupId, u32),
-    /// Hand a group over to this shard that makes up about so many thousandths of the work here.
+    /// Moves one group to the given shard (first field). The group should cause about the given thousandths of this shard's load.
     Relieve(u32, u32),
-    /// The apply stage has given away what it knows of a group.
+    /// The response to [`ApplyTask::Detach`], with the group's apply state.
     Detached(GroupId, Place<P>),
-    /// A group comes from another shard.
+    /// A group arrives from another shard.
     Adopt(Box<Moved<P, R>>),
-    /// Entries of a group up to this index are not needed any more.
+    /// Compacts a group's log up to this index, as far as the durable state covers it.
     Compact(GroupId, Index),
-    /// Make a snapshot of a group now, if anything was applied since the last one.
+    /// Creates a snapshot of a group now, if any entry was applied since the last one.
     MakeSnapshot(GroupId),
-    /// The snapshot that is due of a group can be made now, of the state as it is by now. To be answered with a
-    /// [`ApplyTask::Save`] or a [`SnapshotTask::Postpone`].
+    /// A worker is ready to write the group's pending snapshot, from the current state. The shard responds with
+    /// [`ApplyTask::Save`] or [`SnapshotTask::Postpone`].
     BeginSnapshot(GroupId),
     /// Work on a group's snapshot has ended.
     SnapshotDone(GroupId, SnapshotDone),
-    /// News of a snapshot on its way to a peer.
+    /// The status of a snapshot transfer to a peer has changed.
     SnapshotSending(Travelling, SnapshotSending),
-    /// A leader's snapshot has arrived: its file is here, whole and durable.
+    /// A leader's snapshot has arrived. Its file is complete and durable.
     SnapshotReceived(Envelope),
-    /// Tell the state of these groups; of all if empty.
+    /// Requests the status of these groups, or of all groups if the list is empty.
     Status(Vec<GroupId>, StatusReply),
-    /// Tell a few figures of all groups, given that these peers are reached.
+    /// Requests a summary of each group. The list names the peers that are reachable.
     Survey(Vec<NodeId>, Box<dyn FnOnce(Vec<GroupSummary>) + Send>),
-    /// The log or the state machine failed: stop serving, for good.
+    /// The log or the state machine has failed. The shard stops serving permanently.
     Fence(LogError),
 }
 
 impl<P, R> ShardInput<P, R> {
-    /// Whether it goes through the run queue.
+    /// Whether the input goes through the run queue.
     pub(super) fn is_frequent(&self) -> bool {
         matches!(
             self,
@@ -128,7 +128,7 @@ impl<P, R> ShardInput<P, R> {
         )
     }
 
-    /// Which group it is about, if it is about one alone.
+    /// Returns the group by which the input is routed, if there is one.
     pub(crate) fn group(&self) -> Option<GroupId> {
         match self {
             Self::Propose(group, ..)
@@ -151,7 +151,7 @@ impl<P, R> ShardInput<P, R> {
             | Self::SnapshotDone(group, _) => Some(*group),
             Self::SnapshotSending(snapshot, _) => Some(snapshot.group),
             Self::SnapshotReceived(envelope) => Some(envelope.group),
-            // Many groups, all of them, or what only this shard has asked for.
+            // These inputs concern several groups, or respond to a request of this particular shard.
             Self::Tick
             | Self::Time(_)
             | Self::Messages(_)
@@ -173,53 +173,52 @@ impl<P, R> ShardInput<P, R> {
     }
 }
 
-/// Work of the apply stage, in order.
+/// A task for the apply stage, which runs a group's tasks in order.
 #[derive(Debug)]
 pub enum ApplyTask<P> {
-    /// Who waits for the output of an entry.
+    /// Registers a proposal that waits for the output of the entry with this index and term.
     Await(GroupId, Index, Term, P),
-    /// Committed and durable entries.
+    /// Applies entries that are committed and durable.
     Apply(GroupId, Vec<Block>),
-    /// Entries up to this index, on a witness: there is nothing to apply them to.
+    /// Advances a witness's applied index. A witness has no state to apply entries to.
     Pass(GroupId, Index),
-    /// Make a snapshot of the state after all entries before this task.
+    /// Creates a snapshot of the state that results from all earlier tasks.
     Save(GroupId, Snapshot),
-    /// Make the state after all entries before this task durable, up to the first index; no snapshot before the
-    /// second one is needed any more then.
+    /// Flushes the state that results from all earlier tasks, up to the first index. Then deletes the snapshots before the second
+    /// index.
     Keep(GroupId, Index, Index),
-    /// Take a snapshot over: its file is here, and the log has restarted behind it, durably.
+    /// Restores the state from a snapshot. Its file is on this node, and the log has durably restarted after it.
     Restore(GroupId, Snapshot),
-    /// The group's state turned out to be damaged, by a read or by a snapshot that could not be written: apply
-    /// nothing more to it.
+    /// Stops applying the group's entries, because a read or a failed snapshot has found damage in its state.
     Stop(GroupId, GroupError),
-    /// The state of a group that the apply stage has stopped is being replaced already: go on when entries come.
+    /// Resumes a halted group with its next entries, because its state is already being replaced.
     Resume(GroupId),
-    /// Delete the state and the snapshots of a group; the log has forgotten it.
+    /// Deletes the state and the snapshots of a group that has been removed from the log.
     Remove(GroupId),
-    /// The group goes to another shard: give away what is known of it here.
+    /// Returns the group's apply state in [`ShardInput::Detached`], because the group is moving to another shard.
     Detach(GroupId),
-    /// It is here from now on, or still.
+    /// Installs the apply state of a group that has moved here, or whose move was cancelled.
     Attach(GroupId, Place<P>),
-    /// Nothing more will come: whoever waits gets no output here.
+    /// Fails all waiting proposals, because the shard has stopped and no more entries will come.
     GiveUp,
 }
 
-/// What became of a request that concerns a whole group, and whom to tell.
+/// The result of an administrative request, with the callback that receives it.
 pub enum Answer {
-    /// A group was started, or not.
+    /// The result of a bootstrap or an import.
     Bootstrap(BootstrapReply, Result<(), BootstrapError>),
-    /// The membership was changed, or not.
+    /// The result of a membership change.
     Membership(MembershipReply, Result<Membership, ChangeMembershipError>),
-    /// This node has joined, or not.
+    /// The result of a request to join.
     Join(JoinReply, Result<(), JoinError>),
-    /// This node has left, or not.
+    /// The result of a request to leave.
     Leave(LeaveReply, Result<(), LeaveError>),
-    /// This node leads what is left of a group, or not.
+    /// The result of a quorum recovery.
     Recover(RecoverReply, Result<(), RecoverError>),
 }
 
 impl Answer {
-    /// Tells it.
+    /// Calls the callback with the result.
     pub fn deliver(self) {
         match self {
             Self::Bootstrap(reply, result) => reply(result),
@@ -231,39 +230,38 @@ impl Answer {
     }
 }
 
-/// Everything one turn asks for, in the order in which it is to be done.
+/// The work that one turn has caused. The caller does it in the order of the fields.
 #[must_use = "dropped effects are lost writes and lost messages"]
 pub struct TurnEffects<P, R> {
-    /// For the log.
+    /// The batch to append to the log.
     pub write: Option<WriteBatch>,
-    /// For the transport.
+    /// Messages to send to peers.
     pub send: Vec<Envelope>,
-    /// For the transport: each an [`crate::raft::message::Message::InstallSnapshot`] that goes with its file.
+    /// [`crate::raft::message::Message::InstallSnapshot`] messages, each to be sent with its snapshot file.
     pub send_snapshots: Vec<Envelope>,
-    /// For the apply stage.
+    /// Tasks for the apply stage.
     pub apply: Vec<ApplyTask<P>>,
-    /// For whoever works on snapshots.
+    /// Tasks for the snapshot workers.
     pub snapshot_tasks: Vec<SnapshotTask>,
-    /// Entries to be read from the log, off the shard's thread; each answered with [`ShardInput::Fetched`].
+    /// Log reads to run on another thread. Each result must come back as [`ShardInput::Fetched`].
     pub fetches: Vec<Fetch>,
-    /// For other shards of this node, by their numbers: groups that go there, and what came here for them.
+    /// Inputs for other shards of this node, by shard number: groups that move there, and inputs forwarded for those groups.
     pub for_shards: Vec<(u32, ShardInput<P, R>)>,
-    /// Proposals that have no result.
+    /// Proposals that have failed, or whose outcome is unknown.
     pub refused: Vec<(P, ProposeError)>,
-    /// Reads that may be served now, or not at all.
+    /// Reads that may be served now, and reads that have failed.
     pub reads: Vec<(R, Result<Index, ReadError>)>,
-    /// What happened, for watchers.
+    /// Events for subscribers.
     pub events: Vec<GroupEvent>,
-    /// What became of requests that concern whole groups.
+    /// Results of administrative requests.
     pub answers: Vec<Answer>,
-    /// Where the members of a group are reached from now on, in place of what was told of it before.
-    /// Nobody: the group is not here any more.
+    /// The peer addresses of each group. A list replaces the group's previous one, and is empty if the replica was removed.
     pub peers: Vec<(GroupId, Vec<(NodeId, PeerAddress)>)>,
-    /// Where nodes may be reached that no group names yet.
+    /// Addresses of nodes that no membership lists yet.
     pub learned: Vec<(NodeId, PeerAddress)>,
-    /// There is work left that waits for no input: call the next turn at once.
+    /// Whether the caller must run the next turn at once, because work remains that needs no input.
     pub wants_turn: bool,
-    /// How often the turn looked at a replica.
+    /// The number of replica look-ups in this turn.
     pub visits: u64,
 }
 

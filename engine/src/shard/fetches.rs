@@ -1,16 +1,16 @@
-//! Entries that are not in memory any more, read off the shard's thread.
+//! Reads log entries that are no longer in memory, on another thread than the shard's.
 //!
 //! ```text
-//! core asks ─▶ a Fetch waits for room ─▶ TurnEffects::fetches ─▶ a reader's thread: Log::read
-//!   its group takes effects again, the core asks again, they are here ◀─ ShardInput::Fetched
+//! the core needs entries ─▶ a Fetch is queued ─▶ TurnEffects::fetches ─▶ a reader thread calls Log::read
+//! ─▶ ShardInput::Fetched ─▶ the core requests the entries again, and gets them
 //! ```
-//! A turn never waits for a disk. Else: 1. a node comes back that lacks something in a thousand groups;
-//! 2. the answers of all of them come in one frame, and one turn reads a MiB or more for each; 3. no
-//! heartbeat leaves meanwhile, and the followers of every group elect.
+//! A turn (one iteration of the shard's loop) must never wait for the disk. Otherwise:
+//! 1. A node returns that lacks entries in a thousand groups.
+//! 2. All its responses arrive in one frame, and one turn reads a MiB or more for each group.
+//! 3. No heartbeat is sent meanwhile, so the followers of all groups start elections.
 //!
-//! Requests wait in one queue, so that every group gets its turn, and what is on its way is bounded in
-//! bytes ([`crate::config::Config::fetch_bytes`]). What came is there for one round of effects of its group:
-//! who does not need it any more leaves it, and nothing is kept.
+//! Fetches wait in one FIFO queue, so no group starves. [`crate::config::Config::fetch_bytes`] limits the bytes in flight.
+//! A result is available only the next time that its group's effects are collected. It is then dropped, whether used or not.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,26 +19,26 @@ use crate::raft::log::cut;
 use crate::traits::{Log, LogError};
 use crate::types::{GroupId, Index};
 
-/// Entries to be read from the log; see [`Fetch::run`].
+/// A request to read entries from the log. See [`Fetch::run`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetch {
-    /// Whose.
+    /// The group whose entries are read.
     pub group: GroupId,
-    /// The shard that asks.
+    /// The shard that receives the result.
     pub shard: u32,
-    /// The first entry.
+    /// The index of the first entry.
     pub first: Index,
-    /// The last entry.
+    /// The index of the last entry.
     pub last: Index,
-    /// Not more than this, but at least one block.
+    /// The size limit of the result. At least one block is read, even if it is larger.
     pub max_bytes: usize,
-    /// Rising: a late answer must not be taken for one to a newer question.
+    /// A sequence number, so that a late result is not mistaken for that of a newer request.
     number: u64,
-    /// As [`crate::raft::log::RaftLog::rewrites`] said when the core asked.
+    /// The value of [`crate::raft::log::RaftLog::rewrites`] at the time of the request.
     rewrites: u64,
 }
 
-/// What became of a [`Fetch`].
+/// The result of a [`Fetch`].
 #[derive(Debug)]
 pub struct Fetched {
     fetch: Fetch,
@@ -46,7 +46,7 @@ pub struct Fetched {
 }
 
 impl Fetch {
-    /// Reads them. Blocks.
+    /// Reads the entries. This call blocks on the disk.
     pub fn run(self, log: &dyn Log) -> Fetched {
         let blocks = log.read(self.group, self.first, self.last, self.max_bytes);
         Fetched {
@@ -57,31 +57,31 @@ impl Fetch {
 }
 
 impl Fetched {
-    /// Bytes of the blocks that came.
+    /// Returns the size of the blocks that were read, in bytes.
     pub fn bytes(&self) -> usize {
         let blocks = self.blocks.iter().flatten();
         blocks.map(|block| block.bytes().len()).sum()
     }
 
-    /// Whose entries they are.
+    /// Returns the group that requested the entries.
     pub(super) fn group(&self) -> GroupId {
         self.fetch.group
     }
 }
 
 enum State {
-    /// Waits, or is being read: the number of the fetch.
+    /// The fetch with this number is queued or running.
     Open(u64),
     Here(Fetched),
 }
 
-/// What the groups of a shard have asked for.
+/// The pending and completed fetches of a shard.
 pub(super) struct Fetches {
     shard: u32,
-    /// Bytes that may be on their way.
+    /// The maximum number of bytes in flight.
     limit: usize,
     on_their_way: usize,
-    /// By group and first entry.
+    /// The state of each fetch, by group and first index.
     asked: BTreeMap<(GroupId, Index), State>,
     waiting: VecDeque<Fetch>,
     next_number: u64,
@@ -99,8 +99,8 @@ impl Fetches {
         }
     }
 
-    /// The entries from `first` to `last`, if they are here; else they are asked for, and there is nothing
-    /// yet. `rewrites` tells whether the log is still the one that was read.
+    /// Returns the entries from `first` to `last` if they have been fetched. Otherwise requests them, and returns an empty list.
+    /// A result is stale, and is fetched again, if `rewrites` has changed since its request.
     pub(super) fn blocks(
         &mut self,
         group: GroupId,
@@ -131,7 +131,7 @@ impl Fetches {
         Ok(Vec::new())
     }
 
-    /// Something was read; it is offered when its group takes effects next.
+    /// Stores a result until its group's effects are next collected.
     pub(super) fn on_fetched(&mut self, fetched: Fetched) {
         let Fetch {
             group,
@@ -148,12 +148,12 @@ impl Fetches {
         }
     }
 
-    /// The group has taken effects: what is here was offered, and goes.
+    /// Drops the group's results, after its effects have been collected.
     pub(super) fn on_offered(&mut self, group: GroupId) {
         self.retain(group, |state| matches!(state, State::Open(_)));
     }
 
-    /// The replicas of these groups are gone.
+    /// Drops the fetches of groups that are no longer on this shard.
     pub(super) fn forget(&mut self, is_gone: impl Fn(GroupId) -> bool) {
         self.asked.retain(|(group, _), _| !is_gone(*group));
         self.waiting.retain(|fetch| !is_gone(fetch.group));
@@ -161,7 +161,7 @@ impl Fetches {
 
     fn retain(&mut self, group: GroupId, keep: impl Fn(&State) -> bool) {
         if self.asked.is_empty() {
-            return; // as in nearly every turn
+            return; // the usual case
         }
         let all = (group, Index::ZERO)..=(group, Index(u64::MAX));
         let gone = self.asked.range(all).filter(|(_, state)| !keep(state));
@@ -171,7 +171,7 @@ impl Fetches {
         }
     }
 
-    /// What may be read now, in the order in which it was asked for.
+    /// Takes the queued fetches that fit the limit, oldest first.
     pub(super) fn take_due(&mut self) -> Vec<Fetch> {
         let mut due = Vec::new();
         while let Some(next) = self.waiting.front()

@@ -1,4 +1,9 @@
-//! Joining running groups, and the wish to leave them: who asked, and when it is answered.
+//! Handles this node's requests to join or leave a running group, and decides when the callers get their responses.
+//!
+//! The shard passes the desired membership to the core as a [`Wish`], and the core sends the requests to the leader.
+//!
+//! Two kinds of replica are deleted and then rejoin automatically. A **quarantined** replica has lost log entries that it may
+//! have acknowledged. An **uncounted** replica has another data directory than its group has recorded ([`super::rejoining`]).
 
 use super::replica::Replica;
 use super::turn::Turn;
@@ -13,18 +18,18 @@ use crate::raft::message::JoinRefusal;
 use crate::traits::LogError;
 use crate::types::{GroupId, NodeId};
 
-/// A lost or uncounted replica comes back as soon as it is gone.
+/// The pending rejoin of a quarantined or uncounted replica. It starts when the old replica has been deleted.
 pub(super) struct Rejoin {
-    /// What it is to be.
+    /// The role and address to request.
     place: Member,
-    /// Who waits for that.
+    /// Callers that wait for the join.
     joiners: Vec<(Member, JoinReply)>,
-    /// The replica was uncounted ([`super::rejoining`]), and these callers wait for it to leave afterwards.
+    /// Callers that wait for the node to leave after it has rejoined. `Some` only for an uncounted replica.
     leavers: Option<Vec<LeaveReply>>,
 }
 
 impl Rejoin {
-    /// The return of an uncounted replica that a restart has interrupted.
+    /// Resumes the rejoin of an uncounted replica after a restart.
     pub(super) fn resumed(place: Member) -> Self {
         Self {
             place,
@@ -33,12 +38,12 @@ impl Rejoin {
         }
     }
 
-    /// The place of an uncounted replica, which the log stores.
+    /// Returns the role and address to store in the log. Only an uncounted replica stores them.
     pub(super) fn stored_place(&self) -> Option<&Member> {
         self.leavers.as_ref().map(|_| &self.place)
     }
 
-    /// Answers the callers after the log has failed.
+    /// Returns an error for each waiting caller, after the log has failed.
     pub(super) fn fence(self, error: &LogError) -> impl Iterator<Item = Answer> {
         let join = |(_, reply)| Answer::Join(reply, Err(JoinError::Fenced(error.clone())));
         let leave = |reply| Answer::Leave(reply, Err(LeaveError::Fenced(error.clone())));
@@ -48,7 +53,7 @@ impl Rejoin {
 }
 
 impl<P, R> Replica<P, R> {
-    /// What is left to do for this replica when it is gone.
+    /// Takes the rejoin that must follow this replica's deletion, if any.
     pub(super) fn take_rejoin(&mut self) -> Option<Rejoin> {
         let stored = self.raft.rejoins_as().cloned();
         let leavers = stored
@@ -63,15 +68,15 @@ impl<P, R> Replica<P, R> {
         })
     }
 
-    /// Whether it waits for its state, and nobody misses it. Whom a leader speaks to is a member already: the group has to
-    /// go on without it first. A witness is needed for a quorum even where the leader has fallen silent since.
+    /// Whether the replica is still joining, and can be deleted without its group's consent. A replica that knows a leader is
+    /// already a member, so the group must remove it first. A witness may count towards a quorum even if its leader has gone silent.
     fn may_just_go(&self) -> bool {
         let is_needed = self.is_witness && self.raft.is_counted();
         let is_allowed = self.phase().rights().deletion == Deletion::OnRequest;
         is_allowed && !is_needed && self.raft.leader().is_none()
     }
 
-    /// Why this replica's node cannot leave, if so: somebody with data and a vote must stay.
+    /// Returns an error if the remaining members would include no voter with data.
     fn why_not_leave(&self) -> Option<LeaveError> {
         let membership = self.raft.membership();
         let own = self.raft.node();
@@ -81,7 +86,7 @@ impl<P, R> Replica<P, R> {
         (!is_alone && !has_heir).then_some(LeaveError::LastVoter)
     }
 
-    /// What a lost replica wants by itself: the place that it had, as far as it is known.
+    /// Returns the desired membership of a quarantined replica: its former role and address, if they are known.
     pub(super) fn wish_of_lost(&self) -> Option<Wish> {
         let members = &self.raft.membership().members;
         let place = members.get(&self.raft.node());
@@ -91,7 +96,7 @@ impl<P, R> Replica<P, R> {
             .map(Wish::Join)
     }
 
-    /// Its node wants to leave. Answered when nothing of it is left here.
+    /// Starts to leave the group. The caller gets its response when the replica has been deleted.
     fn on_leave(&mut self, turn: &mut Turn<P, R>, reply: LeaveReply) {
         if self.leaves_alone(turn) {
             self.changing().leavers.push(reply);
@@ -109,8 +114,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Nobody waits any more for this node's joining or leaving. A replica that no leader has spoken to
-    /// yet goes; one that is a member already goes on catching up.
+    /// Cancels the pending requests to join or leave. A joining replica that no leader has contacted is deleted. A replica that
+    /// is already a member continues to catch up.
     pub(super) fn on_give_up(&mut self, turn: &mut Turn<P, R>) {
         self.changing().joiners.clear();
         self.changing().leavers.clear();
@@ -122,13 +127,13 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// A replica that waits for its state has promised nothing but its vote: it may go at any time.
+    /// Deletes a joining replica. That is safe at any time, because it has promised nothing but its vote, which the log keeps.
     fn go(&mut self, turn: &mut Turn<P, R>) {
         let membership = self.raft.membership().clone();
         self.end(turn, membership);
     }
 
-    /// Tells those who wait for this node to have its place.
+    /// Responds to the callers whose join has succeeded or has been refused.
     pub(super) fn answer_joiners(&mut self, turn: &mut Turn<P, R>, refused: Option<JoinRefusal>) {
         if let Some(reason) = refused {
             let refused = self.changing().joiners.drain(..);
@@ -147,7 +152,7 @@ impl<P, R> Replica<P, R> {
         let Some(changing) = &mut self.changing else {
             return;
         };
-        // The last caller's wish is the one that is pursued. Once it holds, nothing leads to another role.
+        // The core pursues only the last caller's request. Once that has succeeded, requests for another role cannot.
         let last = changing.joiners.last().map(|(place, _)| place);
         let reached = last
             .filter(|place| raft.has_place(place))
@@ -165,8 +170,7 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// This node wants to be a member of a running group, in the role it has in this membership; the
-    /// others in it are those to ask.
+    /// Starts to join a running group. `membership` gives this node's role, and the peers to contact.
     pub(super) fn on_join(&mut self, group: GroupId, membership: Membership, reply: JoinReply) {
         let member = match self.check_join(group, &membership) {
             Ok(member) => member,
@@ -184,7 +188,7 @@ impl<P, R> Shard<P, R> {
         if !self.groups.contains_key(&group) {
             self.create_joining(group, membership, member.role, None);
         } else if self.groups.get(&group).is_some_and(|r| r.raft.is_joining()) {
-            self.turn.out.peers.push((group, peers)); // the caller may know better now
+            self.turn.out.peers.push((group, peers)); // the caller may have newer addresses
         }
         self.with(group, |replica, turn| {
             replica.raft.hear_of(named);
@@ -218,8 +222,8 @@ impl<P, R> Shard<P, R> {
         Ok(own.clone())
     }
 
-    /// A replica that waits for the group's state. If it was here before, its term and vote still
-    /// count, and no older configuration than the one by which it left removes it.
+    /// Creates a replica that waits for the group's state. It inherits the term and vote of this node's earlier replica, if any.
+    /// It also inherits the index of the membership that removed that replica, so that no older membership can remove it.
     pub(super) fn create_joining(
         &mut self,
         group: GroupId,
@@ -238,7 +242,7 @@ impl<P, R> Shard<P, R> {
         self.create(group, description, hard_state, rejoins_as, None);
     }
 
-    /// The lost or uncounted replica that was here is deleted: it joins anew.
+    /// Creates the successor of a quarantined or uncounted replica that has been deleted, and starts its join.
     pub(super) fn rejoin(&mut self, group: GroupId, rejoin: Rejoin, mut told: Membership) {
         let own = told.members.entry(self.turn.config.node);
         own.or_insert_with(|| rejoin.place.clone());
@@ -256,7 +260,7 @@ impl<P, R> Shard<P, R> {
         });
     }
 
-    /// This node wants to leave a group.
+    /// Handles a request to leave a group.
     pub(super) fn on_leave(&mut self, group: GroupId, reply: LeaveReply) {
         if let Some(Rejoin {
             leavers: Some(leavers),
@@ -274,7 +278,7 @@ impl<P, R> Shard<P, R> {
                 removing.leavers.push(reply);
                 return;
             }
-            Ok(()) // the log has forgotten it
+            Ok(()) // the replica is already removed from the log
         } else if let Some(replica) = self.groups.get_mut(&group) {
             return replica.on_leave(turn, reply);
         } else {

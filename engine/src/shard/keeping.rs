@@ -1,13 +1,16 @@
-//! Replicas whose data may exist nowhere else: they stop, and are deleted only after their node has set the data aside.
+//! Stops a replica whose data may exist nowhere else, and keeps it until the node has exported that data to a file.
+//!
+//! A replica is in **conflict** when it meets a **rival**: a peer with another history of the same group. Replicas compare
+//! histories by their **marks**, the random numbers that leaders draw for their terms (`raft/extensions/lineage.rs`).
 //!
 //! ```text
-//! the group goes on without it ─ a quorum provably has its data ──────────────────────────────▶ deleted
-//!                              └ otherwise ─┬▶ applies its whole log ─▶ the node exports it ─▶ deleted
-//! another history ─▶ stopped ─ Leave ───────┘
-//! no mark in common with its group ─▶ the node exports it ─▶ it follows its group again
+//! removed, and a quorum provably has its data ─▶ deleted
+//! removed without that proof ─▶ applies its whole log ─▶ exported ─▶ deleted
+//! in conflict ─▶ stopped ─ Leave ─▶ applies its whole log ─▶ exported ─▶ deleted
+//! no mark in common with its group ─▶ exported ─▶ follows its group again
 //! ```
-//! A node without exports, such as an embedded engine, keeps a replica of the first two kinds until Leave is called. A replica of
-//! the last kind follows at once there.
+//! A node without exports, such as an embedded engine, keeps a removed or conflicting replica until `Leave` is called. On such a
+//! node, a replica without a common mark follows its group at once.
 
 use bytes::Bytes;
 
@@ -22,7 +25,7 @@ use crate::state_machine::Withdrawal;
 use crate::types::GroupId;
 
 impl<P, R> Replica<P, R> {
-    /// A quorum has told that the group goes on without this replica, by this membership.
+    /// Handles a quorum's confirmation that the group continues without this replica, with the membership `told`.
     pub(super) fn on_dismissed(&mut self, turn: &mut Turn<P, R>, told: Membership) {
         if self.raft.may_hold_last_copy() && !self.is_witness {
             self.set_aside(turn, told);
@@ -31,7 +34,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The next turn deletes the replica.
+    /// Schedules the replica's deletion for the next turn.
     pub(super) fn end(&mut self, turn: &mut Turn<P, R>, told: Membership) {
         turn.leaving.insert(self.group, told);
         turn.out.wants_turn = true;
@@ -46,7 +49,7 @@ impl<P, R> Replica<P, R> {
         turn.out.wants_turn = true;
     }
 
-    /// Asks the node for the export that the core needs, once the state has all committed entries.
+    /// Requests the export that the core needs, once all committed entries are applied.
     pub(super) fn request_export(&mut self, turn: &mut Turn<P, R>) {
         if !self.raft.needs_export() {
             return;
@@ -72,7 +75,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Leave was called. Returns whether the replica goes without asking its group, which it cannot reach.
+    /// Handles `Leave` for a replica that cannot ask its group, because it is in conflict or awaits an export. Returns false for
+    /// any other replica.
     pub(super) fn leaves_alone(&mut self, turn: &mut Turn<P, R>) -> bool {
         if self.phase() != Phase::Exporting {
             let told = self.raft.rival_membership();
@@ -86,7 +90,7 @@ impl<P, R> Replica<P, R> {
         true
     }
 
-    /// Acts on the replica's rivals, and on a Leave that no export will follow.
+    /// Handles the start or the end of a conflict. Also completes a `Leave` on a node without exports.
     pub(super) fn tend_kept(&mut self, turn: &mut Turn<P, R>) {
         if let Some(told) = self.raft.after_export() {
             let is_leaving = self.is_changing(|changing| !changing.leavers.is_empty());
@@ -124,7 +128,7 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Lets a replica with only these commands give way to another history.
+    /// Sets the test for commands that hold no client data. A replica with only such commands may yield to another history.
     pub(crate) fn with_upkeep(
         mut self,
         is_upkeep: impl Fn(&Bytes) -> bool + Send + Sync + 'static,
@@ -133,7 +137,8 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// The node has exported a replica that waited for that. Any other replica stays.
+    /// Reports that a replica has been exported. It is then deleted, or follows its group again. Has no effect on a replica
+    /// that did not wait for an export.
     #[doc(hidden)]
     pub fn discard_exported(&mut self, group: GroupId) {
         self.with(group, |replica, turn| {

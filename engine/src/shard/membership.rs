@@ -1,12 +1,13 @@
-//! Configuration changes on their way from the log into the core, the log's description and events.
+//! Passes committed configuration changes to the core, stores the new membership, and responds to the callers.
 //!
-//! A change counts from the moment when the apply stage comes to it. In this order:
-//! 1. the core hands its entry out: it and everything behind it is held back;
-//! 2. the next turn tells the core, and writes the new membership to the log;
-//! 3. that is durable: the held entries go to the state machine.
+//! A change takes effect when it is due to be applied, not when it is appended. The steps are:
+//! 1. The core returns the committed entry. The shard holds it and all later entries back from the apply stage.
+//! 2. The next turn (iteration of the shard's loop) passes the change to the core. It also writes the new membership to the
+//!    replica's description, which is the metadata in the log.
+//! 3. When that write is durable, the held entries go to the state machine.
 //!
-//! Were they applied earlier, a crash could leave a machine that has applied the change beside a
-//! description without it, and the change would be lost: nobody applies it again.
+//! If the entries were applied earlier, a crash could leave a state machine that is past the change, and a description without it.
+//! The change would then be lost, because its entry is never applied again.
 
 use super::changing::Changing;
 use super::replica::Replica;
@@ -21,7 +22,7 @@ use crate::raft::membership::Membership;
 use crate::types::{GroupId, Index, NodeId, Term};
 
 impl<P, R> Shard<P, R> {
-    /// Somebody here wants another membership: the leader logs it, or not.
+    /// Handles a local request for a membership change. The leader may refuse it.
     pub(super) fn on_change_membership(
         &mut self,
         group: GroupId,
@@ -37,7 +38,7 @@ impl<P, R> Shard<P, R> {
         turn.answer(Answer::Membership(reply, Err(error)));
     }
 
-    /// Step 2, for all groups that came to a change in the last turn.
+    /// Runs step 2 for all groups that reached a change in the previous turn.
     pub(super) fn change_memberships(&mut self) {
         for group in std::mem::take(&mut self.turn.changing) {
             self.with(group, Replica::change_membership);
@@ -45,15 +46,15 @@ impl<P, R> Shard<P, R> {
     }
 }
 
-/// Somebody wants to know what became of a change whose place in the log is known.
+/// A caller that waits for a change whose log index is known.
 pub(super) struct PlacedChange {
     reply: MembershipReply,
-    /// In which tick it was asked for.
+    /// The tick in which the request arrived.
     pub(super) asked: u64,
-    /// Of its entry: another leader may have put another one in its place.
+    /// The term of the change's entry. Another leader may have put a different entry at that index.
     term: Term,
-    /// The membership since the change is in force. It is told when the change is applied: the leader takes no
-    /// other one before, so that whoever goes on at once would be refused.
+    /// The resulting membership, once the change is in effect. The response waits until the entry is applied. The leader accepts
+    /// no further change before that, so it would refuse the caller's next request.
     membership: Option<Membership>,
 }
 
@@ -86,7 +87,7 @@ impl<P, R> Replica<P, R> {
         self.step(turn, Input::ProposeConfChange { request, change });
     }
 
-    /// Hands committed blocks to the apply stage, but holds back those behind a change.
+    /// Submits committed blocks to the apply stage, or holds them back if a change is pending (step 1).
     pub(super) fn apply(&mut self, turn: &mut Turn<P, R>, blocks: Vec<Block>) {
         let Some(end) = blocks.last().map(Block::last) else {
             return;
@@ -97,11 +98,11 @@ impl<P, R> Replica<P, R> {
         }
         if blocks.iter().any(Block::has_conf_change) {
             self.changing().due.extend(changes(&blocks));
-            turn.changing.insert(self.group); // also with none that decodes: what is held has to go on
+            turn.changing.insert(self.group); // even if no change decodes, so that the held tasks are released
             self.changing().held.get_or_insert_default();
             turn.out.wants_turn = true;
         } else if self.changing.is_some() {
-            // An empty command in a change's place: the leader refused it.
+            // The leader appends an empty command in place of a change that it refuses.
             self.refuse_changes(turn, end);
         }
         let bytes = blocks.iter().map(|block| block.bytes().len()).sum();
@@ -123,8 +124,10 @@ impl<P, R> Replica<P, R> {
         self.note_applying(turn, bytes);
     }
 
-    /// No apply stage comes to the changes of a replica that cannot apply: they count as soon as they are committed. Else: 1. it has the group's newest entry, so that nobody else can be elected; 2. it may not campaign with a
-    /// committed change that does not count; 3. nobody leads, and nobody sends it the state.
+    /// Puts changes into effect as soon as they are committed, if the replica cannot apply entries. Otherwise:
+    /// 1. The replica has the group's newest entry, so no other replica can be elected.
+    /// 2. It may not campaign while a committed change is not in effect.
+    /// 3. The group has no leader, so the replica never gets a snapshot.
     pub(super) fn follow_without_state(&mut self, turn: &mut Turn<P, R>) {
         let cannot_apply = self.awaits_state() || self.raft.log().is_halted();
         if !cannot_apply || self.is_changing(Changing::is_reconfiguring) {
@@ -137,7 +140,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Step 2.
+    /// Runs step 2: passes the due changes to the core, and writes the new membership.
     fn change_membership(&mut self, turn: &mut Turn<P, R>) {
         let before = self.raft.membership().index;
         let mut lacks_data = false;
@@ -163,7 +166,7 @@ impl<P, R> Replica<P, R> {
             }
         }
         self.refuse_reads_as_witness(turn);
-        // An empty command behind these changes stands for a refused one.
+        // An empty command after these changes may stand for a refused change.
         let end = self.handed_out;
         if self.raft.membership().index == before {
             self.release_applies(turn);
@@ -179,14 +182,14 @@ impl<P, R> Replica<P, R> {
         self.refuse_changes(turn, end);
     }
 
-    /// What the log says of this replica is to change with this turn.
+    /// Writes the replica's description in this turn's batch.
     pub(super) fn describe(&mut self, turn: &mut Turn<P, R>) {
         self.changing().meta_writes += 1;
         let description = self.description().encode_rejoining(self.raft.rejoins_as());
         turn.descriptions.insert(self.group, description);
     }
 
-    /// The membership is another: so may be where its members are reached.
+    /// Updates the peer addresses and the leadership counts after a membership change.
     pub(super) fn on_membership(&mut self, turn: &mut Turn<P, R>) {
         turn.memberships.share(&mut self.raft);
         self.note_stake(turn);
@@ -194,7 +197,7 @@ impl<P, R> Replica<P, R> {
         turn.out.peers.push((self.group, peers));
     }
 
-    /// Changes placed up to `end` that did not take effect by now never will.
+    /// Fails the changes at indexes up to `end` that have not taken effect, because they never will.
     fn refuse_changes(&mut self, turn: &mut Turn<P, R>, end: Index) {
         let refused = self.take_changes(end, |placed| placed.membership.is_none());
         let refused = refused
@@ -203,7 +206,7 @@ impl<P, R> Replica<P, R> {
         turn.out.answers.extend(refused);
     }
 
-    /// Tells of changes that are in force and applied.
+    /// Responds to the callers whose changes are in effect and applied.
     pub(super) fn answer_changes(&mut self, turn: &mut Turn<P, R>, applied: Index) {
         if self.changing.is_none() {
             return;
@@ -214,13 +217,13 @@ impl<P, R> Replica<P, R> {
         turn.out.answers.extend(answers);
     }
 
-    /// A description of this replica is durable.
+    /// Handles the completion of a description write.
     pub(super) fn on_description_durable(&mut self, turn: &mut Turn<P, R>) {
         self.changing().meta_writes -= 1;
         self.release_applies(turn);
     }
 
-    /// Step 3, once no change before the held entries is on its way.
+    /// Runs step 3, unless another change is still pending.
     fn release_applies(&mut self, turn: &mut Turn<P, R>) {
         if !self.is_changing(Changing::is_reconfiguring) {
             let held = self.changing().held.take().unwrap_or_default();
@@ -229,8 +232,10 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The leader says where a change lies. Gives what is to be told at once: who waited for another one there, or this
-    /// one, if that entry was handed out before the leader's word came. A replica without state puts a change in force even earlier.
+    /// Records the index at which the leader has appended a change. Returns a change whose caller must get its response now:
+    /// - An earlier change that waited at the same index.
+    /// - This change, if its entry was submitted to the apply stage before the leader's response arrived, or is already in effect.
+    ///   A replica without state puts a change into effect without submitting it.
     pub(super) fn place_change(
         &mut self,
         index: Index,
@@ -246,7 +251,7 @@ impl<P, R> Replica<P, R> {
         Some(placed)
     }
 
-    /// Takes out what was placed up to `end` and is `due`.
+    /// Takes the waiting changes at indexes up to `end` that satisfy `due`.
     pub(super) fn take_changes(
         &mut self,
         end: Index,
@@ -263,7 +268,7 @@ impl<P, R> Replica<P, R> {
     }
 }
 
-/// The changes in these blocks. One that does not decode has no effect, on any replica.
+/// Decodes the changes in these blocks. Every replica ignores a change that does not decode.
 fn changes(blocks: &[Block]) -> Vec<(Index, ConfChange)> {
     let blocks = blocks.iter().filter(|block| block.has_conf_change());
     let entries = blocks.flat_map(|block| block.entries().collect::<Vec<_>>());
@@ -273,7 +278,7 @@ fn changes(blocks: &[Block]) -> Vec<(Index, ConfChange)> {
         .collect()
 }
 
-/// Who came, went, or has another role or address.
+/// Returns the nodes that were added or removed, or whose role or address has changed.
 pub(super) fn changed_nodes(old: &Membership, new: &Membership) -> Vec<NodeId> {
     let all = old.members.keys().chain(new.members.keys());
     let mut changed: Vec<NodeId> = all

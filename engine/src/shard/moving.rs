@@ -1,11 +1,14 @@
-//! A group goes to another shard of its node, because this one has too much to do.
+//! Moves a group from an overloaded shard to another shard of the same node.
 //!
 //! ```text
-//! Move ─▶ apply stage: Detach ─▶ Detached: what comes for the group waits ─ its last write is durable ─▶ Adopt, there
-//!         entries are held back   └─ too late, or it has other work ─▶ Attach: it goes on here
+//! 1. Move      The source shard submits no more entries of the group, and sends Detach to its apply stage.
+//! 2. Detached  The apply stage returns the group's apply state. Inputs for the group are queued from now on.
+//! 3. Adopt     When the group's last write is durable, the destination gets the replica and the queued inputs.
 //! ```
-//! Log and state machine notice nothing: they have nothing of the group on its way when it goes. What still comes here
-//! for it is sent behind it.
+//! The move is cancelled if step 3 times out, or if the replica starts work that cannot move. The group then reattaches here.
+//!
+//! The log and the state machine are unaffected, because the group has no work in flight when it moves. The source shard forwards
+//! inputs that still arrive for the group.
 
 use std::collections::BTreeSet;
 
@@ -22,47 +25,47 @@ use crate::snapshot::Travelling;
 use crate::traits::Unsent;
 use crate::types::{GroupId, Term};
 
-/// Ticks for which a group waits for its last write: its peers must not take it for dead.
+/// The ticks for which a move waits for the group's last write. It is short, so that peers do not consider the replica dead.
 const PATIENCE: u64 = 3;
-/// Ticks for which work is counted, before it is counted anew.
+/// The length of one window of the load measurement, in ticks.
 const WINDOW_TICKS: u64 = 20;
 
-/// A group that is about to go.
+/// A move in progress, on the source shard.
 pub(super) struct Moving<P, R> {
     group: GroupId,
     to: u32,
-    /// What the apply stage knew of it, and in which tick it came. From then on what comes for the group waits.
+    /// The tick in which the apply stage returned the group's apply state, and that state. Inputs are queued once this is set.
     place: Option<(u64, Place<P>)>,
     waiting: Vec<ShardInput<P, R>>,
 }
 
-/// A group between two shards: all that the one has of it.
+/// A replica in transit between two shards, with all the state that the source shard had for it.
 pub struct Moved<P, R> {
     replica: Replica<P, R>,
     place: Place<P>,
-    /// The ticks of the shard that it comes from.
+    /// The tick count of the source shard.
     ticks: u64,
-    /// The next request number of that shard: the numbers of a replica only rise.
+    /// The next request number of the source shard. A replica's request numbers must keep increasing.
     next_request: u64,
-    /// Snapshots on their way to peers.
+    /// The group's running snapshot transfers.
     sending: BTreeSet<Travelling>,
-    /// What came for it meanwhile.
+    /// Inputs that arrived during the move.
     waiting: Vec<ShardInput<P, R>>,
 }
 
 impl<P, R> Moved<P, R> {
-    /// Which group it is.
+    /// Returns the id of the group.
     pub fn group(&self) -> GroupId {
         self.replica.group
     }
 }
 
-/// How much a replica had to do lately.
+/// The recent load of a replica, counted in visits and applied entries.
 #[derive(Debug, Default)]
 pub(super) struct Work {
     window: u32,
     units: u32,
-    /// The units of the window before: the present one may just have begun.
+    /// The load of the previous window. The current window may just have begun.
     before: u32,
 }
 
@@ -94,8 +97,8 @@ fn window(tick: u64) -> u32 {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether it is a whole member with nothing under way that another shard could not go on with. One that rests stays: it
-    /// could miss that its leader is gone.
+    /// Whether the replica is a healthy member without work that ties it to this shard. A quiesced replica does not move, because
+    /// it could miss the notification that its leader is down.
     fn may_move(&self) -> bool {
         self.has_settled_membership()
             && self.snapshots.works() == 0
@@ -104,7 +107,7 @@ impl<P, R> Replica<P, R> {
             && !self.raft.is_resting()
     }
 
-    /// The apply stage knows it again: those who came meanwhile wait there, and entries go there.
+    /// Returns the apply state to the apply stage, and registers the proposals that were appended meanwhile.
     fn attach(&mut self, turn: &mut Turn<P, R>, place: Place<P>) {
         turn.out.apply.push(ApplyTask::Attach(self.group, place));
         for (index, term, waiter) in self.changing().detached.take().into_iter().flatten() {
@@ -114,7 +117,7 @@ impl<P, R> Replica<P, R> {
         self.touch(turn);
     }
 
-    /// Its ticks are those of another shard from now on.
+    /// Converts the replica's tick values from the source shard's count (`before`) to the destination's (`now`).
     fn count_anew(&mut self, before: u64, now: u64) {
         let anew = |tick: &mut u64| *tick = (*tick + now).saturating_sub(before);
         self.proposals.iter_mut().for_each(|p| anew(&mut p.asked));
@@ -134,14 +137,14 @@ impl<P, R> Replica<P, R> {
         anew(self.snapshots.pause_end());
         anew(&mut self.paced_from);
         self.clock = Clock::adopted();
-        self.is_dirty = false; // it was on the list of the other shard
+        self.is_dirty = false; // the flag referred to the list of the source shard
         self.work = Work::default();
         self.asks_at = 0;
     }
 }
 
 impl<P, R> Shard<P, R> {
-    /// Begins to hand a group over, if it can go now. One at a time.
+    /// Starts to move a group, if it can move now. A shard moves one group at a time.
     pub(super) fn on_move(&mut self, group: GroupId, to: u32) {
         let Self { groups, turn, .. } = self;
         let is_possible = self.moving.is_none()
@@ -163,8 +166,8 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Hands over the group that comes closest to so many thousandths of the work here. A much larger one would only
-    /// make the other shard the busier of the two.
+    /// Moves the group whose load is closest to `wanted` thousandths of this shard's load. Much busier groups are excluded,
+    /// because they would only overload the destination.
     pub(super) fn on_relieve(&mut self, to: u32, wanted: u32) {
         let tick = self.turn.ticks;
         let works = self.groups.iter();
@@ -183,7 +186,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// The apply stage has given away what it knows of a group.
+    /// Receives a group's apply state from the apply stage.
     pub(super) fn on_detached(&mut self, group: GroupId, place: Place<P>) {
         let ticks = self.turn.ticks;
         match self.moving.as_mut().filter(|moving| moving.group == group) {
@@ -198,7 +201,7 @@ impl<P, R> Shard<P, R> {
         self.turn.out.refused.extend(unknown);
     }
 
-    /// At the end of a turn: the group goes, or stays after all, or its last write is still on its way.
+    /// Completes the move, cancels it, or keeps waiting for the group's last write. Called at the end of a turn.
     pub(super) fn go_on_moving(&mut self) {
         let Some(mut moving) = self.moving.take_if(|moving| moving.place.is_some()) else {
             return;
@@ -207,7 +210,8 @@ impl<P, R> Shard<P, R> {
             return;
         };
         let group = moving.group;
-        // An answer may wait for the writes of other groups. Left behind, it could outlive the log that it speaks of.
+        // A response may wait for the writes of other groups. If it stayed behind, it could be sent after the entries that it
+        // acknowledges are gone.
         let mut unsent = self.in_flight.iter().flat_map(|batch| &batch.messages);
         let turn = &mut self.turn;
         let is_held =
@@ -257,7 +261,7 @@ impl<P, R> Shard<P, R> {
         turn.out.for_shards.push((to, adopt));
     }
 
-    /// A group comes from another shard.
+    /// Adds a group that arrives from another shard.
     pub(super) fn on_adopt(&mut self, moved: Moved<P, R>) {
         let Moved {
             mut replica,
@@ -286,7 +290,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// The log has failed: nobody goes anywhere any more.
+    /// Cancels the move after the log has failed.
     pub(super) fn give_up_moving(&mut self) {
         let Some(moving) = self.moving.take() else {
             return;
@@ -299,10 +303,10 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Takes an input, unless it is for a group that goes, or has gone: then it waits with it, or follows it.
+    /// Handles an input. An input for a moving group is queued instead, and one for a moved group is forwarded.
     pub(super) fn take_in(&mut self, input: ShardInput<P, R>) {
         if self.moving.is_none() && self.moved.is_empty() {
-            return self.on_input(input); // as nearly always
+            return self.on_input(input); // the usual case
         }
         match input {
             ShardInput::Messages(mut envelopes) => {
@@ -310,7 +314,7 @@ impl<P, R> Shard<P, R> {
                 for envelope in away.collect::<Vec<_>>() {
                     let group = envelope.group;
                     if matches!(envelope.message, Message::Rest { .. }) {
-                        // Evidence of the leader's end goes to all shards at once, and could overtake it.
+                        // `PeerDown` goes to all shards at once, and could overtake a forwarded request to quiesce. Wake the leader instead.
                         self.turn
                             .out
                             .send
@@ -338,13 +342,13 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Whether what comes for the group is not for this shard, or not now.
+    /// Whether inputs for the group must be queued or forwarded.
     fn is_away(&self, group: GroupId) -> bool {
         let is_leaving = |moving: &Moving<P, R>| moving.group == group && moving.place.is_some();
         self.moving.as_ref().is_some_and(is_leaving) || self.moved.contains_key(&group)
     }
 
-    /// Whether the apply stage may know nothing of the group at the moment.
+    /// Whether the group may currently be detached from the apply stage.
     fn is_detached(&self, group: GroupId) -> bool {
         let moving = self.moving.as_ref();
         moving.is_some_and(|moving| moving.group == group)
@@ -359,7 +363,7 @@ impl<P, R> Shard<P, R> {
     }
 }
 
-/// Whether an input is for a group's core alone, and cannot touch its state: it need not wait for the apply stage.
+/// Whether an input concerns only the core. It cannot affect the state machine, so it need not wait for the apply stage.
 fn is_for_core<P, R>(input: &ShardInput<P, R>) -> bool {
     matches!(
         input,

@@ -1,13 +1,13 @@
-//! A bound on the bytes that one group has ahead of the others.
+//! Delays the proposals of a busy group, so that it does not slow down the other groups of its node.
 //!
-//! All groups share the log's batches, the links and the apply stage, and each of these serves in order. The leader is the one place
-//! that sees all proposals of a group before they enter any of them. While other groups write on its node, it therefore holds
-//! proposals back as long as a quarter of an append's bytes is not applied.
+//! All groups share the log's batches, the connections and the apply stage, and each of these works in FIFO order. Only the leader
+//! sees all proposals of a group before they enter those queues. While other groups write on its node, the leader therefore holds
+//! proposals back as long as its unapplied bytes exceed a quarter of the append size limit.
 //!
-//! - Held proposals keep their order. The core takes them as it would take a delayed message, so no safety rule is involved.
-//! - Pacing refuses nothing. It pauses for a group that it cannot serve: one whose proposal has waited half an election timeout, or that
-//!   has sent less than one full append per tick in that time. On a long link or a slow disk, the bound would only add latency.
-//! - Held bytes count as uncommitted, for the group's limit and the node's.
+//! - Held proposals keep their order. To the core they look like delayed messages, so safety is unaffected.
+//! - Pacing refuses no proposal. It pauses for a group if a proposal has waited half an election timeout, or if less than one full
+//!   append per tick was released in that time. On a slow link or disk, pacing would only add latency.
+//! - Held bytes count as uncommitted, for both the group's limit and the node's.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,19 +19,19 @@ use crate::raft::Limits;
 use crate::raft::effects::Input;
 use crate::traits::GroupWrite;
 
-/// A pause of pacing lasts so many election timeouts.
+/// The length of a pause in pacing, in election timeouts.
 const PAUSE_ELECTIONS: u64 = 10;
 
-/// The groups that write to a node's log, across its shards.
+/// Detects whether several groups write to the node's log. All shards share it.
 #[derive(Debug, Default)]
 pub(super) struct Writers {
     last: AtomicU32,
-    /// Rises when a write follows one of another group.
+    /// Incremented when a write follows a write of another group.
     changes: AtomicU64,
 }
 
 impl Writers {
-    /// Notes a batch, which has one write for each of its groups.
+    /// Records a batch, which has one write for each of its groups.
     pub fn on_batch(&self, writes: &[GroupWrite]) {
         if let Some(write) = writes.first()
             && (self.last.swap(write.group.0, Relaxed) != write.group.0 || writes.len() > 1)
@@ -50,7 +50,7 @@ pub(super) struct Sharing {
 }
 
 impl Sharing {
-    /// The log counts as shared `until` then, if several groups have written since the last call.
+    /// Marks the log as shared until the tick `until`, if several groups have written since the last call.
     pub fn follow(&mut self, writers: &Writers, until: u64) {
         let changes = writers.changes.load(Relaxed);
         if std::mem::replace(&mut self.changes, changes) != changes {
@@ -62,11 +62,11 @@ impl Sharing {
 /// The proposals that a leader holds back.
 #[derive(Debug, Default)]
 pub(super) struct Held {
-    /// With their bytes, and the value of `ticks` at their arrival.
+    /// Each proposal with its size in bytes, and the value of `ticks` at its arrival.
     inputs: VecDeque<(Input, usize, u64)>,
     pub bytes: usize,
     released_bytes: u64,
-    /// The replica's own count, because it may move to another shard.
+    /// The ticks since holding began. The shard's tick count is not used, because the replica may move to another shard.
     pub ticks: u64,
 }
 
@@ -87,7 +87,7 @@ impl<P, R> Replica<P, R> {
             && self.raft.uncommitted_bytes() > turn.limits.append_bytes / 4
     }
 
-    /// Gives the core a local proposal or forwarded ones, now or when it is their turn.
+    /// Passes a local or forwarded proposal to the core, or holds it back.
     pub(super) fn pace(&mut self, turn: &mut Turn<P, R>, input: Input, bytes: usize) {
         if self.held.is_none() && !self.is_ahead(turn) {
             return self.step(turn, input);

@@ -12,14 +12,14 @@ use crate::space::{Account, Priority, Slots, Volume};
 use crate::traits::Room;
 use crate::types::GroupId;
 
-/// The budget is this many of a group's byte thresholds, plus the largest state that has a backlog. A link that carries more than
-/// is written sends a snapshot before the log has grown by that snapshot's size.
+/// The budget is this multiple of a group's snapshot threshold in bytes, plus the largest state of a group with a backlog. If
+/// the link is faster than the write rate, a snapshot is sent before the log has grown by that snapshot's size.
 const THRESHOLDS: u64 = 8;
-/// A full disk leaves this budget, or a quarter of a threshold if that is less. A few appends in flight must not cost a snapshot.
+/// The budget on a full disk, or a quarter of the threshold if that is less. A few appends in flight must not cause a snapshot.
 const FULL_DISK_BYTES: u64 = 16 << 20;
-/// The cost of a snapshot beside its state, in bytes.
+/// The fixed cost of a snapshot in addition to its state, in bytes.
 const SNAPSHOT_OVERHEAD_BYTES: u64 = 1 << 20;
-/// A second snapshot also wastes the first one, and counts this many times.
+/// The cost factor for a second snapshot to the same peer, which also wastes the first one.
 const REPEAT_WEIGHT: u64 = 4;
 
 /// The entries of one group that would be compacted if no peer needed them.
@@ -30,7 +30,7 @@ pub struct Backlog {
     pub bytes: u64,
     /// The size of the snapshot that would replace the entries.
     pub(super) state_bytes: u64,
-    /// A peer has been sent a snapshot already.
+    /// Whether a peer has already been sent a snapshot.
     pub(super) follows_snapshot: bool,
 }
 
@@ -47,7 +47,7 @@ impl Backlog {
     }
 }
 
-/// See the module's documentation.
+/// The backlogs that all shards have reported, and the node's disk space and transfer slots for snapshots.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct PeerBudget {
@@ -65,7 +65,7 @@ impl Default for PeerBudget {
 }
 
 impl PeerBudget {
-    /// Backlogs get at most half of the account's room for optional work.
+    /// Creates a budget. Backlogs get at most half of the space that `account` has for optional work.
     pub fn new(account: Arc<Account>) -> Self {
         Self {
             by_shard: Mutex::default(),
@@ -94,7 +94,7 @@ impl PeerBudget {
         self.by_shard.lock().insert(shard, backlogs);
     }
 
-    /// The groups of all shards whose backlogs do not fit beside the cheaper ones.
+    /// Returns the groups of all shards whose backlogs exceed the budget. The budget goes to the cheapest backlogs first.
     pub(super) fn excess(&self, threshold_bytes: u64, room: Room) -> Vec<GroupId> {
         let mut backlogs = Vec::from_iter(self.backlogs());
         let states = backlogs.iter().map(|(_, backlog)| backlog.state_bytes);

@@ -1,4 +1,7 @@
-//! When a node asks for the groups that it is to lead, and when it offers some: [`crate::raft::extensions::placement`].
+//! Schedules the leadership transfers that balance leaders across nodes.
+//!
+//! Each group has a [preferred leader](crate::raft::extensions::placement). A node **requests** the leadership of the groups that
+//! prefer it. A node that leads too many groups **offers** some to other voters ([`super::spread`]).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,29 +17,28 @@ use crate::raft::message::{Envelope, Message};
 use crate::traits::Room;
 use crate::types::GroupId;
 
-/// So many groups ask in one tick: each has no leader for a moment.
+/// The maximum number of leadership requests in one tick. Each transfer leaves its group without a leader for a moment.
 const ASKED_A_TICK: usize = 32;
-/// Who asks in vain waits twice as long each time, up to so often: a leader may have reasons.
+/// The delay doubles after each unsuccessful request, up to this many times. The leader may have a reason to refuse.
 const MOST_DOUBLINGS: u32 = 8;
 
-/// Groups that somebody else leads: when they ask, and how often they have.
+/// The scheduled leadership requests of a shard. Each has its tick, its group, and the number of earlier attempts.
 #[derive(Debug, Default)]
 pub(super) struct Wanted {
     due: BTreeSet<(u64, GroupId, u32)>,
-    /// The node is drained or unwell, and asks for none.
+    /// Whether the node is drained or unhealthy, and therefore requests no leadership.
     pub gives_way: bool,
 }
 
 impl<P, R> Replica<P, R> {
-    /// The group has a leader: if it is the wrong one, this replica asks for its place after some time. Once it
-    /// leads, its earlier attempts are forgotten.
+    /// Schedules a leadership request if this replica is the preferred leader but does not lead. Resets the backoff once it leads.
     pub(super) fn maybe_want_lead(&mut self, turn: &mut Turn<P, R>) {
         if self.asks_at == 0 || !self.raft.misses_leadership() {
             self.want_lead(turn, 0);
         }
     }
 
-    /// Counts this replica for the node's [`Spread`], after a change of its leader or members.
+    /// Updates this replica's entry in the node's [`Spread`], after a change of leader or membership.
     pub(super) fn note_stake(&self, turn: &Turn<P, R>) {
         let (node, configuration) = (self.raft.node(), self.raft.configuration());
         let voters = configuration
@@ -54,7 +56,7 @@ impl<P, R> Replica<P, R> {
         spread.release_unless(self.group, |former| configuration.may_lead(former));
     }
 
-    /// Shows the node's [`Spread`] a message that moves a leadership, and accepts an offer for which there is room.
+    /// Reports a leadership transfer message to the node's [`Spread`]. Accepts an offer if the node is below its limit.
     pub(super) fn note_transfer(&mut self, turn: &Turn<P, R>, envelope: &Envelope) {
         let is_transfer = matches!(envelope.message, Message::TimeoutNow);
         if !is_transfer && !matches!(envelope.message, Message::WantLeadership) {
@@ -70,7 +72,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// A node that has just started waits as long as for its preferred groups.
+    /// Whether the replica accepts offers. After a start, the node waits as long as it does before its own requests.
     fn takes_offers(&self, turn: &Turn<P, R>) -> bool {
         let is_settled = (1..=turn.ticks).contains(&turn.config.lead_again_ticks.into());
         is_settled && turn.limits.election_priority == 0 && self.can_lead(turn)
@@ -81,7 +83,7 @@ impl<P, R> Replica<P, R> {
         is_well && self.failure().is_none() && !self.awaits_state()
     }
 
-    /// It has asked so often in vain.
+    /// Schedules the next leadership request, after `tries` unsuccessful ones.
     fn want_lead(&mut self, turn: &mut Turn<P, R>, tries: u32) {
         let delay = u64::from(turn.config.lead_again_ticks) << tries.min(MOST_DOUBLINGS);
         self.asks_at = 0;
@@ -93,7 +95,7 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Lets the empty shards of one node count their leaderships together.
+    /// Makes the shards of one node share their leadership counts. The shards must be empty.
     #[doc(hidden)]
     pub fn form_node(shards: &mut [Self]) {
         let spread = Arc::<Mutex<Spread>>::default();
@@ -102,7 +104,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Makes this shard's offers. The first shard begins a round in each election timeout.
+    /// Sends this shard's leadership offers. Shard 0 starts a new round of offers in each election timeout.
     pub(super) fn offer_leads(&mut self) {
         let turn = &self.turn;
         let mut spread = turn.spread.lock();
@@ -121,7 +123,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Those whose time has come ask for their groups.
+    /// Sends the leadership requests that are due.
     pub(super) fn ask_for_leads(&mut self) {
         let Self { groups, turn, .. } = self;
         if turn.wanted.gives_way {
@@ -135,15 +137,17 @@ impl<P, R> Shard<P, R> {
             turn.wanted.due.pop_first();
             let replica = groups.get_mut(&group);
             let Some(replica) = replica.filter(|replica| replica.asks_at == at) else {
-                continue; // it has gone, or asks at another time
+                continue; // the replica was removed, or its request was rescheduled
             };
             let is_able = replica.raft.misses_leadership() && replica.can_lead(turn);
             if is_able && !turn.spread.lock().claim_preferred(group) {
                 replica.want_lead(turn, tries);
                 continue;
             }
-            // The count outlives a time without a leader. Else: 1. this node reaches the leader, but no quorum; 2. it is
-            // told to campaign, and loses; 3. it asks the next leader as soon as it asked the first, without end.
+            // The backoff is not reset while the group has no leader. Otherwise:
+            // 1. This node reaches the leader, but no quorum.
+            // 2. The leader transfers to it, and it loses the election.
+            // 3. It asks the next leader after the same short delay, and the cycle never ends.
             replica.want_lead(turn, tries + u32::from(replica.raft.leader().is_some()));
             if is_able {
                 replica.step(turn, Input::WantLeadership);
@@ -151,7 +155,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// What this node has given away it may have again.
+    /// Lets this node request the leaderships again that it has transferred away.
     pub(super) fn on_lead_again(&mut self) {
         let Self { groups, turn, .. } = self;
         turn.wanted = Wanted::default();

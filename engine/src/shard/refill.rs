@@ -1,12 +1,15 @@
-//! A replica whose state or log cannot be used: what is done about it, and what is told.
+//! Repairs a replica whose state is damaged or whose log cannot be read. Rebuilding the state is called a **refill**.
 //!
-//! ```text
-//! the state failed at an entry ─▶ own snapshot, and the log again ─▶ fails there again ─▶ a peer's snapshot
-//!     ─▶ none comes, or it fails there again ─▶ it waits, twice as long each time, and begins with its own snapshot again
-//! an entry cannot be read ─ the state has it ─▶ a snapshot behind it: the log forgets it
-//!                         └ the state lacks it ─▶ its own snapshot behind it, or a peer's
-//! ```
-//! Meanwhile the replica serves nothing and does not lead, and the other groups go on.
+//! If the state fails at an entry, the replica tries these remedies in order. It goes to the next one if the state fails again
+//! without getting past that entry.
+//! 1. It restores its own snapshot, and replays its log.
+//! 2. It gets a snapshot from a peer.
+//! 3. It waits, and then starts again at step 1. It also does so if no snapshot arrives. The wait doubles in each round.
+//!
+//! The replica serves no requests and does not lead during a refill. Other groups are unaffected.
+//!
+//! An unreadable entry that is already applied is compacted once a snapshot covers it. If the entry is not applied yet, a snapshot
+//! that covers it replaces the state. That is the replica's own snapshot if possible, and a peer's otherwise.
 
 use super::ApplyTask;
 use super::replica::Replica;
@@ -21,14 +24,14 @@ use crate::types::{Index, Term};
 const FIRST_WAIT_ELECTIONS: u32 = 8;
 const MOST_DOUBLINGS: u32 = 6;
 
-/// Where a failed state comes from again, in the order in which it is tried for an entry.
+/// The ways to repair a failed state, in the order in which they are tried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Remedy {
-    /// This node's own snapshot and log.
+    /// Restore this node's own snapshot, and replay the log.
     Own,
-    /// A peer's snapshot.
+    /// Get a snapshot from a peer.
     Peer,
-    /// None for now: what fails each time may be no damage.
+    /// Do nothing for now. A failure that repeats each time may have another cause than damage.
     Wait,
 }
 
@@ -63,16 +66,16 @@ impl Failure {
     }
 }
 
-/// What a replica remembers of failures.
+/// The failure history of a replica.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
-    /// Why it serves nothing, until it has its state again.
+    /// The reason why the replica does not serve. It is cleared when the state is repaired.
     error: Option<Failure>,
-    /// Where the state failed last, and what was tried then.
+    /// The index at which the state last failed, and the remedy that was chosen.
     last: Option<(Index, Remedy)>,
     /// The rounds of remedies that have failed at that entry.
     rounds: u32,
-    /// The ticks until the next round. 0: none is due.
+    /// The ticks until the next round, or 0 if none is scheduled.
     pub wait_ticks: u32,
 }
 
@@ -86,7 +89,7 @@ impl Failures {
         turn.config.limits.election_ticks.saturating_mul(elections)
     }
 
-    /// What to try now that the state has failed at this entry.
+    /// Chooses and records the remedy for a failure at `index`.
     fn next_remedy(&mut self, index: Index, error: &GroupError) -> Remedy {
         let remedy = match (error, self.last) {
             (GroupError::NewerVersion(_), _) => Remedy::Wait,
@@ -105,7 +108,7 @@ impl Failures {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Why this replica serves nothing, if it does not for a failure's sake.
+    /// Returns the failure that keeps this replica from serving, if any.
     pub(super) fn failure(&self) -> Option<&Failure> {
         self.changing.as_ref()?.failures.error.as_ref()
     }
@@ -118,7 +121,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The newest state from which the log here can go on.
+    /// Returns the newest local snapshot from which the log can be replayed. An uncompacted log can start from the empty state.
     fn own_state(&self) -> Option<Snapshot> {
         let begin = self.raft.log().first().prev();
         let newest = self.snapshots.newest().filter(|s| begin <= s.index);
@@ -132,12 +135,12 @@ impl<P, R> Replica<P, R> {
             .or_else(|| (begin == Index::ZERO).then(empty))
     }
 
-    /// The apply stage has stopped this group. Where the state is being replaced already, what comes is not
-    /// concerned: no entry is handed out before the new state is there.
+    /// Handles the apply stage's report that it has halted this group. If the state is already being replaced, the group just
+    /// resumes. The failure cannot affect the new state, because no entry is submitted before that state is in place.
     pub(super) fn on_halted(&mut self, turn: &mut Turn<P, R>, index: Index, error: GroupError) {
         if self.awaits_state() {
             if self.raft.log().is_state_missing() {
-                // The core may miss it only for an unreadable entry, which a leader can still replace.
+                // The core may consider the state missing only because of an unreadable entry, which a leader can still replace.
                 self.step(turn, Input::StateLost(None));
             }
             turn.out.apply.push(ApplyTask::Resume(self.group));
@@ -146,8 +149,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The state machine cannot go on with this group: not with the entry at `index`, or not with what it has
-    /// after it.
+    /// Stops serving and starts the next remedy. The state machine has failed to apply the entry at `index`, or its state after that
+    /// entry is unusable.
     pub(super) fn on_state_failed(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -187,7 +190,7 @@ impl<P, R> Replica<P, R> {
             return;
         }
         if !(self.raft.log().is_halted() || self.raft.log().is_state_missing()) {
-            return; // a snapshot is being taken over
+            return; // a snapshot is being restored
         }
         let failures = &mut self.changing().failures;
         failures.wait_ticks -= 1;
@@ -199,18 +202,20 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// A witness was removed and is a member with data now, before its replica was gone. Its log has nothing of what clients
-    /// wrote: a peer has to send the state. Else it would serve, and perhaps lead, with what came since.
+    /// Requests a snapshot for a witness that was removed and re-added with data before its replica was deleted. Its log has no
+    /// payloads. Without a snapshot it would serve, and perhaps lead, with only the writes since the change.
     pub(super) fn begin_with_data(&mut self, turn: &mut Turn<P, R>) {
         self.changing().held = None;
-        self.raft.evict_entries(); // in memory nobody looks whether there is data
+        self.raft.evict_entries(); // only reads from the log check for missing payloads
         self.step(turn, Input::StateLost(None));
         let error = GroupError::Damaged("it was a witness, which has no data".to_owned());
         self.stop_serving(turn, error);
     }
 
-    /// A member with data was removed and is a witness now, before its replica was gone. Its leader sends it no payloads.
-    /// Otherwise: 1. it applies the entries before that change without their commands; 2. it serves a wrong state.
+    /// Abandons the state of a member that was removed and re-added as a witness before its replica was deleted. Its leader no
+    /// longer sends it payloads. Otherwise:
+    /// 1. It applies the entries before that change without their commands.
+    /// 2. It serves a wrong state.
     pub(super) fn give_up_state(&mut self, turn: &mut Turn<P, R>) {
         self.changing().held = None;
         self.step(turn, Input::StateLost(None));
@@ -219,7 +224,7 @@ impl<P, R> Replica<P, R> {
         turn.out.wants_turn = true;
     }
 
-    /// The log cannot give an entry back.
+    /// Handles an entry that the log cannot read.
     pub(super) fn on_unreadable(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let group = self.group;
         if self.awaits_state() {
@@ -235,8 +240,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Lets the log forget entries that it cannot read, once a snapshot has them: until then they keep their
-    /// segment, and all after it, on the disk.
+    /// Compacts unreadable entries once a snapshot covers them. Until then, their segment and all later ones stay on the disk.
     pub(super) fn forget_unreadable(&mut self, turn: &mut Turn<P, R>) {
         let unreadable = self.raft.log().unreadable();
         let is_covered = self.is_witness || unreadable <= self.snapshots.covered();
@@ -245,7 +249,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Clients are told to ask another node.
+    /// Fails the waiting reads and refuses new requests, so that clients try another node.
     pub(super) fn stop_serving(&mut self, turn: &mut Turn<P, R>, failure: impl Into<Failure>) {
         let (group, failure) = (self.group, failure.into());
         let readers = self.take_readers();
@@ -257,7 +261,7 @@ impl<P, R> Replica<P, R> {
         turn.tell(GroupEvent::Halted { group, error });
     }
 
-    /// A replica that stopped serving has its state again.
+    /// Resumes serving if the replica had stopped and its state is usable again.
     pub(super) fn maybe_serve_again(&mut self, turn: &mut Turn<P, R>) {
         if self.failure().is_none() || !self.phase().rights().serves {
             return;

@@ -1,17 +1,23 @@
-//! The return of a replica that its group does not count (`raft/extensions/incarnation.rs`).
+//! Rejoins an **uncounted** replica to its group.
+//!
+//! A group records each member's **incarnation**, the random id of its data directory (`raft/extensions/incarnation.rs`). It does not
+//! count a replica with another incarnation towards a quorum, for example after the node's disk was wiped.
 //!
 //! ```text
 //! uncounted ─▶ deleted, as after a removal ─▶ joining ─▶ the leader removes the former incarnation ─▶ learner ─▶ its role
 //! ```
-//! The replica serves nothing and is not ready until the last step. Each description on the way has a note with its place.
-//! Otherwise: 1. the node restarts as a learner; 2. no caller asks for its vote; 3. the group stays a voter short.
+//! The replica serves nothing and is not ready until the last step. Each description (its metadata in the log) that it writes
+//! meanwhile includes the role and address that it wants. Otherwise:
+//! 1. The node restarts while it is a learner.
+//! 2. No caller requests its promotion.
+//! 3. The group permanently has one voter too few.
 //!
-//! The replica asks for the role and the address that its group has recorded, or for those of a caller's `Join`. A `Bootstrap`
-//! that differs from the group's founding call can name a new address too.
+//! The replica requests the role and address that its group has recorded, or those of a caller's `Join`. A `Bootstrap` that
+//! differs from the group's original call can also name a new address.
 //!
-//! The member that it would replace may be alive, as another process with the same node id. The node therefore dials the recorded
-//! address before it asks, and does not ask if that process responds (`transport/src/twin.rs`). Once it has seen such a process,
-//! silence at the address proves nothing, because the member may be restarting. It then asks only while a call of `Join` waits.
+//! The member that it would replace may still run, as a **twin**: another process with the same node id. The node therefore dials
+//! the recorded address first, and sends no request if a twin responds (`transport/src/twin.rs`). Once it has seen a twin, silence
+//! at that address proves nothing, because the twin may be restarting. It then sends requests only while a `Join` call waits.
 
 use super::Shard;
 use super::membership::changed_nodes;
@@ -27,11 +33,11 @@ use crate::state_machine::Withdrawal;
 use crate::traits::PeerAddress;
 use crate::types::NodeId;
 
-/// What becomes of a replica that its group does not count.
+/// The policy for a replica that its group does not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Uncounted {
     Rejoins,
-    /// It waits for an operator.
+    /// The replica waits for an operator.
     Stays,
 }
 
@@ -48,7 +54,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// A replica whose disk went back takes the same steps, after its group has removed it (`raft/extensions/quarantine.rs`).
+    /// Starts a rejoin if the core has detected that its disk was rolled back. The replica takes the same steps as an uncounted
+    /// one, after its group has removed it (`raft/extensions/quarantine.rs`).
     pub(super) fn note_rollback(&mut self, turn: &mut Turn<P, R>) {
         if let Some(place) = self.raft.take_rollback() {
             let cause = Withdrawal::RolledBack.cause();
@@ -58,7 +65,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// A new or restored replica is on its way to this place. The note stays until the first change after its arrival.
+    /// Continues the rejoin of a new or restored replica, unless it already has this role and address. The description keeps
+    /// them until the first membership change after the rejoin.
     pub(super) fn resume_rejoin(&mut self, turn: &mut Turn<P, R>, place: Member) {
         if self.raft.has_place(&place) {
             return;
@@ -73,8 +81,8 @@ impl<P, R> Replica<P, R> {
         self.step(turn, Input::Wish(Some(Wish::Join(place))));
     }
 
-    /// A leader takes a request to join. The pause before a replacement gives the new process time to find a twin. That search
-    /// concerns the whole node, so the pause is kept only until one group has accepted this incarnation.
+    /// Handles a peer's request to join. A leader pauses before it replaces an incarnation, so that the new process has time to find
+    /// a twin. That search covers the whole node, so the pause is skipped once one group has accepted this incarnation.
     pub(super) fn on_join_request(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -88,7 +96,7 @@ impl<P, R> Replica<P, R> {
         turn.successors.extend(self.raft.successor());
     }
 
-    /// A caller's place replaces the replica's own.
+    /// Requests this role and address. They replace those of a rejoin in progress.
     pub(super) fn wish_to_join(&mut self, turn: &mut Turn<P, R>, place: Member) {
         if self.raft.rejoins_as().is_some() {
             self.raft.set_rejoins_as(Some(place.clone()));
@@ -96,7 +104,7 @@ impl<P, R> Replica<P, R> {
         self.step(turn, Input::Wish(Some(Wish::Join(place))));
     }
 
-    /// Takes the next step of the diagram, if it is due.
+    /// Takes the next step of the rejoin, if it is due.
     pub(super) fn advance_rejoin(&mut self, turn: &mut Turn<P, R>) {
         if self.phase() == Phase::Exporting {
             return;
@@ -130,7 +138,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The leader has refused the place. An operator can remove each cause but another role, so the replica asks again.
+    /// Handles the leader's refusal. The replica retries, because an operator can fix every cause except a different role. A
+    /// waiting `Leave` also ends the rejoin.
     pub(super) fn on_rejoin_refused(&mut self, turn: &mut Turn<P, R>, reason: JoinRefusal) {
         if self.changing().refusal.replace(reason) != Some(reason) {
             tracing::warn!(group = %self.group, %reason, "the leader refuses this replica's return");
@@ -142,7 +151,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// A call of Leave has waited until now, because the leader ignores the request of an uncounted replica.
+    /// Ends the rejoin, and starts a waiting `Leave`. That had to wait, because the leader ignores it from an uncounted replica.
     fn end_rejoin(&mut self, turn: &mut Turn<P, R>) {
         self.raft.set_rejoins_as(None);
         if !self.changing().leavers.is_empty() {
@@ -158,7 +167,7 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// The recorded address of the member that this message of the last turn asks to replace, and whether Join was called.
+    /// If this outgoing message asks to replace a member, returns that member's recorded address and whether a `Join` call waits.
     pub(crate) fn displaced_by(&self, envelope: &Envelope) -> Option<(&PeerAddress, bool)> {
         if !matches!(envelope.message, Message::Join(_)) {
             return None;

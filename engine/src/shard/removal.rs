@@ -1,12 +1,14 @@
-//! The end of a replica: what waits for it is answered, and what is stored of it is deleted.
+//! Deletes a replica: its log entries, its state and its snapshots.
 //!
-//! ```text
-//! the core says so ─▶ the log forgets the group but its term and vote ─ durable ─▶ apply stage: behind
-//! all that it still has of the group ─▶ state and snapshots are deleted ─▶ gone: who waits is told
-//! ```
-//! Until then the group cannot be created again here: late completions of the old replica would count
-//! for the new one. A crash on the way leaves a log that knows no replica; the next start deletes the
-//! rest.
+//! 1. The shard drops the core, and fails the replica's waiting requests.
+//! 2. The log removes the group, but keeps its term, its vote and its last membership.
+//! 3. When that write is durable, the apply stage finishes the group's pending tasks, and deletes the state and the snapshots.
+//! 4. The callers of `Leave` get their responses.
+//!
+//! The group cannot be created here again before step 4, because late completions for the old replica would count for the new
+//! one. After a crash between steps 2 and 4, the log has no replica, and the next startup deletes the remaining data.
+//!
+//! An **outcast** is a replica that a quorum recovery has left out. A node with a control plane exports it before deleting it.
 
 use std::sync::Arc;
 
@@ -28,32 +30,32 @@ use crate::types::{GroupId, HardState, Index, Term};
 
 /// A replica that is being deleted.
 pub(super) struct Removing {
-    /// Who waits for its end.
+    /// Callers that wait for the deletion.
     pub leavers: Vec<LeaveReply>,
-    /// It was lost, and joins anew then.
+    /// The rejoin that follows the deletion of a quarantined or uncounted replica ([`super::joining`]).
     rejoin: Option<Rejoin>,
-    /// What is kept of it.
+    /// The hard state and the membership that outlive the replica.
     kept: (HardState, Membership),
-    /// It was quarantined, so it may have promised more than is kept, and may have a state without a term.
+    /// Whether the replica was quarantined. It may then have promised more than `kept` shows, and may have a state without a term.
     was_lost: bool,
-    /// The log has forgotten it.
+    /// Whether the removal from the log is durable.
     is_durable: bool,
-    /// Work on its snapshots that has not ended yet.
+    /// The number of its snapshot tasks that are still running.
     works: u32,
-    /// Its state could not be deleted: the next start of the node does it.
+    /// Whether deleting the state has failed. The next startup deletes it.
     pub is_stuck: bool,
 }
 
-/// Snapshots of a group that is not here, on their way to be deleted.
+/// The pending deletions of snapshots that arrived for a group without a replica here.
 #[derive(Default)]
 pub(super) struct Forgetting {
     count: u32,
-    /// A lost replica that joins anew when they are gone, and the membership that it was told.
+    /// The rejoin that waits for these deletions, and the last membership that the old replica received.
     rejoin: Option<(Rejoin, Membership)>,
 }
 
 impl Removing {
-    /// Whether there is anything that must not be forgotten.
+    /// Whether the log must keep a record of the replica.
     fn has_promised(&self) -> bool {
         let (hard_state, membership) = &self.kept;
         hard_state.term > Term::ZERO || membership.index > Index::ZERO || self.was_lost
@@ -88,7 +90,7 @@ impl<P, R> Replica<P, R> {
         turn.out.peers.push((group, Vec::new()));
     }
 
-    /// Whoever waits for something of this replica waits in vain.
+    /// Fails all requests that wait for this replica.
     fn refuse_all(mut self, turn: &mut Turn<P, R>) {
         let group = self.group;
         self.give_up_requests(turn, &ReadError::UnknownGroup(group));
@@ -100,7 +102,7 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// A group that this node has left, as the log holds it.
+    /// Loads the log's record of a group that this node has left, at startup. Resumes an interrupted rejoin.
     pub fn restore_left(&mut self, stored: &StoredGroup, membership: Membership) {
         let kept = (stored.hard_state, membership.clone().into());
         self.left.insert(stored.group, kept);
@@ -109,7 +111,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// The membership that a replica was told, between its deletion and its return.
+    /// Returns the last known membership of a replica that is being deleted in order to rejoin.
     pub(super) fn returning(&self, group: GroupId) -> Option<&Membership> {
         match self.removing.get(&group) {
             Some(removing) if removing.is_stuck => None,
@@ -118,7 +120,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// The return of that replica.
+    /// Returns the rejoin that waits for the deletion of the group's replica.
     pub(super) fn pending_rejoin(&mut self, group: GroupId) -> Option<&mut Rejoin> {
         match self.removing.get_mut(&group) {
             Some(removing) => removing.rejoin.as_mut().filter(|_| !removing.is_stuck),
@@ -141,8 +143,8 @@ impl<P, R> Shard<P, R> {
         });
     }
 
-    /// Whether something of an earlier replica of the group is still being deleted: what a new one puts in its place would
-    /// go too.
+    /// Whether an earlier replica of the group is being deleted, or waits for that. The deletion would also destroy the files of
+    /// a new replica.
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
         match self.phase_of(group) {
             Some(Phase::Deleting | Phase::Outcast) => true,
@@ -166,17 +168,17 @@ impl<P, R> Shard<P, R> {
         self.groups.get(&group).map(Replica::phase).or_else(left)
     }
 
-    /// A snapshot came of a group that is not here: away with it.
+    /// Deletes a snapshot that arrived for a group without a replica here.
     pub(super) fn forget_snapshot(&mut self, group: GroupId) {
         if self.removing.get(&group).is_some_and(|it| !it.is_durable) {
-            return; // a crash would bring back a replica that needs its files, and the removal deletes them all
+            return; // a crash would revive a replica that needs its files, and the removal deletes them anyway
         }
         self.forgetting.entry(group).or_default().count += 1;
         let forget = SnapshotTask::Forget(group);
         self.turn.out.snapshot_tasks.push(forget);
     }
 
-    /// It is gone.
+    /// Handles the completion of [`Self::forget_snapshot`]. The last completion starts a waiting rejoin.
     pub(super) fn on_forgotten(&mut self, group: GroupId) {
         let Some(forgetting) = self.forgetting.get_mut(&group) else {
             return;
@@ -191,19 +193,19 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Ends the replicas of which the last turn said that they may go.
+    /// Starts to delete the replicas that the previous turn has scheduled for deletion.
     pub(super) fn remove_leaving(&mut self) {
         if self.turn.fenced.is_some() {
             return;
         }
         let leaving = std::mem::take(&mut self.turn.leaving);
         if leaving.is_empty() {
-            return; // as in nearly every turn
+            return; // the usual case
         }
-        // One walk for all: with one for each, thousands of groups that leave at once would hold up the shard.
+        // One pass covers all groups. A pass for each would stall the shard when thousands of groups leave at once.
         (self.turn.fetches).forget(|group| leaving.contains_key(&group));
         for batch in &mut self.in_flight {
-            // What they promise to hold is about to go.
+            // These messages acknowledge data that is about to be deleted.
             let stays = |envelope: &Envelope| !leaving.contains_key(&envelope.group);
             batch.messages.retain(stays);
         }
@@ -254,7 +256,7 @@ impl<P, R> Shard<P, R> {
         self.removing.insert(group, removing);
     }
 
-    /// The log has forgotten these groups.
+    /// Continues with step 3 for groups whose removal from the log is durable.
     pub(super) fn on_removals_durable(&mut self, groups: Vec<GroupId>) {
         for group in groups {
             if let Some(removing) = self.removing.get_mut(&group) {
@@ -271,7 +273,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Work on a snapshot of a group that is being removed has ended. False: it is not.
+    /// Handles the end of a snapshot task for a group that is being deleted. Returns false for any other group.
     pub(super) fn on_removing_done(&mut self, group: GroupId, done: &SnapshotDone) -> bool {
         let Some(removing) = self.removing.get_mut(&group) else {
             return false;
@@ -294,7 +296,7 @@ impl<P, R> Shard<P, R> {
             }
             SnapshotDone::NotRemoved => {
                 removing.is_stuck = true;
-                let leavers = removing.leavers.drain(..); // the log has forgotten it
+                let leavers = removing.leavers.drain(..); // the replica is already removed from the log
                 let left = leavers.map(|reply| Answer::Leave(reply, Ok(())));
                 self.turn.out.answers.extend(left);
             }
@@ -323,14 +325,14 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Somebody asks, of a group that is not here any more, whether it is a member: who has left tells
-    /// by which configuration, for it may be all that the other one can reach.
+    /// Responds to a peer that asks whether it is still a member of a group that this node has left. The response has the last
+    /// membership known here, because this node may be the only one that the peer can reach.
     pub(super) fn answer_for_left(&mut self, envelope: &Envelope) {
         let Some((kept, membership)) = self.left.get(&envelope.group) else {
             return;
         };
         let is_asked = envelope.message.is_membership_request();
-        // A replica that has given up its join leaves its caller's list of members, which no entry has made.
+        // After a cancelled join, the stored membership is the caller's list, which was never committed.
         let members = &membership.members;
         let is_hearsay = members.len() > 1 && members.contains_key(&self.turn.config.node);
         if is_asked && !is_hearsay && !membership.configuration().contains(envelope.from) {
@@ -339,12 +341,12 @@ impl<P, R> Shard<P, R> {
                 applied: membership.index,
                 history: None,
             });
-            // The term tells whether a recovery separates the two.
+            // The term shows whether a quorum recovery lies between the two replicas.
             self.turn.out.send.push(envelope.reply(notice, kept.term));
         }
     }
 
-    /// The log failed: nothing more is deleted, and nobody may wait for it.
+    /// Fails the callers that wait for a deletion or a rejoin, after the log has failed.
     pub(super) fn fence_removals(&mut self, error: &crate::traits::LogError) {
         for removing in self.removing.values_mut() {
             let leavers = removing.leavers.drain(..);
@@ -362,7 +364,7 @@ impl<P, R> Shard<P, R> {
         self.turn.out.answers.extend(fenced);
     }
 
-    /// What the log is to forget in this turn.
+    /// Adds this turn's removals to the batch.
     pub(super) fn take_removals(
         &mut self,
         batch: &mut BatchInFlight,

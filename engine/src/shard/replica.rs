@@ -1,7 +1,8 @@
-//! A replica: one group on this node. [`crate::raft::lifecycle`] draws its whole life.
+//! A replica: the Raft core of one group on this node, and the shard's state for it. [`crate::raft::lifecycle`] shows its lifecycle.
 //!
-//! All inputs but ticks come through [`Replica::step`]. At the end of the turn [`Replica::collect`] puts the replica's writes into the
-//! batch, and all else that it asks for into the [`Turn`].
+//! Inputs other than ticks reach the core through [`Replica::step`], which marks the replica as **dirty**. At the end of the turn
+//! (one iteration of the shard's loop), [`Replica::collect`] runs for each dirty replica. It adds the replica's writes to the
+//! turn's batch, and its other effects to the [`Turn`].
 
 use super::booking::Booking;
 use super::cached::Kept;
@@ -27,44 +28,44 @@ use crate::small_queue::SmallQueue;
 use crate::traits::{GroupWrite, LogError};
 use crate::types::{GroupId, Index, Term};
 
-/// One group on this node: its core, and who waits for something of it.
+/// One group on this node: its core, and the requests that wait for it.
 pub(super) struct Replica<P, R> {
     pub(super) group: GroupId,
     pub(super) raft: Group,
-    /// Proposals that the core or another node has, by rising number.
+    /// Proposals whose log index is not known yet, in the order of their request numbers.
     pub(super) proposals: SmallQueue<Proposal<P>>,
     pub(super) held: Option<Box<Held>>,
     /// The tick in which a pause of [`super::pacing`] ends.
     pub(super) paced_from: u64,
     pub(super) unlisted: Option<UnlistedWrite>,
-    /// Reads that have no index yet.
+    /// Open ReadIndex requests, each with the reads that wait for it.
     pub(super) questions: SmallQueue<Question<R>>,
     pub(super) overlap: Overlap,
     /// Reads that wait until their index is applied.
     pub(super) unserved: Vec<(Index, Reader<R>)>,
-    /// Reads that the core is to be given with this turn.
+    /// Reads that are not part of a ReadIndex request yet.
     pub(super) arrived: Vec<Reader<R>>,
-    /// Up to where committed entries went to the apply stage, or are held back.
+    /// The last committed index that was submitted to the apply stage, or is held back from it.
     pub(super) handed_out: Index,
     pub(super) changing: Option<Box<Changing<P>>>,
     pub(super) snapshots: Snapshots,
     pub(super) retention: Retention,
     pub(super) booking: Booking,
-    /// Of its proposals, as counted last.
+    /// This replica's share of [`Turn::uncommitted_bytes`], as last counted.
     pub(super) uncommitted_bytes: usize,
-    /// That the apply stage has of it, as counted last.
+    /// This replica's bytes in the apply stage, as last counted.
     pub(super) applying_bytes: usize,
-    /// What of its log is in memory.
+    /// The size of this replica's cached log entries.
     pub(super) kept: Kept,
     pub(super) clock: Clock,
-    /// It is among those that are asked at the end of the turn what they want.
+    /// Whether the replica's effects will be collected at the end of the turn.
     pub(super) is_dirty: bool,
     pub(super) work: Work,
-    /// The tick in which it asks for its place as the leader ([`super::preferred`]); 0: it has it.
+    /// The tick of the next leadership request ([`super::preferred`]), or 0 if none is scheduled.
     pub(super) asks_at: u64,
-    /// It keeps no state.
+    /// Whether the replica is a witness: a voter without payloads or state.
     pub(super) is_witness: bool,
-    /// It has told that it can serve.
+    /// Whether the replica has announced that it can serve.
     pub(super) is_ready: bool,
 }
 
@@ -111,29 +112,29 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whom to ask for the group's data, if this replica is a witness. It never takes a read or a
-    /// proposal of a client: 1. a read would find nothing where there is data; 2. a proposal would
-    /// commit, and its result would never be known here.
+    /// Returns the members that have the group's data, if this replica is a witness. A witness refuses all client requests. A read
+    /// would miss existing data, and a proposal would commit without its result ever being known here.
     pub(super) fn data_elsewhere(&self) -> Option<DataMembers> {
         let members = || self.raft.membership().data_members(self.raft.leader());
         self.is_witness.then(members)
     }
 
-    /// The state machine does not have what the log says is applied: another's snapshot is on its way into
-    /// it, or has to come. Nothing is read meanwhile. Else: 1. a node comes back without its store, and its
-    /// snapshot is damaged; 2. the leader confirms a read at an entry that is compacted here; 3. the
-    /// read finds nothing.
+    /// Whether the state machine waits for a snapshot, and so lacks entries that the log considers applied. No read is served
+    /// meanwhile. Otherwise:
+    /// 1. A node restarts without its store, and its snapshot is damaged.
+    /// 2. The leader confirms a read at an index that is compacted here.
+    /// 3. The read finds no data.
     pub(super) fn awaits_state(&self) -> bool {
         !self.is_witness && self.raft.log().has_pending_snapshot()
     }
 
-    /// Tells the core of something. What it wants then is asked at the end of the turn.
+    /// Passes an input to the core, and marks the replica as dirty.
     pub(super) fn step(&mut self, turn: &mut Turn<P, R>, input: Input) {
         self.tell(turn, input);
         self.touch(turn);
     }
 
-    /// The same where it is being asked what it wants.
+    /// Passes an input to the core without marking the replica as dirty. The caller ensures that its effects are collected.
     pub(super) fn tell(&mut self, turn: &Turn<P, R>, input: Input) {
         self.catch_up(turn.ticks);
         self.raft.set_time(turn.now);
@@ -161,7 +162,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// At the end of the turn it is asked what it wants.
+    /// Marks the replica as dirty, so that its effects are collected at the end of the turn.
     pub(super) fn touch(&mut self, turn: &mut Turn<P, R>) {
         if !std::mem::replace(&mut self.is_dirty, true) {
             turn.dirty.push(self.group);
@@ -176,7 +177,7 @@ impl<P, R> Replica<P, R> {
         self.compact_witness(turn);
     }
 
-    /// The replica has its state; told once, and again after it had lost it.
+    /// Announces that the replica can serve. The event is emitted once, and again after each repair.
     pub(super) fn on_ready(&mut self, turn: &mut Turn<P, R>) {
         if self.phase().rights().serves && !std::mem::replace(&mut self.is_ready, true) {
             turn.tell(GroupEvent::MemberReady {
@@ -186,7 +187,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The end of the turn: puts all that the replica wants where it belongs.
+    /// Takes the core's effects, and distributes them to the batch and the turn's output. Called at the end of the turn.
     pub(super) fn collect(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -232,7 +233,7 @@ impl<P, R> Replica<P, R> {
         self.set_clock(turn);
     }
 
-    /// Nothing of it counts for this shard any more.
+    /// Releases the replica's share of this shard's memory budgets.
     pub(super) fn leave_budgets(&mut self, turn: &mut Turn<P, R>) {
         turn.cached.note(self.group, &mut self.kept, 0);
         self.kept = Kept::default();
@@ -240,7 +241,7 @@ impl<P, R> Replica<P, R> {
         turn.uncommitted_bytes -= std::mem::take(&mut self.uncommitted_bytes);
     }
 
-    /// Proposals, reads and changes that wait here get no result from this replica.
+    /// Fails all waiting proposals, reads and membership changes.
     pub(super) fn give_up_requests(&mut self, turn: &mut Turn<P, R>, error: &ReadError) {
         self.held = None;
         self.give_up_proposals(turn, u64::MAX);
@@ -258,7 +259,7 @@ impl<P, R> Replica<P, R> {
         out.answers.extend(changes.map(PlacedChange::answer));
     }
 
-    /// The node's log has failed: whoever waits here is told, and so are the others in the group.
+    /// Fails all waiting requests and notifies the peers, after the node's log has failed.
     pub(super) fn fence(&mut self, turn: &mut Turn<P, R>, error: &LogError) {
         self.give_up_requests(turn, &ReadError::Fenced(error.clone()));
         let (out, changing) = (&mut turn.out, self.changing());
@@ -341,6 +342,6 @@ impl<P, R> Replica<P, R> {
             self.on_unreadable(turn, index);
         }
         self.maybe_serve_again(turn);
-        self.maybe_save(turn); // a peer may need one
+        self.maybe_save(turn); // a peer may need a snapshot
     }
 }

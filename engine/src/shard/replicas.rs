@@ -1,5 +1,7 @@
-//! The replicas of a shard. Looking at one is counted: a turn costs what its inputs are about, never a
-//! walk over thousands of groups that have nothing to do.
+//! The map of a shard's replicas.
+//!
+//! It counts look-ups, so that tests can check the cost of a turn (one iteration of the shard's loop). That cost must depend on
+//! the turn's inputs, and not on the number of idle groups.
 
 use std::cell::Cell;
 
@@ -11,9 +13,9 @@ use crate::types::GroupId;
 
 /// All replicas of a shard, by group.
 pub(super) struct Replicas<P, R> {
-    /// In boxes: the way to one replica leads past no others.
+    /// The replicas are boxed, which keeps the table small for look-ups.
     by_group: FxHashMap<GroupId, Box<Replica<P, R>>>,
-    /// How often a replica was looked at since the last turn ended.
+    /// The number of look-ups since the previous turn ended.
     visits: Cell<u64>,
 }
 
@@ -46,7 +48,7 @@ impl<P, R> Replicas<P, R> {
         self.by_group.get(group).map(|replica| &**replica)
     }
 
-    /// Loads the way to these replicas. The misses of several look-ups in a row overlap.
+    /// Loads the table entries of these replicas into the CPU cache. The cache misses of consecutive look-ups overlap.
     pub(super) fn locate(&self, groups: impl Iterator<Item = GroupId>) {
         for group in groups {
             if let Some(replica) = self.by_group.get(&group) {
@@ -55,7 +57,7 @@ impl<P, R> Replicas<P, R> {
         }
     }
 
-    /// Loads the next three replicas, in stages: each one follows the pointers that the last call has loaded.
+    /// Prefetches the next three replicas as a pipeline. Each stage follows the pointers that the previous call has loaded.
     pub(super) fn prefetch(&self, mut next: impl Iterator<Item = GroupId>) {
         let mut next = || next.next().and_then(|group| self.by_group.get(&group));
         let (first, second, third) = (next(), next(), next());

@@ -1,4 +1,7 @@
-//! Proposals and reads of clients, by the numbers under which the core knows them.
+//! Tracks the proposals and reads of clients until they complete or time out.
+//!
+//! The core knows a request only by its number, and this module maps the numbers to the waiting clients. Reads that arrive
+//! together share one ReadIndex request (thesis §6.4), and are served once the resulting index is applied.
 
 use bytes::Bytes;
 
@@ -14,33 +17,33 @@ use crate::raft::message::{Envelope, Message};
 use crate::traits::Room;
 use crate::types::{GroupId, Index, Moment, NodeId};
 
-/// Ticks after which a question to the leader that has no answer is asked again, as etcd does after half a
-/// second: it or its answer may have been lost with a connection.
+/// The ticks after which a ReadIndex request is retried. The request or its response may have been lost with a connection.
+/// etcd also retries after half a second.
 const ASK_AGAIN_TICKS: u64 = 5;
 
-/// A client's read, and the tick in which it came.
+/// A client's read, with the tick in which it arrived.
 pub(super) type Reader<R> = (u64, R);
 
-/// A client's proposal that has no place in the log yet.
+/// A client's proposal whose log index is not known yet.
 pub(super) struct Proposal<P> {
     request: u64,
-    /// The tick in which it came.
+    /// The tick in which the proposal arrived.
     pub asked: u64,
     waiter: P,
 }
 
-/// What the leader was asked for some reads.
+/// An open ReadIndex request, and the reads that share it.
 pub(super) struct Question<R> {
     request: u64,
-    /// In which tick.
+    /// The tick in which the request was made.
     pub asked: u64,
     began: Moment,
     pub readers: Vec<Reader<R>>,
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether another node has not answered a question for so long that it or the answer may be lost. Not
-    /// while no leader is known: the next one is asked at once.
+    /// Whether a ReadIndex request to a remote leader is due for a retry. Returns false while no leader is known, because the
+    /// requests are retried as soon as one is.
     pub(super) fn has_old_question(&self, tick: u64) -> bool {
         let question = self.questions.front();
         question.is_some_and(|question| tick >= question.asked + ASK_AGAIN_TICKS)
@@ -50,15 +53,15 @@ impl<P, R> Replica<P, R> {
                 .is_some_and(|leader| leader != self.raft.node())
     }
 
-    /// The open questions are asked again, under one new number. A read may be asked for as often as one likes;
-    /// an answer to an old number is not waited for any more.
+    /// Requeues the reads of all open ReadIndex requests, so that they share one new request. Retrying a read is always safe.
+    /// Responses to the old requests are ignored.
     pub(super) fn ask_again(&mut self) {
         let questions = std::mem::take(&mut self.questions).into_iter();
         self.arrived
             .extend(questions.flat_map(|question| question.readers));
     }
 
-    /// All reads that wait here for anything.
+    /// Takes all waiting reads.
     pub(super) fn take_readers(&mut self) -> impl Iterator<Item = R> + use<P, R> {
         self.ask_again();
         let unserved = std::mem::take(&mut self.unserved).into_iter();
@@ -69,7 +72,7 @@ impl<P, R> Replica<P, R> {
         readers.map(|(_, reader)| reader)
     }
 
-    /// The reads that came until this tick, and wait still.
+    /// Takes the waiting reads that arrived no later than `tick`.
     fn take_readers_until(&mut self, tick: u64) -> Vec<R> {
         let is_old = |reader: &mut Reader<R>| reader.0 <= tick;
         let questions = self.questions.iter_mut();
@@ -89,7 +92,7 @@ impl<P, R> Replica<P, R> {
         old.into_iter().map(|(_, reader)| reader).collect()
     }
 
-    /// Proposals that came until this tick may take effect or not: no answer will tell.
+    /// Fails the proposals that arrived no later than `tick`, with an unknown outcome. They may still commit.
     pub(super) fn give_up_proposals(&mut self, turn: &mut Turn<P, R>, tick: u64) {
         let count = self.proposals.partition_point(|p| p.asked <= tick);
         let old = std::iter::from_fn(|| self.proposals.pop_front()).take(count);
@@ -125,7 +128,7 @@ impl<P, R> Replica<P, R> {
         turn.out.reads.extend(lost);
     }
 
-    /// A leader is known, or another one: reads that wait for the one before are asked again.
+    /// Retries the open ReadIndex requests after a change of leader.
     pub(super) fn ask_new_leader(&mut self, turn: &mut Turn<P, R>) {
         if !self.questions.is_empty() {
             self.ask_again();
@@ -134,8 +137,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The connection to a node has ended, and with it the answers that were on their way. Proposals that
-    /// were forwarded to it as the leader may take effect or not; nobody will tell.
+    /// Fails the forwarded proposals if the connection to the leader has ended. Their responses are lost, so their outcome is
+    /// unknown.
     pub(super) fn give_up_forwarded(&mut self, turn: &mut Turn<P, R>, node: NodeId) {
         if self.raft.leader() == Some(node) {
             self.give_up_proposals(turn, u64::MAX);
@@ -174,8 +177,8 @@ impl<P, R> Replica<P, R> {
         self.failure().is_some() || (is_missing && !self.has_heirs())
     }
 
-    /// Peers' clients propose. A leader whose log has no room, or whose node leads more than it can hold,
-    /// refuses that as it does for its own clients.
+    /// Refuses forwarded proposals if this leader's disk is full, or if its shard has too many uncommitted bytes. Local proposals
+    /// have the same limits. Returns whether the message was refused.
     pub(super) fn refuses_forwarded(&mut self, turn: &mut Turn<P, R>, envelope: &Envelope) -> bool {
         let Message::Propose {
             first_request,
@@ -211,7 +214,7 @@ impl<P, R> Replica<P, R> {
         turn.out.reads.push((waiter, Err(error)));
     }
 
-    /// A replica that has become a witness has no state for the reads that wait in it.
+    /// Fails the waiting reads if the replica has become a witness, which has no state to read.
     pub(super) fn refuse_reads_as_witness(&mut self, turn: &mut Turn<P, R>) {
         if let Some(members) = self.data_elsewhere() {
             let refusal = |reader| (reader, Err(ReadError::Witness(members.clone())));
@@ -219,7 +222,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// All reads that have arrived are one question to the leader. On a fast link they wait for the open question first.
+    /// Starts one ReadIndex request for all new reads. On a fast link, they first wait for the open request to complete.
     pub(super) fn start_reads(&mut self, turn: &mut Turn<P, R>) {
         if self.arrived.is_empty() || !self.overlap.admits(self.questions.len()) {
             return;
@@ -287,13 +290,13 @@ impl<P, R> Replica<P, R> {
         let at = self.questions.iter().position(|it| it.request == request);
         let Some(Question { readers, began, .. }) = at.and_then(|at| self.questions.remove(at))
         else {
-            return; // it was asked again meanwhile
+            return; // the request was retried under a new number
         };
         if index.is_ok() {
             self.overlap.on_round_trip(began, turn.now);
         }
         if !self.arrived.is_empty() {
-            self.touch(turn); // the next question
+            self.touch(turn); // to start the next request
             turn.out.wants_turn = true;
         }
         let applied = self.raft.log().applied();
@@ -309,7 +312,7 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// A forwarded request whose answer is lost must not wait for ever, nor fill memory.
+    /// Fails the requests that have timed out. A request whose response was lost would otherwise wait and use memory forever.
     pub(super) fn expire_requests(&mut self) {
         let Self { groups, turn, .. } = self;
         let limit = turn

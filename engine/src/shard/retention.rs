@@ -1,9 +1,11 @@
-//! How long a replica keeps what only its peers need: entries behind its durable state, and snapshot files.
+//! Decides how long a replica keeps data that only its peers need: snapshot files, and entries that its durable state covers.
 //!
-//! A leader delays compaction for a live peer. Otherwise: 1. a peer gets a large snapshot, for minutes; 2. the log is compacted
-//! beyond that snapshot; 3. the peer needs another one, each time anew. The node's [`PeerBudget`] bounds the delay.
+//! A leader delays compaction for a live peer, within the node's [`PeerBudget`]. Otherwise:
+//! 1. A peer receives a large snapshot, which takes minutes.
+//! 2. The log is compacted beyond that snapshot meanwhile.
+//! 3. The peer needs another snapshot, and the cycle repeats.
 //!
-//! A sweep visits the replicas that retain something, about once a second. It wakes no quiesced group.
+//! A **sweep** visits the replicas that retain data, about once a second. It does not wake quiesced groups.
 //!
 //! `docs/internals/state.md#lifetime-of-a-file` says when each kind of snapshot file is deleted.
 
@@ -21,47 +23,47 @@ use crate::types::{GroupId, Index};
 const SWEEP_PERIOD: Duration = Duration::from_secs(1);
 /// An unused snapshot file stays this long, for another peer or an export.
 const FILE_GRACE: Duration = Duration::from_secs(15);
-/// The same while the account of space wants its spares back.
+/// Replaces [`FILE_GRACE`] while disk space is low.
 const SHORT_FILE_GRACE: Duration = Duration::from_secs(2);
 /// Election timeouts of silence after which a peer that was sent a snapshot counts as dead. The transfer delays its responses.
 const TRANSFER_ELECTIONS: u32 = 10;
 
-/// What is the same for all replicas of one sweep.
+/// The parameters of one sweep, which are the same for all replicas.
 #[derive(Clone, Copy)]
 struct Sweep {
     period: Duration,
     /// How long an unused file stays.
     grace: Duration,
-    /// Some group's snapshot waits for disk space.
+    /// Whether any group's snapshot waits for disk space.
     is_room_awaited: bool,
 }
 
-/// What one replica retains.
+/// The entries and files that one replica retains.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
     /// The log is compacted up to this entry once no peer needs it. The state is durable up to it.
     target: Index,
-    /// The highest index of a snapshot file here, even of one that the core has ignored; zero without files.
+    /// The highest index of a local snapshot file, including files that the core has ignored. Zero if there is no file.
     last_file: Index,
     /// The index of the snapshot that the state machine has last restored.
     restored: Index,
     /// Sweeps since a file was last used.
     idle_sweeps: u32,
-    /// A peer was sent a snapshot, and has not caught up.
+    /// Whether a peer was sent a snapshot, and has not caught up yet.
     follows_snapshot: bool,
-    /// A file may still be a loan in the account of space.
+    /// Whether the [space account](crate::space) may still count a file as a loan, which is temporary use of space.
     has_loan: bool,
 }
 
 impl Retention {
-    /// A snapshot file was found, written, received or requested.
+    /// Records that a snapshot file was found, written, received or requested.
     pub fn on_file(&mut self, index: Index) {
         self.last_file = self.last_file.max(index);
         self.has_loan = self.last_file > Index::ZERO;
         self.idle_sweeps = 0;
     }
 
-    /// The files before this index are deleted.
+    /// Records that the files before this index were deleted.
     pub fn on_files_deleted(&mut self, before: Index) {
         if self.last_file < before {
             self.last_file = Index::ZERO;
@@ -74,7 +76,7 @@ impl Retention {
         self.idle_sweeps = 0;
     }
 
-    /// A snapshot replaces the state, and may be older than the target.
+    /// Records that a snapshot has replaced the state. The target is reset, because the snapshot may be older.
     pub fn on_restore(&mut self, index: Index) {
         self.restored = index;
         self.target = Index::ZERO;
@@ -102,7 +104,7 @@ impl<P, R> Replica<P, R> {
             || self.has_spare_file(turn)
     }
 
-    /// For each live peer, the index after which it needs the log. A peer that awaits a snapshot goes on from the newest one.
+    /// For each live peer, the index after which it needs the log. A peer that awaits a snapshot continues from the newest one.
     fn needs(&self) -> impl Iterator<Item = Index> {
         let elections = if self.retention.follows_snapshot {
             TRANSFER_ELECTIONS
@@ -161,14 +163,16 @@ impl<P, R> Replica<P, R> {
         is_shorter
     }
 
-    /// Whether a file is here that the replica's own state does not depend on.
+    /// Whether the replica has a snapshot file that its own state does not depend on.
     fn has_spare_file(&self, turn: &Turn<P, R>) -> bool {
         let last = self.retention.last_file;
         last > self.snapshots.index() || (last > Index::ZERO && self.only_flushes(turn))
     }
 
-    /// Whether another voter is known to have the state up to `index`. The membership does not show that: 1. an imported group
-    /// gets a second voter, which fails before its snapshot arrives; 2. the file is deleted; 3. damage in the store is final.
+    /// Whether another voter is known to have the state up to `index`. Checking only the membership would be unsafe:
+    /// 1. An imported group gets a second voter, which fails before its snapshot arrives.
+    /// 2. The file is deleted.
+    /// 3. Damage to the store can no longer be repaired.
     fn has_copy_elsewhere(&self, index: Index) -> bool {
         let raft = &self.raft;
         let mut peers = raft.progress();
@@ -197,7 +201,7 @@ impl<P, R> Replica<P, R> {
 
     fn expire_files(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         let (log, last) = (self.raft.log(), self.retention.last_file);
-        // A file ahead of the state may still be installed. A file may also have a membership that the log lacks so far.
+        // A file ahead of the state may still be installed. A file may also hold a membership that is not durable in the log yet.
         if last > log.applied() || self.is_changing(|changing| changing.meta_writes > 0) {
             return;
         }
@@ -237,13 +241,13 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// The replicas of these groups, and of no others, behave as on a full disk.
+    /// Makes exactly these groups behave as if the disk were full.
     #[doc(hidden)]
     pub fn decline_entries(&mut self, groups: Arc<BTreeSet<GroupId>>) {
         self.turn.declined = groups;
     }
 
-    /// Called at each tick.
+    /// Runs a sweep if one is due. Called at each tick.
     pub(super) fn maybe_sweep(&mut self) {
         let tick = self.turn.config.tick;
         let ticks = SWEEP_PERIOD.as_nanos().div_ceil(tick.as_nanos().max(1));
@@ -275,7 +279,7 @@ impl<P, R> Shard<P, R> {
         while self.enforce_budget() {}
     }
 
-    /// Reports the backlogs here, and shortens those that exceed the budget. Returns whether it shortened any.
+    /// Reports this shard's backlogs, and shortens those that exceed the budget. Returns whether it shortened any.
     fn enforce_budget(&mut self) -> bool {
         let turn = &self.turn;
         let backlog = |&group| Some((group, self.groups.get(&group)?.backlog(turn)?));

@@ -1,8 +1,8 @@
-//! The frequent inputs of a turn, sorted by replica.
+//! Queues the frequent inputs of a turn (one iteration of the shard's loop), and runs them grouped by replica.
 //!
-//! A turn over thousands of groups does not fit into the processor's cache. So a replica takes all its inputs of a
-//! turn in a row, and is asked for its effects right then. The inputs of one replica keep their order. A rare input
-//! has the queue run first, so that it overtakes nothing.
+//! The state of thousands of groups does not fit into the CPU cache. Each replica therefore handles all its inputs together, and
+//! its effects are collected right afterwards. The inputs of one replica keep their order. The queue runs before each infrequent
+//! input, so that such an input cannot overtake a queued one.
 
 use bytes::Bytes;
 
@@ -15,14 +15,14 @@ use crate::raft::effects::Input;
 use crate::raft::message::Envelope;
 use crate::types::{GroupId, Index};
 
-/// The queue keeps room for so many steps after a tick without more.
+/// The minimum capacity to which the queue shrinks, in steps.
 const IDLE_STEPS: usize = 64;
-/// So many replicas are looked up together, ahead of their prefetch.
+/// The number of replicas that are looked up together, before they are prefetched.
 const LOCATED: usize = 16;
 
 /// An input for one replica.
 pub(super) enum Step<P, R> {
-    /// The replica is only to be visited.
+    /// No input. The replica is visited only to collect its effects.
     Visit,
     Tick,
     Propose(Bytes, P),
@@ -32,11 +32,11 @@ pub(super) enum Step<P, R> {
     Applied(Index),
 }
 
-/// See the module's documentation.
+/// The inputs that the replicas have not handled yet.
 pub(super) struct RunQueue<P, R> {
-    /// In the order in which they came.
+    /// The steps in order of arrival.
     steps: Vec<Step<P, R>>,
-    /// Stretches of `steps` that are for one group, from the first step to the end.
+    /// Ranges of consecutive `steps` for one group: the group, the first position, and the position after the last.
     stretches: Vec<(GroupId, usize, usize)>,
 }
 
@@ -59,7 +59,7 @@ impl<P, R> RunQueue<P, R> {
         }
     }
 
-    /// Gives back the room that a burst has taken.
+    /// Frees the capacity that a burst has allocated.
     pub fn shrink(&mut self) {
         let kept = IDLE_STEPS.max(4 * self.steps.len());
         self.steps.shrink_to(kept);
@@ -85,14 +85,14 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// The replicas take their steps now, and are asked for their effects at the end of the turn.
+    /// Runs the queued steps now. Their effects are collected at the end of the turn.
     pub(super) fn run_steps(&mut self) {
         if !self.queue.steps.is_empty() {
             self.run_queue(|replica, turn| turn.dirty.push(replica.group));
         }
     }
 
-    /// Each replica in the queue takes its steps, and is then given to `finish`, marked as dirty.
+    /// Runs each replica's steps, and then calls `finish` on it. The replica has `is_dirty` set, but is not in the dirty list.
     pub(super) fn run_queue(
         &mut self,
         mut finish: impl FnMut(&mut Replica<P, R>, &mut Turn<P, R>),

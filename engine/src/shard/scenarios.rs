@@ -1,4 +1,6 @@
-//! What the search for schedules needs of a node without its threads. A node is built without it.
+//! Hooks for tests that run a node's shards without threads, in order to explore the possible orders of events.
+//!
+//! Only the `scenarios` feature compiles this module. Production builds do not include it.
 
 use std::sync::Arc;
 
@@ -14,7 +16,7 @@ use crate::state_machine::StateMachine;
 use crate::traits::{Log, WriteBatch};
 use crate::types::GroupId;
 
-/// Sees each core within the turns of its shard.
+/// Callbacks that let a test inspect each Raft core during a turn of its shard.
 pub trait Observer: Send + Sync {
     /// The shard has restored or created a core.
     fn on_created(&self, core: &Group);
@@ -36,7 +38,7 @@ pub struct Node<'a, M> {
     pub machine: &'a Arc<M>,
     pub snapshots: &'a dyn SnapshotStore,
     pub supervision: &'a Arc<Supervision>,
-    /// A wiped replica rejoins by itself.
+    /// Whether a replica rejoins automatically after its disk was wiped.
     pub rejoins: bool,
     pub observer: Option<Arc<dyn Observer>>,
 }
@@ -76,7 +78,7 @@ impl<P, R> Shard<P, R> {
         self.moving.is_some()
     }
 
-    /// The write with which a host ends this shard.
+    /// Returns the batch that a host writes when it stops this shard.
     pub fn write_before_stop(&mut self) -> Option<WriteBatch> {
         self.last_write()
     }

@@ -1,6 +1,9 @@
-//! Which peers have sent nothing for an election timeout. Quiesced followers go by this count (`raft/extensions/quiescence.rs`).
+//! Detects peers that have sent nothing for an election timeout.
 //!
-//! It counts ticks, and a pause of this process is one tick. A node that was paused itself therefore suspects nobody.
+//! A quiesced follower receives no ticks, so it relies on this module to detect a silent leader (`raft/extensions/quiescence.rs`).
+//!
+//! Silence is measured in ticks, and a pause of this process counts as one tick. A node that was paused itself therefore does not
+//! suspect its peers.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +11,19 @@ use super::Shard;
 use crate::traits::PULSE_PERIOD;
 use crate::types::NodeId;
 
-/// A peer must miss so many pulses, however short the election timeout is.
+/// The minimum number of pings that a peer must miss, however short the election timeout is.
 const LEAST_PULSES: u32 = 3;
 
-/// See the module's documentation.
+/// The recent activity of each connected peer, and the peers that are silent.
 #[derive(Debug, Default)]
 pub(super) struct Silence {
-    /// Each peer's pulse, and the tick in which it last changed.
+    /// Each peer's frame counter, and the tick in which it last changed.
     heard: BTreeMap<NodeId, (u64, u64)>,
     pub silent: Vec<NodeId>,
 }
 
 impl<P, R> Shard<P, R> {
-    /// Takes [`crate::traits::Transport::pulses`], once before each tick.
+    /// Updates the silent peers from the frame counters of [`crate::traits::Transport::pulses`]. Call it once before each tick.
     #[doc(hidden)]
     pub fn on_pulses(&mut self, pulses: &BTreeMap<NodeId, u64>) {
         let turn = &mut self.turn;

@@ -1,14 +1,15 @@
-//! Snapshots as a shard sees them: when one is made, what of the log may go then, and how one from a
-//! leader takes the place of a log.
+//! Decides when a replica creates a snapshot and compacts its log, and installs the snapshots that a leader sends.
+//!
+//! A state machine that persists its own state usually needs only a **flush** before compaction, and no snapshot file. The only
+//! replica with data still writes a **fallback** file, because no peer could repair its state.
 //!
 //! ```text
-//! enough was applied ─▶ Save ─▶ Saved: told, the log compacted behind it
-//!                    └▶ Keep ─▶ Kept: the same without a snapshot, if the machine keeps its state by itself
-//! a peer lacks what is compacted ─▶ send it; none is new enough ─▶ make one, the core asks again
-//! received ─▶ the core takes it: the log restarts ─ durable ─▶ Restore ─▶ Restored: goes on
+//! enough entries are applied ─▶ Save (a file) or Keep (a flush) ─▶ Saved or Kept ─▶ the log is compacted
+//! a peer needs compacted entries ─▶ a snapshot is created, unless one is recent enough ─▶ it is sent
+//! a snapshot arrives ─▶ the core accepts it ─▶ the log restarts after it, durably ─▶ Restore ─▶ Restored
 //! ```
-//! A snapshot's membership is that of its last entry: one is made only while no change waits between
-//! the core, which knows it, and the state machine, which has not come to it.
+//! A snapshot must have the membership as of its last entry. None is therefore created while the core has a membership change
+//! that the state machine has not reached.
 
 use super::fetches::Fetches;
 use super::membership::{PlacedChange, changed_nodes};
@@ -25,39 +26,38 @@ use crate::space::{Priority, Purpose};
 use crate::traits::{GroupWrite, LogError};
 use crate::types::{GroupId, Index};
 
-/// Election timeouts after a snapshot that could not be made until it is tried again.
+/// The delay before a failed snapshot is retried, in election timeouts.
 const RETRY_ELECTIONS: u64 = 10;
 
-/// What a shard knows of a replica's snapshots.
+/// The snapshot state of one replica.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    /// The newest that is durable here.
+    /// The newest durable snapshot on this node.
     newest: Option<Snapshot>,
-    /// The state machine has everything up to here, and keeps it.
+    /// The index up to which the state machine has persisted its state.
     kept: Index,
-    /// One is being made, or the state is being flushed.
+    /// Whether a snapshot or a flush is in progress.
     is_making: bool,
-    /// None is made before this tick.
+    /// The first tick in which a snapshot may be created.
     not_before: u64,
-    /// Bytes of entries handed to the apply stage since the newest, or since the last flush.
+    /// The bytes submitted to the apply stage since the last snapshot or flush.
     bytes: u64,
     /// The last flush deletes the files before this index.
     deletes_before: Index,
-    /// A peer needs one that covers this entry.
+    /// The index that a snapshot must cover to be useful to a waiting peer.
     wanted: Index,
-    /// The log is to be compacted now, and to keep so many entries.
+    /// The number of entries to keep, if an immediate compaction was requested.
     shorten_to: Option<u64>,
-    /// The last work was a flush, whether or not it succeeded. A snapshot that a peer needs is next.
+    /// Whether the last task was a flush, successful or not. A snapshot for a peer then has priority.
     was_kept: bool,
-    /// The state machine is taking one over.
+    /// Whether the state machine is restoring a snapshot.
     is_restoring: bool,
-    /// The one that it is to take over next. Two at once could end in the wrong order, and with the
-    /// older state.
+    /// The snapshot to restore next. Two concurrent restores could finish in the wrong order, and leave the older state.
     restore_next: Option<Snapshot>,
 }
 
 impl Snapshots {
-    /// With what the store holds at the start, and where the log begins.
+    /// Creates the state from the newest stored snapshot and the last compacted index.
     pub fn new(newest: Option<Snapshot>, compacted: Index) -> Self {
         Self {
             newest,
@@ -66,7 +66,7 @@ impl Snapshots {
         }
     }
 
-    /// Work on snapshots that is under way.
+    /// Returns the number of running snapshot tasks.
     pub fn works(&self) -> u32 {
         u32::from(self.is_making) + u32::from(self.is_restoring)
     }
@@ -76,34 +76,34 @@ impl Snapshots {
         tick < self.not_before
     }
 
-    /// Until when none is made.
+    /// Returns the first tick in which a snapshot may be created.
     pub fn pause_end(&mut self) -> &mut u64 {
         &mut self.not_before
     }
 
-    /// The newest that is durable here.
+    /// Returns the newest durable snapshot on this node.
     pub fn newest(&self) -> Option<&Snapshot> {
         self.newest.as_ref()
     }
 
-    /// The last entry that the newest one covers.
+    /// Returns the last index that the newest snapshot covers, or zero.
     pub fn index(&self) -> Index {
         self.newest.as_ref().map_or(Index::ZERO, |s| s.index)
     }
 
-    /// Up to where the log is not needed for the state.
+    /// Returns the index up to which a snapshot or a flush has made the state durable.
     pub fn covered(&self) -> Index {
         self.index().max(self.kept)
     }
 }
 
-/// What the core reads when it composes messages.
+/// Supplies the core with stored entries and snapshots.
 pub(super) struct ReplicaSource<'a> {
     pub group: GroupId,
     pub rewrites: u64,
     pub fetches: &'a mut Fetches,
     pub snapshots: &'a mut Snapshots,
-    /// It is no witness. What it stored as one, in an earlier life of the member, is no data for it.
+    /// Whether the replica needs payloads, because it is not a witness. Entries that it stored while it was one count as damaged.
     pub needs_data: bool,
 }
 
@@ -134,8 +134,8 @@ impl Source for ReplicaSource<'_> {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Follows the membership: a witness keeps no state. Who is no member at the moment stays what it
-    /// was. Returns whether it was a witness and is to have data from now on.
+    /// Updates `is_witness` from the membership. A replica that is currently not a member keeps its value. Returns whether a
+    /// witness has become a member with data.
     pub(super) fn follow_role(&mut self) -> bool {
         let configuration = self.raft.configuration();
         let node = self.raft.node();
@@ -146,7 +146,7 @@ impl<P, R> Replica<P, R> {
         was_witness && !self.is_witness
     }
 
-    /// What the log is to say of this replica.
+    /// Returns the metadata that the log must store for this replica.
     pub(super) fn description(&self) -> Description {
         Description {
             standing: self.raft.standing(),
@@ -155,7 +155,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// A snapshot that is durable here.
+    /// Records a durable snapshot. It becomes the newest one if its index is higher.
     pub(super) fn take_as_newest(&mut self, snapshot: Snapshot) {
         self.retention.on_file(snapshot.index);
         if snapshot.index > self.snapshots.index() {
@@ -163,8 +163,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether somebody else has the data too. The only one who has it makes snapshots all the same: they are what is
-    /// left when its state fails.
+    /// Whether another voter stores the data too. A replica without such a peer always creates snapshot files, because they are
+    /// the only way to repair its state.
     pub(super) fn has_heirs(&self) -> bool {
         let configuration = self.raft.configuration();
         let mut others = configuration.halves().into_iter().flatten();
@@ -176,18 +176,18 @@ impl<P, R> Replica<P, R> {
         turn.keeps_state && self.has_heirs()
     }
 
-    /// Whether the core and the state machine agree on who belongs to the group.
+    /// Whether the core and the state machine have reached the same membership.
     pub(super) fn has_settled_membership(&self) -> bool {
         !self.is_changing(|changing| changing.held.is_some() || changing.is_reconfiguring())
     }
 
-    /// Blocks go to the apply stage now: that may be enough for a snapshot.
+    /// Counts bytes that are submitted to the apply stage, and starts a snapshot if one is now due.
     pub(super) fn note_applying(&mut self, turn: &mut Turn<P, R>, bytes: usize) {
         self.snapshots.bytes += bytes as u64;
         self.maybe_save(turn);
     }
 
-    /// Makes a snapshot if it is time for one, or if a peer needs one.
+    /// Starts a snapshot or a flush if one is due, or if a peer needs a snapshot.
     pub(super) fn maybe_save(&mut self, turn: &mut Turn<P, R>) {
         let applying = self.raft.log().applying();
         let Snapshots { bytes, wanted, .. } = self.snapshots;
@@ -202,8 +202,8 @@ impl<P, R> Replica<P, R> {
             || (is_long && is_cheap())
             || (covered < unreadable && unreadable <= applying);
         let is_wanted = self.snapshots.index() < wanted && wanted <= applying;
-        // In turns, where a peer wants one: a snapshot that cannot be written must not keep the log from going, nor a busy
-        // group, for which there is always something to flush, its peer from getting one.
+        // Flushes and snapshots for a peer alternate. A snapshot that cannot be written must not block compaction, and the
+        // constant flushes of a busy group must not block the peer's snapshot.
         let is_next = is_wanted && self.snapshots.was_kept;
         if !(is_due || is_wanted || self.is_bare()) || self.savable(turn).is_none() {
             return;
@@ -227,12 +227,13 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether the only replica with data could not rebuild its state from its snapshot and its log.
+    /// Whether this is the only replica with data, and its snapshot and log are not enough to rebuild its state.
     fn is_bare(&self) -> bool {
         self.snapshots.index() < self.raft.log().first().prev() && !self.has_heirs()
     }
 
-    /// Writes the file from which the replica can rebuild its state. False: the disk has no room for it.
+    /// Starts to write the file from which the replica can rebuild its state. Returns false if disk space is lacking, or if no
+    /// snapshot can start now.
     pub(super) fn save_fallback(&mut self, turn: &mut Turn<P, R>) -> bool {
         let purpose = if self.is_bare() {
             Purpose::NewFallback
@@ -246,8 +247,10 @@ impl<P, R> Replica<P, R> {
         is_booked
     }
 
-    /// Lets the log go behind the store alone, once puts are about to need its space. Otherwise: 1. the disk has no room for
-    /// another copy of the state; 2. the log grows until the disk is full; 3. no deletion or compaction shortens it.
+    /// Flushes the state and compacts the log without a fallback file, once client writes are about to need the space. Otherwise:
+    /// 1. The disk has no space for another copy of the state.
+    /// 2. The log grows until the disk is full.
+    /// 3. No deletion or compaction shortens it.
     fn flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
         let account = &turn.peer_budget.account;
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
@@ -263,7 +266,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Compacts the log before its thresholds, down to so many entries.
+    /// Compacts the log down to `kept` applied entries, without waiting for the thresholds.
     fn shorten_log(&mut self, turn: &mut Turn<P, R>, kept: u64) {
         let log = self.raft.log();
         let is_durable = self.snapshots.index() >= log.applying();
@@ -279,8 +282,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Where the state ends that can be made durable now; `None`: not now, for one is at work, or there is none, or a
-    /// change of the membership is on its way.
+    /// Returns the index up to which the state can be saved now. Returns `None` while a save is running or paused, the replica
+    /// has no state, or a membership change is pending.
     fn savable(&self, turn: &Turn<P, R>) -> Option<Index> {
         let is_open = !self.snapshots.is_making && !self.snapshots.is_paused(turn.ticks);
         let has_state = !self.is_witness && !self.awaits_state();
@@ -295,8 +298,8 @@ impl<P, R> Replica<P, R> {
         log.first().prev().max(end.min(self.first_need()))
     }
 
-    /// Has the state machine make durable all that is handed to the apply stage: then the log can go. The snapshot files
-    /// before `begin` are deleted, and nobody is offered them from now on.
+    /// Flushes all entries that were submitted to the apply stage, so that the log can be compacted. The snapshot files before
+    /// `begin` are deleted, and are no longer offered to peers.
     pub(super) fn flush(&mut self, turn: &mut Turn<P, R>, begin: Index) {
         if let Some(index) = self.savable(turn) {
             self.snapshots.bytes = 0;
@@ -325,14 +328,14 @@ impl<P, R> Replica<P, R> {
         turn.out.apply.push(task);
     }
 
-    /// An operator asks for a snapshot. A file that is current already counts as used.
+    /// Creates a snapshot at an operator's request. If the newest file is already current, its idle time is reset.
     pub(super) fn save_on_request(&mut self, turn: &mut Turn<P, R>) {
         self.retention.on_file(self.snapshots.index());
         self.save(turn);
     }
 
-    /// Makes a snapshot of all that is handed to the apply stage, unless there is nothing new in it
-    /// or one is being made.
+    /// Starts a snapshot of all entries that were submitted to the apply stage. Does nothing if the newest snapshot covers them,
+    /// or if none can start now.
     fn save(&mut self, turn: &mut Turn<P, R>) {
         let Some(index) = self.savable(turn) else {
             return;
@@ -341,8 +344,9 @@ impl<P, R> Replica<P, R> {
         let Some(term) = self.raft.log().term(index).filter(|_| is_new) else {
             return;
         };
-        // A state that applies its log again is behind the membership. Otherwise: 1. its snapshot names a later membership;
-        // 2. a peer installs it, and votes and campaigns by a change that its log lacks.
+        // A state that is replaying its log is behind the membership, and must not be saved. Otherwise:
+        // 1. Its snapshot names a later membership.
+        // 2. A peer installs it, and then votes and campaigns under a change that its log lacks.
         if index < self.raft.membership().index {
             return;
         }
@@ -358,14 +362,14 @@ impl<P, R> Replica<P, R> {
         turn.out.apply.push(ApplyTask::Save(self.group, snapshot));
     }
 
-    /// Somebody has time for the snapshot that is due. False: there is none to be made now.
+    /// Restarts the pending snapshot from the current state, now that a worker is ready. Returns false if none can start now.
     fn begin_save(&mut self, turn: &mut Turn<P, R>) -> bool {
         self.snapshots.is_making = false;
         self.save(turn);
         std::mem::replace(&mut self.snapshots.is_making, true)
     }
 
-    /// A witness has nothing to make a snapshot of: its log goes when it is long.
+    /// Compacts a witness's log when it is long. A witness has no state, so it needs no snapshot first.
     pub(super) fn compact_witness(&mut self, turn: &mut Turn<P, R>) {
         if !self.is_witness {
             return;
@@ -379,7 +383,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Somebody does not need entries up to `index` any more. A restart needs those that the state has not durably.
+    /// Compacts the log up to `index`, but keeps the entries that the durable state lacks. A restart needs them.
     pub(super) fn compact_covered(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let end = if self.is_witness {
             index
@@ -389,7 +393,7 @@ impl<P, R> Replica<P, R> {
         self.compact(turn, end);
     }
 
-    /// Entries up to `index` are not needed any more.
+    /// Compacts the log up to `index`, and emits an event if it became shorter.
     pub(super) fn compact(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let before = self.raft.log().first();
         self.step(turn, Input::Compact(index));
@@ -399,7 +403,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The state up to `index` is durable: the log is needed only by peers that are behind.
+    /// Compacts the log after the state has become durable up to `index`. Only lagging peers still need those entries.
     fn compact_behind(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let kept = self.snapshots.shorten_to.take();
         let end = Index((index.0).saturating_sub(kept.unwrap_or(turn.config.retain_entries)));
@@ -415,14 +419,14 @@ impl<P, R> Replica<P, R> {
                 let pause = RETRY_ELECTIONS * u64::from(turn.config.limits.election_ticks);
                 self.snapshots.is_making = false;
                 self.snapshots.not_before = turn.ticks + pause;
-                self.touch(turn); // a resting replica has to count these ticks
+                self.touch(turn); // a quiesced replica must wake to count these ticks
             }
             SnapshotDone::Postponed => self.snapshots.is_making = false,
             SnapshotDone::Saved { snapshot, removed } => {
                 self.snapshots.is_making = false;
                 let index = snapshot.index;
                 if self.snapshots.wanted <= index {
-                    self.snapshots.wanted = Index::ZERO; // it may be deleted: a peer asks again
+                    self.snapshots.wanted = Index::ZERO; // if the file is deleted, the peer requests a new one
                 }
                 self.take_as_newest(snapshot);
                 self.raft.on_snapshot_saved();
@@ -444,7 +448,7 @@ impl<P, R> Replica<P, R> {
             }
             SnapshotDone::Unsound(error) => {
                 self.snapshots.is_making = false;
-                // Through the apply stage: what it still has of the group must not come behind the new state.
+                // The report goes through the apply stage, so that the group's pending tasks cannot run after the new state.
                 turn.out.apply.push(ApplyTask::Stop(group, error));
             }
             SnapshotDone::NotTaken(index, error) => {
@@ -481,11 +485,11 @@ impl<P, R> Replica<P, R> {
         if !self.snapshots.is_making {
             self.booking.on_save_ended();
         }
-        self.maybe_save(turn); // enough may have come meanwhile
+        self.maybe_save(turn); // another snapshot may have become due meanwhile
     }
 
-    /// Tells the core's word on snapshots apart from all else that it sends: but for witnesses, who
-    /// keep no state, they go with their files.
+    /// Moves the core's messages to the turn's output. `InstallSnapshot` messages go into a separate list, to be sent with their
+    /// files. Those for witnesses do not, because a witness stores no state.
     pub(super) fn send(&mut self, turn: &mut Turn<P, R>, envelopes: &mut Vec<Envelope>) {
         if envelopes.is_empty() {
             return;
@@ -500,8 +504,7 @@ impl<P, R> Replica<P, R> {
         turn.out.send.append(envelopes);
     }
 
-    /// A message of a peer. One with a snapshot but without its file is for a witness only: it would
-    /// empty everybody else.
+    /// Handles a peer's message. Only a witness accepts a snapshot without a file, because it would erase any other replica's state.
     pub(super) fn on_message(&mut self, turn: &mut Turn<P, R>, envelope: Envelope) {
         if let Message::InstallSnapshot { snapshot } = &envelope.message {
             if self.is_witness || self.becomes_witness_by(snapshot) {
@@ -529,7 +532,7 @@ impl<P, R> Replica<P, R> {
             && witnesses.contains(&self.raft.node())
     }
 
-    /// A leader's snapshot may bring another membership: watchers are told.
+    /// Passes a leader's snapshot to the core, and emits an event if it changes the membership.
     fn on_snapshot_received(&mut self, turn: &mut Turn<P, R>, envelope: Envelope) {
         let old = self.raft.membership().clone();
         self.step(turn, Input::Message(envelope));
@@ -545,8 +548,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The core has taken a leader's snapshot: its membership becomes durable together with the
-    /// log's restart, and what was on its way to the state machine before it is over.
+    /// Handles a snapshot that the core has accepted. Its membership is stored in the same write that restarts the log. Held
+    /// entries and pending changes from before the snapshot are dropped.
     pub(super) fn on_install(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -570,13 +573,12 @@ impl<P, R> Replica<P, R> {
         batch.installs.push((self.group, snapshot));
     }
 
-    /// The log has restarted behind a snapshot, durably: what was on its way to the state machine
-    /// before it is over, and the machine takes the snapshot.
+    /// Has the state machine restore a snapshot, once the log has durably restarted after it.
     pub(super) fn restore_state(&mut self, turn: &mut Turn<P, R>, snapshot: Snapshot) {
         if self.snapshots.is_restoring {
             self.snapshots.restore_next = Some(snapshot); // also if it has made this replica a witness
         } else if self.is_witness {
-            // Behind what the apply stage still has of the entries before.
+            // The task is ordered after the pending tasks for earlier entries.
             let task = ApplyTask::Pass(self.group, snapshot.index);
             turn.out.apply.push(task);
             self.on_ready(turn);
@@ -587,7 +589,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The state machine has taken a snapshot over, or could not: now the next, if one came meanwhile.
+    /// Ends a restore, successful or not, and starts the next one if another snapshot has arrived meanwhile.
     fn restore_next(&mut self, turn: &mut Turn<P, R>) {
         self.snapshots.is_restoring = false;
         if let Some(next) = self.snapshots.restore_next.take() {
@@ -597,7 +599,7 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Lets the thresholds of a log grow with the size of the snapshot that would replace it.
+    /// Sets the estimate of a group's snapshot size. A log's compaction thresholds grow with that size.
     #[doc(hidden)]
     #[must_use]
     pub fn with_snapshot_bytes(
@@ -608,8 +610,8 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// Has a group make its state durable, and keep at most so many applied entries in its log. Entries that a live peer
-    /// still needs stay, within the node's budget for them. The next turn gives the effects.
+    /// Makes a group's state durable, and compacts its log down to `kept` applied entries. Entries that a live peer still needs
+    /// stay, within the node's budget for them. The next turn returns the effects.
     pub fn shorten_log(&mut self, group: GroupId, kept: u64) {
         self.with(group, |replica, turn| replica.shorten_log(turn, kept));
     }
@@ -662,7 +664,7 @@ impl<P, R> Shard<P, R> {
             }
         };
         if turn.sending.remove(&sent) {
-            turn.tell_snapshot(group, index, event); // one that never began has no end
+            turn.tell_snapshot(group, index, event); // only a transfer with a start event gets an end event
         }
         let Some(replica) = self.groups.get_mut(&group) else {
             return;
@@ -670,8 +672,8 @@ impl<P, R> Shard<P, R> {
         if sending == SnapshotSending::Completed {
             replica.booking.on_sent();
         }
-        // Only then: it reads the whole file. A node that is to be refilled refuses thousands at first, and
-        // what a newer one has replaced meanwhile is gone.
+        // Verification reads the whole file, so only a suspect one is verified. A node that needs thousands of snapshots refuses
+        // most of them at first. A file that a newer snapshot has replaced is already deleted.
         if sending == SnapshotSending::Suspect && replica.snapshots.index() == index {
             let verify = SnapshotTask::Verify(group, index);
             turn.out.snapshot_tasks.push(verify);

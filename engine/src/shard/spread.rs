@@ -1,25 +1,26 @@
-//! The number of groups that a node leads, and its limit. All shards of a node share one [`Spread`].
+//! Counts and limits the groups that a node leads. All shards of a node share one [`Spread`].
 //!
-//! The group id selects a [preferred leader](crate::raft::extensions::placement). No function of the id is even for every pattern of ids
-//! and placement, so a node above its limit offers groups to voters below theirs.
+//! The group id selects a [preferred leader](crate::raft::extensions::placement). No function of the id gives an even distribution
+//! for every set of ids and members. A node above its limit therefore **offers** leaderships to voters below theirs, in one
+//! **round** per election timeout.
 //!
-//! A leadership moves only to a node below its limit, or to a preferred leader that never offers that group. The moves
-//! therefore end. Earlier releases ignore offers, and make none.
+//! A leadership moves only to a node below its limit, or to a preferred leader that never offers that group. The transfers
+//! therefore terminate. Earlier releases ignore offers, and make none.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use crate::types::{GroupId, NodeId};
 
-/// The unit of shares: a multiple of each number of voters up to 16.
+/// The fixed-point value of one group. It is divisible by each number of voters up to 16.
 const WHOLE_GROUP: u64 = 720_720;
 /// A node with fewer replicas has no limit.
 const FEWEST_REPLICAS: usize = 10;
-/// The most offers in a round: each group that moves has no leader for a moment.
+/// The maximum number of offers in a round. Each transfer leaves its group without a leader for a moment.
 const MOST_OFFERS: usize = 256;
-/// The most offers in a round after one without effect. An offer wakes a quiesced group.
+/// The maximum number of offers after a round without effect. Each offer wakes a quiesced group.
 const MOST_PROBES: usize = 4;
-/// After so many rounds without effect, only one in so many has offers.
+/// After this many rounds without effect, offers are made only once in this many rounds.
 const IDLE_ROUNDS: u64 = 16;
 /// Rounds for which a requested leadership counts as held.
 const CLAIM_ROUNDS: u64 = 2;
@@ -30,29 +31,30 @@ pub(super) struct Stake {
     pub voters: u8,
     pub is_preferred: bool,
     pub leads: bool,
-    /// The node has given it away for an operator, and takes no other group in its place.
+    /// Whether an operator has transferred the leadership away. The node then takes no other group in its place.
     pub has_handed_over: bool,
 }
 
-/// See the module's documentation.
+/// A node's leadership counts, and its pending offers and requests.
 #[derive(Debug, Default)]
 pub(super) struct Spread {
     stakes: BTreeMap<GroupId, Stake>,
-    /// The sum of one over the voters, in units of [`WHOLE_GROUP`]. With even placement this is the mean of all nodes.
+    /// The node's fair share of leaderships: the sum of `1 / voters` over its groups, scaled by [`WHOLE_GROUP`]. With even
+    /// placement, this is the mean over all nodes.
     share: u64,
     preferred: usize,
     led: usize,
     handed_over: usize,
-    /// Requested leaderships, with their rounds.
+    /// Requested leaderships, each with the round of its request.
     claims: BTreeMap<GroupId, u64>,
-    /// Leaderships that these nodes transferred without a request: for an operator, a drain or a sick disk. They are not
-    /// offered, and cause no offers.
+    /// Leaderships that arrived without a request, each with the former leader. The cause is an operator, a drain or a failing
+    /// disk. These leaderships are not offered, and do not count towards the surplus.
     entrusted: BTreeMap<GroupId, NodeId>,
     /// This round's offers that no shard has taken yet.
     offers: Vec<GroupId>,
     last_offer: u32,
     round: u64,
-    /// The round in which the surplus may last have changed.
+    /// The last round in which the surplus over the limit may have changed.
     changed_in: u64,
 }
 
@@ -85,14 +87,15 @@ impl Spread {
         }
     }
 
-    /// Reserves room for an offered leadership, if the node has some.
+    /// Claims an offered leadership if the node is below its limit. Returns whether it did.
     pub(super) fn claim_offered(&mut self, group: GroupId) -> bool {
         let has_room = self.led + self.handed_over + self.claims.len() < self.limit();
         self.claims.extend(has_room.then_some((group, self.round)));
         has_room
     }
 
-    /// The same for a group that prefers this node. Other groups make room for it.
+    /// Claims the leadership of a group that prefers this node. The limit applies only if the preferred groups alone exceed it.
+    /// Otherwise the node offers other groups to compensate.
     pub(super) fn claim_preferred(&mut self, group: GroupId) -> bool {
         if self.preferred > self.limit() {
             return self.claim_offered(group);
@@ -107,13 +110,13 @@ impl Spread {
         }
     }
 
-    /// A node wants to lead again, or has restarted: its transfers no longer bind.
+    /// Allows offers of the leaderships that came from `node`, because it wants to lead again or has restarted.
     pub(super) fn release(&mut self, node: NodeId) {
         self.entrusted.retain(|_, from| *from != node);
         self.changed_in = self.round;
     }
 
-    /// A transfer binds only while its node is a voter of the group.
+    /// Allows offers of a transferred leadership once the former leader is no longer a voter of the group.
     pub(super) fn release_unless(&mut self, group: GroupId, is_voter: impl Fn(NodeId) -> bool) {
         if (self.entrusted.get(&group)).is_some_and(|from| !is_voter(*from)) {
             self.entrusted.remove(&group);
@@ -121,7 +124,7 @@ impl Spread {
         }
     }
 
-    /// Chooses the next offers. The groups take turns.
+    /// Chooses the next offers, in round-robin order of the groups.
     pub(super) fn begin_round(&mut self) {
         let most = match self.round - self.changed_in {
             0 => MOST_OFFERS,
@@ -149,7 +152,7 @@ impl Spread {
             .collect()
     }
 
-    /// A quarter above the share, so that a nearly even cluster keeps its preferred leaders.
+    /// Returns the limit, which is 25% above the fair share. A nearly balanced cluster thus keeps its preferred leaders.
     fn limit(&self) -> usize {
         if self.stakes.len() < FEWEST_REPLICAS {
             return usize::MAX;

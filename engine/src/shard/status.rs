@@ -1,4 +1,4 @@
-//! What a shard tells of its groups.
+//! Reports the status of a shard's replicas, and starts the quorum recovery that an operator requests on the basis of a status.
 
 use std::collections::BTreeSet;
 
@@ -17,80 +17,80 @@ use crate::types::{GroupId, Index, NodeId, Term};
 /// The state of one group on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// Which.
+    /// The id of the group.
     pub group: GroupId,
-    /// What the replica is.
+    /// The replica's Raft role.
     pub role: RoleName,
-    /// Its role in the membership; `None` if it is no member.
+    /// The replica's role in the membership, or `None` if it is not a member.
     pub member_role: Option<MemberRole>,
-    /// Its term.
+    /// The current term.
     pub term: Term,
-    /// The leader it knows.
+    /// The leader, if the replica knows one.
     pub leader: Option<NodeId>,
-    /// Committed up to.
+    /// The commit index.
     pub commit: Index,
-    /// Applied up to.
+    /// The applied index.
     pub applied: Index,
-    /// First index in the log.
+    /// The first index in the log.
     pub first: Index,
-    /// Last index in the log.
+    /// The last index in the log.
     pub last: Index,
-    /// The last entry that the newest snapshot here covers; zero if there is none.
+    /// The last index that the newest local snapshot covers, or zero if there is none.
     pub snapshot: Index,
-    /// Everyone in it.
+    /// The members of the group.
     pub membership: Membership,
-    /// It waits for the group's state after joining; the membership is what it was told.
+    /// Whether the replica is joining, and still waits for the group's state. `membership` is then provisional.
     pub is_joining: bool,
-    /// The group has no work, and no heartbeats: see [`crate::raft::extensions::quiescence`].
+    /// Whether the group is [quiesced](crate::raft::extensions::quiescence): it is idle, and sends no heartbeats.
     pub is_resting: bool,
-    /// Why the replica serves nothing, if its state or its log failed: it is being refilled, or waits.
+    /// The reason why the replica does not serve, if its state or its log has failed. It is being repaired, or waits.
     pub failure: Option<GroupError>,
-    /// What somebody who decides to go on without a quorum is to have seen.
+    /// The value that a quorum recovery must pass back, to show that the replica has not changed since this status.
     pub seen: Seen,
-    /// The other members as this replica sees them if it leads; else empty.
+    /// The progress of the other members. Empty unless this replica leads.
     pub followers: Vec<FollowerStatus>,
 }
 
-/// What a leader knows of another member.
+/// A leader's view of another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FollowerStatus {
-    /// Who.
+    /// The member's node id.
     pub node: NodeId,
-    /// Up to where its log is known to be like ours, durably.
+    /// The match index: the member's log durably matches the leader's up to here.
     pub matched: Index,
-    /// How it is sent to.
+    /// The replication state.
     pub state: ProgressState,
-    /// As far as is known what is sent to it arrives.
+    /// Whether messages reach the member, as far as the leader knows.
     pub is_reached: bool,
 }
 
-/// What a monitor needs of one replica.
+/// A summary of one replica, for monitoring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(
     clippy::struct_excessive_bools,
     reason = "each is so or not, apart from the others"
 )]
 pub struct GroupSummary {
-    /// Which.
+    /// The id of the group.
     pub group: GroupId,
-    /// The leader it knows.
+    /// The leader, if the replica knows one.
     pub leader: Option<NodeId>,
-    /// A majority of the voters is reached.
+    /// Whether a majority of the voters is reachable.
     pub has_quorum: bool,
-    /// Every member is reached.
+    /// Whether all members are reachable.
     pub is_complete: bool,
-    /// The group has no work.
+    /// Whether the group is quiesced: it is idle, and sends no heartbeats.
     pub is_resting: bool,
-    /// The replica's state or log has failed.
+    /// Whether the replica's state or log has failed.
     pub is_halted: bool,
-    /// Entries that are committed and not applied here.
+    /// The number of committed entries that this replica has not applied.
     pub unapplied: u64,
-    /// At the leader: the most committed entries that a reached member lacks. `u64::MAX` if it needs a snapshot.
+    /// On a leader, the largest number of committed entries that a reachable member lacks. `u64::MAX` if one needs a snapshot.
     pub lag: u64,
 }
 
 impl<P, R> Replica<P, R> {
-    /// A state that was missing at the start is a failure too, while no leader can send one.
+    /// Returns the failure to report. A state that was missing at startup counts as one while no leader can send a snapshot.
     fn shown_failure(&self) -> Option<GroupError> {
         let raft = &self.raft;
         let is_lost = raft.log().is_state_missing()
@@ -105,7 +105,7 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// For how many ticks the oldest batch has waited for the disk.
+    /// Returns the number of ticks for which the oldest batch has waited for the disk.
     pub(crate) fn log_wait_ticks(&self) -> u64 {
         let oldest = self.in_flight.front();
         oldest.map_or(0, |batch| self.turn.ticks - batch.queued_at)
@@ -139,7 +139,7 @@ impl<P, R> Shard<P, R> {
         self.groups.iter().map(summary).collect()
     }
 
-    /// The state of these groups, or of all if none is named.
+    /// Returns the status of these groups, or of all groups if the list is empty.
     pub(super) fn status(&self, groups: &[GroupId]) -> Vec<GroupStatus> {
         if groups.is_empty() {
             let all = self.groups.iter();
@@ -159,7 +159,7 @@ impl<P, R> Shard<P, R> {
             is_reached: !progress.is_cut_off(),
         });
         let own = raft.membership().members.get(&self.turn.config.node);
-        // A node whose log has failed is silent, and leads nobody.
+        // A node whose log has failed sends no messages, so it is not reported as a leader.
         let is_silent = self.turn.fenced.is_some();
         GroupStatus {
             group,
@@ -185,8 +185,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// An operator says that only these are left of a group. Answered at once: the rest shows in its
-    /// status.
+    /// Starts a quorum recovery with these survivors. The response is immediate, and the group's status shows the progress.
     pub(super) fn on_recover(
         &mut self,
         group: GroupId,

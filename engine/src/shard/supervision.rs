@@ -1,5 +1,7 @@
-//! What a control plane changes in the shards of its node. An etcd member uses it to keep its outcast.
-//! Other nodes keep the defaults.
+//! The state through which a node's control plane changes the behaviour of its shards.
+//!
+//! With a control plane, an **outcast** (a replica that a quorum recovery has left out) is kept until it has been exported. An etcd
+//! member also uses this to keep its outcast. Other nodes keep the defaults.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -16,7 +18,7 @@ pub struct Supervision {
     pub(super) writers: super::pacing::Writers,
     first_own: OnceLock<GroupId>,
     pub(super) outcasts: Mutex<BTreeSet<GroupId>>,
-    /// The other replicas that wait for an export ([`super::keeping`]).
+    /// Replicas other than outcasts that wait for an export ([`super::keeping`]).
     pub(super) unexported: Mutex<BTreeSet<GroupId>>,
     has_exports: AtomicBool,
 }
@@ -50,8 +52,8 @@ impl Supervision {
         self.first_own.get().is_some()
     }
 
-    /// The control plane's groups may use the log's reserve, because their commands free space. So may a group
-    /// that the log names.
+    /// Returns the log's free-space state for one group. On a full disk, the control plane's groups may use the log's reserve,
+    /// because their commands free space. So may a group for which [`Log::has_reserve_for`] is true.
     pub(crate) fn room_of(&self, group: GroupId, room: Room, log: &dyn Log) -> Room {
         let is_own = || self.first_own.get().is_some_and(|first| *first <= group);
         match room {

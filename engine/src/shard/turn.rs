@@ -1,5 +1,6 @@
-//! What the replicas of a shard share while one turn goes through them: settings and time, budgets, and all that the turn
-//! asks for.
+//! The context that a shard passes to each replica during a **turn**, which is one iteration of its event loop.
+//!
+//! It holds the settings, the time, the shared budgets, and the output of the current turn. Most fields outlive the turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,72 +30,72 @@ use crate::snapshot::Travelling;
 use crate::traits::{Log, LogError, PeerAddress, Room};
 use crate::types::{GroupId, Index, Moment, NodeId};
 
-/// See the module's documentation.
+/// The state that all replicas of a shard share.
 pub(super) struct Turn<P, R> {
     pub config: Config,
-    /// Those of all groups.
+    /// The Raft limits, which are the same for all groups.
     pub limits: Arc<Limits>,
     pub log: Arc<dyn Log>,
-    /// Whether the state machine keeps what was flushed.
+    /// Whether the state machine's flushed state survives a restart.
     pub keeps_state: bool,
     /// The size of a group's snapshot, as the state machine estimates it.
     pub snapshot_bytes: Box<dyn Fn(GroupId) -> u64 + Send + Sync>,
-    /// Whether a command holds no data of a client, as the state machine says.
+    /// Asks the state machine whether a command is free of client data.
     pub is_upkeep: Box<dyn Fn(&Bytes) -> bool + Send + Sync>,
     pub ticks: u64,
     /// The ticket of the newest durable batch.
     pub durable: u64,
     pub now: Moment,
-    /// Whether the log takes new entries, as it said when the turn began.
+    /// Whether the log accepted new entries at the start of the turn.
     pub room: Room,
-    /// Whether the groups led here then had more uncommitted bytes than this shard's part of the node's budget.
+    /// Whether `uncommitted_bytes` had reached this shard's part of the node's budget at the start of the turn.
     pub is_overfull: bool,
     pub sharing: Sharing,
-    /// The log failed: nothing is promised or served any more.
+    /// The error that has stopped the shard permanently. It then acknowledges and serves nothing.
     pub fenced: Option<LogError>,
-    /// Numbers proposals and reads; starts anew at each start of the node, so it begins at a drawn
-    /// value: an answer to a number of the node's last life must not be taken for one of this.
+    /// The next request number. It starts at a random value, so that a response to a request from before a restart is not
+    /// mistaken for a response to a new one.
     pub next_request: u64,
-    /// Replicas that are asked at the end of the turn what they want.
+    /// Replicas whose effects are collected at the end of the turn.
     pub dirty: Vec<GroupId>,
-    /// Replicas with configuration changes that the next turn tells the core.
+    /// Replicas with configuration changes that the next turn passes to the core.
     pub changing: BTreeSet<GroupId>,
-    /// Replicas that end with the next turn, and the memberships without them.
+    /// Replicas that the next turn deletes, each with the membership to record for it.
     pub leaving: BTreeMap<GroupId, Membership>,
-    /// Descriptions that changed in this turn.
+    /// The encoded replica metadata to write in this turn.
     pub descriptions: BTreeMap<GroupId, Bytes>,
     pub memberships: SharedMemberships,
     pub clocks: Clocks,
     pub silence: Silence,
-    /// Groups that another node leads in the place of this one.
+    /// The scheduled requests for the leadership of groups that prefer this node.
     pub wanted: Wanted,
     pub spread: Arc<Mutex<Spread>>,
     pub uncounted: Uncounted,
-    /// For each wiped node, the incarnation that a leader here has last accepted in place of a former one.
+    /// For each wiped node, the incarnation (data directory id) that a leader here has last accepted in place of a former one.
     pub successors: BTreeMap<NodeId, u64>,
-    /// A simulator runs the shard.
+    /// Whether invariants are checked after each step. Simulators set this.
     pub checks_invariants: bool,
     #[cfg(feature = "scenarios")]
     pub observer: Option<Arc<dyn super::scenarios::Observer>>,
-    /// Of proposals in the groups led here.
+    /// The total size of the uncommitted proposals in the groups that this shard leads.
     pub uncommitted_bytes: usize,
     /// Entries that are being read from the log.
     pub fetches: Fetches,
-    /// What the apply stage has of the groups.
+    /// The budget for entries in the apply stage.
     pub applying: Applying,
-    /// What of their logs the groups keep in memory.
+    /// The budget for cached log entries.
     pub cached: Cached,
-    /// Snapshots on their way to peers, whose beginning was told.
+    /// Running snapshot transfers whose start event has been emitted.
     pub sending: BTreeSet<Travelling>,
     /// Replicas that the next sweep visits ([`super::retention`]).
     pub retaining: BTreeSet<GroupId>,
     pub peer_budget: Arc<PeerBudget>,
-    /// The account's refusals at the last sweep.
+    /// The number of claims that the space account had refused at the last sweep.
     pub refusals: u64,
     pub supervision: Arc<Supervision>,
-    /// Groups that leave the rest of the disk to others.
+    /// Groups that behave as if the disk were full, which leaves the remaining space to other groups.
     pub declined: Arc<BTreeSet<GroupId>>,
-    /// The buffers that the replicas use for their effects, one after the other.
+    /// The buffer for a core's effects, which the replicas reuse one after the other.
     pub spare_effects: Option<Box<Effects>>,
     pub out: TurnEffects<P, R>,
 }
@@ -155,14 +156,14 @@ impl<P, R> Turn<P, R> {
         }
     }
 
-    /// The number of one more proposal, read or change.
+    /// Returns the number for a new proposal, read or membership change.
     pub fn number_request(&mut self) -> u64 {
         let request = self.next_request;
         self.next_request += 1;
         request
     }
 
-    /// A turn begins. All its groups get the same answers about room, whichever comes first.
+    /// Starts a turn. Free space and budgets are sampled once, so that the order of the groups does not affect their admission.
     pub fn begin(&mut self) {
         self.room = self.log.room();
         let until = self.ticks + u64::from(self.limits.election_ticks);
@@ -179,7 +180,7 @@ impl<P, R> Turn<P, R> {
         }
     }
 
-    /// Where the others in a membership are reached.
+    /// Returns the addresses of all members except this node.
     pub fn peers_in(&self, membership: &Membership) -> Vec<(NodeId, PeerAddress)> {
         let others = membership.addresses();
         let others = others.filter(|(node, _)| *node != self.config.node);
@@ -204,7 +205,7 @@ impl<P, R> Turn<P, R> {
         });
     }
 
-    /// These snapshots are deleted.
+    /// Emits an event for each deleted snapshot.
     pub fn tell_removed(&mut self, group: GroupId, removed: &[Index]) {
         for &index in removed {
             self.tell_snapshot(group, index, SnapshotEvent::Compacted);
