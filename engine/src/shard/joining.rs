@@ -69,7 +69,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Whether the replica is still joining, and can be deleted without its group's consent. A replica that knows a leader is
-    /// already a member, so the group must remove it first. A witness may count towards a quorum even if its leader has gone silent.
+    /// already a member, so the group must remove it first. A witness may count towards a quorum even without a leader.
     fn may_just_go(&self) -> bool {
         let is_needed = self.is_witness && self.raft.is_counted();
         let is_allowed = self.phase().rights().deletion == Deletion::OnRequest;

@@ -314,7 +314,8 @@ impl<P, R> Shard<P, R> {
                 for envelope in away.collect::<Vec<_>>() {
                     let group = envelope.group;
                     if matches!(envelope.message, Message::Rest { .. }) {
-                        // `PeerDown` goes to all shards at once, and could overtake a forwarded request to quiesce. Wake the leader instead.
+                        // `PeerDown` goes to all shards at once, and could overtake a forwarded request to quiesce.
+                        // The leader is woken instead.
                         self.turn
                             .out
                             .send

@@ -149,8 +149,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Stops serving and starts the next remedy. The state machine has failed to apply the entry at `index`, or its state after that
-    /// entry is unusable.
+    /// Stops serving and starts the next remedy. The state machine has failed to apply the entry at `index`, or its state
+    /// after that entry is unusable.
     pub(super) fn on_state_failed(
         &mut self,
         turn: &mut Turn<P, R>,

@@ -1,7 +1,7 @@
 //! Rejoins an **uncounted** replica to its group.
 //!
-//! A group records each member's **incarnation**, the random id of its data directory (`raft/extensions/incarnation.rs`). It does not
-//! count a replica with another incarnation towards a quorum, for example after the node's disk was wiped.
+//! A group records each member's **incarnation**, the random id of its data directory (`raft/extensions/incarnation.rs`). It does
+//! not count a replica with another incarnation towards a quorum, for example after the node's disk was wiped.
 //!
 //! ```text
 //! uncounted ─▶ deleted, as after a removal ─▶ joining ─▶ the leader removes the former incarnation ─▶ learner ─▶ its role
@@ -81,8 +81,8 @@ impl<P, R> Replica<P, R> {
         self.step(turn, Input::Wish(Some(Wish::Join(place))));
     }
 
-    /// Handles a peer's request to join. A leader pauses before it replaces an incarnation, so that the new process has time to find
-    /// a twin. That search covers the whole node, so the pause is skipped once one group has accepted this incarnation.
+    /// Handles a peer's request to join. A leader pauses before it replaces an incarnation, so that the new process has time to
+    /// find a twin. That search covers the whole node, so the pause is skipped once one group has accepted this incarnation.
     pub(super) fn on_join_request(
         &mut self,
         turn: &mut Turn<P, R>,

@@ -1,4 +1,4 @@
-//! A replica: the Raft core of one group on this node, and the shard's state for it. [`crate::raft::lifecycle`] shows its lifecycle.
+//! A replica: the Raft core of one group on this node, and the shard's state for it. See [`crate::raft::lifecycle`] for its stages.
 //!
 //! Inputs other than ticks reach the core through [`Replica::step`], which marks the replica as **dirty**. At the end of the turn
 //! (one iteration of the shard's loop), [`Replica::collect`] runs for each dirty replica. It adds the replica's writes to the
@@ -38,12 +38,12 @@ pub(super) struct Replica<P, R> {
     /// The tick in which a pause of [`super::pacing`] ends.
     pub(super) paced_from: u64,
     pub(super) unlisted: Option<UnlistedWrite>,
-    /// Open ReadIndex requests, each with the reads that wait for it.
+    /// Open read index requests, each with the reads that wait for it.
     pub(super) questions: SmallQueue<Question<R>>,
     pub(super) overlap: Overlap,
     /// Reads that wait until their index is applied.
     pub(super) unserved: Vec<(Index, Reader<R>)>,
-    /// Reads that are not part of a ReadIndex request yet.
+    /// Reads that are not part of a read index request yet.
     pub(super) arrived: Vec<Reader<R>>,
     /// The last committed index that was submitted to the apply stage, or is held back from it.
     pub(super) handed_out: Index,

@@ -1,7 +1,7 @@
 //! Tracks the proposals and reads of clients until they complete or time out.
 //!
 //! The core knows a request only by its number, and this module maps the numbers to the waiting clients. Reads that arrive
-//! together share one ReadIndex request (thesis §6.4), and are served once the resulting index is applied.
+//! together share one read index request (thesis §6.4), and are served once the resulting index is applied.
 
 use bytes::Bytes;
 
@@ -17,7 +17,7 @@ use crate::raft::message::{Envelope, Message};
 use crate::traits::Room;
 use crate::types::{GroupId, Index, Moment, NodeId};
 
-/// The ticks after which a ReadIndex request is retried. The request or its response may have been lost with a connection.
+/// The ticks after which a read index request is retried. The request or its response may have been lost with a connection.
 /// etcd also retries after half a second.
 const ASK_AGAIN_TICKS: u64 = 5;
 
@@ -32,7 +32,7 @@ pub(super) struct Proposal<P> {
     waiter: P,
 }
 
-/// An open ReadIndex request, and the reads that share it.
+/// An open read index request, and the reads that share it.
 pub(super) struct Question<R> {
     request: u64,
     /// The tick in which the request was made.
@@ -42,7 +42,7 @@ pub(super) struct Question<R> {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether a ReadIndex request to a remote leader is due for a retry. Returns false while no leader is known, because the
+    /// Whether a read index request to a remote leader is due for a retry. Returns false while no leader is known, because the
     /// requests are retried as soon as one is.
     pub(super) fn has_old_question(&self, tick: u64) -> bool {
         let question = self.questions.front();
@@ -53,7 +53,7 @@ impl<P, R> Replica<P, R> {
                 .is_some_and(|leader| leader != self.raft.node())
     }
 
-    /// Requeues the reads of all open ReadIndex requests, so that they share one new request. Retrying a read is always safe.
+    /// Requeues the reads of all open read index requests, so that they share one new request. Retrying a read is always safe.
     /// Responses to the old requests are ignored.
     pub(super) fn ask_again(&mut self) {
         let questions = std::mem::take(&mut self.questions).into_iter();
@@ -128,7 +128,7 @@ impl<P, R> Replica<P, R> {
         turn.out.reads.extend(lost);
     }
 
-    /// Retries the open ReadIndex requests after a change of leader.
+    /// Retries the open read index requests after a change of leader.
     pub(super) fn ask_new_leader(&mut self, turn: &mut Turn<P, R>) {
         if !self.questions.is_empty() {
             self.ask_again();
@@ -222,7 +222,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Starts one ReadIndex request for all new reads. On a fast link, they first wait for the open request to complete.
+    /// Starts one read index request for all new reads. On a fast link, they first wait for the open request to complete.
     pub(super) fn start_reads(&mut self, turn: &mut Turn<P, R>) {
         if self.arrived.is_empty() || !self.overlap.admits(self.questions.len()) {
             return;

@@ -504,7 +504,7 @@ impl<P, R> Replica<P, R> {
         turn.out.send.append(envelopes);
     }
 
-    /// Handles a peer's message. Only a witness accepts a snapshot without a file, because it would erase any other replica's state.
+    /// Handles a peer's message. Only a witness accepts a snapshot without a file, which would erase any other replica's state.
     pub(super) fn on_message(&mut self, turn: &mut Turn<P, R>, envelope: Envelope) {
         if let Message::InstallSnapshot { snapshot } = &envelope.message {
             if self.is_witness || self.becomes_witness_by(snapshot) {
