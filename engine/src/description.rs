@@ -1,4 +1,6 @@
-//! What a node's log keeps of a group besides its entries and its hard state.
+//! The description of a replica: the metadata that a node's log stores for a group, besides its entries and its hard state.
+//!
+//! A description has the replica's lifecycle stage and the group's membership. A node restores its replicas from them at its start.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -10,47 +12,53 @@ use crate::compat::notes::Note;
 use crate::raft::membership::{Member, Membership, MembershipError};
 use crate::types::NodeId;
 
-/// Not that of a bare membership, which logs held before there were descriptions: taken for one, it could
-/// say of a member that it has left.
+/// The first byte of a description. It differs from that of a bare membership, which older logs stored instead.
+/// A bare membership that is decoded as a description could mark a member as having left.
 const ENCODING_VERSION: u8 = 1;
 const MEMBER: u8 = 1;
 const JOINING: u8 = 2;
 const LEFT: u8 = 3;
 const LOST: u8 = 4;
-/// Added for a replica that keeps no state.
+/// The flag in the standing's byte for a witness, which votes but stores no state.
 const WITNESS: u8 = 0x10;
 
-/// What a replica is to its group.
+/// The lifecycle stage of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// It has the group's state, or had it from the beginning.
+    /// The replica is an initial member, or has received the group's state.
     Member,
-    /// It waits for a leader's snapshot. Its membership is what it was told when it was asked to join,
-    /// with itself in it; the index is that of the configuration by which it left before, or zero.
+    /// The replica waits for a leader's snapshot.
+    ///
+    /// Its membership is the one from the call to join, with this node added. The membership's index is that of the change that
+    /// removed an earlier replica of this node, or zero.
     Joining,
-    /// It has left: only its term and vote are kept, and of the membership the one by which it is gone.
-    /// It must not vote again in a term in which it has voted, should it come back.
+    /// The replica has left the group. Only its term, its vote and the membership that removed it remain.
+    ///
+    /// The term and the vote keep the node from voting twice in one term if it joins again.
     Left,
-    /// It is a member, or was one, but what it promised may be forgotten: its part of the log was given up
-    /// after damage. Term, vote and membership are what could still be read of older ones. It has no say
-    /// until the group goes on without it (see [`crate::raft::extensions::quarantine`]).
+    /// The replica is quarantined: it may have lost votes or acknowledged entries, by a log repair or a rolled-back disk.
+    ///
+    /// Its term, vote and membership are the last readable ones, and may be outdated. It counts for no quorum until the group has
+    /// removed it and it has joined again.
     Lost,
 }
 
-/// A group as the log describes it.
+/// The metadata of a replica, as the node's log stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Description {
-    /// What the replica is to the group.
+    /// The replica's lifecycle stage.
     pub standing: Standing,
-    /// Whether it keeps no state. The membership does not tell that of a replica that was removed, and an
-    /// empty state machine does not either: it may have lost what it had not flushed, and the log has it.
+    /// Whether the replica is a witness, which votes but stores no state.
+    ///
+    /// The membership does not show the role of a removed replica. An empty state machine does not identify a witness either: a
+    /// crash may have erased unflushed state, which the log can restore.
     pub is_witness: bool,
-    /// Who belongs to it.
+    /// The group's members.
     pub membership: Membership,
 }
 
 impl Description {
-    /// That of `node`'s replica of a group that begins with these members, or has them.
+    /// Returns the description of `node`'s replica as a member of a group with this membership.
     pub fn member(membership: Membership, node: NodeId) -> Self {
         Self {
             standing: Standing::Member,
@@ -59,8 +67,9 @@ impl Description {
         }
     }
 
-    /// That of a replica whose part of the log was given up, by its last description that can still be read;
-    /// `None`, or bytes that are no description: nobody is known to belong to the group.
+    /// Returns the description of a quarantined replica, based on its `last` readable description.
+    ///
+    /// The membership is empty if `last` is `None` or cannot be decoded.
     pub fn lost(last: Option<&[u8]>) -> Self {
         let last = last.and_then(|bytes| Self::decode(bytes).ok());
         Self {
@@ -70,12 +79,12 @@ impl Description {
         }
     }
 
-    /// The bytes that the log stores: a version, one for the standing, then the membership.
+    /// Returns the bytes that the log stores: a version byte, a byte for the standing and the witness flag, and the membership.
     pub fn encode(&self) -> Bytes {
         self.encode_rejoining(None)
     }
 
-    /// The place that [`Self::encode_rejoining`] has noted.
+    /// Returns the role and address that [`Self::encode_rejoining`] has stored, if any.
     pub(crate) fn rejoins_as(bytes: &[u8]) -> Option<Member> {
         let [_, _, membership @ ..] = bytes else {
             return None;
@@ -83,7 +92,7 @@ impl Description {
         Note::Rejoin.find(membership)
     }
 
-    /// [`Self::encode`] with the place to which the replica returns by itself.
+    /// Encodes like [`Self::encode`], and adds the role and address with which the replica rejoins automatically.
     pub(crate) fn encode_rejoining(&self, place: Option<&Member>) -> Bytes {
         let plain = self.membership.encode();
         let noted = place.and_then(|place| Note::Rejoin.add(&plain, place.clone()));
@@ -104,10 +113,10 @@ impl Description {
         out.freeze()
     }
 
-    /// Reads what [`Description::encode`] wrote.
+    /// Decodes the result of [`Description::encode`].
     ///
     /// # Errors
-    /// The bytes are not those of a description.
+    /// The bytes are not a valid description.
     pub fn decode(bytes: &[u8]) -> Result<Self, MembershipError> {
         let [ENCODING_VERSION, standing, membership @ ..] = bytes else {
             return Err(MembershipError::Malformed);

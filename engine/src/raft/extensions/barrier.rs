@@ -1,29 +1,44 @@
-//! The barrier of a replica that has no log: a committed entry that the group has named after the replica began.
+//! The barrier, which decides when a joining replica may vote.
+//!
+//! A joining replica begins with an empty log, so Raft alone would let it vote for any candidate. That is unsafe, because the same
+//! node id may have been a member before:
+//!
+//! 1. J and L commit an entry in the group {J, K, L} while K is down.
+//! 2. The group removes J, which deletes its replica.
+//! 3. J later joins again, with an empty replica.
+//! 4. K returns with the old configuration, and asks J for its vote.
+//! 5. K and J are a quorum of that configuration. They elect K, and the entry is lost.
+//!
+//! J's node may have no record of its earlier replica, so J asks the group for a **barrier**: the leader's commit index, which a
+//! quorum confirms as for a linearizable read (thesis §6.4). The request is sent after the new replica was created, so the barrier
+//! covers each committed entry that an earlier replica has acknowledged.
 //!
 //! ```text
-//! replica ─ BarrierRequest ─▶ leader ─ a quorum without the replica confirms ─▶ the barrier
+//! joining replica ─ BarrierRequest ─▶ leader ─ a quorum without that replica confirms ─▶ BarrierResponse
 //! ```
-//! A node id outlives its replicas, and a stale member cannot tell them apart:
 //!
-//! 1. J acknowledges an entry of the group {J, K, L}, and leaves by a change that K has not heard of.
-//! 2. The group returns to the node of J, and K asks the new replica for its vote.
-//! 3. With that vote K is elected by the old configuration, and the entry is lost.
+//! | A joining replica | Without a barrier | With a barrier |
+//! |---|---|---|
+//! | Grants a vote or a pre-vote | Never | If the candidate's log and its applied configuration both reach the barrier |
+//! | Responds to heartbeats, which confirms reads | Never | To leaders of the barrier's term or a later one |
+//! | Installs a snapshot | Never | If the snapshot covers the barrier |
 //!
-//! The node may have lost each record of the earlier replica, so only the group can rule that out. Until it has its barrier, a
-//! joining replica counts for no quorum: it gives no vote, echoes no heartbeat and takes no snapshot. From then on it votes only
-//! in a configuration that is no older than the barrier, follows no leader of an earlier term, and becomes a member only by a
-//! snapshot that covers the barrier.
+//! A configuration reaches the barrier if the index of the change that created it is at least the barrier's index. J thus refuses K
+//! in step 4. Raft's limit of one vote per term applies too. The snapshot makes the replica a member, and ends the barrier's rules.
 //!
-//! A witness votes as soon as it is added, so it stores its barrier before it asks to join. Each quorum may depend on it from
-//! then on, and it could not get another barrier after a restart. Any other replica asks again.
+//! A witness is a member that votes but stores no data. It has its vote as soon as it is added, so it stores its barrier durably
+//! before it asks to join. Each quorum may depend on the witness from then on, so the group might be unable to confirm another
+//! barrier after a restart. Any other joining replica keeps its barrier in memory, and requests a new one after a restart.
 //!
-//! A quarantined replica gets its barrier in the same way, and uses it only to judge its removal ([`super::quarantine`]).
+//! A quarantined replica, which may have lost votes or entries, gets a barrier in the same way. It never votes, and uses the barrier
+//! only to recognize outdated removal notices ([`super::quarantine`]).
 //!
-//! # A voter that each quorum needs
+//! # A barrier without a quorum
 //!
-//! A group that grows directly from one voter to two can confirm nothing without the new voter. Its first voter is part of
-//! each quorum, however, so no change can have been committed without it. That voter names its configuration as the barrier,
-//! whether or not it leads. A leader refuses any other change after which the quorums would need replicas without a barrier.
+//! A group that grows directly from one voter to two has no quorum without the new voter, so it cannot confirm that voter's barrier.
+//! The first voter is part of each quorum, however, so no change can have been committed without it. That voter therefore returns
+//! the index of its configuration as the barrier, whether or not it leads. A leader refuses any other change after which each quorum
+//! would need a replica without a barrier.
 
 use crate::raft::effects::Snapshot;
 use crate::raft::lifecycle::Votes;
@@ -35,14 +50,14 @@ use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
-/// See the module's documentation.
+/// The barrier of a joining or quarantined replica, and the state of the request for it.
 #[derive(Debug)]
 pub(in crate::raft) struct Barrier {
-    /// The number of this process's question. A response to another number may be older than the replica.
+    /// The random number in this replica's requests. A response with another number may be meant for an earlier replica.
     pub question: u64,
-    /// The index that the group has named, after a term in which that entry was committed.
+    /// The term of the response and the committed index in it. The entry was committed in that term or an earlier one.
     pub entry: Option<(Term, Index)>,
-    /// The term in which a leader has sent a snapshot from before the barrier, and that snapshot's index.
+    /// The term in which a leader has sent a snapshot that does not cover the barrier, and that snapshot's index.
     pub declined: Option<(Term, Index)>,
 }
 
@@ -55,10 +70,11 @@ impl Barrier {
         }
     }
 
-    /// Whether a snapshot has the barrier's entry, or is from after a recovery that has lost it.
+    /// Whether a snapshot includes the barrier's entry, or is from a later term. A quorum recovery may have discarded the entry.
     ///
-    /// The index suffices, although a voter that names a barrier alone gives it the term of a later entry. That voter may forget
-    /// the commit of that entry in a crash, and could not repeat it without this replica.
+    /// A snapshot that reaches the index needs no minimum term. A barrier without a quorum has the term of its sender's last
+    /// committed entry, which may be a later entry. The sender can lose that commit index in a crash, and could not commit the entry
+    /// again without this replica.
     pub(in crate::raft) fn is_covered_by(&self, snapshot: &Snapshot) -> bool {
         let is_covered = |(term, index)| snapshot.index >= index || snapshot.term > term;
         self.entry.is_some_and(is_covered)
@@ -66,13 +82,13 @@ impl Barrier {
 }
 
 impl Membership {
-    /// The barrier in a joining witness's stored membership.
+    /// Returns the barrier that a joining witness has stored with its membership.
     pub(in crate::raft) fn stored_barrier(&self) -> Option<(Term, Index)> {
         let (index, term) = self.account()?.commit;
         (index > Index::ZERO).then_some((term, index))
     }
 
-    /// Drops what another replica has attached, which a new one must not take for its own barrier.
+    /// Drops the history that another replica has attached. A new replica would take the commit index in it for its own barrier.
     pub(crate) fn forget_account(&mut self) {
         self.take_account();
     }
@@ -83,8 +99,8 @@ impl Configuration {
         joint_vote(self.halves(), |id| Some(counts(id))) == VoteResult::Won
     }
 
-    /// Whether each quorum includes this node. The incoming half of a joint configuration does not count, because a
-    /// candidate may still be in the configuration before it.
+    /// Whether each quorum includes this node. Only the outgoing half of a joint configuration counts, because a candidate may still
+    /// use the previous configuration.
     pub(in crate::raft) fn needs(&self, node: NodeId) -> bool {
         let half = if self.is_joint() {
             &self.outgoing
@@ -96,11 +112,12 @@ impl Configuration {
 }
 
 impl Group {
-    /// The barrier of a joining or lost replica, if the group has named it.
+    /// Returns the barrier of a joining or quarantined replica, once it has one.
     pub(in crate::raft) fn barrier(&self) -> Option<(Term, Index)> {
         self.lifecycle.barrier()?.entry
     }
 
+    /// Returns the barrier if it must survive a restart, which applies only to a witness.
     pub(in crate::raft) fn barrier_to_store(&self) -> Option<(Term, Index)> {
         let is_witness = self.configuration.witnesses.contains(&self.node);
         self.barrier().filter(|_| is_witness)
@@ -110,7 +127,7 @@ impl Group {
         self.is_joining() && self.barrier().is_none()
     }
 
-    /// The replica asks each node that may lead, because a follower does not forward the request.
+    /// Requests the barrier from each of these nodes. A follower does not forward the request, so each possible leader needs one.
     pub(in crate::raft) fn ask_for_barrier(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         let Some(nonce) = self.lifecycle.barrier().map(|barrier| barrier.question) else {
             return;
@@ -120,7 +137,7 @@ impl Group {
         }
     }
 
-    /// A leader treats the request as a read, which a quorum must confirm. The asking replica counts for no quorum yet.
+    /// Handles a barrier request. A leader treats it as a read, which a quorum must confirm. The sender counts for no quorum yet.
     pub(in crate::raft) fn on_barrier_request(&mut self, from: NodeId, nonce: u64) {
         if self.names_barrier_alone(from, nonce) {
             return;
@@ -136,7 +153,7 @@ impl Group {
         }
     }
 
-    /// Stores the barrier from a response of `term`. Its sender may be a member that the replica does not know.
+    /// Records the barrier from a response in `term`. The sender may be a member that this replica does not know.
     pub(in crate::raft) fn on_barrier_response(&mut self, term: Term, index: Option<Index>) {
         let (Some(barrier), Some(index)) = (self.lifecycle.barrier_mut(), index) else {
             return;
@@ -153,6 +170,7 @@ impl Group {
         }
     }
 
+    /// Continues the join with a new barrier. The replica enters the barrier's term, so it rejects leaders of earlier terms.
     fn on_barrier(&mut self, term: Term) {
         self.history.is_unsaved |= self.barrier_to_store().is_some();
         if term > self.term() {
@@ -165,11 +183,15 @@ impl Group {
         }
     }
 
-    /// Whether this replica may vote for a candidate that has applied the changes up to `known`.
+    /// Whether this replica may vote for a candidate that has applied the configuration changes up to index `known`.
     ///
-    /// A member refuses a candidate that a later change has removed. Otherwise: 1. a group of three removes K, which holds that
-    /// change unapplied; 2. the other two commit entries; 3. one of them returns as a new replica, by a barrier that the other
-    /// has named alone; 4. it elects K before it has these entries again.
+    /// A joining replica needs a barrier at or below `known`. A member refuses a candidate whose vote a later change has removed.
+    /// Otherwise:
+    ///
+    /// 1. A group of three removes K, which has that change in its log but has not applied it.
+    /// 2. The other two commit more entries.
+    /// 3. One of them returns as a new replica, with a barrier that the other has issued without a quorum.
+    /// 4. The new replica elects K before it has received those entries again.
     pub(in crate::raft) fn votes_in(&self, candidate: NodeId, known: Index) -> bool {
         match self.phase().rights().votes {
             Votes::Never => false,
@@ -181,12 +203,15 @@ impl Group {
         }
     }
 
-    /// Responds to a voter's question without a quorum, if this replica is part of each one. Returns whether it has.
+    /// Sends a voter its barrier without a quorum's confirmation, if this replica is part of each quorum. Returns whether it did.
     ///
-    /// The changes in its log count too. Otherwise: 1. it logs the addition of a third voter, and fails; 2. the other two
-    /// commit that change, and go on; 3. it returns, and names a barrier from before their entries.
+    /// The condition must also hold after each unapplied change in the log. Otherwise:
+    ///
+    /// 1. This replica appends the addition of a third voter, and fails.
+    /// 2. The other two commit that change and further entries.
+    /// 3. This replica returns, and issues a barrier that precedes those entries.
     fn names_barrier_alone(&mut self, to: NodeId, nonce: u64) -> bool {
-        // A wiped founder that was bootstrapped again has the first configuration.
+        // The configuration at index 0 proves nothing: an initial member that was wiped and bootstrapped again has it too.
         let is_member = self.membership.index > Index::ZERO && !self.is_joining();
         let is_needed = is_member
             && !self.is_amnesiac()
@@ -202,10 +227,10 @@ impl Group {
         true
     }
 
-    /// Whether a leader knows that this voter needs no further barrier.
+    /// Whether this leader knows that the voter can vote without a further barrier.
     ///
-    /// A witness asks to join only with its barrier. Its request may be from an earlier replica, however, so it counts only for a
-    /// change that adds no other voter. The former voters can then name another barrier.
+    /// A witness asks to join only when it has its barrier. The request may be from an earlier replica, however, so it counts only
+    /// for a change that adds no other voter. The former voters can then confirm another barrier.
     fn can_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -221,10 +246,13 @@ impl Group {
             || (is_lone_witness && leader.rounds.contains_key(&voter))
     }
 
-    /// Whether each new voter can get its barrier, both while a change to these voters is pending and afterwards.
+    /// Whether each new voter can get its barrier, both while the change to `next` is pending and afterwards.
     ///
-    /// The present quorum must need none, because a pending change can keep the first voter from naming barriers. A voter with
-    /// data must have the log, because a leader would otherwise send the witnesses nothing, and could confirm no read.
+    /// A change of the voters must meet three conditions:
+    ///
+    /// - A quorum of the present voters needs no barrier, because a pending change can prevent barriers without a quorum.
+    /// - A voter of `next` with data has the log. A leader would otherwise send the witnesses no entries, and could confirm no read.
+    /// - A quorum of `next` needs no barrier, or else that voter is part of each quorum of `next`.
     pub(in crate::raft) fn keeps_barriers_in_reach(&self, next: &Configuration) -> bool {
         let can_decide = |it: &Configuration| it.has_quorum_of(|id| self.can_vote(id, it));
         let mut holders = next.all();

@@ -1,24 +1,36 @@
-//! Joining a running group, and the wish to leave it.
+//! How a node joins a running group, and how it asks to leave.
 //!
-//! ```text
-//! joiner ─ Join ─▶ any member ─▶ leader: logs it as a learner, or as a witness
-//! leader ─ appends ─▶ joiner, which has no state: StateMissing ─▶ a snapshot, and with it the membership
-//! joiner ─ Join ─▶ leader: it keeps up, so its vote is logged (thesis §4.2.1)
-//! ```
-//! A joining replica takes no entries before the snapshot, and never campaigns. It counts for no quorum until the group has
-//! named its barrier (`barrier.rs`). Its node keeps the term and vote of an earlier replica, if it can.
+//! The node drives its own membership change. The caller sets a desired membership ([`Wish`]), and the replica repeats its request
+//! until the applied membership matches. Each request is idempotent. A node becomes a voter in these steps:
 //!
-//! Requests are repeated until the membership is as wished, and each is safe to take twice.
+//! 1. The new replica sends `Join` to any member, which forwards it to the leader. It also requests a **barrier**: a commit index
+//!    that a quorum confirms after the replica was created ([`super::barrier`]).
+//! 2. The leader adds the node as a learner, and sends it appends.
+//! 3. The replica accepts no entries yet. Once it has its barrier, it responds with `StateMissing`.
+//! 4. The leader sends a snapshot. One that covers the barrier makes the replica a member, with the state and the membership.
+//! 5. The learner sends `Join` again, and the leader promotes it when it has caught up (thesis §4.2.1).
 //!
-//! Requests can also be delayed. Three rules keep a stale request from changing the membership:
-//! - A request to leave names the configuration that its sender knew, so it cannot remove a node that has since returned.
-//! - The leader ignores a request of another incarnation while it hears the recorded one.
+//! A witness, which votes but stores no data, is added in its final role in step 2.
+//!
+//! # Votes of a joining replica
+//!
+//! A replica is *joining* until step 4, and never campaigns in that time. A candidate can still ask for its vote: the node may have
+//! been added as a witness or directly as a voter, or the candidate may have an old configuration with an earlier replica of this
+//! node. The joining replica grants the vote only if it has its barrier, and if the candidate's log and applied configuration both
+//! reach the barrier's index. Its node also keeps the term and vote of an earlier replica, if it still has them.
+//!
+//! # Stale requests
+//!
+//! Three rules keep a delayed request from changing the membership:
+//!
+//! - A request to leave includes the index of its sender's configuration, so it cannot remove a node that has since rejoined.
+//! - The group records each member's incarnation, which is the id of its data directory ([`super::incarnation`]). The leader ignores
+//!   a request from another incarnation while the recorded one responds.
 //! - A witness must ask twice. It votes as soon as it is added, so the leader needs evidence that it still runs.
-//!   For the same reason it asks only when it has stored its barrier.
+//!   For the same reason, it asks only when it has stored its barrier.
 //!
-//! A node that has left a group returns only by joining: the shard refuses to bootstrap that group id again. A witness may
-//! return as a member with data before its old replica is deleted. Its log has no payloads, so it gets the state from a peer
-//! (`shard/refill.rs`).
+//! A node that has left a group returns only by joining: it refuses to bootstrap that group id again. A witness may return as a
+//! member with data before its old replica is deleted. Its log has no payloads, so it gets the state from a peer (`shard/refill.rs`).
 
 use std::collections::BTreeSet;
 
@@ -29,42 +41,44 @@ use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Joins, Role};
 use crate::types::{Index, NodeId};
 
-/// The ticks between two requests that count as a repetition, and not as one burst.
+/// The minimum ticks between two join requests for the second to count as a repetition. Closer requests may be one delayed burst.
 const REPEAT_TICKS: u64 = 2;
 
-/// What this node wants of its membership, until it is so or the caller drops it.
+/// The desired membership of this node. The replica requests it until it is reached or refused, or the caller cancels it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wish {
-    /// To be a member in this role, reached at this address.
+    /// Become a member with this role and address.
     Join(Member),
-    /// To be none any more.
+    /// Leave the group.
     Leave,
 }
 
-/// A wish being pursued.
+/// A desired membership, and the state of the requests for it.
 #[derive(Debug)]
 pub(in crate::raft) struct Pursuit {
     wish: Wish,
     /// Ticks until the next request.
     wait: u32,
-    /// Who was asked last.
+    /// The recipient of the last request.
     asked: Option<NodeId>,
-    /// Leadership was offered to somebody else already.
+    /// Whether this leader has already tried a leadership transfer in order to leave.
     has_offered: bool,
 }
 
-/// What a leader remembers of a node that wants a vote: how far the log went when it asked, and when.
+/// A leader's record of a node's latest join request. It begins a round of catching up (thesis §4.2.1).
 #[derive(Debug, Clone, Copy)]
 pub(in crate::raft) struct Round {
     incarnation: u64,
+    /// The leader's commit index at the request. A learner must reach it before it is promoted.
     target: Index,
+    /// The leader's tick count at the request.
     pub(in crate::raft) tick: u64,
 }
 
 impl Group {
-    /// What this node wants; `None`: nothing any more.
+    /// Sets the desired membership. `None` cancels it.
     pub(in crate::raft) fn on_wish(&mut self, wish: Option<Wish>) {
-        // Who wishes again and again asks one after the other all the same.
+        // The last recipient is kept, so that repeated calls still try the members in turn.
         let asked = self.lifecycle.pursuit().and_then(|pursuit| pursuit.asked);
         self.lifecycle.set_pursuit(wish.map(|wish| Pursuit {
             wish,
@@ -75,7 +89,7 @@ impl Group {
         self.pursue();
     }
 
-    /// Renews a refused wish. The next request waits for an election timeout.
+    /// Sets the desired membership again after a refusal. The next request waits for an election timeout.
     pub(crate) fn wish_later(&mut self, wish: Wish) {
         self.lifecycle.set_pursuit(Some(Pursuit {
             wish,
@@ -85,7 +99,7 @@ impl Group {
         }));
     }
 
-    /// The place that this node wants to have, if it wants one.
+    /// Returns the role and address with which this node is asking to join, if any.
     pub fn wished_place(&self) -> Option<Member> {
         match &self.lifecycle.pursuit()?.wish {
             Wish::Join(member) => Some(member.clone()),
@@ -93,8 +107,10 @@ impl Group {
         }
     }
 
-    /// Whether this node is such a member, for good, as far as is applied here: role and address. Not where the group knows
-    /// a former life of it: it listens to nobody else under that name.
+    /// Whether this node is a member with this role and address, according to the applied membership.
+    ///
+    /// The result is `false` in a joint configuration, and while a conflict with another history of the group stops the replica. It
+    /// is also `false` until the group has recorded this node's current incarnation (the id of its data directory).
     pub fn has_place(&self, place: &Member) -> bool {
         let member = self.membership.members.get(&self.node);
         !self.is_joining()
@@ -104,13 +120,13 @@ impl Group {
             && member == Some(place)
     }
 
-    /// Whether this node wants to join, and does not have its place yet.
+    /// Whether this node has asked for a role and an address that it does not have yet.
     pub(in crate::raft) fn wants_to_join(&self) -> bool {
         let wish = self.lifecycle.pursuit().map(|pursuit| &pursuit.wish);
         matches!(wish, Some(Wish::Join(member)) if !self.has_place(member))
     }
 
-    /// One step towards what is wished, at most two in an election timeout unless an event ends the pause.
+    /// Counts a tick, and sends the next request for the desired membership if it is due. The interval is half an election timeout.
     pub(in crate::raft) fn pursue(&mut self) {
         let pause = (self.limits.election_ticks / 2).max(1);
         let Some(pursuit) = self.lifecycle.pursuit_mut() else {
@@ -135,9 +151,13 @@ impl Group {
         }
     }
 
-    /// The replica has its group's state, or the group has logged its format. Its vote has waited for both.
+    /// Continues a join after the replica has restored its state, or the group has recorded its [command format](super::formats).
     ///
-    /// Otherwise: 1. the join ends, and the node stops; 2. the group has a voter of unknown format; 3. it refuses newer commands.
+    /// A learner announces its format before it asks for promotion. Otherwise:
+    ///
+    /// 1. The join completes, and the node stops.
+    /// 2. The group has a voter whose format is unknown.
+    /// 3. The group refuses commands of newer formats.
     pub(in crate::raft) fn advance_join(&mut self) {
         if !self.wants_to_join() {
             return;
@@ -149,7 +169,7 @@ impl Group {
         }
     }
 
-    /// Ends the pause before the next request.
+    /// Sends the next request for the desired membership at once.
     pub(in crate::raft) fn pursue_now(&mut self) {
         if let Some(pursuit) = self.lifecycle.pursuit_mut() {
             pursuit.wait = 0;
@@ -163,7 +183,7 @@ impl Group {
         role == Some(MemberRole::Witness) && self.is_joining() && !self.is_amnesiac()
     }
 
-    /// A leader whose address is another now has nobody to ask.
+    /// Sends a join request. A leader, which asks only to change its own address, handles the request itself.
     fn ask_to_join(&mut self, member: Member) {
         let request = JoinRequest {
             node: self.node,
@@ -189,13 +209,13 @@ impl Group {
         if !self.joins_as_witness() {
             self.send(to, request);
         } else if self.awaits_barrier() {
-            self.send(to, Rpc::MembershipRequest); // the response names the members, of which one leads
+            self.send(to, Rpc::MembershipRequest); // The response lists the members, which include the leader.
         } else {
             self.promise(to, request);
         }
     }
 
-    /// The leader if it is known, else one of the others after the other.
+    /// Returns the recipient of the next request: the leader if it is known, or else each of `others` in turn.
     pub(in crate::raft) fn next_to_ask(
         &mut self,
         leader: Option<NodeId>,
@@ -209,14 +229,13 @@ impl Group {
         pursuit.asked
     }
 
-    /// Hands leadership over if there is somebody to take it, then asks to be removed. The last member
-    /// ends the group.
+    /// Asks for this node's removal. A leader first tries one leadership transfer. The last member ends the group instead.
     fn leave(&mut self) {
         if !self.configuration.contains(self.node) {
-            return; // it is done: the others tell so
+            return; // The removal is applied. The replica waits for the remaining members' removal notices.
         }
         let known = if self.is_joining() {
-            self.lifecycle.told().unwrap_or_default() // its membership is that of its former life
+            self.lifecycle.told().unwrap_or_default() // The stored membership may be that of an earlier replica.
         } else {
             self.membership.index
         };
@@ -226,7 +245,7 @@ impl Group {
         };
         if !matches!(self.role, Role::Leader(_)) {
             if let Some(leader) = self.leader {
-                let request = 0; // nobody waits for this number
+                let request = 0; // No caller waits for the response.
                 self.forward_conf_change(leader, request, change);
             }
             return;
@@ -252,14 +271,14 @@ impl Group {
         }
     }
 
-    /// Somebody asks to become a member, or to get another role; perhaps through another member.
+    /// Handles a request to join or to change a role. A follower forwards it to the leader, unless it was already forwarded.
     pub(in crate::raft) fn on_join(&mut self, from: NodeId, request: JoinRequest) {
         if self.is_joining() || request.node == self.node {
             return;
         }
         let address = request.member.address.clone();
         if matches!(self.role, Role::Leader(_)) {
-            // Its answers and our appends need the way, before the change is applied.
+            // The transport needs the node's address before the change is applied.
             self.effects().learned.push((request.node, address));
             if let Err(reason) = self.admit(&request) {
                 self.send(request.node, Rpc::JoinRefused(reason));
@@ -272,7 +291,7 @@ impl Group {
         }
     }
 
-    /// Logs the next step of somebody's way into the group, if now is the time for one.
+    /// Appends the next configuration change for a join request, if one is due and no other change is pending.
     fn admit(&mut self, request: &JoinRequest) -> Result<(), JoinRefusal> {
         if !self.may_change() || self.configuration.is_joint() {
             return Ok(());
@@ -300,8 +319,9 @@ impl Group {
         Ok(())
     }
 
-    /// Adds a wiped node as soon as its former incarnation is removed. If it were wiped again in between, it would count as
-    /// a member that has left.
+    /// Adds a wiped node as soon as its former incarnation is removed.
+    ///
+    /// A node that is wiped again between the two changes looks like a member that has left, and does not rejoin by itself.
     pub(in crate::raft) fn readmit(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -315,7 +335,7 @@ impl Group {
         }
     }
 
-    /// `None`: there is nothing to do, or not yet.
+    /// Returns the next change for a join request, or `None` if no change is needed or due.
     fn next_step(&mut self, request: &JoinRequest) -> Result<Option<Change>, JoinRefusal> {
         let (node, member) = (request.node, &request.member);
         let others = self.membership.members.iter();
@@ -329,7 +349,7 @@ impl Group {
             }
             return Ok(Some(match member.role {
                 MemberRole::Voter | MemberRole::Learner => {
-                    self.note_round(request); // its snapshot is its first round
+                    self.note_round(request); // The snapshot transfer is the learner's first round of catching up.
                     Change::Learner(node)
                 }
                 MemberRole::Witness if self.asks_again(request) => Change::Witness(node),
@@ -338,8 +358,9 @@ impl Group {
         };
         let known = self.membership.incarnations.get(&node).copied();
         if request.incarnation != 0 && known.is_some_and(|known| known != request.incarnation) {
-            // Its former life has the membership. If that one speaks the request is older than it, and comes late.
-            // A first request only gets the membership, from which its sender learns where a twin would run.
+            // The member is another incarnation of this node. If that incarnation still responds, the request is a delayed one.
+            // A first request only gets the membership in response. Its sender then checks the recorded address for a second
+            // process with the same node id.
             let is_due = self.asks_again(request) && !self.is_heard(node);
             return Ok(is_due.then_some(Change::Remove(node)));
         }
@@ -355,20 +376,22 @@ impl Group {
         }
     }
 
-    /// Whether the member that the group knows under this name has spoken lately.
+    /// Whether the member with this id has responded within the last election timeout.
     fn is_heard(&self, node: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
         let Some(since) = leader.ticks.checked_sub(self.limits.election_ticks.into()) else {
-            return true; // it may not have had the time to
+            return true; // The leadership is too new to show that the member is absent.
         };
         let peer = leader.peers.get(&node);
         peer.is_some_and(|peer| peer.is_heard_since(since))
     }
 
-    /// Whether a learner has in little time got all that there was when it asked last: a vote that is
-    /// far behind would only make quorums slower (thesis §4.2.1).
+    /// Records a learner's request, and returns whether the learner has caught up (thesis §4.2.1).
+    ///
+    /// The previous request must be at most two election timeouts old, and the learner must have all entries that were committed
+    /// then. A voter that is far behind would slow down commits.
     fn keeps_up(&mut self, request: &JoinRequest) -> bool {
         let before = self.note_round(request);
         let patience = u64::from(2 * self.limits.election_ticks);
@@ -383,9 +406,13 @@ impl Group {
         before.is_some_and(|round| matched >= round.target && is_recent(&round))
     }
 
-    /// Whether a node has asked before, a little while ago. A witness has a vote at once, and nobody
-    /// would know whether it is there. Else: 1. its request is late, in a process that stood still; 2. its caller gives up,
-    /// and nothing is left of it; 3. the request arrives, and the group counts on a vote that nobody gives.
+    /// Records a join request, and returns whether it repeats a recent one. A repetition shows that the sender still runs.
+    ///
+    /// A witness has its vote at once, so it is added only on a repeated request. Otherwise:
+    ///
+    /// 1. The witness's request is delayed, for example in a paused process.
+    /// 2. The caller cancels the join, and the replica is deleted.
+    /// 3. The request arrives, and the group depends on a voter that does not exist.
     fn asks_again(&mut self, request: &JoinRequest) -> bool {
         let before = self.note_round(request);
         let patience = u64::from(4 * self.limits.election_ticks);
@@ -396,7 +423,7 @@ impl Group {
         pause.is_some_and(|pause| (REPEAT_TICKS..=patience).contains(&pause))
     }
 
-    /// The node and the incarnation for which this leader is removing a former incarnation.
+    /// Returns the node whose former incarnation this leader is removing, and that node's new incarnation.
     pub(crate) fn successor(&self) -> Option<(NodeId, u64)> {
         let Role::Leader(leader) = &self.role else {
             return None;
@@ -405,8 +432,9 @@ impl Group {
         Some((request.node, request.incarnation))
     }
 
-    /// Lets the node's next request count as a repetition, however soon it follows. Only for a node that replaces a former
-    /// incarnation here, and has done so in another group.
+    /// Lets the node's next request count as a repetition, however soon it follows.
+    ///
+    /// This applies only to a node that replaces its former incarnation. The caller must have seen another group accept the new one.
     pub(crate) fn waive_pause(&mut self, node: NodeId, incarnation: u64) {
         if self.membership.disowns(node, incarnation)
             && let Role::Leader(leader) = &mut self.role
@@ -416,7 +444,7 @@ impl Group {
         }
     }
 
-    /// Somebody asks for a vote now. Gives when the same incarnation asked last.
+    /// Records a join request, and returns the record of the previous request from the same incarnation.
     fn note_round(&mut self, request: &JoinRequest) -> Option<Round> {
         let target = self.log.commit();
         let Role::Leader(leader) = &mut self.role else {
@@ -431,7 +459,7 @@ impl Group {
         before.filter(|before| before.incarnation == round.incarnation)
     }
 
-    /// The leader says that this node cannot be what it asked for.
+    /// Ends the join, because the leader has refused the requested role or address.
     pub(in crate::raft) fn on_join_refused(&mut self, reason: JoinRefusal) {
         if self.wants_to_join() {
             self.lifecycle.set_pursuit(None);

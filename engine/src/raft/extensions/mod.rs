@@ -1,19 +1,22 @@
-//! What this implementation adds to the Raft paper and thesis.
+//! The rules that this implementation adds to the Raft paper and thesis.
+//!
+//! The paper describes one group, whose disks never lose a synced write. A node here runs thousands of groups. Their members
+//! change often, and a disk can be wiped, damaged or restored from an earlier copy.
 //!
 //! | Subject | Module | Rule |
 //! |---|---|---|
-//! | Members come and go | [`joining`] | A node asks to be added, and the leader promotes it when it has caught up. |
-//! | | [`barrier`] | A joining replica counts for no quorum until the group has named a committed index to it. |
+//! | Membership changes | [`joining`] | A node asks to be added, and the leader promotes it when it has caught up. |
+//! | | [`barrier`] | A joining replica counts for no quorum until it has received a recent committed index from the group. |
 //! | | [`removal`] | A removed replica is deleted only when a quorum has applied its removal. |
-//! | Disks forget | [`incarnation`] | A group records each member's data directory, so a wiped node cannot vote. |
-//! | | [`quarantine`] | A replica that may have lost promises stays silent until the group has removed it. |
+//! | Data loss | [`incarnation`] | A group records the id of each member's data directory, so a wiped node cannot vote. |
+//! | | [`quarantine`] | A replica that may have lost votes or entries counts for no quorum, and asks for its own removal. |
 //! | | [`refill`] | A replica without a usable state still votes, and gets a snapshot. |
-//! | | [`lineage`], [`history`], [`conflict`] | A replica follows no leader of another founding or branch. |
+//! | | [`lineage`], [`history`], [`conflict`] | A replica follows no leader of a recreated or rolled-back copy of its group. |
 //! | | [`recovery`] | An operator shrinks a group that has lost its quorum. |
 //! | Thousands of groups | [`quiescence`] | An idle group sends no heartbeats. |
 //! | | [`placement`] | Leaders spread evenly over the nodes. |
 //! | | [`spare_follower`] | Appends that no quorum needs may wait for a batch. |
-//! | | [`prefetch`] | A shard loads the next replica's memory ahead of its step. |
+//! | | [`prefetch`] | The next replica's memory is loaded into the CPU cache ahead of its step. |
 //! | Upgrades | [`formats`] | A group uses a command format only when all members support it. |
 
 pub(super) mod barrier;

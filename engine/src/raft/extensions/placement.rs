@@ -1,10 +1,11 @@
-//! The preferred leader of a group, and how it gets its place back.
+//! Leader placement: each group has a preferred leader, so that the leaders spread evenly over the nodes.
 //!
-//! The members take it for granted that one of them leads first ([`Membership::first_candidate`]), another one in each group, so that
-//! leaders are spread evenly over the nodes. When its node dies, another one leads. Were it left at that, a node that was restarted
-//! would lead nothing for good, and the others would lead all. So it asks for its place when it is back, and is given it once it
-//! keeps up: before, nobody could write until it has everything. It does not ask for what it has given away: an operator wants it
-//! so, or its disk is full.
+//! The group id selects the preferred leader among the voters ([`Membership::first_candidate`]). Another voter takes over when that
+//! node fails. In plain Raft, the restarted node would then lead no group, and the other nodes would keep all the load.
+//!
+//! The preferred leader therefore requests a leadership transfer when it is back. The leader waits until that replica has caught
+//! up, because a transfer blocks writes until its target has the whole log. A replica does not request a leadership that it has
+//! transferred away, for example at an operator's request or because its disk is full.
 //!
 //! A node that leads too many groups offers some to other voters (`shard/spread.rs`). The offer is a
 //! [`Rpc::LeadershipOffer`], and the voter accepts it with a [`Rpc::LeadershipRequest`].
@@ -21,7 +22,9 @@ use crate::raft::{Group, Role};
 use crate::types::{NodeId, Term};
 
 impl Group {
-    /// Whether this replica is to lead, and does not.
+    /// Whether this replica should request the leadership.
+    ///
+    /// That applies to a preferred leader that does not lead, has election priority 0, and has not transferred the leadership away.
     pub fn misses_leadership(&self) -> bool {
         self.leader != Some(self.node)
             && self.is_preferred(self.node)
@@ -33,17 +36,17 @@ impl Group {
         self.membership.first_candidate(self.id.0) == Some(node)
     }
 
-    /// What it has given away it may have again.
+    /// Clears the record of a leadership transfer, so that this replica may request the leadership again.
     pub fn forget_hand_over(&mut self) {
         self.transferred_in = Term::ZERO;
     }
 
-    /// Whether this replica has given the leadership away since its start.
+    /// Whether this replica has transferred the leadership away since its start, or since [`Self::forget_hand_over`].
     pub(crate) fn has_handed_over(&self) -> bool {
         self.transferred_in != Term::ZERO
     }
 
-    /// Offers the leadership to a random voter. A group with an absent voter stays, because the others stand in for that one.
+    /// Offers the leadership to a random voter, unless a voter is unreachable. The remaining nodes must carry that voter's share.
     pub(crate) fn offer_leadership(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -68,9 +71,9 @@ impl Group {
         }
     }
 
-    /// Asks for the leadership, if this replica could serve at once.
+    /// Requests a leadership transfer to this replica, if it could serve at once.
     pub(crate) fn request_leadership(&mut self) {
-        // The leader sees how much of the log is here, but not how much is applied.
+        // The leader knows this replica's match index, but not its applied index.
         let is_ready =
             self.may_campaign() && self.log.commit().0 <= self.log.applied().0 + PROMOTION_LAG;
         if let Some(leader) = self.leader.filter(|_| is_ready) {
@@ -78,19 +81,20 @@ impl Group {
         }
     }
 
+    /// Begins a transfer to the sender, if it has caught up, and is the preferred leader or has an offer.
     pub(in crate::raft) fn on_want_leadership(&mut self, from: NodeId) {
         let Role::Leader(leader) = &self.role else {
             return;
         };
         let commit = self.log.commit();
-        let is_young = leader.ticks < 2 * WITNESS_PATIENCE; // it does not know yet where the log ended before
+        let is_young = leader.ticks < 2 * WITNESS_PATIENCE; // `past_ends` is not filled yet.
         let keeps_up = |peer: &Progress| {
             peer.is_near(commit, PROMOTION_LAG) || (!is_young && peer.keeps_up(leader.past_ends[0]))
         };
         let is_there = leader.peers.get(&from).is_some_and(keeps_up);
         let is_entitled = self.is_preferred(from) || leader.offered == Some(from);
         if !is_there || !is_entitled || leader.transferee.is_some() {
-            return; // it asks again
+            return; // The sender repeats its request.
         }
         self.on_transfer(from);
         if let Role::Leader(leader) = &mut self.role {

@@ -1,10 +1,12 @@
-//! The memory that a replica's steps use, by its distance from the replica. See [`crate::prefetch`].
+//! CPU cache prefetching for the memory that a replica's next step uses. See [`crate::prefetch`].
+//!
+//! A pointer can be followed without a stall only when it is in the cache itself, so each level of indirection has its own function.
 
 use crate::prefetch;
 use crate::raft::{Group, Role};
 
 impl Group {
-    /// Loads what is one pointer away.
+    /// Prefetches the data that is one pointer away: the log's and the leader's state.
     pub(crate) fn prefetch_near(&self) {
         self.log.prefetch();
         if let Role::Leader(leader) = &self.role {
@@ -12,7 +14,7 @@ impl Group {
         }
     }
 
-    /// Loads what is two pointers away.
+    /// Prefetches the data that is two pointers away: the progress of each peer.
     pub(crate) fn prefetch_far(&self) {
         self.progress().for_each(|(_, peer)| prefetch::value(peer));
     }

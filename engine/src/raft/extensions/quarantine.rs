@@ -1,30 +1,35 @@
-//! A replica whose part of the log was given up after damage, or whose disk went back in time: it may have forgotten what it promised.
+//! A quarantined replica: one that may have lost votes or acknowledged entries.
 //!
-//! ```text
-//! lost ─ ReadIndex ─▶ all, leader: all that was committed so far ends at b
-//! lost ─ ProposeConfChange: without me, if nobody came behind b ─▶ leader ─▶ committed and applied by the others
-//! lost ─ AmIMember ─▶ all: Removed, from a quorum of those who stay, each with b applied ─▶ left; joins anew
-//! ```
-//! Its node has no other incarnation: the other groups of the same log are whole. So nobody else can tell
-//! that this replica has forgotten something, and it has to keep silent by itself. It gives no vote and no
-//! pre-vote, does not campaign, acknowledges no entries, and does not even echo heartbeats, which would say
-//! that it knows no newer term. A snapshot alone would not do:
+//! A replica is quarantined when a log repair has discarded its records, or when its disk was rolled back to an earlier copy. The
+//! node keeps its [incarnation](super::incarnation), the id of its data directory, because its other groups may be intact. Its peers
+//! therefore cannot detect the loss, and the replica must exclude itself. It grants no vote or pre-vote, does not campaign, and
+//! acknowledges no entries. It does not respond to heartbeats either, because a response asserts that it knows no newer term.
 //!
-//! 1. Of three, 2 and 3 acknowledge entry 9 of leader 2: it is committed. Node 3 loses the group.
-//! 2. Leader 2 sends a snapshot up to entry 8 and fails before it sends entry 9.
-//! 3. Node 3, with state again, votes for 1, which lacks entry 9 too: the entry is lost.
+//! The replica leaves the group, and joins again:
 //!
-//! When the others have committed a change without it, no quorum that elects needs what it has forgotten:
-//! every one has a member that holds that change, and with it all that the replica ever acknowledged. Nor
-//! can a vote that it has forgotten make a second leader, for the same member would have to have voted
-//! for both. From there on it is one that has left and comes back ([`super::joining`]).
+//! 1. It requests a [barrier](super::barrier): a current commit index, which a quorum confirms.
+//! 2. It proposes its own removal, on the condition that the membership has not changed after that index.
+//! 3. It sends `MembershipRequest` until a quorum of the remaining members has applied the removal.
+//! 4. Its node deletes it, and joins with a new replica ([`super::joining`]).
 //!
-//! It may have left and come back before, and forgotten that. So word of a configuration without it counts
-//! only from members that have applied its barrier (`barrier.rs`): they know its last return.
+//! A snapshot alone would not repair the replica:
 //!
-//! Nor may its request outlive it. Else: 1. a copy of it waits in the network; 2. the replica is removed and comes back;
-//! 3. the copy removes it again, and with another loss at that moment the group has no quorum. So the request says up to
-//! where it counts, and a return is always behind that. Seen in simulation.
+//! 1. In a group of three, leader 2 and node 3 commit entry 9. Node 3 then loses its log.
+//! 2. Leader 2 sends node 3 a snapshot up to entry 8, and fails before it sends entry 9.
+//! 3. Node 3 votes for node 1, which lacks entry 9 too. The entry is lost.
+//!
+//! The removal is safe because the other members commit it without this replica. Each later election quorum includes a member with
+//! that change, and thus with all committed entries that the replica has acknowledged. A lost vote cannot elect a second leader in
+//! one term either, because that same member would have to vote for both.
+//!
+//! The replica may have left and rejoined earlier, and lost the record of that. It therefore accepts a removal notice only from a
+//! member that has applied the log up to the barrier, which covers the latest rejoin.
+//!
+//! The condition in step 2 keeps the proposal from outliving the replica, because a rejoin always has a later index. Otherwise:
+//!
+//! 1. A copy of the proposal is delayed in the network.
+//! 2. The replica is removed, and joins again.
+//! 3. The copy removes the new replica. One more failure at that moment leaves the group without a quorum.
 
 use rand::Rng;
 
@@ -37,25 +42,28 @@ use crate::raft::message::Scope;
 use crate::raft::rpc::{Rpc, Sender};
 use crate::types::{Index, NodeId, Term};
 
-/// Removal is proposed again each so many times that it asks: somebody may have added the replica again before
-/// it has heard from enough that it was removed, and then nobody else says so.
+/// The replica proposes its removal again once in this many rounds of membership requests.
+///
+/// The node may have been added again before a quorum's removal notices arrived. No further notice would come then.
 const ASKS_A_PROPOSAL: u32 = 4;
 
-/// What a lost replica knows of the others.
+/// The state of a quarantined replica.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Lost {
-    /// Who leads, as far as it was heard, and in which term.
+    /// The latest term in which a leader has sent a message, and that leader.
     leader: Option<(Term, NodeId)>,
-    /// So far was the group when it answered last: up to there a request to be removed counts.
+    /// The highest index in a barrier response. A proposal for the removal is refused if the membership has changed after it.
     known: Index,
-    /// How often it has asked whether it is gone.
+    /// The rounds of membership requests so far.
     asks: u32,
-    /// The place of a replica that has just noticed its rollback, until the shard takes it.
+    /// The role and address of a replica that has just detected its rollback, until [`Group::take_rollback`] takes them.
     rolled_back: Option<Member>,
 }
 
 impl Group {
-    /// The leader, which has this membership, has proved that the replica lacks what it has acknowledged.
+    /// Quarantines the replica, because the leader has proved that it lacks entries that it has acknowledged.
+    ///
+    /// `told` is the leader's membership.
     pub(in crate::raft) fn on_rollback(&mut self, told: &Membership) {
         self.become_follower(self.term(), None);
         let outgoing = told.joint.iter().flat_map(|joint| &joint.outgoing);
@@ -71,17 +79,17 @@ impl Group {
         self.learn_addresses(told);
     }
 
-    /// The place to which the replica returns, if it has just noticed its rollback.
+    /// Returns the role and address with which the replica must rejoin, if it has just detected its rollback.
     pub(crate) fn take_rollback(&mut self) -> Option<Member> {
         self.lifecycle.lost_mut()?.rolled_back.take()
     }
 
-    /// Whether who has applied this much may not know of the last return of a lost replica.
+    /// Whether this replica is quarantined, and a peer with this applied index may have missed its latest rejoin.
     pub(in crate::raft) fn may_have_forgotten(&self, applied: Index) -> bool {
         self.is_lost() && self.barrier().is_none_or(|(_, barrier)| applied < barrier)
     }
 
-    /// All that a lost replica takes of what is said to it.
+    /// Handles a message to a quarantined replica, which only tracks the leader and collects removal notices.
     pub(in crate::raft) fn on_message_while_lost(&mut self, sender: Sender, rpc: Rpc) {
         let Some(lost) = self.lifecycle.lost_mut() else {
             return;
@@ -105,11 +113,11 @@ impl Group {
                     Coverage::Unknown,
                 );
             }
-            _ => {} // silence is the rule, also for a kind of message that is added later
+            _ => {} // Ignoring is the safe default, also for message kinds that are added later.
         }
     }
 
-    /// One step towards a group that goes on without this replica.
+    /// Sends the next requests towards this replica's removal: first for the barrier, then the proposal and membership requests.
     pub(in crate::raft) fn ask_for_removal(&mut self) {
         let (Some(&Lost { leader, known, .. }), Some(&Barrier { question, .. })) =
             (self.lifecycle.lost(), self.lifecycle.barrier())
@@ -139,7 +147,7 @@ impl Group {
             self.forward_conf_change(to, question, change);
         }
         if (asks + 1).is_multiple_of(ASKS_A_PROPOSAL) {
-            self.ask_for_barrier(others.clone()); // it was refused if the membership has changed since
+            self.ask_for_barrier(others.clone()); // The next proposal needs a newer index if the membership has changed.
         }
         for other in others {
             self.send(other, Rpc::MembershipRequest);
@@ -148,7 +156,7 @@ impl Group {
 }
 
 impl Lost {
-    /// The group has named a committed entry.
+    /// Records the committed index from a barrier response.
     pub(in crate::raft) fn on_read_index(&mut self, index: Index) {
         self.known = self.known.max(index);
     }

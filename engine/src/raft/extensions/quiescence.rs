@@ -1,42 +1,52 @@
-//! An idle group rests: its leader falls silent for some time, and says so before.
+//! Quiescence: an idle group stops its heartbeats and its election timers.
 //!
-//! ```text
-//! leader     a heartbeat is due, nothing is under way, all peers have all and answer ── Rest ──▶ no heartbeats
-//! follower   ◀── Rest ── does not count how long it hears nothing
-//! both       until the time is over, or a request, a message or evidence comes: then as ever
-//! ```
-//! Else thousands of groups that nobody uses would send ten heartbeats a second each, and a node would do little else.
-//! Nothing rests but clocks: who is asked for a vote, or for anything else, answers as ever. So no rule of safety depends on
-//! a rest, and leases, which live on heartbeats, allow none.
+//! Thousands of idle groups would otherwise send ten heartbeats a second each, which would take most of a node's time.
 //!
-//! Who wakes wakes its leader as well. Else: 1. a removed member comes back, does not know the leader, and asks the others for
-//! their votes; 2. they refuse, and count from then on; 3. they hear nothing, and elect one of them, though nothing is wrong.
+//! 1. A heartbeat is due, no work is pending, and all peers have the whole log. The leader sends `Quiesce` instead, and then nothing.
+//! 2. A follower with the same last entry suspends its election timer. Any other follower responds, which wakes the leader.
+//! 3. A replica wakes at a request, a message or a relevant connection loss, or when the period ends after some hours.
 //!
-//! A rest lasts for hours, so the liveness of nodes stands in for the heartbeats:
-//! - The leader's node dies, restarts or is cut off: the connection ends, and the transport tells at both ends
-//!   ([`Input::PeerDown`]). A `Rest` that arrives after this evidence is refused.
-//! - A leadership ends, but not the node's connections: the leader sends each peer one wake-up call. It does so when it steps down,
-//!   when its replica is deleted, and when it removes that peer. Each replica of a node whose log fails does so too.
-//! - A node loses its power: the transport tells within seconds (its `silence_timeout`). Until then the node counts as there, also
-//!   where a change of the membership depends on it; in a group that does not rest it counts for an election timeout only.
-//!   A group with a request does not wait for the transport (`quiescence.rs`).
-//! - A voter was away before the rest, for an election timeout at least, and comes back: it hears nothing, and asks for votes.
-//!   A wiped one may know no present member, so the leader also wakes when its node connects.
-//! - The `Rest` is lost: the follower hears nothing, and asks the others whether it should campaign. That wakes the leader.
-//! - A process hangs while its connections live: the first request wakes its replica, and so does the end of the rest.
+//! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore
+//! depends on quiescence. Lease reads need heartbeats, so they disable it.
 //!
-//! A wake-up call is not repeated. It arrives behind the last `Rest`, or else the connection ends: a full queue of the transport
-//! and a full inbox of a shard both keep it.
+//! # When the leader dies
 //!
-//! # The election timer
+//! A quiesced follower expects no heartbeats, so it relies on the transport, which monitors each node once for all groups.
 //!
-//! The election timer of a quiesced follower.
+//! | Failure | Detection |
+//! |---|---|
+//! | The leader's process exits or restarts. | The connection closes, and the follower gets [`Input::PeerDown`] at once. |
+//! | The leader's node loses power, or is partitioned. | The transport reports `PeerDown` after its `silence_timeout` of seconds. |
+//! | The same, and the follower wakes before that timeout. | The follower finds that the leader's node is silent (see below). |
 //!
-//! A quiesced follower counts no ticks, so its node counts the silence of the leader's node instead (`shard/silence.rs`).
-//! That count wakes no group: a pause of a few seconds causes elections only in the groups that have requests. A follower that
-//! wakes under a silent leader does not wait for another election timeout.
+//! The follower then wakes, and does not wait for an election timeout. The remaining voters begin a pre-vote one after the other, in
+//! an order that the group id selects. The first begins at the next tick, and the rest follow a third of an election timeout apart,
+//! so that votes do not split (`Group::grace_after`). Each of them responds to candidates at once. A voter that has not lost contact
+//! with the leader ignores the pre-vote, so one broken link deposes no leader.
 //!
-//! The evidence leads to a pre-vote, as the end of a connection does. A voter whose node still hears the leader ignores it.
+//! A node is **silent** when it has sent nothing for an election timeout, which the local node measures (`shard/silence.rs`). Silence
+//! alone wakes no group, so a short pause causes elections only in groups that have requests. A follower that wakes under a silent
+//! leader campaigns at once if it is first in the order, and wakes the other voters if not.
+//!
+//! # Other failures
+//!
+//! - A leadership ends while the node's connections stay open. The leader sends each peer one `WakeUp` when it steps down, when its
+//!   replica is deleted, and when it removes that peer. Each replica of a node whose log fails does so too.
+//! - A follower's node fails. `PeerDown` wakes the leader. After a power loss, the leader counts the node as available until the
+//!   `silence_timeout`, even for a configuration change. An awake leader does so for only one election timeout.
+//! - A voter returns that was absent for at least an election timeout before the group quiesced. It gets no heartbeats, and its
+//!   pre-vote wakes the leader. A wiped voter may know no current member, so the leader also wakes when that node connects.
+//! - The `Quiesce` message is lost. That follower's election timer expires, and its pre-vote wakes the leader.
+//! - A process hangs while its connections stay open. The first request wakes the replica that gets it, as does the period's end.
+//!
+//! A `WakeUp` is not repeated. It arrives after the last `Quiesce`, or else the connection closes, which wakes the follower too. The
+//! transport's queue and the receiver's inbox both accept it even when they are full.
+//!
+//! A follower that wakes also wakes its leader. Otherwise:
+//!
+//! 1. A removed member returns, does not know the leader, and asks the followers for their votes.
+//! 2. The followers refuse, and their election timers run again.
+//! 3. They get no heartbeats, and replace a healthy leader.
 
 use crate::raft::effects::Input;
 use crate::raft::message::{Envelope, Message};
@@ -47,7 +57,7 @@ use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId};
 
-/// The longest that somebody rests by the word of another one.
+/// The upper bound for a quiescence period, which limits what a leader can request.
 const MOST_TICKS: u32 = 1 << 20;
 
 /// The state of a replica's quiescence.
@@ -62,7 +72,9 @@ pub(in crate::raft) struct Quiescence {
 }
 
 impl Group {
-    /// For how many ticks nothing happens here if nothing comes but these: they need not be told.
+    /// Returns the number of ticks for which the replica stays quiesced if no other input arrives.
+    ///
+    /// The caller may skip these ticks, and report them with [`Self::go_on_resting`]. The result is 0 if the replica needs each tick.
     pub fn rest(&self) -> u32 {
         if self.has_own_business() {
             0
@@ -71,13 +83,14 @@ impl Group {
         }
     }
 
-    /// Whether the replica expects no heartbeats, or sends none.
+    /// Whether the replica is quiesced: a leader then sends no heartbeats, and a follower expects none.
     pub fn is_resting(&self) -> bool {
         self.quiescence.remaining_ticks > 0
     }
 
-    /// Of the ticks of [`Self::rest`] so many are left. The others have passed for the leader too; who was there when they began
-    /// has been silent because it was told to.
+    /// Accounts for skipped ticks. `left` is the remainder of the quiescence period that [`Self::rest`] has returned.
+    ///
+    /// A leader advances its tick count. The skipped ticks do not count as silence of a peer that was present when they began.
     pub fn go_on_resting(&mut self, left: u32) {
         let passed = self.quiescence.remaining_ticks.saturating_sub(left);
         self.quiescence.remaining_ticks -= passed;
@@ -89,7 +102,7 @@ impl Group {
         }
     }
 
-    /// Gives back the room of empty queues: a resting replica needs none.
+    /// Frees the unused capacity of the queues, which a quiesced replica does not need.
     pub(crate) fn shrink_queues(&mut self) {
         self.writes.pending.shrink_to_fit();
         self.log.shrink_queues();
@@ -98,7 +111,7 @@ impl Group {
         }
     }
 
-    /// Whether it counts ticks for something else than its leader.
+    /// Whether the replica needs ticks for work other than heartbeats and the election timer.
     fn has_own_business(&self) -> bool {
         !self.writes.pending.is_empty()
             || self.election.promise_elapsed < self.limits.election_ticks
@@ -109,7 +122,7 @@ impl Group {
             || self.log.applying() < self.log.commit()
     }
 
-    /// Something comes: unless it belongs to what is done already, the group has work again.
+    /// Wakes the replica, unless the input is a tick, completes earlier work, or is part of quiescing.
     pub(in crate::raft) fn wake_for(&mut self, input: &Input) {
         let is_quiet = match input {
             Input::Tick
@@ -121,7 +134,7 @@ impl Group {
                 envelope.message,
                 Message::HeartbeatResponse { .. } | Message::Rest { .. }
             ),
-            // A follower only has to know of its leader's end.
+            // A lost connection concerns a follower only if it is the connection to the leader.
             Input::PeerDown(node) => {
                 !matches!(self.role, Role::Leader(_)) && self.leader != Some(*node)
             }
@@ -133,7 +146,7 @@ impl Group {
         }
     }
 
-    /// Ends a rest, and that of a leader that does not know the cause.
+    /// Ends the quiescence. `unaware` is a leader that has not seen the cause, and is woken too.
     pub(in crate::raft) fn wake(&mut self, unaware: Option<NodeId>) {
         self.quiescence.idle_ticks = 0;
         if let Role::Leader(leader) = &mut self.role {
@@ -142,17 +155,17 @@ impl Group {
         if std::mem::take(&mut self.quiescence.remaining_ticks) > 0
             && let Some(leader) = unaware.filter(|&leader| leader != self.node)
         {
-            self.send(leader, Rpc::WakeUp); // a member gets no answer, but for a heartbeat
+            self.send(leader, Rpc::WakeUp); // The leader responds to a member only with its next heartbeat.
         }
     }
 
-    /// Whether this leader takes the node for absent.
+    /// Whether this leader considers the node absent.
     pub(crate) fn misses(&self, node: NodeId) -> bool {
         self.progress()
             .any(|(id, peer)| id == node && peer.is_away())
     }
 
-    /// The node of an absent peer has connected: the leader sends heartbeats until its replica responds.
+    /// Wakes the leader when the node of an absent peer connects. It sends heartbeats until that peer responds.
     pub(crate) fn on_peer_up(&mut self, node: NodeId) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&node)
@@ -162,11 +175,12 @@ impl Group {
         }
     }
 
-    /// This node serves nothing any more, though its connections live. Its followers have to look for another leader,
-    /// and its leader must not count on it for the rest of a rest.
+    /// Returns a wake-up message for each peer, for a node that stops serving while its connections stay open.
+    ///
+    /// Quiesced followers must then elect another leader, and a quiesced leader must stop counting on this node.
     pub fn last_call(&self) -> Vec<Envelope> {
         let mut others = self.configuration.all();
-        others.extend(self.unsent_calls().map(|call| call.to)); // it may just have removed them
+        others.extend(self.unsent_calls().map(|call| call.to)); // These peers may just have been removed.
         others.remove(&self.node);
         others
             .into_iter()
@@ -174,7 +188,7 @@ impl Group {
             .collect()
     }
 
-    /// The wake-up calls of a replica that is being deleted.
+    /// Returns the wake-up messages of a replica that is being deleted.
     pub(crate) fn calls_at_deletion(&mut self) -> Vec<Envelope> {
         self.wake_peers(|_, _| true);
         self.unsent_calls().cloned().collect()
@@ -185,7 +199,7 @@ impl Group {
         unsent.filter(|envelope| envelope.message.is_wake_up_call())
     }
 
-    /// A leader wakes the peers that it is about to forget: it sends them nothing more.
+    /// Wakes the peers that a change has removed. The leader sends them nothing after this.
     pub(in crate::raft) fn wake_removed(&mut self) {
         self.wake_peers(|group, id| !group.configuration.contains(id));
     }
@@ -198,7 +212,7 @@ impl Group {
         }
     }
 
-    /// A leader whose heartbeats are due falls silent instead, if it can. Returns whether it does.
+    /// Quiesces a leader whose heartbeats are due, if the group is idle. Returns whether it did.
     pub(in crate::raft) fn maybe_rest(&mut self) -> bool {
         if !self.may_rest() {
             return false;
@@ -208,18 +222,19 @@ impl Group {
             return false;
         };
         for (_, peer) in &mut leader.peers {
-            peer.recent_active = false; // asked anew after the rest
+            peer.recent_active = false; // Each peer must respond again after the quiescence.
         }
         let peers = leader.peers.iter().filter(|(_, peer)| !peer.is_cut_off());
         let peers: Vec<NodeId> = peers.map(|(&id, _)| id).collect();
         self.election.elapsed = 0;
-        self.quiescence.remaining_ticks = ticks - ticks / 4; // the others may count faster
+        self.quiescence.remaining_ticks = ticks - ticks / 4; // The leader wakes first, even if a follower's clock is faster.
         for to in peers {
             self.send(to, Rpc::Quiesce { commit, ticks });
         }
         true
     }
 
+    /// Whether this leader has no pending work, a quorum is up to date, and each other peer is an absent voter with data.
     fn may_rest(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -241,8 +256,8 @@ impl Group {
         let answers = |id: NodeId, peer: &Progress| {
             peer.has_all(last) && leader.reads.is_settled_with(id) && !peer.is_cut_off()
         };
-        // A voter that is away wakes the others when it is back: it hears nothing, and asks for their votes. But it may only have
-        // missed a message, and be there: then it answers a heartbeat.
+        // An absent voter wakes the group with a pre-vote when it returns. It may only have missed a message, however, so the
+        // leader first sends it heartbeats for an election timeout.
         let is_calm = self.quiescence.idle_ticks >= self.limits.election_ticks;
         let is_away =
             |id, peer: &Progress| is_calm && peer.is_away() && self.configuration.may_lead(id);
@@ -253,11 +268,14 @@ impl Group {
             && joint_vote(self.configuration.halves(), speaks) == VoteResult::Won
     }
 
-    /// The leader will be silent, for a shorter time than it says. Who does not have all that it thinks says so, which wakes it.
+    /// Handles the leader's `Quiesce`. A follower that cannot quiesce responds, which wakes the leader.
     pub(in crate::raft) fn on_rest(&mut self, from: NodeId, commit: Index, ticks: u32) {
-        // Else: 1. the leader's node dies; 2. the evidence overtakes its last message; 3. no more evidence comes.
+        // A follower does not quiesce under a new leader, or under one that was reported down. Otherwise:
+        // 1. The leader's node dies.
+        // 2. `PeerDown` overtakes its last `Quiesce`.
+        // 3. The follower quiesces, and gets no second `PeerDown`.
         let is_doubted = self.leader != Some(from) || self.election.is_leader_down;
-        // Newer entries have overtaken it. One may have removed this replica, which no leader would wake again.
+        // Newer entries have overtaken the message. One may have removed this replica, which no leader would wake again.
         let is_stale = commit < self.log.last();
         self.quiescence.remaining_ticks = 0;
         if !self.follow(from) {
@@ -279,7 +297,7 @@ impl Group {
     }
 }
 
-/// Whether it is a word from this leader, or of its end.
+/// Whether the input makes a `WakeUp` to the leader needless: it is another kind of message from that leader, or a `PeerDown`.
 fn is_from(leader: NodeId, input: &Input) -> bool {
     match input {
         Input::Message(envelope) => envelope.from == leader && !envelope.message.is_wake_up_call(),
@@ -289,7 +307,7 @@ fn is_from(leader: NodeId, input: &Input) -> bool {
 }
 
 impl Progress {
-    /// Whether it holds the log up to `last`, answers, and lacks nothing.
+    /// Whether the peer has the log up to `last`, has responded recently, and needs no snapshot.
     fn has_all(&self, last: Index) -> bool {
         self.state == ProgressState::Replicate
             && self.matched == last
@@ -299,7 +317,9 @@ impl Progress {
 }
 
 impl Group {
-    /// Acts on the nodes that have been silent for an election timeout, if the replica is awake or this input wakes it.
+    /// Begins the failover if the leader that has quiesced this follower is among the `silent` nodes.
+    ///
+    /// These nodes have sent nothing for an election timeout. The replica acts only if it is awake, or if `input` wakes it.
     pub(crate) fn heed_silence(&mut self, silent: &[NodeId], input: &Input) {
         let Some(leader) = self
             .quiescence
@@ -317,22 +337,22 @@ impl Group {
         if self.is_resting() || !self.limits.pre_vote || self.limits.reads != ReadMode::Index {
             return;
         }
-        // A replica whose own timer has expired asks again, because the others ignored it then.
+        // A replica whose timer has already expired campaigns again, because the other voters have ignored its earlier pre-vote.
         self.quiescence.leader = None;
         self.election.is_leader_down = self.leader.is_some();
         self.election.elapsed = 0;
         self.election.timeout = self.grace_after(leader);
         if is_asked_to_vote {
-            self.election.timeout += 1; // a campaign within this tick would split the votes
+            self.election.timeout += 1; // A campaign within this tick would split the votes.
         } else if self.election.timeout == 1 {
             self.on_election_timeout();
-            self.election.timeout = 1; // the other nodes may have heard the leader a moment longer
+            self.election.timeout = 1; // Retry at the next tick: the leader may not count as silent on the other nodes yet.
         } else {
             self.wake_voters(leader);
         }
     }
 
-    /// Another voter has the first turn, and may still be quiesced.
+    /// Wakes the other voters with data. One of them must campaign first, and may still be quiesced.
     fn wake_voters(&mut self, leader: NodeId) {
         for peer in self.configuration.all() {
             if peer != self.node && peer != leader && self.configuration.may_lead(peer) {

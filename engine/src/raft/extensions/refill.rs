@@ -1,22 +1,29 @@
-//! A replica that cannot apply: its state is lost, or its log does not give an entry back that the state lacks.
+//! A replica that cannot apply committed entries, and how it gets a usable state again (a **refill**).
 //!
-//! ```text
-//! own snapshot, or an empty state where the log begins at 1 ─▶ taken over ─▶ the log is applied again
-//! StateMissing ─▶ leader ─▶ a snapshot that covers what is missing ─▶ taken over ─▶ the log goes on
-//! a newer version wrote the next entry ─▶ halted, until such a version runs here
-//! ```
-//! It has forgotten no promise, unlike a lost replica ([`super::quarantine`]): term, vote, and the terms of all entries
-//! are known. So it votes and acknowledges as before, and a group of two heals without an operator. It does not
-//! campaign, for it could not apply what it would commit.
+//! | Cause | Remedy |
+//! |---|---|
+//! | The state is lost, and a local snapshot or the whole log remains. | The replica restores it, and applies the log again. |
+//! | The state is lost otherwise, or an unapplied entry is unreadable. | The replica sends `StateMissing`, and gets a snapshot. |
+//! | A newer release wrote the next entry. | The replica halts until its node is upgraded. |
 //!
-//! But where nobody else can win it stands in, and hands over what only its log has: 1. of two, it has the longer log;
-//! 2. it refuses its vote to the shorter one; 3. nobody leads, and nobody sends the state that is missing. It waits
-//! until every other member had its chance.
+//! The replica still knows its term, its vote and the terms of all its entries, unlike a [quarantined](super::quarantine) one. It
+//! therefore votes and acknowledges entries as before, and a group of two recovers without an operator. It normally does not
+//! campaign, because it could not apply the entries that it would commit.
 //!
-//! A leader in this state goes on leading only until somebody else can. Were it to step down at once: 1. of three,
-//! one is down, and the leader has entries that the last one lacks; 2. the leader does not campaign, and refuses
-//! its vote to a shorter log; 3. nobody leads, and nobody sends the state that is missing. But entries that it
-//! cannot read it can send to nobody: then it does step down.
+//! The replica does campaign as a last resort, after the other members have had time to win. It then replicates its log, and
+//! transfers the leadership. Otherwise:
+//!
+//! 1. The replica has the longer log in a group of two.
+//! 2. It refuses to vote for the other member.
+//! 3. The group has no leader, so the replica never gets a snapshot.
+//!
+//! A leader that loses its state leads on until it can transfer the leadership. Otherwise:
+//!
+//! 1. One of three members is down, and the leader has entries that the remaining follower lacks.
+//! 2. The leader steps down, and refuses to vote for the shorter log.
+//! 3. The group has no leader, so the replica never gets a snapshot.
+//!
+//! A leader with unreadable entries cannot replicate them, so it steps down if no follower has them.
 
 use crate::raft::conf_change::ConfChange;
 use crate::raft::effects::Snapshot;
@@ -26,15 +33,16 @@ use crate::shortage::is_shortage;
 use crate::traits::LogError;
 use crate::types::Index;
 
-/// Election timeouts of silence after which a replica without state stands in.
+/// Election timeouts without a leader after which a replica without a usable state campaigns.
 const STAND_IN: u32 = 5;
 
-/// Reads of the log that fail one after the other before the entries are taken for unreadable.
+/// Consecutive failed reads of the log after which the entries count as unreadable.
 const READ_ATTEMPTS: u32 = 20;
 
 impl Group {
-    /// The state machine has lost the group's state. With `from` it begins again here: with a snapshot of this
-    /// node, or at zero with nothing. Else a peer has to send one.
+    /// Handles the loss of the state machine's state.
+    ///
+    /// `from` is a local snapshot to restart from, where index 0 means an empty state. Without a usable one, a peer must send one.
     pub(in crate::raft) fn on_state_lost(&mut self, from: Option<Snapshot>) {
         self.log.await_state();
         let is_usable =
@@ -45,20 +53,20 @@ impl Group {
         self.give_way();
     }
 
-    /// The state machine does not know the next entry.
+    /// Stops applying, because the state machine cannot apply the next entry.
     pub(in crate::raft) fn on_halt(&mut self) {
         self.log.halt();
         self.give_way();
     }
 
-    /// The disk does not give an entry back.
+    /// Records that the entry at `index` cannot be read from the disk.
     pub(in crate::raft) fn on_unreadable(&mut self, index: Index) {
         if self.log.on_unreadable(index) {
             self.effects().unreadable = Some(index);
         }
     }
 
-    /// Entries from `first` on could not be read. What fails for a while is damage too.
+    /// Handles a failed read of the entries from `first` on. A persistent I/O error counts as damage, but a resource shortage does not.
     pub(in crate::raft) fn on_read_error(&mut self, error: &LogError, first: Index) {
         let index = match error {
             LogError::Damaged { index, .. } => *index,
@@ -81,15 +89,18 @@ impl Group {
         self.on_unreadable(index);
     }
 
-    /// Whether this replica cannot apply what is committed.
+    /// Whether this replica cannot apply committed entries, because it has halted or awaits a snapshot.
     pub(in crate::raft) fn is_stateless(&self) -> bool {
         self.log.is_halted() || self.log.has_pending_snapshot()
     }
 
-    /// Whether an uncommitted change up to `last` makes this replica the only voter with data, although it has none.
+    /// Whether an uncommitted change up to `last` makes this replica the only voter with data, although it lacks the state.
     ///
-    /// It acknowledges no such change. Otherwise: 1. it has lost its state, or was a witness until a moment ago; 2. the last voter
-    /// with the state is removed; 3. no leader can send it a snapshot.
+    /// The replica acknowledges no such change. Otherwise:
+    ///
+    /// 1. The replica has lost its state, or has just been a witness, which stores no data.
+    /// 2. The last voter with the state is removed.
+    /// 3. No leader can send the replica a snapshot.
     pub(in crate::raft) fn would_lose_source(&self, last: Index) -> bool {
         let lacks_data =
             self.log.is_state_missing() || self.configuration.witnesses.contains(&self.node);
@@ -103,23 +114,25 @@ impl Group {
                 .any(|(index, next)| self.log.commit() < index && index <= last && is_alone(&next))
     }
 
-    /// Whether this replica is to be elected without its state, for the others have had the time to.
+    /// Whether this replica may campaign without a usable state, because no other member has won in time.
     pub(in crate::raft) fn may_stand_in(&self) -> bool {
         self.election.leaderless_ticks >= STAND_IN * self.limits.election_ticks
             && self.log.applying() >= self.log.unreadable()
     }
 
-    /// The committed changes of the configuration that the core was not told of yet, where all are known.
+    /// Returns the committed configuration changes that the core has not applied yet.
+    ///
+    /// The result is empty while the log has entries of unknown kind, because any of them could be a change.
     pub fn waiting_conf_changes(&self) -> Vec<(Index, ConfChange)> {
         if self.log.has_unknown_kinds() {
-            return Vec::new(); // one that is skipped would be missing for ever
+            return Vec::new(); // A skipped change would never be applied.
         }
         let changes = self.log.unapplied_conf_changes();
         let waits = |index| self.applied_change < index && index <= self.log.commit();
         changes.filter(|change| waits(change.0)).cloned().collect()
     }
 
-    /// A leader that cannot apply hands over, as soon as there is somebody to take it.
+    /// Transfers the leadership of a leader that cannot apply, as soon as a follower can take over.
     pub(in crate::raft) fn give_way(&mut self) {
         let Role::Leader(leader) = &self.role else {
             return;
@@ -128,13 +141,13 @@ impl Group {
             return;
         }
         if leader.survivors.is_some() {
-            // A recovery has to apply its changes. It ends unless this node restores the state by itself.
+            // A quorum recovery must apply its changes. It ends unless this node can restore the state locally.
             if self.log.is_state_missing() || self.log.is_halted() {
                 self.become_follower(self.hard_state.term, None);
             }
             return;
         }
-        // A halted peer ignores the offer and looks like any other, so equal heirs take turns.
+        // A halted follower ignores the transfer, and the leader cannot detect that. Followers with equal logs are tried in turn.
         let turn = leader.ticks / u64::from(STAND_IN * self.limits.election_ticks);
         let since = (leader.ticks).saturating_sub(self.limits.election_ticks.into());
         let heir = self.heir(turn, |peer| {
@@ -144,7 +157,7 @@ impl Group {
         match heir {
             Some((heir, matched)) if matched >= self.log.unreadable() => self.on_transfer(heir),
             _ if !is_whole => self.become_follower(self.hard_state.term, None),
-            _ => {} // it goes on leading, and asks again
+            _ => {} // The replica keeps leading, and tries again later.
         }
     }
 }

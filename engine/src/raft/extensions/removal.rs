@@ -1,34 +1,32 @@
-//! How a replica learns that it was removed, and when it may go.
+//! How a replica learns of its removal, and when it may be deleted.
 //!
-//! Who is removed may never get the entry that says so: the leader stops sending to it. So a replica
-//! that hears from no leader, or that is no member by its own word, asks the others: *am I a member?*
-//! ([`Rpc::MembershipRequest`]); who has applied a configuration without it tells so
-//! ([`Rpc::RemovalNotice`]). Until it may go it answers as before. Else:
+//! A removed replica may never get the entry that removes it, because the leader stops replicating to it. A replica therefore sends
+//! [`Rpc::MembershipRequest`] to its peers when it has no leader, or is not in its own configuration. A peer that has applied a
+//! configuration without the replica responds with [`Rpc::RemovalNotice`].
 //!
-//! 1. Leader 1 of {1, 2} removes itself. Both hold the entry: it is committed, and 1 applies it.
+//! A removed replica keeps responding to its peers until it may be deleted. Otherwise:
+//!
+//! 1. Leader 1 of {1, 2} removes itself. Both nodes have the entry, so node 1 commits and applies it.
 //! 2. Node 1 deletes its replica. Node 2 does not know that the entry is committed.
-//! 3. Node 2 campaigns in {1, 2} and needs the vote of 1, for ever.
+//! 3. Node 2 campaigns in {1, 2}, and never gets the vote of node 1.
 //!
-//! So a replica goes when a quorum of the newest configuration that it was told of has told it of that
-//! one: these have applied the removal, durably, and can go on by themselves. Whatever the group
-//! committed before, they hold, so nothing is lost with the one that goes.
+//! The replica may be deleted when a quorum of the newest reported configuration has reported that configuration. These members have
+//! durably applied the removal, and can continue alone. They have all entries that were committed before it, so no data is lost.
 //!
-//! It must not go by the word of those who do not know that it came back. Who tells says up to where
-//! it has applied, and a replica believes nobody who has not applied the last change of the membership
-//! that it holds itself: it acknowledges entries of a configuration only behind the change that made it.
+//! A notice may come from a peer that has missed the replica's rejoin. Each notice therefore includes its sender's applied index, and
+//! the replica ignores a sender that has not applied the last configuration change in the replica's own log. That check suffices,
+//! because a replica acknowledges the entries of a configuration only after the change that created it.
 //!
 //! # Voters that lack the commit index
 //!
-//! Voters that hold a committed change, and do not know that it is committed.
+//! A leader may commit a change, and fail before the remaining voters learn the commit index. Possibly only a replica that has lost
+//! its vote by the change knows it. The voters still need that replica's vote, but it refuses a candidate with a shorter log.
 //!
-//! The leader that has committed a change may fail before a voter hears of it. Only a replica whose vote the change has taken
-//! may then know. The voters go on counting with that replica, but it refuses a candidate with a shorter log than its own.
+//! Such a replica therefore sends [`Rpc::CommitNotice`] with its refusal. The notice has the index and term of its last committed
+//! entry. A voter whose log has that entry commits it too (Raft §5.3), and applies the change.
 //!
-//! Such a replica therefore sends its account with the refusal. The account names its last committed entry. A voter whose log
-//! has that entry commits it too (Raft §5.3), and applies the change.
-//!
-//! A remaining voter that knows of the commit may be unable to win, as a witness or with a shorter log. A member that hears no
-//! leader asks whether it still is one. Each voter that hears none either responds with its account.
+//! A remaining voter may also know the commit index and be unable to win, because it has a shorter log or is a witness (a voter
+//! without data). A voter without a leader therefore responds to a member's `MembershipRequest` with a `CommitNotice`.
 
 use super::lineage::Account;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +38,7 @@ use crate::raft::rpc::{Report, Rpc};
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
-/// Election timeouts of silence after which a member asks whether it still is one.
+/// Election timeouts without a leader after which a member asks whether it was removed.
 const PATIENCE: u32 = 3;
 
 /// Whether a member has all entries that this replica knows to be committed.
@@ -50,24 +48,26 @@ pub(in crate::raft) enum Coverage {
     Unknown,
 }
 
-/// What a replica was told of configurations without it.
+/// The removal notices that a replica has accepted.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Farewell {
+    /// The newest reported membership that lacks this replica.
     newest: Membership,
+    /// The peers that have reported `newest`.
     pub(in crate::raft) told: BTreeMap<NodeId, Coverage>,
-    /// The highest term of the members in `told`.
+    /// The highest term in the notices of those peers.
     pub(in crate::raft) term: Term,
-    /// Where changes are in our own log has to be known first.
+    /// Whether a notice was ignored because the replica must first read its log, to find the configuration changes in it.
     needs_kinds: bool,
 }
 
 impl Farewell {
-    /// Whether it has to be known where changes are in the log.
+    /// Whether the replica must read its log to find the configuration changes in it.
     pub(in crate::raft) fn needs_kinds(&self) -> bool {
         self.needs_kinds
     }
 
-    /// Whether anybody has told of a configuration without us.
+    /// Whether any peer has reported a configuration without this replica.
     pub(in crate::raft) fn has_begun(&self) -> bool {
         !self.told.is_empty()
     }
@@ -76,7 +76,7 @@ impl Farewell {
         &self.newest
     }
 
-    /// Whether a quorum of the newest configuration has told of it.
+    /// Whether a quorum of the newest reported configuration has reported it.
     pub(in crate::raft) fn has_quorum(&self) -> bool {
         self.has_quorum_of(|_| true)
     }
@@ -88,7 +88,7 @@ impl Farewell {
 }
 
 impl Group {
-    /// Asks the others whether this replica still is a member, if there is reason to doubt it.
+    /// Counts a tick, and asks the peers for the membership if this replica may have been removed.
     pub(in crate::raft) fn maybe_ask(&mut self) {
         let election = self.limits.election_ticks;
         let period = if self.is_stranger() {
@@ -106,7 +106,7 @@ impl Group {
         }
     }
 
-    /// All others who are members by what is known here, or by what was told.
+    /// Returns all other nodes in the applied membership, in the newest reported one, and in the list given for a join.
     pub(in crate::raft) fn known_others(&self) -> BTreeSet<NodeId> {
         let mut all = self.configuration.all();
         if let Some(farewell) = self.lifecycle.farewell() {
@@ -117,15 +117,15 @@ impl Group {
         all
     }
 
-    /// Whether this replica is no member by its own word.
+    /// Whether this replica is joining or quarantined, or is missing from its own configuration.
     fn is_stranger(&self) -> bool {
         self.is_joining() || !self.configuration.contains(self.node)
     }
 
-    /// Tells the asker of its removal, or the commit index of a voter without a leader. The response waits for the disk.
+    /// Sends a removal notice to a non-member. A voter without a leader sends a member its commit index.
     pub(in crate::raft) fn on_membership_request(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
-            leader.reads.forget_echo(from); // it may be the last call of a failed node
+            leader.reads.forget_echo(from); // The message may be the final `WakeUp` of a node that has failed.
         }
         if !self.configuration.contains(from) {
             self.send_report(from, Rpc::RemovalNotice);
@@ -134,7 +134,7 @@ impl Group {
         }
     }
 
-    /// Sends this replica's membership and history as a message of this kind, once they are durable. A joining replica has none.
+    /// Sends this replica's membership and history in a message of this kind, once they are durable. A joining replica sends nothing.
     pub(in crate::raft) fn send_report(&mut self, to: NodeId, kind: fn(Report) -> Rpc) {
         if self.is_joining() {
             return;
@@ -142,13 +142,13 @@ impl Group {
         self.promise(to, kind(self.report(self.account())));
     }
 
-    /// Tells the transport where the members of a told membership are reached.
+    /// Passes the addresses in a peer's membership to the transport.
     pub(in crate::raft) fn learn_addresses(&mut self, told: &Membership) {
         let addresses = told.addresses().map(|(id, address)| (id, address.clone()));
         self.effects().learned.extend(addresses);
     }
 
-    /// A member has applied a configuration without us, and everything up to `applied`.
+    /// Handles a peer's membership at its `applied` index. The report counts as a removal notice if it is current and lacks this replica.
     pub(in crate::raft) fn on_removed(
         &mut self,
         from: NodeId,
@@ -159,13 +159,13 @@ impl Group {
     ) {
         let is_known = self.leader == Some(from) || self.known_others().contains(&from);
         if !is_known && !self.was_founded_before(membership) {
-            return; // it was not asked: a stranger could name a membership in which it alone is the quorum
+            return; // An unknown sender could report a membership in which it alone is the quorum.
         }
-        // A wiped replica has nothing to lose, and may have its term from a recovery that has failed.
+        // A wiped replica has no data to lose, and its term may come from a quorum recovery that has failed.
         let is_wiped =
             self.log.last() == Index::ZERO && membership.disowns(self.node, self.incarnation);
         if epoch(term) < epoch(self.term()) && !is_wiped {
-            return; // a recovery has left the sender out, and may have undone its changes
+            return; // A quorum recovery has excluded the sender, and may have undone its changes.
         }
         if self.joins_as_witness() && self.awaits_barrier() {
             self.hear_of(membership.configuration().all());
@@ -180,10 +180,10 @@ impl Group {
         let is_group = !configuration.voters.is_empty() && membership.index <= applied;
         let is_disowned = membership.disowns(self.node, self.incarnation);
         let is_without_us = is_group && (is_disowned || !configuration.contains(self.node));
-        // A caller's Join turns out to be the return of a wiped member. Such a replica holds nothing.
+        // The caller has asked to join, but the group still has an earlier incarnation of this node. The new replica has no data.
         let is_return = is_disowned && self.is_joining() && !self.is_amnesiac();
         let comes_back = self.wants_to_join() && !self.is_lost() && !is_return;
-        // The sender may not know that we have come.
+        // The sender may not have applied this replica's addition yet.
         let is_behind = self.is_joining() && !is_return && Some(applied) < self.lifecycle.told();
         if is_old || is_behind || !is_without_us || comes_back || self.may_have_forgotten(applied) {
             return;
@@ -194,10 +194,10 @@ impl Group {
         let last_change = if is_readable {
             self.log.last_conf_change()
         } else {
-            self.log.last() // any entry may be one
+            self.log.last() // Any unreadable entry may be a change.
         };
         if needs_kinds || last_change > applied {
-            return; // it asks again
+            return; // The replica repeats its request later.
         }
         self.learn_addresses(membership);
         let farewell = self.lifecycle.farewell_mut();
@@ -215,15 +215,19 @@ impl Group {
         self.maybe_go();
     }
 
-    /// Whether a recovery separates this log from the members that have told of its removal. They may lack its entries.
+    /// Whether this replica is an outcast: a [quorum recovery](super::recovery) separates its log from the senders of the notices.
+    ///
+    /// These members may lack some of its entries.
     pub(crate) fn is_cast_out(&self) -> bool {
         let differs = |told: &Farewell| epoch(told.term) != epoch(self.log.last_term());
         let farewell = self.lifecycle.farewell().filter(|told| told.has_begun());
         !self.is_joining() && !self.is_lost() && farewell.is_some_and(differs)
     }
 
-    /// Whether the quorum that goes on without this replica may lack some of its data. A removal that somebody has asked for
-    /// needs no further proof. An uncounted or rolled-back replica goes by its own decision, and does.
+    /// Whether the quorum that continues without this replica may lack some of its data.
+    ///
+    /// That is always possible after a quorum recovery. An ordinary removal needs no further proof. A quarantined replica, or one
+    /// whose [incarnation](super::incarnation) the group does not count, leaves on its own initiative and needs [`Coverage::Proven`].
     pub(crate) fn may_hold_last_copy(&self) -> bool {
         let Some(told) = self.lifecycle.farewell() else {
             return false;
@@ -255,19 +259,20 @@ impl Group {
 }
 
 impl Group {
-    /// A refused candidate has applied the changes up to `known`.
+    /// Sends the commit index to a refused candidate, if this replica has no vote and has applied a change after index `known`.
     pub(in crate::raft) fn tell_commit(&mut self, to: NodeId, known: Index) {
         if known < self.membership.index && !self.configuration.votes(self.node) {
             self.send_report(to, Rpc::CommitNotice);
         }
     }
 
-    /// Whether this replica votes, and has heard no leader for an election timeout.
+    /// Whether this replica is a voter that has had no leader for an election timeout.
     pub(in crate::raft) fn is_leaderless_voter(&self) -> bool {
         let is_leaderless = self.election.leaderless_ticks >= self.limits.election_ticks;
         is_leaderless && self.configuration.votes(self.node)
     }
 
+    /// Adopts a voter's commit index, if this log has the same entry there and may hold an unapplied configuration change.
     pub(in crate::raft) fn learn_commit(&mut self, from: NodeId, account: &Account) {
         let (index, term) = account.commit;
         let is_needed = self.log.commit() < index && self.log.may_hold_conf_change();
@@ -277,7 +282,7 @@ impl Group {
             return;
         }
         if matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_)) {
-            self.become_follower(self.term(), None); // no candidate has an unapplied change
+            self.become_follower(self.term(), None); // A candidate must have applied all committed changes.
         }
         self.log.commit_to(index);
     }

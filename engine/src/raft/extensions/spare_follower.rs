@@ -1,28 +1,29 @@
-//! Messages that no client waits for. The transport may delay them by some milliseconds, to share a frame and an fsync.
+//! The choice of messages that may be delayed, because no client waits for them.
 //!
-//! A leader of three voters needs one follower for a quorum, and the other one is *spare*. The needed follower is the one
-//! at which a client waits, or else the one that responded first the last time. A needed follower that becomes slower than
-//! the delay is overtaken by the spare one, and the two change places.
+//! The transport may delay such a message by some milliseconds, so that several share a network frame and an fsync.
+//!
+//! A leader of three voters needs one follower for a quorum, and the other follower is **spare**. The needed follower is the one at
+//! which a client waits, or else the one that last responded first. The two swap roles if the needed follower becomes so slow that
+//! the spare one responds first despite the delay.
+//!
+//! A needed follower with a waiting client is not replaced in this way. If it stalls, it delays up to five writes. It then lacks
+//! more than `MOST_LAG` committed entries, and no follower is spare.
 //!
 //! No safety rule depends on this choice, because Raft tolerates any delay.
-//!
-//! A needed follower at which a client waits is not replaced in this way. If it stalls, it delays up to five writes: it then
-//! lacks more than `MOST_LAG` committed entries, and no follower is spare.
-//!
-//! `docs/internals/architecture.md#the-spare-follower` says what the delay means for clients.
+//! `docs/internals/architecture.md#the-spare-follower` describes the effect on clients.
 
 use crate::raft::message::{AppendResponse, Message};
 use crate::raft::progress::{Progress, ProgressState};
 use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
-/// One in this many entries goes to both followers at once, which finds the faster one.
+/// One in this many entries is sent to both followers at once, to find the faster one.
 const RACE_ENTRIES: u64 = 32;
-/// A follower that lacks more committed entries is not relied on.
+/// The maximum number of committed entries that the needed follower may lack. No follower is spare beyond that.
 const MOST_LAG: u64 = 4;
 
 impl Group {
-    /// The spare follower for the messages that are composed next.
+    /// Returns the follower whose next messages may be delayed, if any.
     pub(in crate::raft) fn choose_spare(&self) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else {
             return None;
@@ -57,7 +58,7 @@ impl Group {
         (streams(needed) && streams(spare) && needed.is_near(commit, MOST_LAG)).then_some(*id)
     }
 
-    /// Whether a message of this turn may be delayed.
+    /// Whether the transport may delay this message, which the replica has just produced.
     pub(crate) fn may_defer(&self, to: NodeId, message: &Message) -> bool {
         match (&self.role, message) {
             (Role::Leader(leader), Message::AppendEntries { .. }) => leader.spare == Some(to),
