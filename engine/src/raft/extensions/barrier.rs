@@ -30,15 +30,15 @@
 //! before it asks to join. Each quorum may depend on the witness from then on, so the group might be unable to confirm another
 //! barrier after a restart. Any other joining replica keeps its barrier in memory, and requests a new one after a restart.
 //!
-//! A quarantined replica, which may have lost votes or entries, gets a barrier in the same way. It never votes, and uses the barrier
-//! only to recognize outdated removal notices ([`super::quarantine`]).
+//! A quarantined replica, which may have lost votes or entries, gets a barrier in the same way. It never votes, and uses the
+//! barrier only to recognize outdated removal notices ([`super::quarantine`]).
 //!
 //! # A barrier without a quorum
 //!
-//! A group that grows directly from one voter to two has no quorum without the new voter, so it cannot confirm that voter's barrier.
-//! The first voter is part of each quorum, however, so no change can have been committed without it. That voter therefore returns
-//! the index of its configuration as the barrier, whether or not it leads. A leader refuses any other change after which each quorum
-//! would need a replica without a barrier.
+//! A group that grows directly from one voter to two has no quorum without the new voter, so it cannot confirm that voter's
+//! barrier. The first voter is part of each quorum, however, so no change can have been committed without it. That voter therefore
+//! returns the index of its configuration as the barrier, whether or not it leads. A leader refuses any other change after which
+//! each quorum would need a replica without a barrier.
 
 use crate::raft::effects::Snapshot;
 use crate::raft::lifecycle::Votes;
@@ -73,8 +73,8 @@ impl Barrier {
     /// Whether a snapshot includes the barrier's entry, or is from a later term. A quorum recovery may have discarded the entry.
     ///
     /// A snapshot that reaches the index needs no minimum term. A barrier without a quorum has the term of its sender's last
-    /// committed entry, which may be a later entry. The sender can lose that commit index in a crash, and could not commit the entry
-    /// again without this replica.
+    /// committed entry, which may be a later entry. The sender can lose that commit index in a crash, and could not commit the
+    /// entry again without this replica.
     pub(in crate::raft) fn is_covered_by(&self, snapshot: &Snapshot) -> bool {
         let is_covered = |(term, index)| snapshot.index >= index || snapshot.term > term;
         self.entry.is_some_and(is_covered)
@@ -99,8 +99,8 @@ impl Configuration {
         joint_vote(self.halves(), |id| Some(counts(id))) == VoteResult::Won
     }
 
-    /// Whether each quorum includes this node. Only the outgoing half of a joint configuration counts, because a candidate may still
-    /// use the previous configuration.
+    /// Whether each quorum includes this node. Only the outgoing half of a joint configuration counts, because a candidate may
+    /// still use the previous configuration.
     pub(in crate::raft) fn needs(&self, node: NodeId) -> bool {
         let half = if self.is_joint() {
             &self.outgoing
@@ -251,7 +251,8 @@ impl Group {
     /// A change of the voters must meet three conditions:
     ///
     /// - A quorum of the present voters needs no barrier, because a pending change can prevent barriers without a quorum.
-    /// - A voter of `next` with data has the log. A leader would otherwise send the witnesses no entries, and could confirm no read.
+    /// - A voter of `next` with data has the log. A leader would otherwise send the witnesses no entries, and could confirm no
+    ///   read.
     /// - A quorum of `next` needs no barrier, or else that voter is part of each quorum of `next`.
     pub(in crate::raft) fn keeps_barriers_in_reach(&self, next: &Configuration) -> bool {
         let can_decide = |it: &Configuration| it.has_quorum_of(|id| self.can_vote(id, it));

@@ -1,18 +1,21 @@
-//! A replica that has met another history of its group ([`super::lineage`]).
+//! A replica that has found another history of its group.
 //!
-//! A peer with another history is a **rival**. The replica ignores its messages, and asks for its account again in each election
-//! timeout. Nothing of this is stored, and the replica still votes within its own history. That history therefore serves again
-//! as soon as a quorum of its volumes is back.
+//! A second history arises when a group is bootstrapped twice, or restored from old disks. Replicas detect it by comparing
+//! **accounts**, which summarize their logs ([`super::lineage`]).
 //!
-//! Some evidence needs a leader, whose uncommitted entries count too. That evidence outlasts the leadership until one side has
+//! A peer with another history is a **rival**. The replica ignores a rival's messages, and requests its account again in each
+//! election timeout. The conflict is not stored, and the replica still votes within its own history. That history therefore serves
+//! again as soon as a quorum of its disks is back.
+//!
+//! An uncommitted entry is evidence of a conflict only in a leader's log. That evidence outlasts the leadership, until one side has
 //! a leader again.
 //!
 //! | The replica | When |
 //! |---|---|
-//! | Serves on | Its own history has a leader. |
+//! | Keeps serving | Its own history has a leader. |
 //! | Stops serving | It has no leader, and no quorum can elect one without the rivals, or none has for some time. |
 //! | Does not lead | The other history has this node as a member, and has a quorum or is the older one. |
-//! | Gives way | It has stopped, the rivals are a quorum, and its log has no command of a client. |
+//! | Rejoins in the other history | It has stopped serving, the rivals are a quorum, and its log has no client command. |
 
 use std::collections::BTreeMap;
 
@@ -27,21 +30,22 @@ use crate::raft::rpc::{Rpc, Sender};
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
-/// Election timeouts for which a rival's last account counts.
+/// Election timeouts without an account after which a rival is dropped.
 const RIVAL_TIMEOUTS: u32 = 5;
-/// Election timeouts without a leader after which a replica blames its rivals.
+/// Election timeouts without a leader after which a replica with rivals stops serving.
 const LEADERLESS_TIMEOUTS: u32 = 3;
-/// Bytes that are read at once in the search for a client's command.
+/// The bytes of the log that one step of the search for a client command reads.
 const SEARCH_BYTES: usize = 16 << 10;
 
-/// See the module's documentation.
+/// A replica's rivals, and the state of the search for client commands in its own log.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Conflict {
     rivals: BTreeMap<NodeId, Rival>,
-    /// Ticks until the next questions.
+    /// Ticks until the replica requests the accounts again.
     wait: u32,
-    /// The log has no client's command up to this entry.
+    /// The log has no client command up to this entry.
     searched: (Index, Term),
+    /// Whether the log has a client command, or may have one in compacted or unreadable entries.
     has_data: bool,
 }
 
@@ -51,12 +55,12 @@ struct Rival {
     membership: Membership,
     /// Ticks since its last account.
     age: u32,
-    /// The term in which its append has contradicted a committed entry.
+    /// The term in which the rival's append has contradicted a committed entry.
     contradicted_in: Option<Term>,
 }
 
 impl Conflict {
-    /// A membership that a quorum of its own voters has told.
+    /// Returns a rival membership that a quorum of its own voters has reported, if any.
     fn rival_quorum(&self) -> Option<&Membership> {
         let mut memberships = self.rivals.values().map(|rival| &rival.membership);
         memberships.find(|told| {
@@ -68,7 +72,7 @@ impl Conflict {
 }
 
 impl Group {
-    /// Whether the replica serves nothing because of its rivals.
+    /// Whether the replica has stopped serving because of its rivals.
     pub(crate) fn is_in_conflict(&self) -> bool {
         let Some(conflict) = &self.history.conflict else {
             return false;
@@ -80,48 +84,51 @@ impl Group {
         self.leader.is_none() && (is_outvoted || is_overdue || self.defers_to_rivals())
     }
 
-    /// The nodes of the rivals.
+    /// Returns the node ids of the rivals.
     pub(crate) fn rivals(&self) -> Vec<NodeId> {
         let conflict = self.history.conflict.iter();
         conflict.flat_map(|it| it.rivals.keys().copied()).collect()
     }
 
-    /// The newest membership of a rival.
+    /// Returns the newest membership that a rival has reported.
     pub(crate) fn rival_membership(&self) -> Option<&Membership> {
         let rivals = self.history.conflict.as_ref()?.rivals.values();
         let memberships = rivals.map(|rival| &rival.membership);
         memberships.max_by_key(|told| told.index)
     }
 
-    /// Whether the log of a replica with rivals is known to have no client's command.
+    /// Whether the log is known to have no client command.
     fn is_blank(&self, conflict: &Conflict) -> bool {
         let end = (self.log.last(), self.log.last_term());
-        // A quarantined replica has its data in its state alone.
+        // A quarantined replica may have lost its log, and still have data in its state machine.
         !conflict.has_data && conflict.searched == end && !self.is_lost()
     }
 
-    /// Whether the replica has no client data, and a rival has recorded another volume of its node.
+    /// Whether the replica has no client data, and a rival has recorded another incarnation (data directory) of its node.
     pub(crate) fn is_wiped_to_rivals(&self) -> bool {
         let disowns = |it: &Rival| it.membership.disowns(self.node, self.incarnation);
         let conflict = self.history.conflict.as_ref();
         conflict.is_some_and(|it| self.is_blank(it) && it.rivals.values().any(disowns))
     }
 
-    /// The membership of the history to which this replica gives way.
+    /// Returns the membership of the other history, if this replica should be deleted and join that history.
     pub(crate) fn gives_way_to(&self) -> Option<&Membership> {
         let conflict = self.history.conflict.as_ref()?;
         let told = conflict.rival_quorum();
         told.filter(|_| self.is_blank(conflict) && self.is_in_conflict())
     }
 
-    /// Whether the replica must not lead. Otherwise: 1. one node founds a group, and two join; 2. it is wiped or rolled back,
-    /// and leads the group alone again; 3. both histories have a quorum, and take writes.
+    /// Whether the replica must not lead, because the other history takes precedence. Otherwise:
+    ///
+    /// 1. One node creates a group, and two more join.
+    /// 2. The first node is wiped or rolled back, and leads the group alone again.
+    /// 3. Both histories have a quorum, and accept writes.
     pub(in crate::raft) fn defers_to_rivals(&self) -> bool {
         let Some(conflict) = &self.history.conflict else {
             return false;
         };
         let own = &*self.membership;
-        // This history still has its founders, and has never counted the rival. The rival's history has counted this node.
+        // This history still has its initial members, and has never recorded the rival. The rival's history has recorded this node.
         let is_ahead = |node: &NodeId, told: &Membership| {
             told.incarnations.contains_key(&self.node)
                 && !own.incarnations.contains_key(node)
@@ -145,17 +152,24 @@ impl Group {
         rival.filter(|rival| rival.incarnation == sender.incarnation)
     }
 
-    /// Whether the sender is a rival, this replica has no leader, and the sender is none. The log that would win an election
-    /// then counts as a leader's. Otherwise: 1. a leader meets a replica whose committed entries it lacks, and steps down;
-    /// 2. its log now looks like that of any deposed leader, so both forget the conflict; 3. it is elected again.
+    /// Whether the sender is a rival that does not lead, and this replica has no leader either.
+    ///
+    /// The log that would win an election then counts as a leader's. Otherwise:
+    ///
+    /// 1. A leader finds a replica whose committed entries it lacks, and steps down.
+    /// 2. Its log now looks like that of any deposed leader, so both replicas drop the conflict.
+    /// 3. It is elected again.
     pub(in crate::raft) fn awaits_election_beside(&self, sender: Sender, theirs: &Account) -> bool {
         self.is_rival(sender) && self.leader.is_none() && !theirs.leads
     }
 
     /// Whether the sender is still in the term of its contradicting append, or would win this replica's vote with that log.
     ///
-    /// Later entries do not end the conflict, unless the sender has committed as much as this replica. Otherwise: 1. two rivals
-    /// lead by turns; 2. each gives the other a later entry; 3. this replica elects them without end.
+    /// Later entries do not end the conflict, unless the sender has committed as much as this replica. Otherwise:
+    ///
+    /// 1. Two rivals lead in turn.
+    /// 2. Each gives the other a later entry.
+    /// 3. This replica keeps electing them.
     pub(in crate::raft) fn has_contradicted(&self, sender: Sender, theirs: &Account) -> bool {
         let Some(term) = self.rival(sender).and_then(|rival| rival.contradicted_in) else {
             return false;
@@ -166,8 +180,9 @@ impl Group {
         term == sender.term || (has_same_log && would_win)
     }
 
+    /// Records the sender as a rival. The replica stops following it, and steps down if the other history takes precedence.
     pub(in crate::raft) fn on_rival(&mut self, sender: Sender, membership: Membership) {
-        // A stranger could name a membership in which it alone is the quorum.
+        // An unrelated node could report a membership in which it alone is the quorum.
         let is_related = self.configuration.contains(sender.node)
             || self.leader == Some(sender.node)
             || (self.limits.joins == crate::raft::Joins::Open
@@ -195,7 +210,7 @@ impl Group {
         }
     }
 
-    /// The leader's append contradicts a committed entry, although the lineages did not reach back far enough to show it.
+    /// Records a leader as a rival because its append contradicts a committed entry. The accounts did not show that conflict.
     pub(in crate::raft) fn on_contradiction(&mut self, node: NodeId) {
         let Some(incarnation) = self.incarnation_of(node) else {
             tracing::error!(group = %self.id, %node, "an append against a committed entry: ignored");
@@ -249,7 +264,9 @@ impl Group {
         }
     }
 
-    /// Reads on in the log of a replica in conflict, until it finds a client's command. A compacted entry counts as one.
+    /// Continues the search for a client command in the log of a replica with rivals. A compacted entry counts as one.
+    ///
+    /// `is_upkeep` identifies the commands that hold no client data.
     pub(crate) fn search_for_data(
         &mut self,
         source: &mut dyn Source,
@@ -277,7 +294,9 @@ impl Group {
     }
 }
 
-/// A witness stores no payload, but its history needs its vote.
+/// Whether the block has a client command.
+///
+/// Each command counts on a witness, which votes but stores no payloads. Its history still needs its vote.
 fn has_command(block: &Block, is_upkeep: &dyn Fn(&Bytes) -> bool) -> bool {
     let mut commands = block.entries().filter(|it| it.kind == EntryKind::Normal);
     commands.any(|entry| {

@@ -1,16 +1,19 @@
-//! Which form of commands a group uses: a version that rises only when all members that apply commands know it.
+//! The command format of a group: a version number that makes rolling upgrades safe.
 //!
-//! A version of a node brings new commands, or new forms of old ones, under a higher number
-//! ([`crate::config::Config::command_format`]). Each member has its own number logged, as a change of the
-//! configuration, when the group has another one for it. The least of all is the group's ([`Formats::in_force`]), and
-//! who proposes uses no newer one. Else: 1. one node of three is upgraded, leads, and logs a new command; 2. the
-//! others do not know it and must not skip it: nobody is left to answer, or to commit.
+//! A release that adds or changes state machine commands has a higher format ([`crate::config::Config::command_format`]). Each
+//! member announces its format with a configuration change, whenever the group has recorded a different one for it. The group's
+//! format is the minimum over the members that apply commands ([`Formats::in_force`]). Proposals must use no newer one. Otherwise:
 //!
-//! Nodes may be upgraded one after the other, and back again, as long as one has the old version. When all have had
-//! the new one, its commands may be in the log: the number never falls, and an older node waits at the first of them.
+//! 1. One node of three is upgraded, becomes the leader, and appends a new command.
+//! 2. The other two can neither apply nor skip that command, so they halt.
+//! 3. The group depends on the one upgraded node.
 //!
-//! A group also knows the format in which it was founded, so that a new version can treat new groups differently. That number
-//! is stored and sent in the upper half of the others, where versions without it keep it unchanged.
+//! Nodes may be upgraded one at a time, and downgraded again as long as one member still has the old release. Once all have
+//! announced the new format, its commands may be in the log. The group's format therefore never decreases, and an older node halts
+//! at the first such command.
+//!
+//! A group also records the format in which it was created, so that a new release can treat new groups differently. That number is
+//! stored and sent in the upper 16 bits of a format number, which releases without this feature preserve.
 
 use std::collections::BTreeMap;
 
@@ -21,13 +24,13 @@ use crate::raft::membership::{MemberRole, Membership};
 use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
-/// The form of commands that every version knows.
+/// The command format that every release supports.
 pub const FIRST_FORMAT: u32 = 1;
 
 /// The bits of a stored number that hold a format.
 const FORMAT_BITS: u32 = 16;
 
-/// A format, and the format of the founders, as one number.
+/// Packs a format, and the format in which the group was created, into one number.
 fn pack(format: u32, founded_in: u32) -> u32 {
     format | founded_in << FORMAT_BITS
 }
@@ -36,21 +39,23 @@ fn unpack(number: u32) -> (u32, u32) {
     (number % (1 << FORMAT_BITS), number >> FORMAT_BITS)
 }
 
-/// What a group knows of the forms of commands.
+/// The command formats of a group and of its members. A format is the version number of the state machine's commands.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Formats {
-    /// Above [`FIRST_FORMAT`]; zero stands for that. Packed with [`Self::founded_in`].
+    /// The group's format, packed with [`Self::founded_in`]. Zero means [`FIRST_FORMAT`].
     pub(in crate::raft) risen_to: u32,
-    /// The newest that members know, of those that know more than the first.
+    /// The newest format that each member supports. Members with only [`FIRST_FORMAT`] are omitted.
     pub(in crate::raft) known: BTreeMap<NodeId, u32>,
-    /// The founding call. [`Membership`] itself was released without private fields.
+    /// Identifies the bootstrap call. The field is here because the released [`Membership`] cannot gain a private field.
     pub(in crate::raft) founders: Founders,
-    /// Empty in a membership that is in use.
+    /// The history that is attached to a stored or sent membership. It is empty in a membership that is in use.
     pub(crate) account: Attached,
 }
 
 impl Formats {
-    /// Those of a group that begins on a node with this format. They permit no command: another founder may be older.
+    /// Returns the formats of a group that is created on a node with this format.
+    ///
+    /// The format in force is still [`FIRST_FORMAT`], because another initial member may run an older release.
     pub fn founding(format: u32) -> Self {
         Self {
             risen_to: pack(0, format),
@@ -58,25 +63,25 @@ impl Formats {
         }
     }
 
-    /// The format that all founders had, if they were given [`Self::founding`]; otherwise zero.
+    /// Returns the format in which the group was created, or zero unless all initial members used [`Self::founding`].
     ///
-    /// Founders that differ agree on the lowest number once each has told its format.
+    /// Initial members with different formats agree on the lowest one, once each has announced its own.
     pub fn founded_in(&self) -> u32 {
         unpack(self.risen_to).1
     }
 
-    /// The newest form that may be proposed.
+    /// Returns the newest format that proposals may use.
     pub fn in_force(&self) -> u32 {
         unpack(self.risen_to).0.max(FIRST_FORMAT)
     }
 
-    /// The newest form that a member has said to know.
+    /// Returns the newest format that this member has announced, or [`FIRST_FORMAT`] if it has announced none.
     pub fn of(&self, node: NodeId) -> u32 {
         let known = self.known.get(&node);
         known.map_or(FIRST_FORMAT, |&number| unpack(number).0)
     }
 
-    /// After some members have told theirs, in a membership of which these `apply` commands.
+    /// Returns the formats after the announcements in `told`. `apply` lists the members that apply commands.
     pub(in crate::raft) fn changed(
         &self,
         told: &BTreeMap<NodeId, u32>,
@@ -89,7 +94,7 @@ impl Formats {
         if least > FIRST_FORMAT {
             risen_to = risen_to.max(least);
         }
-        // A member that was rolled back knows nothing of the founders.
+        // A member that was downgraded to the first format does not know the format in which the group was created.
         let claims = told.values().map(|&number| unpack(number));
         let claims = claims.filter(|(format, _)| *format > FIRST_FORMAT);
         let founded_in = claims.fold(founded_in, |least, (_, claim)| least.min(claim));
@@ -106,9 +111,9 @@ impl Formats {
 }
 
 impl Membership {
-    /// The newest form that stops no voter: [`Formats::in_force`], or less while a voter runs an older version.
+    /// Returns the newest format that halts no voter: [`Formats::in_force`], or less while a voter runs an older release.
     ///
-    /// A learner does not count: it tells its format only when it has caught up.
+    /// A learner does not count, because it announces its format only when it has caught up.
     pub fn usable_format(&self) -> u32 {
         let voters = self
             .members
@@ -130,14 +135,14 @@ pub(in crate::raft) struct NodeFormat {
 }
 
 impl Group {
-    /// Whether the group has to be told which form of commands this node knows.
+    /// Whether this replica must announce its format, because the group has recorded a different one.
     pub(in crate::raft) fn has_news_of_format(&self) -> bool {
         if self.membership.formats.of(self.node) == self.format.supported {
             return false;
         }
         let applies = self.configuration.may_lead(self.node)
             || self.configuration.learners.contains(&self.node);
-        // Only one change is logged at a time, and the record of incarnations is the more urgent one.
+        // Only one change can be pending at a time, and the change that records the node's incarnation is more urgent.
         let is_recorded =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
         // A rejoining replica waits until it has its role. Its next incarnation can then tell it from a permanent learner.
@@ -146,8 +151,10 @@ impl Group {
         applies && is_recorded && !is_rejoining && !self.is_stateless()
     }
 
-    /// Has it logged which form of commands this node knows, if the group has another one for it. Asked again
-    /// until it is so: the request, or its entry, may be lost. Another change that overtakes it ends the wait.
+    /// Counts a tick, and announces this node's format if that is necessary.
+    ///
+    /// A follower repeats the announcement after an election timeout, because the request or its entry may be lost. It repeats it
+    /// sooner if another change overtakes it.
     pub(in crate::raft) fn tell_format(&mut self) {
         if !self.has_news_of_format() || self.is_joining() || self.configuration.is_joint() {
             self.format.retry_ticks = 0;
@@ -168,7 +175,7 @@ impl Group {
                 self.log_change(&change);
             }
         } else if let Some(leader) = self.leader {
-            let request = 0; // nobody waits for this number
+            let request = 0; // No caller waits for the response.
             self.format.retry_ticks = self.limits.election_ticks;
             self.forward_conf_change(leader, request, change);
         }
@@ -189,10 +196,10 @@ mod tests {
         for (told, members, in_force) in [
             (vec![(1, 2)], vec![1, 2, 3], 1),
             (vec![(2, 3)], vec![1, 2, 3], 1),
-            (vec![(1, 1)], vec![1, 2, 3], 1), // back again
+            (vec![(1, 1)], vec![1, 2, 3], 1), // node 1 is downgraded
             (vec![(3, 2)], vec![1, 2, 3], 1),
-            (vec![], vec![2, 3], 2),    // the last old one leaves
-            (vec![], vec![2, 3, 4], 2), // an old one joins, and waits
+            (vec![], vec![2, 3], 2),    // the last old node leaves
+            (vec![], vec![2, 3, 4], 2), // an old node joins
             (vec![(4, 3), (3, 3)], vec![2, 3, 4], 3),
             (vec![(2, 1)], vec![2, 3, 4], 3),
         ] {

@@ -1,13 +1,18 @@
-//! How a replica checks a peer's history ([`super::lineage`]) before it follows that peer.
+//! How a replica checks a peer's history before it follows that peer or votes for it.
 //!
-//! ```text
-//! a new leader ─ its account, then its first append ─▶ follower: compares, follows, stores the lineage
-//! an unchecked leader ─ any message ─▶ follower: holds it back, and asks
-//!                     ─ its account, and what this follower has acknowledged ─▶ the message is handled, or never
-//! ```
-//! A check holds for one term and one connection. A candidate is checked if the membership has not recorded its incarnation,
-//! or if its log ends in a term that the voter has been in without getting an entry.
-//! Responses need no check, because their senders have checked this replica.
+//! A group that was bootstrapped twice, or restored from old disks, has two histories that reuse indexes and terms. Raft's log
+//! matching cannot distinguish them. Each leader therefore draws a random **mark** for its term, and a log's marks are its
+//! **lineage**. Replicas compare **accounts**: summaries with the lineage and the last committed entry ([`super::lineage`]).
+//!
+//! - A new leader sends its account ahead of its first append. The follower compares it, follows, and stores the lineage.
+//! - A follower holds back the messages of an unchecked leader, and sends `HistoryRequest`. It handles them if the check passes.
+//!   The response also has the last index that the follower has acknowledged, which reveals a rollback of the follower's disk.
+//! - A voter checks a candidate whose [incarnation](super::incarnation) (the id of its data directory) is not recorded. It also
+//!   checks one whose log ends in a term that the voter has reached without getting an entry.
+//! - Responses need no check, because their senders have checked this replica.
+//!
+//! A check is valid for one term and one connection. A peer with another history is a **rival**, and is ignored
+//! ([`super::conflict`]).
 
 use std::sync::Arc;
 
@@ -24,18 +29,18 @@ use crate::raft::rpc::{Incoming, Report, Rpc, Sender};
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
-/// The messages that wait for accounts at most. A sender repeats the others.
+/// The maximum number of messages that wait for accounts. The oldest one is dropped, and its sender repeats it.
 const MOST_HELD: usize = 8;
-/// The largest payload that waits. Thousands of groups ask at once after a restart.
+/// The maximum payload of a waiting message. The limit is low, because thousands of groups run a check at once after a restart.
 const MOST_HELD_BYTES: usize = 1 << 10;
 
-/// What a replica knows of its own history, and of those of its peers.
+/// A replica's lineage, and the state of its checks of peers.
 #[derive(Debug)]
 pub(in crate::raft) struct History {
     pub(in crate::raft) lineage: Lineage,
-    /// The log's description of the replica is out of date.
+    /// Whether the replica's stored description is out of date.
     pub(in crate::raft) is_unsaved: bool,
-    /// Differs in each life of the replica. It numbers the questions, and seeds the marks.
+    /// A number that differs at each start of the replica. It is the nonce of its requests, and the seed of its marks.
     random: u64,
     /// The term and the incarnation in which the present leader was checked.
     checked: Option<(Term, u64)>,
@@ -44,28 +49,32 @@ pub(in crate::raft) struct History {
     export: Export,
 }
 
-/// The export that precedes contact with a peer whose lineage has [outgrown](Account::has_outgrown) this replica.
-/// Otherwise: 1. all nodes run on earlier copies of their volumes, under many leaders; 2. the original volumes return one at a
-/// time; 3. no mark shows the branch, so a snapshot replaces each of them.
+/// The state of the export, which saves the replica's state to a file when a peer's history can no longer be checked.
+///
+/// The replica ignores a peer that has [dropped the necessary marks](Account::has_outgrown) until the export is done. Otherwise:
+///
+/// 1. All nodes run on earlier copies of their disks, under many successive leaders.
+/// 2. The original disks return one at a time.
+/// 3. No mark shows that the histories differ, so a snapshot overwrites each original.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Export {
-    /// The core's driver does not respond to a request for an export.
+    /// The code that drives the core writes no exports.
     Disabled,
     Unneeded,
     Due,
-    /// The export counts until the replica has adopted a leader's lineage.
+    /// The export is written. It stays valid until the replica has adopted a leader's lineage.
     Done,
 }
 
-/// Checks that are under way.
+/// The checks that are in progress.
 #[derive(Debug, Default)]
 struct Pending {
     held: Vec<Incoming>,
     /// The peers that were asked in this tick, and have not responded.
     asked: Vec<NodeId>,
-    /// A leader that has passed its check, and is not followed yet. One of an earlier release has no lineage.
+    /// A leader that has passed its check and is not followed yet, and its lineage. A leader of an earlier release has none.
     passed: Option<(Sender, Option<Lineage>)>,
-    /// Ticks since the last question or account.
+    /// Ticks since the last request or account.
     age: u32,
 }
 
@@ -87,7 +96,7 @@ impl History {
         self.random
     }
 
-    /// Whether it needs ticks.
+    /// Whether a check or a conflict needs ticks.
     pub(in crate::raft) fn is_busy(&self) -> bool {
         self.pending.is_some() || self.conflict.is_some()
     }
@@ -118,7 +127,7 @@ fn is_from_candidate(rpc: &Rpc) -> bool {
 }
 
 impl Group {
-    /// The membership with the lineage and a joining witness's barrier, as the log stores it.
+    /// Returns the membership as the log stores it: with the lineage, and with a joining witness's [barrier](super::barrier).
     pub(crate) fn stored_membership(&self) -> Membership {
         let membership = self.membership().clone();
         let (term, index) = self.barrier_to_store().unwrap_or_default();
@@ -133,12 +142,14 @@ impl Group {
         membership.with_account(account)
     }
 
-    /// Whether the replica's description has to be stored with this turn's write.
+    /// Returns whether the replica's description must be stored with the next write, and clears that flag.
     pub(crate) fn take_unsaved(&mut self) -> bool {
         std::mem::take(&mut self.history.is_unsaved)
     }
 
-    /// A new leader has appended its first entry. Its account goes ahead of that entry, so an election takes no longer.
+    /// Draws the mark of a new leader, which has just appended its first entry.
+    ///
+    /// The account is sent ahead of that entry, so the check adds no round trip to an election.
     pub(in crate::raft) fn mark_term(&mut self) {
         if self.incarnation == 0 {
             return;
@@ -154,7 +165,7 @@ impl Group {
         self.announce_lineage(held.continued(mark, self.log.commit()));
     }
 
-    /// A leader drops old marks once all members have entries of its term. An absent member needs them to detect a branch.
+    /// Drops a leader's old marks once all members have an entry of its term. An absent member needs them to compare histories.
     pub(in crate::raft) fn prune_lineage(&mut self) {
         let matched = self.progress().map(|(_, peer)| peer.matched);
         let replicated = matched.fold(self.log.commit(), Index::min);
@@ -171,7 +182,7 @@ impl Group {
         }
     }
 
-    /// The driver promises to call [`Self::on_exported`] whenever [`Self::needs_export`] holds.
+    /// Enables exports. The caller must then call [`Self::on_exported`] whenever [`Self::needs_export`] holds.
     pub(crate) fn enable_exports(&mut self) {
         self.history.export = Export::Unneeded;
     }
@@ -181,7 +192,7 @@ impl Group {
         self.history.export == Export::Due
     }
 
-    /// The node has exported the state with all committed entries, or cannot export this replica at all.
+    /// Records that the node has exported the state with all committed entries, or cannot export this replica at all.
     pub(crate) fn on_exported(&mut self) {
         self.history.export = Export::Done;
     }
@@ -202,7 +213,7 @@ impl Group {
 
     fn needs_check(&self, sender: Sender, rpc: &Rpc) -> bool {
         if self.is_lost() {
-            return false; // it neither follows nor votes
+            return false; // A quarantined replica neither follows nor votes.
         }
         if is_from_leader(rpc) {
             return !self.has_passed(sender);
@@ -212,8 +223,10 @@ impl Group {
         };
         let is_recorded =
             self.membership.incarnations.get(&sender.node) == Some(&sender.incarnation);
-        // This replica may have refused to follow that term's leader. Otherwise: 1. it elects a candidate that lacks its
-        // committed entries; 2. it does not follow, so that leader steps down; 3. the leader's empty entry wins the next election.
+        // This replica may have refused to follow that term's leader, so it checks the candidate. Otherwise:
+        // 1. It elects a candidate that lacks its committed entries.
+        // 2. It refuses to follow, so that leader steps down.
+        // 3. The leader's empty entry wins it the next election too.
         let has_skipped_term =
             self.log.last_term() < request.last_term && request.last_term <= self.term();
         (!is_recorded || has_skipped_term) && self.evidence(&self.account()).is_bound()
@@ -227,10 +240,11 @@ impl Group {
         is_followed || passed.is_some_and(|(passed, _)| *passed == leader)
     }
 
+    /// Requests the sender's account, and keeps the message until it arrives. Snapshots and large appends are dropped.
     fn hold(&mut self, sender: Sender, rpc: Rpc) {
         self.ask_for_account(sender.node);
         let may_wait = match &rpc {
-            // The shard acts on a snapshot when it arrives.
+            // The caller of the core acts on a snapshot's file when it arrives, so the message cannot be handled later.
             Rpc::InstallSnapshot { .. } => false,
             Rpc::AppendEntries { blocks, .. } => blocks_bytes(blocks) <= MOST_HELD_BYTES,
             _ => true,
@@ -253,6 +267,7 @@ impl Group {
         self.send(peer, Rpc::HistoryRequest { nonce });
     }
 
+    /// Responds to a `HistoryRequest`. A sender that the group does not count gets the account in a removal notice.
     fn on_question(&mut self, sender: Sender, question: u64) {
         let peer = self.progress().find(|(id, _)| *id == sender.node);
         let peer = peer.filter(|_| self.incarnation_of(sender.node) == Some(sender.incarnation));
@@ -282,7 +297,7 @@ impl Group {
     pub(in crate::raft) fn report(&self, history: Account) -> Report {
         let mut membership = self.shared_membership();
         if self.is_joining() {
-            // A joining replica has its membership only from its caller. A membership without voters and records proves no removal.
+            // A joining replica has only its caller's membership. A copy without voters and incarnations cannot prove a removal.
             let mut members = membership.members.clone();
             for member in members.values_mut() {
                 member.role = MemberRole::Learner;
@@ -297,7 +312,7 @@ impl Group {
     }
 
     fn evidence<'a>(&'a self, account: &'a Account) -> Evidence<'a> {
-        // A removed replica follows its group from one told membership to the next.
+        // A removed replica also uses the incarnations in its removal notices, to recognize its group after further changes.
         let told = self
             .lifecycle
             .farewell()
@@ -329,6 +344,7 @@ impl Group {
         })
     }
 
+    /// Compares a peer's account with this replica's, and then handles or drops the messages that have waited for it.
     fn on_account(&mut self, sender: Sender, report: Report) {
         let (told, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
         let (mut own, mut theirs) = (self.account(), *report.history.unwrap_or_default());
@@ -341,7 +357,7 @@ impl Group {
             self.relation(&own, sender, &told, &theirs)
         };
         let mut held = self.take_held(sender);
-        // The survivors of a recovery count an outcast until they have removed it, but their leader sends it nothing.
+        // A replica that a quorum recovery has excluded stays in the membership until its removal, but the leader sends it nothing.
         let is_led = self.is_rival(sender) || held.iter().any(|it| is_from_leader(&it.rpc));
         let is_member = is_led && told.counts(self.node, self.incarnation);
         match relation {
@@ -382,10 +398,10 @@ impl Group {
         }
     }
 
-    /// A peer without a history of its own may have a wiped disk.
+    /// Handles a peer with a different first entry and no committed one. Its disk may have been wiped.
     ///
-    /// A candidate with a shorter log gets its refusal. This replica would otherwise not learn that candidate's term, and each
-    /// of its own campaigns could be a term behind.
+    /// Only vote requests with a shorter log are handled, and refused. This replica would otherwise not learn that candidate's
+    /// term, and each of its own campaigns could be a term behind.
     fn on_unproven(&mut self, sender: Sender, mut held: Vec<Incoming>) {
         self.forget_rival(sender.node);
         if self.membership.disowns(sender.node, sender.incarnation) {
@@ -396,15 +412,19 @@ impl Group {
         self.release(held);
     }
 
-    /// Whether an operator has chosen between two branches: a quorum recovery has left one of the two replicas out.
-    /// The logs decide, because an outcast can learn the survivors' term. `is_member`: the peer's history replicates to this node.
+    /// Whether the histories differ because a [quorum recovery](super::recovery) has excluded one of the two replicas.
+    ///
+    /// An operator has chosen between them then, so there is no conflict. The terms in the logs decide, because an excluded replica
+    /// can learn the survivors' current term. `is_member` says whether the peer's history replicates to this node.
     fn is_recovery_between(&self, peer: &Account, is_member: bool) -> bool {
         let (own, theirs) = (epoch(self.log.last_term()), epoch(peer.last_term()));
         own > theirs || (theirs > own && !is_member)
     }
 
-    /// Whether the leader of `term` has proved that this replica's disk went back. Only a response to this life's question
-    /// counts, and a log never shrinks within a term. A late or repeated account therefore proves nothing false.
+    /// Whether the leader of `term` has proved that this replica's disk was rolled back: the log lacks an acknowledged entry.
+    ///
+    /// Only a response with the current nonce counts, and a log never shrinks within a term. A delayed or duplicated account
+    /// therefore causes no false result.
     fn lacks_acknowledged(&self, term: Term, leader: &Account) -> bool {
         let is_fresh = leader.leads && leader.question == self.history.random;
         let mark = leader.lineage.mark_of(term);
@@ -414,7 +434,7 @@ impl Group {
         is_fresh && lacks && !self.is_joining()
     }
 
-    /// The peer runs an earlier release. It is trusted, unless it has another volume than this history has recorded.
+    /// Handles a peer of an earlier release, which has no account. It is trusted, unless it is a rival or an uncounted incarnation.
     fn on_no_account(&mut self, sender: Sender) {
         let held = self.take_held(sender);
         let is_replaced =
@@ -428,9 +448,11 @@ impl Group {
         self.release(held);
     }
 
-    /// A peer has responded, so its next message may cause another question at once. Otherwise: 1. a candidate's pre-vote
-    /// causes this tick's question; 2. its vote request comes in the same tick, and waits for an account that nobody asks for;
-    /// 3. each later campaign ends the same way, and the group has no leader.
+    /// Takes the waiting messages of a peer that has responded. Its next message may cause another request at once. Otherwise:
+    ///
+    /// 1. A candidate's pre-vote causes this tick's only request.
+    /// 2. Its vote request arrives in the same tick, and waits for an account that is never requested.
+    /// 3. Each later campaign ends the same way, and the group has no leader.
     fn take_held(&mut self, sender: Sender) -> Vec<Incoming> {
         let is_from = |it: &mut Incoming| {
             (it.sender.node, it.sender.incarnation) == (sender.node, sender.incarnation)
@@ -453,7 +475,7 @@ impl Group {
         }
     }
 
-    /// The replica follows this leader now. It takes the leader's lineage, if the check has just passed.
+    /// Adopts the lineage of the leader that the replica now follows, if that leader has just passed its check.
     pub(in crate::raft) fn adopt_history(&mut self, leader: NodeId) {
         let pending = self.history.pending.as_mut();
         let Some((sender, lineage)) = pending.and_then(|pending| pending.passed.take()) else {
@@ -475,7 +497,7 @@ impl Group {
         } else {
             let lineage = lineage.unwrap_or_default();
             if own.has_founding_of(&lineage) == Some(false) && self.log.last() > Index::ZERO {
-                // The logs conflict at entry 1 (Raft §5.3), and a stored founding always belongs to the stored entries.
+                // The logs conflict at entry 1 (Raft §5.3). They are truncated now, so that the stored lineage matches the entries.
                 self.log.seal();
                 self.log.truncate(Index(1));
                 self.on_cut(Index(1));
@@ -485,7 +507,7 @@ impl Group {
         self.history.set_lineage(lineage);
     }
 
-    /// The next connection of this node may come from another copy of its volume.
+    /// Discards the checks of a node whose connection has ended. Its next connection may come from another copy of its disk.
     pub(in crate::raft) fn forget_checks(&mut self, node: NodeId) {
         if self.leader == Some(node) {
             self.history.checked = None;

@@ -1,43 +1,44 @@
-//! Which life of a node's data is the member: a node that lost its disk must not vote with amnesia.
+//! Incarnations, which keep a node that has lost its disk from voting under its old id.
 //!
-//! 1. Of three, 2 and 3 acknowledge an entry of leader 2: it is committed.
-//! 2. Node 3 loses its disk, and somebody bootstraps the group there again.
-//! 3. Leader 2 is cut off, 1 asks for votes, and 3, which knows nothing, grants: the entry is lost.
+//! Raft assumes that a member keeps its votes and acknowledged entries. A wiped node breaks that assumption:
 //!
-//! So a node's data directory draws an incarnation when it is made, and each connection names it. A
-//! leader logs, as a change of the configuration, which incarnation of each member it has met. From
-//! then on every replica counts answers of that one only, and votes only for that one. The wiped node
-//! is told so, and joins the group again (`incarnation.rs`).
+//! 1. In a group of three, leader 2 and node 3 commit an entry.
+//! 2. Node 3 loses its disk, and the group is bootstrapped there again.
+//! 3. Leader 2 is partitioned away. Node 1 campaigns, and the empty node 3 votes for it. The entry is lost.
 //!
-//! A replica that lags behind may hold the old life for the member when the new one has long joined.
-//! So it follows any life of a leader with its own history (`history.rs`).
-//! And where a candidate has applied a newer
-//! configuration than the voter, the candidate's counts: configurations are committed in one order,
-//! and in a newer one it would know by itself that it is not the member, or who else is not.
+//! Each data directory therefore gets a random id when it is created: its **incarnation**. Each connection carries that id. A
+//! leader records the incarnation of each member with a configuration change. From then on, each replica counts only that
+//! incarnation's responses, and votes only for that incarnation.
 //!
-//! A hole is left, and stated: until a leader's change is applied, and for a replica that never heard
-//! of it, a node that is wiped and comes back under its id is taken for the one that it was.
-//! `docs/internals/membership.md` has the cases.
+//! A lagging replica may still have a node's old incarnation on record after the new one has joined. Two exceptions cover that:
 //!
-//! A heartbeat's commit index can rest on what an earlier incarnation has acknowledged. Until a replica has applied the record
-//! of its own incarnation, it therefore commits only as far as an append of the present term has matched its log
+//! - A replica follows another incarnation that leads in a later term than the record's, if it has the same
+//!   [history](super::history).
+//! - A candidate's configuration overrides the voter's if it is newer. Configurations are committed in one order, so the candidate
+//!   has the more recent record of both nodes.
+//!
+//! The protection has a known gap. A replica that has not applied the record yet accepts a wiped node as the original member.
+//! `docs/internals/membership.md` lists the cases.
+//!
+//! A heartbeat's commit index may be based on the acknowledgements of an earlier incarnation. Until a replica has applied the
+//! record of its own incarnation, it therefore commits only as far as an append of the current term has matched its log
 //! (`Group::trusted_end`).
 //!
 //! # Uncounted replicas
 //!
-//! A replica that its group does not count, because the group has recorded another [incarnation](super::incarnation) of its node.
+//! A replica is **uncounted** if its group has recorded another incarnation of its node. It recovers without an operator:
 //!
-//! ```text
-//! replica ─ a vote request, a response, a heartbeat, Join or AmIMember ─▶ any member that knows
-//! replica ◀─ Removed, with a membership that has the other incarnation ─ it stops voting and campaigning
-//! its log is empty, or a quorum has told it ─▶ the shard deletes it, and joins again (shard/rejoining.rs)
-//! ```
-//! Only a member of the same history is believed (`history.rs`).
-//! The message passes the checks of a removal (`removal.rs`), so a member that has missed the replica's return is not believed.
-//! Earlier releases ignore a `Removed` whose membership contains them.
+//! 1. The replica sends a member a message, such as a vote request, a response, a heartbeat, `Join` or `MembershipRequest`.
+//! 2. The member responds with a `RemovalNotice`, whose membership has the other incarnation.
+//! 3. The replica stops voting and campaigning.
+//! 4. Its node deletes it and joins again (`shard/rejoining.rs`). A replica with data first waits for the notices of a quorum.
+//!
+//! The replica accepts a notice only from a member with the same history. The notice must also pass the checks of
+//! [`super::removal`], so a member that has missed the replica's rejoin is ignored. Earlier releases ignore a notice whose
+//! membership contains their node.
 //!
 //! The replica's `Join` makes the leader remove the recorded incarnation, which may still be running. The leader therefore acts
-//! only on a repeated `Join`, and only if it has not heard that incarnation for an election timeout (`joining.rs`).
+//! only on a repeated `Join`, and only if that incarnation has not responded for an election timeout ([`super::joining`]).
 
 use crate::raft::Joins;
 use crate::raft::membership::{Member, MemberRole, Membership};
@@ -51,19 +52,19 @@ use crate::raft::message::VoteRequest;
 use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
-/// A node, and which life of its data.
+/// The identity of a node and of its data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
-    /// The node.
+    /// The node's id.
     pub node: NodeId,
-    /// What its data directory drew; 0: nobody asks, and nothing of this module happens.
+    /// The random id of the node's data directory, by which a group detects a wiped node. The value 0 disables that check.
     pub incarnation: u64,
-    /// The newest form of commands that it knows: see [`super::formats`].
+    /// The newest command format that the node supports. See [`Formats`](crate::raft::formats::Formats).
     pub format: u32,
 }
 
 impl Identity {
-    /// A node whose data has no lives to tell apart: for tests.
+    /// Returns an identity without an incarnation and with the first command format, for tests.
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
@@ -74,27 +75,29 @@ impl Identity {
 }
 
 impl Group {
-    /// Whether a message may be taken from this life of its sender. A leader remembers whom it has met
-    /// before the log says so.
+    /// Whether this message is accepted from the sender's incarnation. An uncounted sender may get a removal notice.
+    ///
+    /// A leader also notes the incarnations of responding peers, and enforces them before the log has recorded them.
     pub(in crate::raft) fn is_admitted(&mut self, sender: Sender, rpc: &Rpc) -> bool {
         let (from, incarnation) = (sender.node, sender.incarnation);
         let is_disowned = self.membership.disowns(from, incarnation);
         let is_trusted = match rpc {
-            // A joiner names the incarnation of its connection, and not 0 or that of its former life.
+            // A join request must have the incarnation of its connection, and not 0 or an earlier one.
             Rpc::Join(request) if request.node == from => {
                 if is_disowned {
                     self.send_report(from, Rpc::RemovalNotice);
                 }
                 return incarnation == 0 || request.incarnation == incarnation;
             }
-            // The question for a barrier confirms nothing. A quarantined replica believes no member without its response.
+            // A barrier request counts towards no quorum. A quarantined replica accepts no removal notice before it has its
+            // barrier.
             Rpc::BarrierRequest { .. } => {
                 if is_disowned {
                     self.send_report(from, Rpc::RemovalNotice);
                 }
                 return true;
             }
-            // Another incarnation of a member can lead only in a later term than the one that recorded this one.
+            // Another incarnation of a member can lead only in a later term than that of the applied membership.
             Rpc::AppendEntries { .. }
             | Rpc::Heartbeat { .. }
             | Rpc::Quiesce { .. }
@@ -153,7 +156,7 @@ impl Group {
         known.is_none_or(|known| known == incarnation)
     }
 
-    /// The incarnation of a member that the group has recorded, or that this leader has met.
+    /// Returns the incarnation of a member that the group has recorded, or else the one that has responded to this leader.
     pub(in crate::raft) fn incarnation_of(&self, node: NodeId) -> Option<u64> {
         let met = || match &self.role {
             Role::Leader(leader) => leader.met.get(&node),
@@ -166,34 +169,35 @@ impl Group {
             .copied()
     }
 
-    /// Whether this replica has a vote to give to this candidate: not by a configuration in which
-    /// another life of its data is the member, unless the candidate knows a newer one.
+    /// Whether this incarnation may vote. An uncounted replica votes only for a candidate with a newer configuration than it knows.
     pub(in crate::raft) fn has_vote_for(&self, request: VoteRequest) -> bool {
         let known = self.disowned_by().unwrap_or(&self.membership);
         !self.is_amnesiac() || request.configuration > known.index
     }
 
-    /// Whether the group knows that this life of our data is the member, as far as is applied here.
+    /// Whether the applied membership has recorded this node's current incarnation. It is always true without incarnations.
     pub(in crate::raft) fn is_confirmed(&self) -> bool {
         let known = self.membership.incarnations.get(&self.node);
         self.incarnation == 0 || known == Some(&self.incarnation)
     }
 
-    /// Whether the group knows another life of this node's data than this one, as far as is applied
-    /// here or was told.
+    /// Whether this replica is uncounted: the applied membership, or a peer's newer one, has another incarnation of this node.
     pub(in crate::raft) fn is_amnesiac(&self) -> bool {
         self.membership.disowns(self.node, self.incarnation) || self.disowned_by().is_some()
     }
 
-    /// Whether the group knows the life of each member, or nobody asks for it.
+    /// Whether the group has recorded the incarnation of each member. It is always true without incarnations.
     pub(in crate::raft) fn has_met_all(&self) -> bool {
         let known = &self.membership.incarnations;
         let mut members = self.membership.members.keys();
         self.incarnation == 0 || members.all(|id| known.contains_key(id))
     }
 
-    /// A change that adds a member also records its leader. Otherwise: 1. a sole founder's group grows within one tick;
-    /// 2. the founder returns to an earlier volume; 3. no rival has counted it, so it leads alone again.
+    /// Returns the change with this leader's incarnation, if it adds a member and that incarnation is not recorded yet. Otherwise:
+    ///
+    /// 1. A group with one initial member grows within its first tick.
+    /// 2. That member is restored from an earlier copy of its disk.
+    /// 3. The other members have no record of it, so it does not defer to them, and leads alone again.
     pub(in crate::raft) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
         let is_new = |it: &Change| !self.configuration.contains(it.node());
         let mut change = change.clone();
@@ -203,8 +207,9 @@ impl Group {
         change
     }
 
-    /// Logs which incarnations the leader has met that the configuration lacks: all at once when
-    /// everybody was met, or after an election timeout those that were.
+    /// Appends a change that records the missing incarnations.
+    ///
+    /// The leader does so as soon as it knows all of them. Until then, it records the known ones once in each election timeout.
     pub(in crate::raft) fn admit_members(&mut self) {
         let Role::Leader(leader) = &self.role else {
             return;
@@ -254,7 +259,7 @@ impl Group {
     }
 }
 
-/// Election timeouts between the questions of a replica that has a leader, but no recorded incarnation.
+/// Election timeouts between the membership requests of a replica that has a leader, but no recorded incarnation.
 const UNRECORDED_TIMEOUTS: u32 = 2;
 
 impl Membership {
@@ -263,7 +268,7 @@ impl Membership {
         self.addresses().any(|(id, _)| id == node) && !self.disowns(node, incarnation)
     }
 
-    /// Whether the recorded incarnation of `node` is another one.
+    /// Whether the recorded incarnation of `node` differs from this one.
     pub(in crate::raft) fn disowns(&self, node: NodeId, incarnation: u64) -> bool {
         let recorded = self.incarnations.get(&node);
         incarnation != 0 && recorded.is_some_and(|&recorded| recorded != incarnation)
@@ -271,15 +276,16 @@ impl Membership {
 }
 
 impl Group {
-    /// The newest membership that this replica was told, if that one does not count it.
+    /// Returns the newest membership that a peer has reported, if it has another incarnation of this node.
     pub(crate) fn disowned_by(&self) -> Option<&Membership> {
         let told = self.lifecycle.farewell()?.newest();
         let is_current = told.index >= self.membership.index;
         (is_current && told.disowns(self.node, self.incarnation)).then_some(told)
     }
 
-    /// The role and address with which an uncounted replica rejoins, once it may be deleted. A replica with data waits for
-    /// a quorum, because one member may lack them.
+    /// Returns the role and address with which an uncounted replica rejoins, once it may be deleted.
+    ///
+    /// A replica with data waits for the notices of a quorum, because a single member may lack that data.
     pub(crate) fn place_to_rejoin(&self) -> Option<Member> {
         let told = self.disowned_by()?;
         let has_data = self.log.last() > Index::ZERO || self.is_lost();
@@ -293,11 +299,11 @@ impl Group {
         let Some(named) = self.membership.members.get(&self.node) else {
             return Some(place);
         };
-        // The founding call may name an old address. Any other call names the present one.
+        // A repeated original bootstrap call may have an old address. Any other call has the current one.
         if self.membership.index == Index::ZERO && told.was_founded_without(&self.membership) {
             place.address = named.address.clone();
         }
-        // A learner without a format lost its disk on the way to its vote.
+        // A learner that has not announced its format lost its disk before its promotion.
         let is_unfinished =
             place.role == MemberRole::Learner && told.formats.of(self.node) < self.format.supported;
         if is_unfinished && named.role == MemberRole::Voter {
@@ -306,9 +312,9 @@ impl Group {
         Some(place)
     }
 
-    /// Whether a stranger's membership shows that an earlier incarnation got this replica's founding call.
+    /// Whether a non-member's membership shows that an earlier incarnation of this node got the same bootstrap call.
     ///
-    /// The other founders may all have been replaced since.
+    /// All other initial members may have been replaced since, so this replica may know no current member.
     pub(in crate::raft) fn was_founded_before(&self, told: &Membership) -> bool {
         self.log.last() == Index::ZERO
             && self.limits.joins == Joins::Open
@@ -316,14 +322,16 @@ impl Group {
             && told.disowns(self.node, self.incarnation)
     }
 
-    /// Ends a campaign or a leadership that began before the replica knew.
+    /// Ends a campaign or a leadership that began before the replica learned that it is uncounted.
     pub(in crate::raft) fn on_disowned(&mut self) {
         if !matches!(self.role, Role::Follower) {
             self.become_follower(self.hard_state.term, None);
         }
     }
 
-    /// Counts a tick, and returns whether the replica asks all members now. A leader of an earlier release tells nothing.
+    /// Counts a tick, and returns whether an uncounted or unrecorded replica must send membership requests now.
+    ///
+    /// The replica has to ask, because a leader of an earlier release sends no removal notice by itself.
     pub(in crate::raft) fn tick_doubt(&mut self) -> bool {
         let election = self.limits.election_ticks;
         let period = if self.disowned_by().is_some() {

@@ -24,13 +24,14 @@
 //! Three rules keep a delayed request from changing the membership:
 //!
 //! - A request to leave includes the index of its sender's configuration, so it cannot remove a node that has since rejoined.
-//! - The group records each member's incarnation, which is the id of its data directory ([`super::incarnation`]). The leader ignores
-//!   a request from another incarnation while the recorded one responds.
+//! - The group records each member's incarnation, which is the id of its data directory ([`super::incarnation`]). The leader
+//!   ignores a request from another incarnation while the recorded one responds.
 //! - A witness must ask twice. It votes as soon as it is added, so the leader needs evidence that it still runs.
 //!   For the same reason, it asks only when it has stored its barrier.
 //!
 //! A node that has left a group returns only by joining: it refuses to bootstrap that group id again. A witness may return as a
-//! member with data before its old replica is deleted. Its log has no payloads, so it gets the state from a peer (`shard/refill.rs`).
+//! member with data before its old replica is deleted. Its log has no payloads, so it gets the state from a peer
+//! (`shard/refill.rs`).
 
 use std::collections::BTreeSet;
 
@@ -177,7 +178,9 @@ impl Group {
         }
     }
 
-    /// Whether this is a new witness. The group does not respond to the questions of one whose former incarnation it counts.
+    /// Whether this replica is joining as a new witness.
+    ///
+    /// A node whose earlier incarnation is still a member is excluded: it must first have that incarnation removed.
     pub(in crate::raft) fn joins_as_witness(&self) -> bool {
         let role = self.wished_place().map(|place| place.role);
         role == Some(MemberRole::Witness) && self.is_joining() && !self.is_amnesiac()
@@ -434,7 +437,8 @@ impl Group {
 
     /// Lets the node's next request count as a repetition, however soon it follows.
     ///
-    /// This applies only to a node that replaces its former incarnation. The caller must have seen another group accept the new one.
+    /// This applies only to a node that replaces its former incarnation. The caller must have seen another group accept the new
+    /// one.
     pub(crate) fn waive_pause(&mut self, node: NodeId, incarnation: u64) {
         if self.membership.disowns(node, incarnation)
             && let Role::Leader(leader) = &mut self.role

@@ -1,40 +1,46 @@
-//! The identity of a history, and the comparison of two replicas' histories.
+//! The identity of a group's history, and the comparison of two replicas' histories.
 //!
-//! Raft assumes that an index and a term name one entry (Raft §5.3). A second founding of a group breaks that assumption, and
-//! so does a majority that returns to earlier disks: both use indexes and terms a second time. Each leader therefore draws a
-//! random **mark** for its term. A replica's **lineage** has the mark of the group's first entry, and those of the latest terms.
+//! Raft assumes that an index and a term identify one entry (Raft §5.3). Two mistakes break that assumption, because they reuse
+//! indexes and terms:
+//!
+//! - A second **founding**: the group is bootstrapped again on empty disks.
+//! - A **branch**: a majority is restored from earlier copies of its disks, and accepts new writes.
+//!
+//! Each leader therefore draws a random **mark** for its term. A replica's **lineage** has the mark of the group's first entry, and
+//! those of the latest terms. Replicas exchange their lineages in an [`Account`] ([`super::history`]).
 //!
 //! ```text
 //!                  term 1: a7 ── term 2: 3c ── term 4: 91      the original history
 //!                            └── term 2: e0                    a branch: the same founding, another leader of term 2
 //!                  term 1: 55                                  a second founding
 //! ```
-//! A missing mark proves nothing, because earlier releases draw and store none. Without marks in common, the recorded
-//! incarnations tell foundings apart: two foundings on different volumes share none.
+//! A missing mark proves nothing, because earlier releases neither draw nor store marks. Replicas without a common mark compare
+//! their recorded [incarnations](super::incarnation), the ids of the members' data directories. Two foundings on different disks
+//! share none.
 
 use std::collections::BTreeSet;
 
 use crate::raft::log::RaftLog;
 use crate::types::{Index, NodeId, Term};
 
-/// The marks that a lineage retains although all members have their entries. Release 0.4.0 reads only this many.
+/// The number of marks that remain when a lineage is pruned. Release 0.4.0 reads only this many.
 pub(crate) const RETAINED_MARKS: usize = 16;
-/// The marks that a lineage retains for an absent member.
+/// The maximum number of marks. A lineage grows to this size while a member is absent.
 pub(crate) const MAX_MARKS: usize = 256;
 
-/// One leadership.
+/// The identity of one leader's term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub term: Term,
-    /// The leader's first entry.
+    /// The index of the leader's first entry.
     pub first: Index,
-    /// The term of the entry before it. The log has no term in between, although a lineage may lack marks.
+    /// The term of the entry before `first`. The log has no term in between, even if the lineage lacks marks.
     pub previous: Term,
     pub random: u32,
 }
 
 impl Mark {
-    /// Whether a log with this mark cannot have such an entry. Terms in a log never fall.
+    /// Whether a log with this mark cannot have an entry with this index and term. Terms in a log never decrease.
     fn rules_out(self, index: Index, term: Term) -> bool {
         if index < self.first {
             term > self.previous
@@ -47,14 +53,14 @@ impl Mark {
 /// The marks of one log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Lineage {
-    /// The random number of the leader that wrote entry 1. An imported group and one of an earlier release have none.
+    /// The random number of the leader that wrote entry 1. An imported group has none, nor has one that an earlier release created.
     pub founding: Option<u32>,
-    /// By rising term.
+    /// The marks, in ascending order of term.
     pub marks: Box<[Mark]>,
 }
 
 impl Lineage {
-    /// The part that is known to describe this log. A follower stores its leader's lineage before it has the entries.
+    /// Returns the part that is known to describe `log`. A follower stores its leader's lineage before it has all the entries.
     pub(in crate::raft) fn within(&self, log: &RaftLog) -> Self {
         let committed = log.term(log.commit()).and_then(|term| self.mark_of(term));
         let is_held = |mark: &&Mark| {
@@ -67,10 +73,13 @@ impl Lineage {
         }
     }
 
-    /// This lineage, continued by a new leader with this commit index.
+    /// Returns this lineage with the mark of a new leader, whose commit index is `commit`.
     ///
-    /// A full lineage whose newer half is uncommitted drops its newest mark, and not its oldest. Otherwise: 1. a replica in conflict
-    /// wins elections, and steps down each time; 2. their marks displace those that show the conflict; 3. a rival follows it.
+    /// A full lineage drops its oldest mark, or its newest one if its newer half is uncommitted. Otherwise:
+    ///
+    /// 1. A replica that conflicts with another history wins many elections, and steps down each time.
+    /// 2. The marks of these terms displace those that show the conflict.
+    /// 3. A replica of the other history follows it.
     pub(in crate::raft) fn continued(&self, mark: Mark, commit: Index) -> Self {
         let mut marks = self.marks.to_vec();
         if marks.len() >= MAX_MARKS {
@@ -89,7 +98,9 @@ impl Lineage {
         }
     }
 
-    /// This lineage without the marks that no member needs, once they are half of it. All members have the entry `replicated`.
+    /// Returns this lineage cut to [`RETAINED_MARKS`], if it has at least twice as many and no member needs the older ones.
+    ///
+    /// `replicated` is the highest index that all members have.
     pub(in crate::raft) fn pruned(&self, replicated: Index) -> Option<Self> {
         let is_due =
             self.marks.len() >= 2 * RETAINED_MARKS && self.marks.last()?.first <= replicated;
@@ -103,8 +114,11 @@ impl Lineage {
         })
     }
 
-    /// A lineage without a founding keeps its oldest mark in that place. Otherwise: 1. a replica is absent while its group replaces
-    /// all members; 2. further leaders displace the marks that it knows; 3. it takes its own group for a second founding.
+    /// Returns how many of the oldest marks are never dropped: one if the founding is unknown, and else none. Otherwise:
+    ///
+    /// 1. A replica is absent while its group replaces all members.
+    /// 2. Further leaders displace the marks that the replica knows.
+    /// 3. The replica mistakes its own group for a second founding.
     fn pinned_marks(&self) -> usize {
         usize::from(self.founding.is_none())
     }
@@ -113,7 +127,7 @@ impl Lineage {
         self.marks.iter().find(|mark| mark.term == term).copied()
     }
 
-    /// Whether both begin with the same entry, if both know their beginning.
+    /// Returns whether both logs begin with the same entry, or `None` if either founding is unknown.
     pub(in crate::raft) fn has_founding_of(&self, other: &Self) -> Option<bool> {
         Some(self.founding? == other.founding?)
     }
@@ -125,37 +139,40 @@ impl Lineage {
     }
 }
 
-/// What a replica tells a peer of its history. A stored account has only the lineage, and a joining witness's barrier as its
-/// last committed entry.
+/// A summary of a replica's history, which it sends to a peer for comparison.
+///
+/// The log stores an account too. That one has only the lineage, and a joining witness's [barrier](super::barrier) in `commit`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Account {
     pub lineage: Lineage,
     /// The last committed entry.
     pub commit: (Index, Term),
-    /// The sender leads in the term of the message.
+    /// Whether the sender leads in the term of the message.
     pub leads: bool,
-    /// The number of the question that this account responds to, or 0.
+    /// The nonce of the request that this account responds to, or 0.
     pub question: u64,
     /// The last entry that the receiver has acknowledged to this leader.
     pub acknowledged: Index,
 }
 
 impl Account {
-    /// The newest term that its log is known to have.
+    /// Returns the newest term that the sender's log is known to have.
     pub(in crate::raft) fn last_term(&self) -> Term {
         let marked = self.lineage.marks.last().map(|mark| mark.term);
         marked.unwrap_or_default().max(self.commit.1)
     }
 
-    /// Whether this replica provably has all that the other one knows to be committed.
+    /// Whether this replica provably has all entries that `other` knows to be committed.
     pub(in crate::raft) fn covers(&self, other: &Self) -> bool {
         let (index, term) = other.commit;
         let mark = other.lineage.mark_of(term);
         self.commit.0 >= index && mark.is_some() && self.lineage.mark_of(term) == mark
     }
 
-    /// Whether this lineage has dropped a mark that would show if it has the other replica's last committed entry: that of
-    /// the entry's term, or the next one. A lineage with only a few later marks was interrupted by a leader that draws none.
+    /// Whether this lineage has dropped a mark that is needed to check the last committed entry of `other`.
+    ///
+    /// The check needs the mark of that entry's term, and the next mark. A lineage with only a few later marks has dropped none: it
+    /// was interrupted by a leader of an earlier release, which draws no marks.
     pub(in crate::raft) fn has_outgrown(&self, other: &Self) -> bool {
         let (_, term) = other.commit;
         let marks = &self.lineage.marks;
@@ -165,7 +182,9 @@ impl Account {
             && (self.lineage.mark_of(term).is_none() || later[0].previous != term)
     }
 
-    /// This account with its whole log binding, if that log would win the other replica's vote (Raft §5.4.1).
+    /// Returns this account as if it were a leader's, if its log would win the vote of `other` (Raft §5.4.1).
+    ///
+    /// Its uncommitted entries then count in [`Self::contradicts`].
     pub(in crate::raft) fn as_candidate_of(&self, other: &Self) -> Self {
         Self {
             leads: self.leads || self.last_term() > other.last_term(),
@@ -173,8 +192,9 @@ impl Account {
         }
     }
 
-    /// Whether this log has another entry where the other replica has a committed one. A present leader has all committed
-    /// entries (Raft §5.4), so its whole log counts.
+    /// Whether this log has a different entry where `other` has a committed one.
+    ///
+    /// Only this log's committed entries count, unless it is a current leader's. A leader has all committed entries (Raft §5.4).
     pub(in crate::raft) fn contradicts(&self, other: &Self) -> bool {
         let marks = other.lineage.marks.iter();
         let firsts = marks.map(|mark| (mark.first, mark.term));
@@ -183,7 +203,7 @@ impl Account {
         committed.any(|(index, term)| self.binding_marks().any(|it| it.rules_out(index, term)))
     }
 
-    /// The marks that stay in this log: the committed ones, and all of a leader's.
+    /// Returns the marks that count as evidence: the committed ones, or all of a leader's.
     fn binding_marks(&self) -> impl Iterator<Item = Mark> {
         let marks = self.lineage.marks.iter().copied();
         marks.filter(|mark| self.leads || mark.first <= self.commit.0)
@@ -193,11 +213,11 @@ impl Account {
 /// How the histories of two replicas relate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) enum Relation {
-    /// Nothing speaks against one history.
+    /// No evidence shows that the histories differ.
     Same,
-    /// The peer has begun otherwise, and has committed nothing. It may be a first leader that was deposed.
+    /// The peer has a different founding, but has committed nothing. It may be a first leader that was deposed.
     Unproven,
-    /// Both have one founding, and have gone separate ways.
+    /// The histories have the same founding, and have diverged since.
     Branch,
     /// The group was founded twice.
     Foreign,
@@ -206,16 +226,16 @@ pub(in crate::raft) enum Relation {
 /// One side of a comparison.
 pub(in crate::raft) struct Evidence<'a> {
     pub account: &'a Account,
-    /// The stored lineage of a replica that has given up its log. Its marks describe no entry, but still show a common founding.
+    /// The stored lineage of a [quarantined](super::quarantine) replica. Its entries may be gone, but it still shows the founding.
     pub given_up: Option<&'a Lineage>,
-    /// The incarnations that its membership has recorded.
+    /// The incarnations in the replica's membership.
     pub recorded: BTreeSet<(NodeId, u64)>,
     /// The replica's own node and incarnation.
     pub volume: (NodeId, u64),
 }
 
 impl Evidence<'_> {
-    /// Whether the replica is bound to a history. A new one may still follow any leader.
+    /// Whether the replica belongs to a particular history. A new replica may still follow any leader.
     pub(in crate::raft) fn is_bound(&self) -> bool {
         let Account {
             lineage, commit, ..
@@ -249,7 +269,8 @@ impl Evidence<'_> {
             let shares_volume = !self.recorded.is_disjoint(&peer.recorded)
                 || self.recorded.contains(&peer.volume)
                 || peer.recorded.contains(&self.volume);
-            // A node that has left, or runs an earlier release, tells only a membership. It may have dropped all common members.
+            // A node that has left, or runs an earlier release, reports only a membership. All common members may have been
+            // replaced.
             let is_open =
                 *peer.account == Account::default() && !self.disowns(peer) && !peer.disowns(self);
             shares_mark
@@ -260,13 +281,13 @@ impl Evidence<'_> {
         })
     }
 
-    /// Whether this side has recorded another volume of the other's node.
+    /// Whether this side has recorded a different incarnation of the other side's node.
     fn disowns(&self, other: &Self) -> bool {
         let mut recorded = self.recorded.iter();
         recorded.any(|known| known.0 == other.volume.0 && *known != other.volume)
     }
 
-    /// Whether this may be a founder of the other's history that has not applied a record of incarnations yet.
+    /// Whether this side may be an initial member of the other side's history that has not applied any incarnation yet.
     fn may_precede(&self, other: &Self) -> bool {
         let is_younger = self.account.lineage.founding.is_some() && !other.recorded.is_empty();
         self.recorded.is_empty() && !other.disowns(self) && !is_younger

@@ -1,6 +1,7 @@
 //! CPU cache prefetching for the memory that a replica's next step uses. See [`crate::prefetch`].
 //!
-//! A pointer can be followed without a stall only when it is in the cache itself, so each level of indirection has its own function.
+//! A pointer can be followed without a stall only when it is in the cache itself, so each level of indirection has its own
+//! function.
 
 use crate::prefetch;
 use crate::raft::{Group, Role};

@@ -1,9 +1,9 @@
 //! A quarantined replica: one that may have lost votes or acknowledged entries.
 //!
 //! A replica is quarantined when a log repair has discarded its records, or when its disk was rolled back to an earlier copy. The
-//! node keeps its [incarnation](super::incarnation), the id of its data directory, because its other groups may be intact. Its peers
-//! therefore cannot detect the loss, and the replica must exclude itself. It grants no vote or pre-vote, does not campaign, and
-//! acknowledges no entries. It does not respond to heartbeats either, because a response asserts that it knows no newer term.
+//! node keeps its [incarnation](super::incarnation), the id of its data directory, because its other groups may be intact. Its
+//! peers therefore cannot detect the loss, and the replica must exclude itself. It grants no vote or pre-vote, does not campaign,
+//! and acknowledges no entries. It does not respond to heartbeats either, because a response asserts that it knows no newer term.
 //!
 //! The replica leaves the group, and joins again:
 //!

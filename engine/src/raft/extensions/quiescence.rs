@@ -2,8 +2,9 @@
 //!
 //! Thousands of idle groups would otherwise send ten heartbeats a second each, which would take most of a node's time.
 //!
-//! 1. A heartbeat is due, no work is pending, and all peers have the whole log. The leader sends `Quiesce` instead, and then nothing.
-//! 2. A follower with the same last entry suspends its election timer. Any other follower responds, which wakes the leader.
+//! 1. A heartbeat is due, no work is pending, and all peers have the whole log. The leader sends `Quiesce` and stops its
+//!    heartbeats.
+//! 2. A follower with the same last entry suspends its election timer. Any other one responds, which wakes the leader.
 //! 3. A replica wakes at a request, a message or a relevant connection loss, or when the period ends after some hours.
 //!
 //! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore
@@ -16,17 +17,17 @@
 //! | Failure | Detection |
 //! |---|---|
 //! | The leader's process exits or restarts. | The connection closes, and the follower gets [`Input::PeerDown`] at once. |
-//! | The leader's node loses power, or is partitioned. | The transport reports `PeerDown` after its `silence_timeout` of seconds. |
+//! | The leader's node loses power, or is partitioned. | The transport reports `PeerDown` within seconds (`silence_timeout`). |
 //! | The same, and the follower wakes before that timeout. | The follower finds that the leader's node is silent (see below). |
 //!
-//! The follower then wakes, and does not wait for an election timeout. The remaining voters begin a pre-vote one after the other, in
-//! an order that the group id selects. The first begins at the next tick, and the rest follow a third of an election timeout apart,
-//! so that votes do not split (`Group::grace_after`). Each of them responds to candidates at once. A voter that has not lost contact
-//! with the leader ignores the pre-vote, so one broken link deposes no leader.
+//! The follower then wakes, and does not wait for an election timeout. The remaining voters begin a pre-vote one after the other,
+//! in an order that the group id selects. The first begins at the next tick, and the rest follow a third of an election timeout
+//! apart, so that votes do not split (`Group::grace_after`). Each of them responds to candidates at once. A voter that has not lost
+//! contact with the leader ignores the pre-vote, so one broken link deposes no leader.
 //!
-//! A node is **silent** when it has sent nothing for an election timeout, which the local node measures (`shard/silence.rs`). Silence
-//! alone wakes no group, so a short pause causes elections only in groups that have requests. A follower that wakes under a silent
-//! leader campaigns at once if it is first in the order, and wakes the other voters if not.
+//! A node is **silent** when it has sent nothing for an election timeout, which the local node measures (`shard/silence.rs`).
+//! Silence alone wakes no group, so a short pause causes elections only in groups that have requests. A follower that wakes under a
+//! silent leader campaigns at once if it is first in the order, and wakes the other voters if not.
 //!
 //! # Other failures
 //!
@@ -39,8 +40,8 @@
 //! - The `Quiesce` message is lost. That follower's election timer expires, and its pre-vote wakes the leader.
 //! - A process hangs while its connections stay open. The first request wakes the replica that gets it, as does the period's end.
 //!
-//! A `WakeUp` is not repeated. It arrives after the last `Quiesce`, or else the connection closes, which wakes the follower too. The
-//! transport's queue and the receiver's inbox both accept it even when they are full.
+//! A `WakeUp` is not repeated. It arrives after the last `Quiesce`, or else the connection closes, which wakes the follower too.
+//! The transport's queue and the receiver's inbox both accept it even when they are full.
 //!
 //! A follower that wakes also wakes its leader. Otherwise:
 //!
@@ -74,7 +75,8 @@ pub(in crate::raft) struct Quiescence {
 impl Group {
     /// Returns the number of ticks for which the replica stays quiesced if no other input arrives.
     ///
-    /// The caller may skip these ticks, and report them with [`Self::go_on_resting`]. The result is 0 if the replica needs each tick.
+    /// The caller may skip these ticks, and report them with [`Self::go_on_resting`]. The result is 0 if the replica needs each
+    /// tick.
     pub fn rest(&self) -> u32 {
         if self.has_own_business() {
             0

@@ -1,28 +1,27 @@
-//! Shrinking a group that has lost its quorum for good to those of its members that are left.
+//! Quorum recovery: an operator shrinks a group that has permanently lost its quorum to the remaining members, the **survivors**.
 //!
-//! No rule of Raft allows this: what only the lost members held is gone, even if it was acknowledged, and
-//! a lost member that comes back with its old data may form a second group with others like it. So it
-//! happens only when an operator asks for it, on the survivor with the most complete log:
+//! This is outside Raft's guarantees. Entries that only the lost members had are gone, even if they were committed. Lost members
+//! that return with their old data may form a second group. A recovery therefore runs only at an operator's request, on the
+//! survivor with the most complete log:
 //!
-//! 1. It takes a term that no lost member can have reached ([`TERM_LEAP`]), and needs the votes of all survivors in it.
-//!    None of them then has a more complete log, or helps to commit in an earlier term. A pre-vote comes first, so that a
-//!    recovery that cannot succeed leaves all terms as they were.
-//! 2. It leads without a quorum. An entry is committed when all survivors hold it, so a leader that some of them elect under
-//!    another membership has it too. It speaks to survivors only, takes no proposals, and its reads find no quorum.
-//! 3. It removes the others by ordinary changes, one after the other, each an entry of the log: so every
-//!    survivor comes to the same membership by the same way, and whoever lacks entries gets them as usual.
-//! 4. As soon as the survivors are a quorum the rules hold again: the last members that are lost are removed by all of them
-//!    together.
+//! 1. The replica campaigns in a term that no lost member can have reached ([`TERM_LEAP`]), and needs the votes of all survivors.
+//!    No survivor then has a more complete log, or helps to commit in an earlier term. A pre-vote comes first, so that a recovery
+//!    that cannot succeed changes no term.
+//! 2. The replica leads without a quorum. An entry is committed when all survivors have it, so a leader that some of them elect
+//!    under another membership has it too. The replica sends only to survivors, accepts no proposals, and can confirm no reads.
+//! 3. It removes the lost members one at a time, with ordinary configuration changes. Each survivor thus reaches the same
+//!    membership through the log, and a lagging one catches up as usual.
+//! 4. The normal rules apply again as soon as the survivors are a quorum. That quorum commits the remaining removals.
 //!
-//! A survivor's committed entries are all in a log that is at least as complete by the rule of votes (Raft
-//! §5.4.1): the entry was held by a quorum, so by every leader of a later term (§5.4.3), and the last
-//! entry of the better log is of such a term, or of the same term and behind it (§5.3).
+//! The chosen log has each survivor's committed entries, because it is at least as up to date (Raft §5.4.1). A quorum had each such
+//! entry, so each leader of a later term had it too (§5.4.3). The chosen log ends either in such a term, or in the entry's own term
+//! at no lower index (§5.3).
 //!
-//! The operator confirms a plan, whose code is a checksum of the lost members and of each survivor's log end and membership
-//! index. The chosen replica refuses the recovery if its own have changed since ([`Seen`]).
+//! The operator confirms a plan with a code, which is a checksum of the lost members and of each survivor's last entry and
+//! membership index. The chosen replica refuses the recovery if its own values have changed since ([`Seen`]).
 //!
-//! The replica also refuses if every voter is a survivor, or if the other survivors can elect a leader without it, because
-//! no recovery is needed then. It gives up when a survivor refuses its vote, or stays silent.
+//! The replica also refuses if every voter is a survivor, or if the other survivors can elect a leader without it, because no
+//! recovery is needed then. It abandons the recovery when a survivor refuses its vote, or does not respond.
 
 use std::collections::BTreeSet;
 
@@ -38,28 +37,29 @@ use crate::raft::terms::LAST_TERM;
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
-/// How many terms ahead the new leader goes. Lost members that still live could have gone on through some
-/// terms, one in each election timeout; they do not come that far in a day.
+/// The number of terms by which a quorum recovery advances the term.
+///
+/// Lost members that still run can advance by one term in each election timeout. They need more than a day to come this far.
 pub const TERM_LEAP: u64 = 1 << 20;
 
-/// Election timeouts for which a recovery waits for a silent survivor.
+/// Election timeouts for which a recovery waits for a survivor's response.
 const SILENT_TIMEOUTS: u32 = 10;
 
-/// The number of recoveries before a term.
+/// Returns the number of quorum recoveries before a term.
 pub(in crate::raft) fn epoch(term: Term) -> u64 {
     term.0 / TERM_LEAP
 }
 
-/// What an operator has seen of a replica before deciding.
+/// The state of a replica on which an operator has based the decision for a quorum recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
-    /// Which configuration, by [`crate::raft::membership::Membership::index`].
+    /// The [index](crate::raft::membership::Membership::index) of the replica's applied membership.
     pub membership: Index,
-    /// The end of its log.
+    /// The index and term of the last entry in its log.
     pub last: (Index, Term),
 }
 
-/// Why a group is not recovered by this replica.
+/// The reason why a replica refuses a quorum recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum RecoveryRefusal {
@@ -91,7 +91,7 @@ pub enum RecoveryRefusal {
 }
 
 impl Group {
-    /// What an operator is to have seen of this replica to decide now.
+    /// Returns the state that an operator must confirm for a quorum recovery on this replica.
     pub fn seen(&self) -> Seen {
         Seen {
             membership: self.membership.index,
@@ -99,7 +99,8 @@ impl Group {
         }
     }
 
-    /// Whether this replica may go on with only these members.
+    /// Checks whether this replica may recover the group with only these members. `seen` is the state that the operator has
+    /// confirmed.
     ///
     /// # Errors
     /// Each variant of [`RecoveryRefusal`] says what to do instead.
@@ -119,9 +120,9 @@ impl Group {
         if !survivors.contains(&self.node) {
             return Err(RecoveryRefusal::NotASurvivor);
         }
-        // Also after a recovery that a crash has cut short when all was done but its last word: from there on a quorum
-        // counts, and a leader without one could lose what it commits. So it could where the other survivors elect one of
-        // them at this moment, and this node does not know it yet.
+        // Survivors that can elect a leader need no recovery, and a leader without a quorum could lose what it commits beside them.
+        // The other survivors may be electing one right now, without this node's knowledge. The case also arises when a crash
+        // interrupts a recovery just before its end.
         let halves = self.configuration.halves();
         let is_other = |id: NodeId| id != self.node && survivors.contains(&id);
         let may_lead = |&id: &NodeId| is_other(id) && self.configuration.may_lead(id);
@@ -141,7 +142,7 @@ impl Group {
         if next.is_some_and(|(_, next)| !next.contains(self.node)) {
             return Err(RecoveryRefusal::Leaving);
         }
-        // It decides by the membership that it knows.
+        // These checks use the applied membership, so it must include all committed changes.
         if self.log.has_waiting_conf_change(self.applied_change) {
             return Err(RecoveryRefusal::Changing);
         }
@@ -154,7 +155,7 @@ impl Group {
         Ok(())
     }
 
-    /// Goes on with only these members, unless [`Group::check_recovery`] says no.
+    /// Begins a recovery with these survivors, unless [`Group::check_recovery`] refuses it.
     pub(in crate::raft) fn on_recover(&mut self, survivors: BTreeSet<NodeId>) {
         if let Err(reason) = self.check_recovery(&survivors, self.seen()) {
             tracing::error!(group = %self.id, %reason, "no recovery");
@@ -162,7 +163,7 @@ impl Group {
         }
         tracing::warn!(group = %self.id, ?survivors, "goes on without its quorum: an operator says so");
         let mut candidate = Candidate::without_quorum(survivors);
-        candidate.is_own_vote_queued = true; // a pre-vote needs no write
+        candidate.is_own_vote_queued = true; // A pre-vote needs no write.
         self.role = Role::PreCandidate(candidate);
         self.reset_election_timer();
         self.ask_survivors();
@@ -173,11 +174,15 @@ impl Group {
         Term(self.hard_state.term.0 + TERM_LEAP)
     }
 
-    /// Handles a message during the pre-vote of a recovery, and returns whether it has. A survivor's own campaign does not end
-    /// that pre-vote.
+    /// Handles a message during the pre-vote of a recovery, and returns whether it has consumed the message. A survivor's own
+    /// campaign does not end that pre-vote.
     ///
-    /// The term leaps only after it. Otherwise: 1. a recovery fails, and its replica keeps the far term; 2. a second recovery
-    /// leaves that replica out; 3. it returns, and is elected by other outcasts; 4. both histories count one recovery, and stop.
+    /// The term advances only after the pre-vote. Otherwise:
+    ///
+    /// 1. A recovery fails, and its replica keeps the high term.
+    /// 2. A second recovery excludes that replica.
+    /// 3. The replica returns, and other excluded members elect it.
+    /// 4. The terms of both sides show one recovery. Neither side takes precedence, and both stop.
     pub(in crate::raft) fn takes_recovery_pre_vote(
         &mut self,
         from: NodeId,
@@ -194,7 +199,7 @@ impl Group {
             Rpc::PreVoteResponse { granted: false } => {
                 self.count_survivor(from, false);
                 if term > self.term() {
-                    self.follow_term(term, None); // the next attempt leaps beyond it
+                    self.follow_term(term, None); // The next attempt starts from this term.
                 }
             }
             _ => return rpc.scope() != Scope::AnyTerm,
@@ -202,7 +207,7 @@ impl Group {
         true
     }
 
-    /// All survivors would vote.
+    /// Enters the recovery's term and requests the votes, after all survivors have granted the pre-vote.
     fn leap(&mut self, survivors: BTreeSet<NodeId>) {
         self.hard_state.term = self.recovery_term();
         self.hard_state.vote = Some(self.node);
@@ -212,8 +217,10 @@ impl Group {
         self.ask_survivors();
     }
 
-    /// The survivors respond whichever leader they have last heard, as in a transfer. A granted request also keeps a survivor
-    /// from campaigning, so it is repeated to all of them.
+    /// Sends the pre-vote or the vote request to all survivors.
+    ///
+    /// The request is flagged as a leadership transfer, so a survivor responds even if it has a leader. A granted vote resets the
+    /// survivor's election timer, so the request is repeated to those that have already voted too.
     fn ask_survivors(&mut self) {
         let request = self.vote_request(true);
         let (term, rpc) = match self.role {
@@ -227,7 +234,7 @@ impl Group {
         }
     }
 
-    /// One tick of a replica that waits for the survivors' votes.
+    /// Repeats the requests for the survivors' votes, or ends the recovery after its timeout.
     pub(in crate::raft) fn tick_recovery(&mut self) {
         self.election.elapsed += 1;
         if self.election.elapsed < SILENT_TIMEOUTS * self.limits.election_ticks {
@@ -247,7 +254,9 @@ impl Group {
         missing.map(|id| id.get()).collect()
     }
 
-    /// A witness's refusal ends the recovery too: it may have committed an entry that this replica would replace.
+    /// Counts a survivor's vote. Any refusal ends the recovery.
+    ///
+    /// That includes a witness, which stores no data: it may have committed an entry that this replica would replace.
     pub(in crate::raft) fn count_survivor(&mut self, from: NodeId, granted: bool) {
         if !granted {
             tracing::error!(group = %self.id, node = %from, "the recovery ends, because a survivor refuses its vote: it has a more complete log, or waits for the group's state");
@@ -266,7 +275,9 @@ impl Group {
         }
     }
 
-    /// Whether a leader of survivors gives up. It would otherwise lead for ever, and prevent a recovery with fewer of them.
+    /// Whether a survivor has stopped responding to this recovery's leader.
+    ///
+    /// The leader must then step down. It would otherwise lead for ever, and prevent a recovery with fewer survivors.
     pub(in crate::raft) fn has_lost_survivor(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -281,7 +292,7 @@ impl Group {
         true
     }
 
-    /// The members that an operator has named, while this replica recovers the group.
+    /// Returns the survivors, while this replica is recovering the group.
     pub(in crate::raft) fn survivors(&self) -> Option<&BTreeSet<NodeId>> {
         match &self.role {
             Role::PreCandidate(it) | Role::Candidate(it) => it.survivors.as_ref(),
@@ -290,28 +301,31 @@ impl Group {
         }
     }
 
-    /// Whether this replica recovers the group without that node, and takes no message from it. Otherwise: 1. a refusal tells
-    /// the new term to members that were taken for lost; 2. they elect a leader in a higher one; 3. it deposes the survivors'.
+    /// Whether this replica's recovery excludes that node. The replica ignores the messages of such a node. Otherwise:
+    ///
+    /// 1. A refusal reveals the new term to members that were considered lost.
+    /// 2. These members elect a leader in a higher term.
+    /// 3. That leader deposes the survivors' leader.
     pub(in crate::raft) fn leaves_out(&self, node: NodeId) -> bool {
         let survivors = self.survivors();
         survivors.is_some_and(|survivors| !survivors.contains(&node))
     }
 
-    /// All survivors have voted, and this replica's own vote is durable.
+    /// Becomes the recovery's leader. All survivors have voted, and this replica's own vote is durable.
     fn lead_survivors(&mut self, survivors: BTreeSet<NodeId>) {
         self.take_office();
         if let Role::Leader(leader) = &mut self.role {
             leader.peers.retain(|id, _| survivors.contains(id));
             leader.survivors = Some(survivors);
         }
-        // Only the survivors get its account. The others are still members in it, and would take it for a conflict.
+        // The history is announced only now, so that only survivors get it. An excluded member would mistake it for a conflict.
         self.mark_term();
     }
 
-    /// Whether this leader of survivors waits for the end of a former leader's lease. It neither commits nor hands over meanwhile.
+    /// Whether this recovery's leader waits for a former leader's read lease to end. It neither commits nor transfers meanwhile.
     ///
-    /// An election waits by the voters' promises, but a recovery overrides them. The lost members renew no lease, so the last
-    /// one ends within an election timeout. The first tick does not count, because it may come at once.
+    /// In a normal election, the voters refuse to vote during a lease, but a recovery overrides that. The lost members renew no
+    /// lease, so the last one ends within an election timeout. The first tick does not count, because it may come at once.
     pub(in crate::raft) fn awaits_lease_end(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -320,9 +334,13 @@ impl Group {
         leader.survivors.is_some() && self.limits.reads != ReadMode::Index && is_early
     }
 
-    /// The entry up to which the survivors decide without a quorum: that of the change after which they are a quorum. `None`: that
-    /// change is applied, and a quorum decides. Else: 1. it removes the last one that is lost, and applies that alone; 2. it
-    /// crashes; 3. the other survivors elect one of them, which logs another entry in that place.
+    /// Returns the last index that the survivors may commit without a quorum, or `None` if they are a quorum already.
+    ///
+    /// The limit is the change that makes them a quorum. Later entries need a normal quorum. Otherwise:
+    ///
+    /// 1. The leader removes the last lost member, and is the only one to apply that change.
+    /// 2. The leader crashes.
+    /// 3. The other survivors elect a leader, which appends another entry at that index.
     pub(in crate::raft) fn last_decided_alone(
         &self,
         survivors: &BTreeSet<NodeId>,
@@ -335,7 +353,7 @@ impl Group {
             return None;
         }
         if self.log.has_unknown_kinds() {
-            return Some(self.log.commit()); // after a restart it is not known yet where that change is
+            return Some(self.log.commit()); // The index of that change is not known yet after a restart.
         }
         match self.pending_configuration() {
             Some((index, next)) if are_quorum(&next) => Some(index),
@@ -343,7 +361,7 @@ impl Group {
         }
     }
 
-    /// One step towards a group of the survivors only, if an earlier one is done.
+    /// Appends the recovery's next configuration change once the previous one is applied, or completes the recovery.
     pub(in crate::raft) fn shrink(&mut self) {
         let Role::Leader(leader) = &self.role else {
             return;
@@ -362,8 +380,9 @@ impl Group {
         }
     }
 
-    /// The change that a leader of survivors has to make next: leave a joint configuration, get a vote if
-    /// it has none, remove one who is lost. `None` also for every other leader.
+    /// Returns the recovery's next change, or `None` if none remains or this replica leads no recovery.
+    ///
+    /// The leader first leaves a joint configuration, then makes itself a voter if necessary, and then removes each lost member.
     pub(in crate::raft) fn next_shrinking(&self) -> Option<ConfChange> {
         let Role::Leader(leader) = &self.role else {
             return None;

@@ -66,7 +66,8 @@ impl Group {
         }
     }
 
-    /// Handles a failed read of the entries from `first` on. A persistent I/O error counts as damage, but a resource shortage does not.
+    /// Handles a failed read of the entries from `first` on. A persistent I/O error counts as damage, but a resource shortage does
+    /// not.
     pub(in crate::raft) fn on_read_error(&mut self, error: &LogError, first: Index) {
         let index = match error {
             LogError::Damaged { index, .. } => *index,

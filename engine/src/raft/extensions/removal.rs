@@ -10,12 +10,13 @@
 //! 2. Node 1 deletes its replica. Node 2 does not know that the entry is committed.
 //! 3. Node 2 campaigns in {1, 2}, and never gets the vote of node 1.
 //!
-//! The replica may be deleted when a quorum of the newest reported configuration has reported that configuration. These members have
-//! durably applied the removal, and can continue alone. They have all entries that were committed before it, so no data is lost.
+//! The replica may be deleted when a quorum of the newest reported configuration has reported that configuration. These members
+//! have durably applied the removal, and can continue alone. They have all entries that were committed before it, so no data is
+//! lost.
 //!
-//! A notice may come from a peer that has missed the replica's rejoin. Each notice therefore includes its sender's applied index, and
-//! the replica ignores a sender that has not applied the last configuration change in the replica's own log. That check suffices,
-//! because a replica acknowledges the entries of a configuration only after the change that created it.
+//! A notice may come from a peer that has missed the replica's rejoin. Each notice therefore includes its sender's applied index,
+//! and the replica ignores a sender that has not applied the last configuration change in the replica's own log. That check
+//! suffices, because a replica acknowledges the entries of a configuration only after the change that created it.
 //!
 //! # Voters that lack the commit index
 //!
@@ -134,7 +135,8 @@ impl Group {
         }
     }
 
-    /// Sends this replica's membership and history in a message of this kind, once they are durable. A joining replica sends nothing.
+    /// Sends this replica's membership and history in a message of this kind, once they are durable. A joining replica sends
+    /// nothing.
     pub(in crate::raft) fn send_report(&mut self, to: NodeId, kind: fn(Report) -> Rpc) {
         if self.is_joining() {
             return;
@@ -148,7 +150,8 @@ impl Group {
         self.effects().learned.extend(addresses);
     }
 
-    /// Handles a peer's membership at its `applied` index. The report counts as a removal notice if it is current and lacks this replica.
+    /// Handles a peer's membership at its `applied` index. The report counts as a removal notice if it is current and lacks this
+    /// replica.
     pub(in crate::raft) fn on_removed(
         &mut self,
         from: NodeId,
@@ -227,7 +230,8 @@ impl Group {
     /// Whether the quorum that continues without this replica may lack some of its data.
     ///
     /// That is always possible after a quorum recovery. An ordinary removal needs no further proof. A quarantined replica, or one
-    /// whose [incarnation](super::incarnation) the group does not count, leaves on its own initiative and needs [`Coverage::Proven`].
+    /// whose [incarnation](super::incarnation) the group does not count, leaves on its own initiative and needs
+    /// [`Coverage::Proven`].
     pub(crate) fn may_hold_last_copy(&self) -> bool {
         let Some(told) = self.lifecycle.farewell() else {
             return false;

@@ -63,7 +63,7 @@ impl Volume {
         volume
     }
 
-    /// Adds entries whose leader has left no mark.
+    /// Adds entries from a leader that drew no mark, so the lineage does not identify their term.
     fn with_entries(mut self, first: u64, last: u64, term: u64) -> Self {
         let run = (Index(first), Index(last), Term(term));
         self.stored.terms.push(run);
@@ -105,11 +105,11 @@ impl Volume {
     }
 }
 
-/// The nodes that run. Their disks and their network take no time.
+/// The running nodes. Their disks and their network have no latency.
 struct Cluster {
     nodes: BTreeMap<NodeId, (Group, Volume)>,
     limits: Limits,
-    /// The questions for accounts so far.
+    /// The number of history requests so far.
     questions: usize,
 }
 
@@ -162,7 +162,7 @@ impl Cluster {
         &mut self.nodes.get_mut(&id(node)).expect("it runs").0
     }
 
-    /// Only this node's clock runs, until it leads.
+    /// Ticks only this node, until it leads.
     fn elect(&mut self, node: u32, arrives: fn(&Envelope) -> bool) {
         for _ in 0..LONG_TICKS {
             self.replica(node).step(Input::Tick);
@@ -174,7 +174,7 @@ impl Cluster {
         panic!("node {node} is not elected");
     }
 
-    /// Nodes 1 and 3 restart, and lead by turns.
+    /// Restarts nodes 1 and 3, which lead in turn.
     fn change_leaders(&mut self, count: u32) {
         for round in 0..count {
             for node in [1, 3] {
@@ -327,7 +327,7 @@ fn a_voter_that_has_missed_the_entries_of_its_term_elects_their_holder() {
     assert_eq!(cluster.replica(2).log.commit(), Index(13));
 }
 
-/// A copy of the founder's volume defers only to a history that has recorded the founder.
+/// A restored copy of the initial member's volume defers only to a history that has recorded that member's incarnation.
 #[test]
 fn a_sole_founder_is_recorded_with_its_first_change() {
     let (mut cluster, mut volume) = (Cluster::new(true), Volume::blank());

@@ -13,7 +13,7 @@ fn id(node: u32) -> NodeId {
     NodeId::new(node).expect("not zero")
 }
 
-/// An imported group of nodes 1 and 2, with the incarnation of one node and the marks of so many leaders.
+/// Returns an imported group of nodes 1 and 2. It has the incarnation of node `recorded`, and one mark for each of `leaders` terms.
 fn imported(recorded: u32, random: u32, leaders: u64) -> Membership {
     let voter = Member {
         role: MemberRole::Voter,

@@ -26,7 +26,7 @@ fn membership(index: u64, incarnations: [u64; 3]) -> Membership {
     }
 }
 
-/// Node 3 with 100 entries, after both peers have told it a membership with these incarnations.
+/// Returns node 3 with 100 entries, after both peers have reported a membership with these incarnations.
 fn told_of(incarnations: [u64; 3]) -> Group {
     let (group, last, term) = (GroupId(1), Index(100), Term(1));
     let stored = StoredGroup {

@@ -1,6 +1,6 @@
 use super::*;
 
-/// Each mark is a term, its first index and its random number.
+/// Builds an account. Each mark is given as its term, its first index and its random number.
 fn account(marks: &[(u64, u64, u32)], commit: (u64, u64)) -> Account {
     let add = |lineage: Lineage, &(term, first, random): &(u64, u64, u32)| {
         let mark = Mark {
@@ -18,7 +18,7 @@ fn account(marks: &[(u64, u64, u32)], commit: (u64, u64)) -> Account {
     }
 }
 
-/// The tens of an incarnation are its node.
+/// Builds one side of a comparison. An incarnation's tens digit is its node id, so 21 belongs to node 2.
 fn evidence<'a>(account: &'a Account, own: u32, recorded: &[u32]) -> Evidence<'a> {
     let volume = |it: u32| (NodeId::new(it / 10).expect("not zero"), u64::from(it));
     Evidence {
@@ -41,7 +41,7 @@ fn marks_tell_histories_on_the_same_volumes_apart() {
         (vec![first, (3, 10, 9)], (30, 3), Relation::Branch),
         (vec![first, (4, 10, 9)], (900, 4), Relation::Branch),
         (vec![first, second, (4, 20, 9)], (30, 4), Relation::Branch),
-        (vec![first, (4, 25, 9)], (30, 4), Relation::Branch), // term 1 went on
+        (vec![first, (4, 25, 9)], (30, 4), Relation::Branch), // term 1 has more entries here
         (vec![(2, 1, 9)], (30, 2), Relation::Foreign),
     ] {
         let other = account(&marks, commit);
