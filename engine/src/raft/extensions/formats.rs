@@ -147,7 +147,7 @@ impl Group {
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
         // A rejoining replica waits until it has its role. Its next incarnation can then tell it from a permanent learner.
         let is_rejoining = self.rejoins_as().is_some();
-        // One that cannot apply would not see that it is logged, and ask for ever.
+        // A replica that cannot apply would never see its announcement take effect, and would repeat it forever.
         applies && is_recorded && !is_rejoining && !self.is_stateless()
     }
 

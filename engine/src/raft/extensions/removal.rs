@@ -247,6 +247,7 @@ impl Group {
             || (is_unasked && !told.has_quorum_of(|it| it == Coverage::Proven))
     }
 
+    /// Requests the replica's deletion once a quorum has reported the removal. An uncounted incarnation only steps down here.
     fn maybe_go(&mut self) {
         if self.disowned_by().is_some() {
             return self.on_disowned();
