@@ -1,4 +1,14 @@
-//! Elections: campaigning, voting, counting (Raft §5.2, §5.4.1; pre-vote thesis §9.6).
+//! Leader election (Raft §5.2): campaigning, voting, and counting the votes.
+//!
+//! ```text
+//! follower ── timeout ──▶ pre-candidate ── quorum of pre-votes ──▶ candidate ── quorum of votes ──▶ leader
+//! ```
+//!
+//! A replica votes at most once in a term, so a term has at most one leader. It votes only for a log that is at least as up to
+//! date as its own, so the leader has all committed entries (Raft §5.4.1).
+//!
+//! A pre-vote tests whether an election could be won, without raising any term (thesis §9.6). A replica that returns from a
+//! partition therefore cannot depose a working leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,19 +19,19 @@ use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
-/// The votes heard in a campaign, or in the question before it.
+/// The state of an election or a pre-vote.
 #[derive(Debug, Default)]
 pub struct Candidate {
     pub(super) votes: BTreeMap<NodeId, bool>,
-    /// Our own vote is tied to a write. Like any other it counts when it is durable; in a pre-vote
-    /// when everything before it is.
+    /// Whether the candidate's own vote is attached to a write. Like any vote, it counts when it is durable. In a pre-vote, it
+    /// counts when all earlier writes are durable.
     pub(super) is_own_vote_queued: bool,
-    /// An operator says that these are all who are left: each of their votes is needed, and no other one counts.
+    /// The members that an operator has named for a quorum recovery. All their votes are needed, and no other vote counts.
     pub(super) survivors: Option<BTreeSet<NodeId>>,
 }
 
 impl Candidate {
-    /// One that goes on with only these.
+    /// Creates the candidate of a quorum recovery ([`super::extensions::recovery`]).
     pub(super) fn without_quorum(survivors: BTreeSet<NodeId>) -> Self {
         Self {
             survivors: Some(survivors),
@@ -30,17 +40,17 @@ impl Candidate {
     }
 }
 
-/// Our vote for ourselves in a campaign of this term, or in the question before one.
+/// A candidate's vote for itself, with the term in which it was cast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OwnVote {
-    /// The question.
+    /// The vote in a pre-vote.
     Pre(Term),
-    /// The campaign.
+    /// The vote in an election.
     Real(Term),
 }
 
 impl Group {
-    /// Starts an election, or with pre-vote asks whether one could be won, if this replica may.
+    /// Starts a pre-vote, or an election if pre-vote is disabled. Does nothing if this replica may not campaign.
     pub(super) fn campaign(&mut self) {
         if !self.may_campaign() {
             return;
@@ -52,9 +62,10 @@ impl Group {
         }
     }
 
-    /// Not a learner, a witness or a stranger; not while a snapshot is on its way in, nor while the disk
-    /// hangs; and not with a committed configuration change that is not in force: see
-    /// [`super::conf_change`].
+    /// Whether this replica may start an election now.
+    ///
+    /// Learners, witnesses (voters without data) and non-members never campaign. A voter waits while it installs a snapshot, and while
+    /// its disk hangs. It must also apply all committed configuration changes first, as [`super::conf_change`] explains.
     pub(super) fn may_campaign(&self) -> bool {
         self.may_lead()
             && !matches!(self.role, Role::Leader(_))
@@ -65,12 +76,12 @@ impl Group {
             && self.hard_state.term < Term(u64::MAX)
     }
 
-    /// Whether this replica waits for the votes of the survivors.
+    /// Whether this replica is campaigning for a quorum recovery.
     pub(super) fn begins_recovery(&self) -> bool {
         self.survivors().is_some() && !matches!(self.role, Role::Leader(_))
     }
 
-    /// Whether this replica could be a leader by its role and data.
+    /// Whether this replica is a voter with data, and has a usable state.
     pub(super) fn may_lead(&self) -> bool {
         let is_allowed = match self.phase().rights().leads {
             Leads::Never => false,
@@ -88,7 +99,7 @@ impl Group {
         self.ask_for_votes(false);
     }
 
-    /// A new term, and the first vote is our own: it counts once it is durable.
+    /// Starts an election in the next term (Raft §5.2). The replica votes for itself, and counts that vote once it is durable.
     pub(super) fn become_candidate(&mut self, transfer: bool) {
         self.hard_state.term = self.hard_state.term.next();
         self.hard_state.vote = Some(self.node);
@@ -107,6 +118,7 @@ impl Group {
         }
     }
 
+    /// Sends a pre-vote or vote request to every other voter.
     fn ask_for_votes(&mut self, transfer: bool) {
         let request = self.vote_request(transfer);
         let ask_only = matches!(self.role, Role::PreCandidate(_));
@@ -117,17 +129,17 @@ impl Group {
             if ask_only {
                 self.send_in_term(peer, self.hard_state.term.next(), Rpc::PreVote(request));
             } else {
-                // Before our own disk is done: the answer names what it was for.
+                // The request does not wait for the candidate's write, because the response identifies the log that it is for.
                 self.send(peer, Rpc::RequestVote(request));
             }
         }
     }
 
-    /// Would we vote for a candidate of `term` with this log? Grants change nothing here.
+    /// Responds whether this replica would vote for the candidate in `term`. A grant changes no state (thesis §9.6).
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Term, request: VoteRequest) {
         let open = term > self.hard_state.term || self.may_vote_for(from);
         let granted = open && self.accepts(from, request);
-        // A grant names the campaign that it is for.
+        // A grant has the term of the planned election.
         let response_term = if granted { term } else { self.hard_state.term };
         self.send_in_term(from, response_term, Rpc::PreVoteResponse { granted });
         if !granted {
@@ -141,7 +153,7 @@ impl Group {
         }
     }
 
-    /// One vote a term, for a log at least as complete as ours (Raft §5.2, §5.4.1).
+    /// Grants at most one vote per term, and only to a log that is at least as up to date as this one (Raft §5.2, §5.4.1).
     pub(super) fn on_request_vote(&mut self, from: NodeId, request: VoteRequest) {
         let granted = self.may_vote_for(from) && self.accepts(from, request);
         let granted = granted && (request.transfer || !self.may_back_lease());
@@ -175,20 +187,23 @@ impl Group {
         }
     }
 
+    /// Whether the candidate is eligible for this replica's vote, whatever the term.
     fn accepts(&self, candidate: NodeId, request: VoteRequest) -> bool {
         self.has_vote_for(request)
             && self.votes_in(candidate, request.configuration)
             && self.knows_enough(request)
     }
 
-    /// Whether a candidate's log is at least as complete as this replica's (Raft §5.4.1). That of a joining replica counts as
-    /// ending with its barrier, whose index a quorum recovery may have used twice.
+    /// Whether a candidate's log is at least as up to date as this replica's: by last term, then by length (Raft §5.4.1).
+    ///
+    /// A joining replica compares with its barrier instead, which is a committed entry that the group has named to it. The barrier's
+    /// term matters too, because a quorum recovery may have reused its index.
     fn knows_enough(&self, request: VoteRequest) -> bool {
         let own = (self.log.last_term(), self.log.last());
         (request.last_term, request.last_index) >= self.barrier().unwrap_or(own)
     }
 
-    /// A refused candidate may be all that a joining replica hears of its group. It may also lack a commit index.
+    /// Follows up on a refused vote. The candidate may be a joining replica's only contact with its group, or may lack a commit index.
     fn on_vote_refused(&mut self, candidate: NodeId, request: VoteRequest) {
         if self.is_joining() {
             self.ask_for_barrier([candidate]);
@@ -196,6 +211,7 @@ impl Group {
         self.tell_commit(candidate, request.configuration);
     }
 
+    /// Whether this replica's vote in the current term is available to the candidate.
     fn may_vote_for(&self, candidate: NodeId) -> bool {
         match self.hard_state.vote {
             Some(vote) => vote == candidate,
@@ -203,22 +219,21 @@ impl Group {
         }
     }
 
-    /// A grant carries the term of the campaign it is for: one above ours.
+    /// Counts a granted pre-vote, which has the term of the planned election: one above the current term.
     pub(super) fn on_pre_vote_response_ahead(&mut self, from: NodeId, term: Term) {
         if term == self.hard_state.term.next() {
             self.on_pre_vote_response(from, true);
         }
     }
 
-    /// An answer to our question.
+    /// Counts a pre-vote response, unless the pre-vote has ended.
     pub(super) fn on_pre_vote_response(&mut self, from: NodeId, granted: bool) {
         if matches!(self.role, Role::PreCandidate(_)) {
             self.count_vote(from, granted);
         }
     }
 
-    /// A vote, or its refusal; for the log with which we campaign, and not for one that we lost in
-    /// a crash since.
+    /// Counts a vote response. A grant counts only for the candidate's present log, and not for one that a crash has shortened since.
     pub(super) fn on_vote_response(
         &mut self,
         from: NodeId,
@@ -231,7 +246,7 @@ impl Group {
         }
     }
 
-    /// Our own vote of this campaign is durable.
+    /// Counts the candidate's own vote, which has become durable, if its campaign is still running.
     pub(super) fn on_own_vote_durable(&mut self, own: OwnVote) {
         let term = self.hard_state.term;
         let is_this_campaign = match (&self.role, own) {
@@ -239,14 +254,14 @@ impl Group {
             | (Role::Candidate(_), OwnVote::Real(asked)) => asked == term,
             (Role::Follower | Role::Leader(_), _)
             | (Role::PreCandidate(_), OwnVote::Real(_))
-            | (Role::Candidate(_), OwnVote::Pre(_)) => false, // it ended meanwhile
+            | (Role::Candidate(_), OwnVote::Pre(_)) => false, // that campaign has ended
         };
         if is_this_campaign {
             self.count_vote(self.node, true);
         }
     }
 
-    /// The own vote of a campaign that is not tied to a write yet, for the write of this turn.
+    /// Returns the candidate's own vote once per campaign, so that the caller can attach it to the next write.
     pub(super) fn take_own_vote(&mut self) -> Option<OwnVote> {
         let term = self.hard_state.term;
         let (candidate, own) = match &mut self.role {
@@ -268,6 +283,7 @@ impl Group {
         }
     }
 
+    /// Ends the pre-vote or the election if the votes so far decide it.
     fn count_votes(&mut self) {
         let (Role::PreCandidate(candidate) | Role::Candidate(candidate)) = &self.role else {
             return;
@@ -275,10 +291,10 @@ impl Group {
         let result = joint_vote(self.configuration.halves(), |id| {
             candidate.votes.get(&id).copied()
         });
-        // Others may make a quorum without us, but nobody leads in a term that its own disk could
-        // forget. Else: 1. we win term 1, and append entry 1, which one peer gets; 2. we crash, and
-        // come back in term 0; 3. the others grant us term 1 again, and we append another entry 1 in
-        // it: the logs differ, and no rule would ever notice.
+        // The peers' votes may be a quorum by themselves, but a replica leads only once its own term is durable. Otherwise:
+        // 1. It wins term 1 and appends entry 1, which one peer receives.
+        // 2. It crashes, and restarts in term 0.
+        // 3. It wins term 1 again, and appends a different entry 1. The logs differ, and no consistency check can detect that.
         let has_own = candidate.votes.contains_key(&self.node);
         match (result, &self.role) {
             (VoteResult::Lost, _) => self.become_follower(self.hard_state.term, None),

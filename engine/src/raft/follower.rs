@@ -1,4 +1,8 @@
-//! What a follower does with a leader's messages.
+//! The follower's side of log replication (Raft §5.3): appends and heartbeats from the leader.
+//!
+//! An append names the index and term of the entry that precedes it. The follower accepts it only if its own log has that entry.
+//! By induction, the two logs are then identical up to the end of the append (the Log Matching Property). After a rejection,
+//! the leader retries from an earlier index.
 
 use super::message::AppendResponse;
 use super::read_index::ReadMode;
@@ -9,7 +13,7 @@ use crate::traits::Room;
 use crate::types::{Index, NodeId, Term};
 
 impl Group {
-    /// Entries, or only news of the commit index, from the leader of our term (Raft §5.3).
+    /// Handles an append from the leader of the current term (Raft Figure 2, `AppendEntries`).
     pub(super) fn on_append(
         &mut self,
         from: NodeId,
@@ -31,7 +35,7 @@ impl Group {
             return;
         }
         if prev_index < self.log.commit() {
-            let last = self.log.commit(); // stale: committed entries agree (Raft §5.4)
+            let last = self.log.commit(); // a stale append: committed entries always match (Raft §5.4)
             self.accept_up_to(from, last);
             return;
         }
@@ -39,7 +43,7 @@ impl Group {
             self.reject_append(from, prev_index, prev_term);
             return;
         }
-        // A busy log takes what is sent: leaders send a window, and would send it again.
+        // Only a full log refuses entries. A busy log accepts them, because the leader would only send its window again.
         let has_room = self.driver.log_space != Room::Full || is_without_data(blocks);
         let blocks = if has_room { blocks } else { &[] };
         match self.log.accept(blocks) {
@@ -54,10 +58,10 @@ impl Group {
         let agreed = std::mem::replace(&mut self.matched, (self.hard_state.term, last));
         let is_news = self.log.commit_to(commit.min(last));
         if is_news && has_room && blocks.is_empty() && agreed == self.matched {
-            return; // only the commit index is new, and the leader knows the rest; or it asks again
+            return; // only the commit index is new, and a leader that lacks the acknowledgement probes again
         }
         if self.would_lose_source(last) {
-            return; // it asks for the state at the next heartbeat
+            return; // the replica requests a snapshot at the next heartbeat
         }
         if has_room {
             self.accept_up_to(from, last);
@@ -67,7 +71,7 @@ impl Group {
         }
     }
 
-    /// Where our log may agree, so that the leader skips whole terms and not single entries.
+    /// Rejects an append with a hint at where the logs may match. The leader can then skip whole terms (Raft §5.3).
     fn reject_append(&mut self, from: NodeId, prev_index: Index, prev_term: Term) {
         let hint_index = self.log.find_conflict_by_term(prev_index, prev_term);
         let hint_term = self.log.term(hint_index).unwrap_or_default();
@@ -81,7 +85,7 @@ impl Group {
         self.promise(from, Rpc::AppendEntriesResponse(response));
     }
 
-    /// Blocks from a peer must follow `prev` without a gap, in terms that rise up to ours.
+    /// Whether the blocks follow `prev_index` without a gap, in terms that never decrease and do not exceed the current term.
     fn is_well_formed(&self, prev_index: Index, prev_term: Term, blocks: &[Block]) -> bool {
         let mut end = (prev_index, prev_term);
         let ok = prev_index.0 < u64::MAX / 2
@@ -97,9 +101,11 @@ impl Group {
         true
     }
 
-    /// Up to where a heartbeat's commit index speaks of our log. A leader names no more than we hold;
-    /// but if our data may have a former life, it may mean what that life held: then only what this
-    /// leader's appends were checked against.
+    /// Returns the highest index that a heartbeat may commit.
+    ///
+    /// A heartbeat's commit index never exceeds the receiver's match index, so the whole log is normally safe. That match index
+    /// may belong to an earlier data directory of this node, unless the group has recorded the present one (its incarnation).
+    /// Until then, only entries that this leader's appends have matched are safe.
     pub(super) fn trusted_end(&self) -> Index {
         let (term, last) = self.matched;
         if self.is_confirmed() {
@@ -111,7 +117,7 @@ impl Group {
         }
     }
 
-    /// The leader lives, and tells what is committed.
+    /// Handles a heartbeat: resets the election timer, advances the commit index, and responds.
     pub(super) fn on_heartbeat(&mut self, from: NodeId, commit: Index, read_round: u64) {
         if !self.follow(from) {
             return;
@@ -121,22 +127,23 @@ impl Group {
         self.log.commit_to(commit.min(end));
         if commit > end && !self.is_confirmed() {
             let last = self.log.commit();
-            self.accept_up_to(from, last); // less than it thinks: it sends an append
+            self.accept_up_to(from, last); // this is below the leader's match index, so the leader sends an append
         }
         if commit > self.log.last() && !self.is_joining() {
-            self.ask_for_account(from); // a heartbeat may be late, so it is no proof of a rollback
+            self.ask_for_account(from); // a heartbeat may be delayed, so it does not prove that the disk was rolled back
         }
-        // An echo says only that we knew no newer term just now: no disk is needed for that. Who
-        // commits in a newer term has durable acknowledgements of a quorum, and one of that quorum
-        // is asked in every round.
+        // The response states only that this replica knows no newer term, so it needs no write. A commit in a newer term needs
+        // durable acknowledgements from a quorum, and the quorum of each read round overlaps that one.
         self.echo(from, read_round);
         if self.log.is_state_missing() && !self.log.is_halted() {
             self.ask_for_state(from);
         }
     }
 
-    /// With leases an echo is also a promise not to vote. A restarted replica keeps it only if its disk has a term, so the echo
-    /// of a replica without durable entries waits for its writes.
+    /// Responds to a heartbeat, unless the replica is joining and must not count for a quorum yet ([`super::extensions::barrier`]).
+    ///
+    /// With leases, the response is also a promise not to vote. A restarted replica keeps that promise only if it has stored a term.
+    /// The response of a replica without durable entries therefore waits for its writes.
     fn echo(&mut self, leader: NodeId, read_round: u64) {
         if self.awaits_barrier() {
             return;
@@ -151,7 +158,7 @@ impl Group {
         self.send(leader, echo);
     }
 
-    /// Word from the leader of our term. False from anybody else.
+    /// Accepts `from` as the leader of the current term, and resets the election timer. Returns false if the term has another leader.
     pub(super) fn follow(&mut self, from: NodeId) -> bool {
         if matches!(self.role, Role::Leader(_)) || self.leader.is_some_and(|l| l != from) {
             tracing::error!(group = %self.id, %from, "a second leader in one term: ignored");
@@ -161,7 +168,7 @@ impl Group {
             self.become_follower(self.hard_state.term, Some(from));
         }
         if self.election.is_leader_down {
-            self.reset_election_timer(); // it was shortened
+            self.reset_election_timer(); // `on_peer_down` has shortened the timeout
         }
         self.election.is_leader_down = false;
         self.election.elapsed = 0;
@@ -172,9 +179,11 @@ impl Group {
     }
 }
 
-/// Whether there are entries, and none of them is a client's: a full disk takes them all the same. Else: 1. two of three
-/// disks are full; 2. the leader fails; 3. its successor cannot commit the first entry of its term, and the group,
-/// which could still be read, is not.
+/// Whether the blocks have entries, but no client commands. A full disk still accepts such entries. Otherwise:
+///
+/// 1. Two of three disks are full, and the leader fails.
+/// 2. Its successor cannot commit the first entry of its term.
+/// 3. The group cannot serve reads, although they need no disk space.
 fn is_without_data(blocks: &[Block]) -> bool {
     let mut entries = blocks.iter().flat_map(Block::entries);
     !blocks.is_empty() && entries.all(|entry| entry.kind != EntryKind::Normal)

@@ -1,4 +1,4 @@
-//! What holds for one replica between any two steps. The simulator checks it after each.
+//! The invariants of one replica, which hold between any two steps. The simulator checks them after each step.
 
 use super::progress::ProgressState;
 use super::{Group, Role};

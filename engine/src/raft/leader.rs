@@ -1,5 +1,10 @@
-//! What a leader does besides replicating: heartbeats, staying leader only while it is one, handing
-//! over, following its own configuration.
+//! The leader's state, the start of its term, and its periodic work (Raft §5.2).
+//!
+//! A leader sends heartbeats to prevent elections. With check-quorum, it steps down if no quorum has responded for an election
+//! timeout (thesis §6.2). Log replication is in [`super::replicate`].
+//!
+//! A witness is a voter that stores only entry headers. Survivors are the members that an operator has named for a quorum
+//! recovery ([`super::extensions::recovery`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,63 +24,68 @@ use crate::block::EntryKind;
 use crate::small_queue::SmallQueue;
 use crate::types::{Index, NodeId};
 
-/// For so many ticks the witnesses wait for a voter with data that is late, and for twice as many at most.
+/// The ticks for which appends to witnesses wait for a lagging voter with data. The wait lasts at most twice as long.
 pub(super) const WITNESS_PATIENCE: u64 = 2;
 
-/// What only a leader has.
+/// The volatile state of a leader (Raft Figure 2). Each election starts with a new one.
 #[derive(Debug)]
 pub struct Leader {
-    /// Every other member, learners and witnesses included.
+    /// The replication progress of every other member, including learners and witnesses.
     pub(super) peers: LiteMap<NodeId, Progress>,
     pub(super) reads: ReadRounds,
-    /// Ticks since it was elected.
+    /// Ticks since the election.
     pub(super) ticks: u64,
-    /// The incarnations of peers that the configuration lacks yet.
+    /// The incarnations (data directory ids) that peers have presented, and that the membership has not recorded yet.
     pub(super) met: LiteMap<NodeId, u64>,
-    /// Where the log ended, at most twice [`WITNESS_PATIENCE`] and at least once ago.
+    /// The log's last index at the two latest multiples of [`WITNESS_PATIENCE`] ticks, the older one first.
     pub(super) past_ends: [Index; 2],
-    /// Nodes that want a vote.
+    /// The catch-up rounds of the nodes that have asked to become voters (thesis §4.2.1).
     pub(super) rounds: BTreeMap<NodeId, Round>,
     /// The request of a wiped node whose former incarnation is being removed.
     pub(super) returning: Option<Box<JoinRequest>>,
-    /// At least the index of every configuration change in the log that is not applied.
+    /// An upper bound for the index of any unapplied configuration change in the log.
     pub(super) pending_conf_change: Index,
-    /// Who is left of a group that has lost its quorum, until the others are removed.
+    /// The survivors of a quorum recovery, until all other members are removed.
     pub(super) survivors: Option<BTreeSet<NodeId>>,
-    /// Whom leadership is being handed to.
+    /// The target of the leadership transfer in progress.
     pub(super) transferee: Option<NodeId>,
-    /// The transferee, if it has asked for the place, which is its own.
+    /// The transferee, if it has requested the transfer as the group's preferred leader.
     pub(super) claimant: Option<NodeId>,
     /// The voter that was offered the leadership, and may ask for it.
     pub(super) offered: Option<NodeId>,
-    /// A change that takes our vote is logged: nothing may come behind it. Else: 1. we commit and
-    /// apply it with more entries behind it, and step down; 2. those who stay do not know that it is
-    /// committed and need our vote; 3. we refuse it, because our log is longer: the group is dead. The
-    /// same when it was logged by an earlier leader: then only the empty entry of our term is behind.
+    /// Whether the log has a change that removes this leader's vote. The leader then appends nothing more. Otherwise:
+    ///
+    /// 1. It commits and applies the change, and steps down with further entries in its log.
+    /// 2. The remaining voters do not know that the change is committed, so they still need its vote.
+    /// 3. It refuses the vote because its log is longer, and the group never elects a leader.
+    ///
+    /// The rule also covers a change of an earlier leader. Only the empty entry of this term follows the change then.
     pub(super) is_leaving: bool,
-    /// The transferee has everything: tell it to campaign after the appends.
+    /// Whether the transferee has the whole log, so that `TimeoutNow` follows the next appends.
     pub(super) timeout_now_due: bool,
-    /// Somebody was told to campaign in this term, whatever became of it.
+    /// Whether a `TimeoutNow` was sent in this term, whatever its outcome.
     pub(super) timeout_now_sent: bool,
     /// The voter that was the first to acknowledge the last entry or read round.
     pub(super) fastest: Option<NodeId>,
-    /// The follower that this turn's quorum does without: see [`super::extensions::spare_follower`].
+    /// The follower that the current quorum does not need. See [`super::extensions::spare_follower`].
     pub(super) spare: Option<NodeId>,
     heartbeat_elapsed: u32,
-    /// Where the log ended when heartbeats were last due.
+    /// The log's last index when heartbeats were last due.
     last_at_heartbeat: Index,
-    /// Ticks of heartbeats in a row that appends have stood in for.
+    /// The consecutive ticks for which appends have replaced heartbeats.
     spared_ticks: u32,
-    /// Last index and bytes of proposals that are not applied yet.
+    /// The index and size of each unapplied proposal.
     room: SmallQueue<(Index, usize)>,
+    /// The total size of the unapplied proposals.
     room_bytes: usize,
+    /// The size of the last reservation, until its entry has an index.
     room_taken: usize,
 }
 
 impl Leader {
-    /// Takes `bytes` of the group's limit, after giving back what was applied. An empty limit takes
-    /// any proposal, so that one larger than the limit is not stuck for ever; and an empty proposal
-    /// is never refused, so that a joint configuration can always be left.
+    /// Reserves `bytes` of the limit for unapplied proposals, after releasing the applied ones.
+    ///
+    /// Any proposal fits while nothing is reserved, so one that exceeds the limit is not refused forever. An empty proposal always fits.
     pub(super) fn take_room(
         &mut self,
         applied: Index,
@@ -91,7 +101,7 @@ impl Leader {
         Ok(())
     }
 
-    /// Proposals up to `applied` are done.
+    /// Releases the reservations of the proposals up to `applied`.
     pub(super) fn give_back_room(&mut self, applied: Index) {
         while let Some(&(_, bytes)) = self.room.front().filter(|r| r.0 <= applied) {
             self.room.pop_front();
@@ -99,18 +109,18 @@ impl Leader {
         }
     }
 
-    /// Bytes of proposals that are not applied yet.
+    /// Returns the total size of the unapplied proposals.
     pub(super) fn room_bytes(&self) -> usize {
         self.room_bytes
     }
 
-    /// The bytes just taken belong to the entry at `index`.
+    /// Assigns the last reservation to the entry at `index`.
     pub(super) fn note_room(&mut self, index: Index) {
         let bytes = std::mem::take(&mut self.room_taken);
         self.room.push_back((index, bytes));
     }
 
-    /// These peers may be sent more entries than before.
+    /// Schedules any missing entries for these peers.
     pub(super) fn want_entries(&mut self, peers: &BTreeSet<NodeId>) {
         for id in peers {
             if let Some(peer) = self.peers.get_mut(id) {
@@ -119,9 +129,10 @@ impl Leader {
         }
     }
 
-    /// Heartbeats are due. Returns whether new entries have gone to all peers since the last time, and say as much. They
-    /// stand in for a quarter of an election timeout at most: appends may wait behind other data, and their answers for
-    /// a disk. Reads and leases need the echoes.
+    /// Returns whether the heartbeats that are due can be skipped, because all peers were sent new entries since the last time.
+    ///
+    /// Appends replace heartbeats for at most a quarter of an election timeout: an append may queue behind other data, and its
+    /// response waits for a disk. Pending reads and leases always need heartbeat responses.
     fn spares_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
         let has_grown = std::mem::replace(&mut self.last_at_heartbeat, last) < last;
         let ticks = std::mem::take(&mut self.spared_ticks) + limits.heartbeat_ticks;
@@ -139,7 +150,7 @@ impl Leader {
         is_spared
     }
 
-    /// Gives back the room of empty queues.
+    /// Frees the memory of empty queues.
     pub(super) fn shrink_queues(&mut self) {
         self.room.shrink_to_fit();
         self.reads.shrink_queues();
@@ -148,7 +159,7 @@ impl Leader {
         }
     }
 
-    /// Every peer is to be told something.
+    /// Schedules an append for every peer.
     pub(super) fn want_all(&mut self, wanted: Wanted) {
         for (_, peer) in &mut self.peers {
             peer.want(wanted);
@@ -157,13 +168,16 @@ impl Leader {
 }
 
 impl Group {
+    /// Becomes the leader after a won election, and records the term in the replica's history ([`super::extensions::lineage`]).
     pub(super) fn become_leader(&mut self) {
         self.take_office();
         self.mark_term();
     }
 
-    /// Won: assume nothing of the peers, and append an empty entry, since entries of earlier terms
-    /// commit only under one of ours (Raft §5.4.2).
+    /// Initialises the leader's state, and appends an empty entry.
+    ///
+    /// A leader commits entries of earlier terms only by committing one of its own term (Raft §5.4.2). The empty entry does that
+    /// without waiting for a client (Raft §8).
     pub(super) fn take_office(&mut self) {
         let last = self.log.last();
         let peers = self.configuration.all().into_iter();
@@ -184,8 +198,8 @@ impl Group {
             past_ends: [Index::ZERO; 2],
             rounds: BTreeMap::new(),
             returning: None,
-            // There may be a change anywhere in the log: wait until all of it is applied, and the empty
-            // entry of our own term, without which an earlier leader's change could still win.
+            // Any entry may be a configuration change, so the next change waits until the whole log is applied. That includes
+            // the empty entry of this term, without which an earlier leader's uncommitted change could still win.
             pending_conf_change: last.next(),
             survivors: None,
             transferee: None,
@@ -214,6 +228,7 @@ impl Group {
         self.set_leader(Some(self.node));
     }
 
+    /// Sets `is_leaving` from the pending configuration change.
     fn note_own_leave(&mut self) {
         let next = self.pending_configuration();
         let loses_vote = next.is_some_and(|(_, next)| !next.votes(self.node));
@@ -222,10 +237,13 @@ impl Group {
         }
     }
 
-    /// A leader must know of the changes in its log, also of those that were there when its process
-    /// started: before, it takes no proposal, and with witnesses it commits nothing. So must a replica
-    /// that is told to go; one that stands in without its state, which applies nothing; and a voter without
-    /// a leader that may have to name a barrier by itself (`barrier.rs`).
+    /// Scans the entries from before the restart for configuration changes, if this replica needs to know them.
+    ///
+    /// A leader accepts no proposal and commits nothing until the scan is complete. These replicas need it too:
+    ///
+    /// - A replica that has received a removal notice.
+    /// - A replica that may lead temporarily without its state, and thus applies nothing ([`super::extensions::refill`]).
+    /// - A voter without a leader that may have to name a committed index to a joining replica ([`super::extensions::barrier`]).
     pub(super) fn learn_kinds(&mut self, source: &mut dyn Source) {
         let is_leader = matches!(self.role, Role::Leader(_));
         let may_be_asked = self.is_leaderless_voter() && self.configuration.needs(self.node);
@@ -244,6 +262,7 @@ impl Group {
         self.maybe_commit();
     }
 
+    /// Runs the leader's timers: the quorum check once per election timeout, and the heartbeats.
     pub(super) fn on_leader_tick(&mut self) {
         self.election.leaderless_ticks = 0;
         self.quiescence.idle_ticks = self.quiescence.idle_ticks.saturating_add(1);
@@ -261,7 +280,7 @@ impl Group {
                 return;
             }
             if let Role::Leader(leader) = &mut self.role {
-                leader.transferee = None; // it took too long: go on leading (thesis §3.10)
+                leader.transferee = None; // the transfer has timed out (thesis §3.10)
             }
         }
         if self.has_stuck_disk() {
@@ -298,8 +317,10 @@ impl Group {
         self.give_way();
     }
 
-    /// Whether it leads only survivors, without a quorum. Where they have become one it has to have their word as any leader:
-    /// if one of them is lost as well, nobody else could ask for another recovery.
+    /// Whether this leader commits with the survivors of a quorum recovery, in place of a quorum.
+    ///
+    /// Check-quorum applies again once the survivors form a quorum. A leader that then lost a survivor would otherwise stay in
+    /// place, and prevent another recovery.
     pub(super) fn is_recovering(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -308,16 +329,18 @@ impl Group {
         survivors.is_some_and(|survivors| self.last_decided_alone(survivors).is_some())
     }
 
-    /// A leader with a pending change always checks its quorum. Otherwise: 1. an earlier leader has committed that change;
-    /// 2. the voters that it removes are deleted; 3. this leader needs them for ever, and its heartbeats prevent an election.
+    /// Whether check-quorum applies. It always does while a configuration change is pending. Otherwise:
+    ///
+    /// 1. An earlier leader has committed that change, and the voters that it removes are deleted.
+    /// 2. This leader waits for those voters forever, and its heartbeats prevent an election.
     fn checks_quorum(&self) -> bool {
         self.limits.check_quorum || self.pending_configuration().is_some()
     }
 
-    /// Whether a quorum spoke since the last time we asked.
+    /// Returns whether a quorum has responded since the last check, and starts the next period (thesis §6.2).
     ///
-    /// A voter that a pending change removes does not count once it has declined this leader's state. It may have been deleted
-    /// by that change and be joining again, so it responds for ever and acknowledges nothing.
+    /// A voter that a pending change removes does not count once it has declined this leader's snapshot. That change may have
+    /// deleted it. If it is joining again, it responds forever but acknowledges nothing.
     fn has_live_quorum(&mut self) -> bool {
         let next = self.pending_configuration();
         let is_leaving = |id| next.as_ref().is_some_and(|(_, next)| !next.votes(id));
@@ -337,7 +360,7 @@ impl Group {
         live
     }
 
-    /// Each names at most what its receiver is known to hold.
+    /// Sends a round of heartbeats. Each commit index is capped at the peer's match index, beyond which the logs may differ.
     pub(super) fn send_heartbeats(&mut self) {
         let commit = self.log.commit();
         let Role::Leader(leader) = &mut self.role else {
@@ -360,9 +383,10 @@ impl Group {
         }
     }
 
+    /// Records that the peer is alive, and counts its response for the pending reads.
     pub(super) fn on_heartbeat_response(&mut self, from: NodeId, read_round: u64) {
         if self.is_resting() {
-            return; // a late echo: the peer is asked anew after the rest
+            return; // a delayed response: the peer gets a new heartbeat when the quiescence ends
         }
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {

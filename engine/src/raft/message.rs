@@ -1,4 +1,7 @@
-//! What replicas of a group say to each other: one variant for each RPC of the paper.
+//! The public form of the messages between a group's replicas, as the transport carries them.
+//!
+//! The variants cover the RPCs of the Raft paper and thesis, forwarded client requests, and joining and removal. Requests and
+//! responses are separate one-way messages. The core converts each message to its private form in `rpc.rs`.
 
 use std::sync::Arc;
 
@@ -11,50 +14,51 @@ use crate::block::Block;
 use crate::traits::PeerAddress;
 use crate::types::{GroupId, Index, NodeId, Term};
 
-/// A message of one group with its sender, receiver and the sender's term (Raft §5.1).
+/// A message with its group, sender, receiver and term (Raft §5.1).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
-    /// The group both ends are replicas of.
+    /// The group of the sender and the receiver.
     pub group: GroupId,
-    /// The sending node; the transport checks it against the connection.
+    /// The sending node. The transport checks it against the connection.
     pub from: NodeId,
     /// The receiving node.
     pub to: NodeId,
-    /// The sender's term; for a pre-vote the term it would campaign in (thesis §9.6). Zero in the questions of a replica
-    /// that may have forgotten a newer one.
+    /// The sender's term. A pre-vote has the term of the planned election instead (thesis §9.6). Requests that must not depend on
+    /// a term have zero, such as those of a replica that may have lost its term.
     pub term: Term,
-    /// Which life of the sender's data speaks: the incarnation that its end of the connection named,
-    /// filled in by the receiving transport; 0 if it is not known, and on the way out.
+    /// The sender's incarnation, which is the random id of its data directory. The receiving transport fills it in from the
+    /// connection. It is 0 in an outgoing message, and if it is unknown.
     pub incarnation: u64,
-    /// What is said.
+    /// The request or response.
     pub message: Message,
 }
 
 /// The body of an [`Envelope`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
-    /// Would you vote for me? Changes no state (thesis §9.6).
+    /// Asks whether the receiver would vote for the sender. It changes no state (thesis §9.6).
     PreVote(VoteRequest),
-    /// Answer to [`Message::PreVote`].
+    /// The response to [`Message::PreVote`].
     PreVoteResponse {
-        /// Whether the sender would vote.
+        /// Whether the sender would grant its vote.
         granted: bool,
     },
-    /// Vote for me (Raft §5.2).
+    /// Asks for the receiver's vote (Raft §5.2).
     RequestVote(VoteRequest),
-    /// Answer to [`Message::RequestVote`]; durable before it is sent.
+    /// The response to [`Message::RequestVote`]. A vote is durable before it is sent.
     RequestVoteResponse {
-        /// Whether the sender voted.
+        /// Whether the sender has granted its vote.
         granted: bool,
-        /// The request's last index, so that a vote for an earlier life of the candidate is told
-        /// apart. A candidate asks before its own disk is done: 1. it asks, a voter grants; 2. it
-        /// crashes and loses term and tail; 3. it asks again in the same term, with a shorter log:
-        /// the late grant was not for that one.
+        /// The last index in the request, which identifies the log that the vote is for. Without it:
+        ///
+        /// 1. A candidate requests votes before its own write is durable, and a voter grants one.
+        /// 2. The candidate crashes, and loses its term and the tail of its log.
+        /// 3. It campaigns again in the same term, and the delayed vote elects the shorter log.
         last_index: Index,
         /// The term of that entry.
         last_term: Term,
     },
-    /// Entries after `prev` (Raft §5.3); without blocks it tells the commit index or probes.
+    /// Appends entries after `prev_index` (Raft §5.3). Without blocks, it probes the log or carries a commit index.
     AppendEntries {
         /// Index of the entry before the blocks.
         prev_index: Index,
@@ -62,120 +66,123 @@ pub enum Message {
         prev_term: Term,
         /// The leader's commit index.
         commit: Index,
-        /// Contiguous from `prev_index + 1`.
+        /// The entries, contiguous from `prev_index + 1`.
         blocks: Vec<Block>,
     },
-    /// Answer to [`Message::AppendEntries`]; an acceptance is durable before it is sent.
+    /// The response to [`Message::AppendEntries`]. Accepted entries are durable before it is sent.
     AppendEntriesResponse(AppendResponse),
-    /// The leader lives (Raft §5.2); small, so that many travel in one list.
+    /// Shows that the leader is alive (Raft §5.2). It is small, so that the heartbeats of many groups fit into one list.
     Heartbeat {
-        /// At most what the receiver is known to hold.
+        /// The leader's commit index, capped at the receiver's match index.
         commit: Index,
-        /// The newest read round that waits for this peer; 0 = none (thesis §6.4).
+        /// The number of this round of heartbeats, whose responses confirm reads (thesis §6.4). Zero means no round.
         read_round: u64,
     },
-    /// Answer to [`Message::Heartbeat`].
+    /// The response to [`Message::Heartbeat`].
     HeartbeatResponse {
         /// The round of the heartbeat.
         read_round: u64,
     },
-    /// The leader is silent for some time: see [`super::extensions::quiescence`].
+    /// Quiesces an idle group: the leader sends no heartbeats for some time. See [`super::extensions::quiescence`].
     Rest {
         /// The leader's commit index, which the receiver is known to hold.
         commit: Index,
-        /// For so many of its ticks.
+        /// The length of the quiescence, in the leader's ticks.
         ticks: u32,
     },
-    /// The state after `snapshot.index`, in place of entries that the leader no longer has (Raft §7).
-    /// It travels with the snapshot's file, and arrives when the receiver has all of it, durably. A
-    /// witness keeps no state: to it this goes alone, as any other message.
+    /// Replaces entries that the leader has compacted with a snapshot (Raft §7).
+    ///
+    /// The message travels with the snapshot's file, and is delivered when that file is durable at the receiver. A witness stores
+    /// no state, so it receives the message without a file.
     InstallSnapshot {
-        /// What it stands for.
+        /// The snapshot's metadata.
         snapshot: Snapshot,
     },
-    /// Campaign at once (thesis §3.10).
+    /// Makes the target of a leadership transfer campaign at once (thesis §3.10).
     TimeoutNow,
-    /// A follower asks the leader to hand over to this voter.
+    /// Asks the leader for a leadership transfer.
     TransferLeadership {
-        /// Whom.
+        /// The voter that should lead.
         to: NodeId,
     },
-    /// The preferred leader is back, and another node leads: see [`super::extensions::placement`].
+    /// Requests the leadership for the sender, or offers it if the sender leads. See [`super::extensions::placement`].
     WantLeadership,
     /// A follower forwards a configuration change.
     ProposeConfChange {
-        /// The sender's number for it.
+        /// The sender's request number.
         request: u64,
-        /// What.
+        /// The proposed change.
         change: Box<ConfChange>,
     },
     /// A follower forwards proposals of its clients to the leader.
     Propose {
-        /// The sender's number for the first payload; the others count on from it.
+        /// The request number of the first payload. The following payloads have consecutive numbers.
         first_request: u64,
         /// One command each.
         payloads: Vec<Bytes>,
     },
-    /// Where the leader put forwarded proposals, or why it did not take them.
+    /// The response to forwarded proposals: their position in the leader's log, or their refusal.
     ProposeResponse {
-        /// As in the request.
+        /// The request number of the first proposal.
         first_request: u64,
-        /// How many payloads this answers.
+        /// The number of consecutive proposals that this response covers.
         count: u32,
-        /// Index of the first one, appended in the envelope's term, or why none was accepted.
+        /// The index of the first proposal, which was appended in the envelope's term, or the reason why all were refused.
         outcome: Result<Index, Refusal>,
     },
     /// A follower asks the leader for a read index (thesis §6.4).
     ReadIndex {
-        /// The sender's number for this read.
+        /// The sender's request number.
         request: u64,
     },
-    /// Answer to [`Message::ReadIndex`].
+    /// The response to [`Message::ReadIndex`].
     ReadIndexResponse {
-        /// As in the request.
+        /// The number of the request.
         request: u64,
-        /// Reads may be served once this is applied; `None`: not the leader.
+        /// The index that must be applied before the read is served. `None` means that the sender does not lead.
         index: Option<Index>,
     },
-    /// Who hears from no leader asks whether it was removed. See [`super::extensions::removal`].
+    /// Asks whether the sender is still a member, and wakes a quiesced receiver. See [`super::extensions::removal`].
     AmIMember,
-    /// Answer to [`Message::AmIMember`]: no. Durable before it is sent.
+    /// The negative response to [`Message::AmIMember`]. Its content is durable before it is sent.
+    ///
+    /// The message also carries a replica's history to its peers. The membership may then contain the receiver.
     Removed {
-        /// Of the group, without the receiver. It is shared, because any node can ask for it again and again.
+        /// The sender's membership. It is shared, because any node can request it repeatedly.
         membership: Arc<Membership>,
-        /// Up to where the sender has applied the log: the membership is that of this entry.
+        /// The sender's applied index, at which `membership` is in effect.
         applied: Index,
     },
-    /// Somebody wants to be a member, or to have another role. A member passes it on to the leader.
+    /// Asks to add a node to the group, or to change its role. A follower forwards it to the leader.
     Join(Box<JoinRequest>),
-    /// Answer to [`Message::Join`]: never, as things are.
+    /// Refuses a [`Message::Join`]. A retry cannot succeed until the cause is removed.
     JoinRefused(JoinRefusal),
 }
 
 /// The body of [`Message::Join`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinRequest {
-    /// Who wants to join.
+    /// The node that wants to join.
     pub node: NodeId,
-    /// Which life of its data; 0 if nobody asks.
+    /// The id of that node's data directory, or 0 if incarnations are not checked.
     pub incarnation: u64,
-    /// In which role, reached where.
+    /// The requested role, and the node's address.
     pub member: Member,
 }
 
-/// Why somebody cannot join.
+/// The reason why a node cannot join a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum JoinRefusal {
-    /// Remove one first.
+    /// The group is full. Remove a member first.
     #[error("the group has as many members as it may have")]
     TooManyMembers,
-    /// It is a member in another role, which cannot become the wanted one without leaving first.
+    /// The node is a member in another role, and must leave before it can take the requested one.
     #[error("it is a member in another role: leave first")]
     OtherRole,
-    /// Another member is reached there.
+    /// Another member has the same address.
     #[error("another member has this address")]
     AddressTaken,
-    /// Its former life is the last voter with data: recover the group instead.
+    /// The node's previous incarnation is the last voter with data. The group needs a quorum recovery instead.
     #[error("the data that was lost here was that of the group's last voter")]
     LastVoter,
     /// See [`super::Joins::Invited`].
@@ -183,19 +190,19 @@ pub enum JoinRefusal {
     NotInvited,
 }
 
-/// How a message is bound to the term in its envelope.
+/// The way in which the rules of terms apply to a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     /// The leader of the term sends it, and the receiver follows that leader.
     Leader,
-    /// It counts in that term only: the rules of terms apply (Raft §5.1).
+    /// The message is valid only in its term (Raft §5.1).
     Term,
-    /// It is a request or an answer that holds in any term, and changes no term.
+    /// The message is valid in any term, and does not change the receiver's term.
     AnyTerm,
 }
 
 impl Message {
-    /// How it is bound to a term.
+    /// Returns how the rules of terms apply to this message.
     pub fn scope(&self) -> Scope {
         match self {
             Self::AppendEntries { .. }
@@ -223,9 +230,9 @@ impl Message {
         }
     }
 
-    /// Bytes of commands, entries and members in it, which is all that may be large.
+    /// Returns the size of the message's variable parts: commands, entries and members.
     pub fn payload_bytes(&self) -> usize {
-        /// What a member takes beside its host, in memory.
+        /// The memory that one member uses, excluding its host name.
         const MEMBER_BYTES: usize = 64;
         let of_address = |address: &PeerAddress| MEMBER_BYTES + address.host.len();
         let of_membership = |membership: &Membership| {
@@ -262,7 +269,7 @@ impl Message {
         }
     }
 
-    /// Whether it answers something that the receiver asked.
+    /// Whether the message responds to a request of the receiver.
     pub fn is_response(&self) -> bool {
         match self {
             Self::PreVoteResponse { .. }
@@ -301,44 +308,42 @@ pub(super) fn blocks_bytes(blocks: &[Block]) -> usize {
 pub struct VoteRequest {
     /// Index of the candidate's last entry.
     pub last_index: Index,
-    /// Its term.
+    /// Term of that entry.
     pub last_term: Term,
-    /// The old leader asked for this election: leader stickiness does not apply (thesis §3.10).
+    /// Whether the leader has requested this election (thesis §3.10). Voters then respond even though their leader is alive.
     pub transfer: bool,
-    /// The configuration that the candidate has applied, by the index of its change: who knows a newer
-    /// one knows better whose votes count. See [`super::extensions::incarnation`].
+    /// The index of the last configuration change that the candidate has applied. It shows whether the candidate or the voter has
+    /// the newer record of the members' incarnations. See [`super::extensions::incarnation`].
     pub configuration: Index,
 }
 
-/// The body of an answer to an append.
+/// A follower's response to an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AppendResponse {
-    /// The receiver's log agrees with the leader's up to `last`, durably.
+    /// The follower's log matches the leader's up to `last`, and is durable up to there.
     Accepted {
-        /// Last index that agrees.
+        /// The last matching index.
         last: Index,
     },
-    /// The entry at `prev` is missing or of another term.
+    /// The consistency check has failed: the entry at `prev` is missing or has another term (Raft §5.3).
     Rejected {
-        /// `prev_index` of the refused append, so that stale answers are told apart.
+        /// The `prev_index` of the rejected append, by which the leader recognises a stale response.
         prev: Index,
-        /// The highest index that may agree: its term is at most that of the refused `prev`.
+        /// The highest index that may match. Its term is at most the append's `prev_term`.
         hint_index: Index,
-        /// The term of that entry here.
+        /// The term of the follower's entry at `hint_index`.
         hint_term: Term,
-        /// The receiver's last index: nothing beyond it was there (Raft §5.3).
+        /// The follower's last index.
         last: Index,
     },
-    /// The receiver's disk takes no entries at the moment. It is asked again by appends without any, and answers
-    /// this until there is room.
+    /// The follower's disk is full. The leader probes it with empty appends until it has free space again.
     NoRoom {
-        /// Up to where its log agrees with the leader's, durably.
+        /// The last durable index at which the follower's log matches the leader's.
         last: Index,
     },
-    /// The receiver's log is as it should be, but the state before its beginning is lost: the file of
-    /// the snapshot that it began with is damaged. Another one is needed.
+    /// The follower needs a snapshot, whatever its log holds. It is joining, or its state is lost or damaged.
     StateMissing {
-        /// The last entry before the log's beginning: the snapshot must cover it.
+        /// The index that the snapshot must cover. Zero means that the follower has no log either.
         from: Index,
     },
 }

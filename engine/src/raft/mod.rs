@@ -1,15 +1,37 @@
-//! The rules of Raft for one group, as a pure function of its inputs.
+//! The Raft core: one replica of one group, as a deterministic state machine.
 //!
-//! No clock, no threads, no IO, no randomness but a generator seeded by the caller: equal inputs
-//! give equal effects. [`Group::step`] takes one input; [`Group::take_effects`] then gives what all
-//! inputs of a turn ask for, in the order in which it must be done.
+//! Raft keeps a log of commands identical on several nodes. The replicas elect a leader, which appends each command to its log
+//! and copies it to the followers. An entry is committed once a majority has stored it, and each replica applies the committed
+//! entries in order. "Raft §" cites the extended Raft paper, and "thesis §" cites Ongaro's dissertation.
 //!
-//! Invariants, asserted: term and commit index never go back; nothing at or below the commit index
-//! is cut; a vote and an acceptance leave only after the write they promise (thesis §3.8); a leader
-//! counts itself, and commits, only by what is durable (thesis §10.2.1).
+//! The core has no clock, thread or I/O, and its caller seeds all randomness. Equal inputs therefore give equal effects.
+//! The caller is the **driver**, usually a [shard](crate::shard), which is an event loop over many groups. In each iteration,
+//! or **turn**, it passes inputs to [`Group::step`]. It then performs the work that [`Group::take_effects`] returns.
 //!
-//! Read [`effects`], [`message`], this file, `terms`, then [`mod@follower`], [`mod@candidate`],
-//! [`mod@leader`], [`life`].
+//! # Invariants
+//!
+//! - The term and the commit index never decrease.
+//! - A committed entry is never truncated.
+//! - A vote or an acknowledgement is sent only when the write that it depends on is durable (thesis §3.8).
+//! - A leader counts its own copy of an entry only when that copy is durable (thesis §10.2.1).
+//!
+//! # Reading order
+//!
+//! | Step | Subject | Files | Source |
+//! |---|---|---|---|
+//! | 1 | Inputs, effects and messages | `effects.rs`, `rpc.rs` | |
+//! | 2 | A replica's state, and the rules of terms | This file, `terms.rs` | Raft §5.1, Figure 2 |
+//! | 3 | Elections | `timers.rs`, `candidate.rs`, `quorum.rs`, `leader.rs` | Raft §5.2, §5.4.1 |
+//! | 4 | Log replication | `proposals.rs`, `replicate.rs`, `progress.rs`, `follower.rs`, `log.rs` | Raft §5.3, §5.4.2 |
+//! | 5 | Persistence | `persistence.rs` | Thesis §3.8 |
+//! | 6 | Leadership transfer | `transfer.rs` | Thesis §3.10 |
+//! | 7 | Membership changes | `membership.rs`, `conf_change.rs`, `reconfiguration.rs` | Thesis ch. 4 |
+//! | 8 | Snapshots | `snapshots.rs` | Raft §7, thesis ch. 5 |
+//! | 9 | Linearizable reads | `read_index.rs` | Thesis §6.4 |
+//! | 10 | Additions to Raft | `lifecycle.rs`, `extensions/mod.rs` | |
+//!
+//! A first reading can skip all calls into the extensions. The remaining files are for reference: `limits.rs` has the settings,
+//! `message.rs` the public form of the messages, `invariants.rs` the simulator's checks, and `scenarios.rs` the test controls.
 
 #[cfg_attr(doc, doc(hidden))]
 pub mod candidate;
@@ -77,10 +99,10 @@ use crate::small_queue::SmallQueue;
 use crate::traits::{Room, StoredGroup};
 use crate::types::{GroupId, HardState, Index, Moment, NodeId, Term};
 
-/// When who is to lead asks for votes after a start, in place of an election timeout; the others may not listen yet.
+/// The election timeout of a group's preferred leader after a restart. It is short, but gives the peers time to start listening.
 const EARLY_TICKS: std::ops::Range<u32> = 3..6;
 
-/// What a replica is in its term (Raft §5.1); each owns what only it needs.
+/// A replica's role in its current term (Raft §5.1), with the state that only this role needs.
 #[derive(Debug)]
 enum Role {
     Follower,
@@ -89,7 +111,7 @@ enum Role {
     Leader(Box<Leader>),
 }
 
-/// The name of a role, for people.
+/// A replica's role, without the state of that role (Raft §5.1). A pre-candidate is running a pre-vote (thesis §9.6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the paper's words")]
 pub enum RoleName {
@@ -169,8 +191,10 @@ struct Driver {
 }
 
 impl Group {
-    /// A replica from what its log holds. `first_candidate` campaigns at once in a group that never
-    /// had a leader; `seed` feeds the election timeouts.
+    /// Creates a replica from its stored state. The replica starts as a follower (Raft §5.2).
+    ///
+    /// `applied` is the last index that the state machine has applied. With `first_candidate`, the replica is the preferred leader,
+    /// which campaigns at once in a group that never had a leader. `seed` determines all random choices, such as election timeouts.
     pub fn restore(
         own: Identity,
         stored: &StoredGroup,
@@ -200,13 +224,13 @@ impl Group {
             lifecycle.become_waiting(Barrier::new(rng.random(), barrier), None);
         }
         if lifecycle.is_member() {
-            // A membership becomes durable when its entry is committed; the commit index may not be. Else: 1. a
-            // leader without others adds a peer that has no state yet, and crashes; 2. it takes the entry for
-            // uncommitted, and the peer has to hold it; 3. the peer needs a snapshot in which it is a member,
-            // and none can be made before the entry is committed: the group is stuck.
+            // A stored membership proves that its entry is committed, even if the stored commit index is older. Without this rule:
+            // 1. A single voter adds a peer that has no state yet, and crashes.
+            // 2. After the restart it regards the entry as uncommitted, and needs the peer's acknowledgement.
+            // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
             log.commit_to(membership.index.min(log.last()));
         } else if standing != Standing::Lost || log.last() == Index::ZERO {
-            log.await_state(); // a rolled-back replica is lost, but has its log and its state
+            log.await_state(); // a rolled-back replica is quarantined, but keeps its log and its state
         }
         let is_new_founder = lifecycle.is_member() && log.last() == Index::ZERO;
         let mut group = Self {
@@ -268,15 +292,14 @@ impl Group {
             && limits.election_priority == 0
             && limits.reads == ReadMode::Index;
         if first_candidate && hard_state.term > Term::ZERO && may_ask_early {
-            // All nodes may have been down: then somebody should lead soon, and not the same one in all groups. If only this one
-            // was, it asks in vain, and its leader hears that it is back.
+            // After a restart of all nodes, this elects a leader quickly, and spreads the leaders over the nodes.
+            // If only this node was down, the pre-vote fails and shows the leader that the node is back.
             group.election.timeout = group.rng.random_range(EARLY_TICKS);
         }
         group
     }
 
-    /// Changes the group by one input. Pure: equal inputs, equal effects; so a seed replays a
-    /// failure.
+    /// Advances the replica by one input. The resulting work accumulates until [`Group::take_effects`] is called.
     pub fn step(&mut self, input: Input) {
         let (term, commit) = (self.hard_state.term, self.log.commit());
         self.wake_for(&input);
@@ -310,17 +333,17 @@ impl Group {
         assert!(commit <= self.log.commit(), "commit index went back"); // Raft §5.3
     }
 
-    /// The same as [`Input::Time`].
+    /// Sets the clock, as [`Input::Time`] does.
     pub(crate) fn set_time(&mut self, now: Moment) {
         self.driver.now = now.max(self.driver.now);
     }
 
-    /// Whether the node's log takes new entries from now on.
+    /// Sets whether the node's log has free space for new entries.
     pub fn set_room(&mut self, room: Room) {
         self.driver.log_space = room;
     }
 
-    /// Whether the apply stage takes more of this group now.
+    /// Sets whether the apply stage, which runs the state machine, accepts more entries of this group.
     pub fn set_may_apply(&mut self, may_apply: bool) {
         self.driver.apply_bytes = if may_apply {
             self.limits.apply_bytes
@@ -329,25 +352,26 @@ impl Group {
         };
     }
 
-    /// Bytes at the apply stage, and whether there is more for it that this group's own limit allows.
+    /// Returns the bytes queued at the apply stage, and whether more committed entries fit into this group's own limit.
     pub fn at_apply(&self) -> (usize, bool) {
         let has_more = self.log.has_committed(self.limits.apply_bytes);
         (self.log.at_apply_bytes(), has_more)
     }
 
-    /// What all steps since the last call ask for.
+    /// Returns the work that all steps since the last call have caused. `source` supplies stored entries and snapshots.
     pub fn take_effects(&mut self, source: &mut dyn Source) -> Effects {
         self.take_effects_buffer(source)
             .map_or_else(Effects::default, |all| *all)
     }
 
-    /// Takes an emptied result of [`Self::take_effects_buffer`] for the next effects, unless some wait already.
+    /// Reuses an emptied result of [`Self::take_effects_buffer`], unless effects are already pending. This saves an allocation.
     pub(crate) fn reuse_effects(&mut self, spare: &mut Option<Box<Effects>>) {
         if self.effects.is_none() {
             self.effects = spare.take();
         }
     }
 
+    /// Like [`Self::take_effects`], but returns the allocation itself, if there is one.
     pub(crate) fn take_effects_buffer(&mut self, source: &mut dyn Source) -> Option<Box<Effects>> {
         self.learn_kinds(source);
         self.send_appends(source);
@@ -365,7 +389,7 @@ impl Group {
         self.effects.take()
     }
 
-    /// Term, vote and commit index, durable or not.
+    /// Returns the current term, vote and commit index, which may not be durable yet.
     pub fn hard_state(&self) -> HardState {
         HardState {
             commit: self.log.commit(),
@@ -373,7 +397,7 @@ impl Group {
         }
     }
 
-    /// The term and vote that outlive the replica.
+    /// Returns the term and vote that the node keeps after it deletes the replica.
     pub(crate) fn lasting_state(&self) -> HardState {
         HardState {
             commit: Index::ZERO,
@@ -381,22 +405,22 @@ impl Group {
         }
     }
 
-    /// The newest term seen.
+    /// Returns the current term, which is the latest that this replica has seen.
     pub fn term(&self) -> Term {
         self.hard_state.term
     }
 
-    /// The node that got this replica's vote in its term.
+    /// Returns the candidate that this replica has voted for in the current term.
     pub fn vote(&self) -> Option<NodeId> {
         self.hard_state.vote
     }
 
-    /// The leader of the current term, as far as known here.
+    /// Returns the leader of the current term, if it is known.
     pub fn leader(&self) -> Option<NodeId> {
         self.leader
     }
 
-    /// What this replica is.
+    /// Returns the replica's role.
     pub fn role(&self) -> RoleName {
         match self.role {
             Role::Follower => RoleName::Follower,
@@ -406,32 +430,32 @@ impl Group {
         }
     }
 
-    /// The replica's log.
+    /// Returns the replica's log.
     pub fn log(&self) -> &RaftLog {
         &self.log
     }
 
-    /// Who counts.
+    /// Returns the sets of voters and learners, as of the last applied configuration change.
     pub fn configuration(&self) -> &Configuration {
         &self.configuration
     }
 
-    /// The node of this replica.
+    /// Returns the id of this replica's node.
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// Who belongs to the group, as far as it is applied here.
+    /// Returns the group's members, as of the last applied configuration change.
     pub fn membership(&self) -> &Membership {
         &self.membership
     }
 
-    /// The same, to be kept without a copy.
+    /// Returns [`Self::membership`] as a shared pointer, which avoids a copy.
     pub fn shared_membership(&self) -> Arc<Membership> {
         Arc::clone(&self.membership)
     }
 
-    /// What a leader knows of its peers, by rising id; empty for everybody else.
+    /// Returns the replication progress of each peer, by ascending id. The iterator is empty unless this replica leads.
     pub fn progress(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
         let peers = match &self.role {
             Role::Leader(leader) => Some(&leader.peers),
@@ -440,6 +464,7 @@ impl Group {
         peers.into_iter().flatten().map(|(&id, peer)| (id, peer))
     }
 
+    /// Handles the state machine's progress, and resumes the work that waited for it.
     fn on_applied(&mut self, index: Index) {
         let had_unknown_kinds = self.log.has_unknown_kinds();
         let lacked_state = self.log.has_pending_snapshot();
@@ -458,6 +483,7 @@ impl Group {
         self.shrink();
     }
 
+    /// Handles an append that the transport has dropped before sending it.
     fn on_unsent(&mut self, node: NodeId, prev: Index) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&node)
@@ -467,6 +493,7 @@ impl Group {
         }
     }
 
+    /// Becomes a follower in `term`. A newer term clears the vote (Raft §5.1).
     fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
         self.end_leadership();
         if term > self.hard_state.term {
@@ -476,15 +503,16 @@ impl Group {
         let was_follower = matches!(self.role, Role::Follower);
         self.role = Role::Follower;
         self.set_leader(leader);
-        // A candidate puts our campaign off by our vote, not by its term. Else: 1. of two members, the one with the
-        // shorter log is the more eager one; 2. it is refused, and tries again; 3. each new term would have the other
-        // one wait anew, and nobody is ever elected.
+        // A candidate's newer term alone does not reset a follower's timer. Only a granted vote does (Raft Figure 2). Otherwise:
+        // 1. In a group of two, the member with the shorter log has the shorter timeout.
+        // 2. It is refused, and campaigns again in a newer term.
+        // 3. Each new term resets the timer of the member with the longer log, so no leader is ever elected.
         if !was_follower || leader.is_some() {
             self.reset_election_timer();
         }
     }
 
-    /// Readers of a leader that is none any more ask again.
+    /// Cleans up before a leader steps down: wakes quiesced peers, and refuses the pending reads so that their clients retry.
     fn end_leadership(&mut self) {
         self.wake_peers(|_, _| true);
         let Role::Leader(leader) = &mut self.role else {
@@ -527,7 +555,7 @@ impl Group {
         self.send_in_term(to, self.hard_state.term, rpc);
     }
 
-    /// Sends a message that speaks of another term than this replica's, such as a pre-vote.
+    /// Sends a message with a term other than the current one, as a pre-vote requires.
     fn send_in_term(&mut self, to: NodeId, term: Term, rpc: Rpc) {
         let envelope = self.envelope(to, term, rpc);
         self.effects().send.push(envelope);
@@ -539,6 +567,7 @@ impl Group {
         self.effects().send_when_durable.push(envelope);
     }
 
+    /// Acknowledges that the log matches the leader's up to `last`.
     fn accept_up_to(&mut self, leader: NodeId, last: Index) {
         let response = AppendResponse::Accepted { last };
         self.promise(leader, Rpc::AppendEntriesResponse(response));

@@ -1,4 +1,7 @@
-//! Proposals: appended by the leader, forwarded by everybody else.
+//! Proposals: client commands and configuration changes on their way into the log (Raft §5.3).
+//!
+//! A leader appends a proposal, and a follower forwards it to the leader (thesis §6.2). The proposer learns the entry's index and
+//! term at once. The proposal has succeeded only when an entry of that term is applied at that index.
 
 use bytes::Bytes;
 
@@ -12,14 +15,12 @@ use crate::block::EntryKind;
 use crate::traits::Room;
 use crate::types::{Index, NodeId, Term};
 
-/// The most proposals one answer speaks for: far more than a turn forwards, and few enough that a
-/// hostile count costs nothing.
+/// The most proposals that one response may cover. It is far above what one message forwards, and bounds the work for a bad count.
 const MAX_FORWARDED: u32 = 1 << 16;
-/// What a forwarded proposal counts for besides its payload, so that many small ones make more than
-/// one message too.
+/// The overhead that is counted for each forwarded proposal, so that the size limit also splits a batch of tiny ones.
 const FORWARDED_BYTES: usize = 16;
 impl Group {
-    /// A client here proposes: append, or forward to the leader.
+    /// Appends a local client's command, or forwards it to the leader. Consecutive forwarded commands share a message.
     pub(super) fn on_propose(&mut self, request: u64, payload: Bytes) {
         if matches!(self.role, Role::Leader(_)) {
             let appended = self.append_proposal(EntryKind::Normal, payload);
@@ -58,7 +59,7 @@ impl Group {
         );
     }
 
-    /// Somebody here wants another membership.
+    /// Appends a locally proposed configuration change, or forwards it to the leader.
     pub(super) fn on_propose_conf_change(&mut self, request: u64, change: ConfChange) {
         if matches!(self.role, Role::Leader(_)) {
             let appended = self.append_conf_change(&change);
@@ -70,7 +71,7 @@ impl Group {
         }
     }
 
-    /// Asks another node, a leader perhaps, for a change.
+    /// Sends a configuration change to a node that may be the leader.
     pub(super) fn forward_conf_change(&mut self, to: NodeId, request: u64, change: ConfChange) {
         let change = Box::new(change);
         self.send(to, Rpc::ProposeConfChange { request, change });
@@ -88,7 +89,7 @@ impl Group {
         }
     }
 
-    /// A peer's clients propose here.
+    /// Appends the commands that a follower has forwarded, and responds with their outcomes.
     pub(super) fn on_forwarded_proposals(
         &mut self,
         from: NodeId,
@@ -100,7 +101,7 @@ impl Group {
         self.answer_forwarded(from, first_request, &outcomes);
     }
 
-    /// A peer's clients propose what this leader's node cannot take now.
+    /// Refuses `count` forwarded proposals, for example because this node is overloaded.
     pub fn refuse_forwarded(
         &mut self,
         from: NodeId,
@@ -112,7 +113,7 @@ impl Group {
         self.answer_proposals(from, first_request, count, Err(reason));
     }
 
-    /// Bytes of proposals in this leader's log that are not applied yet.
+    /// Returns the total size of the unapplied proposals in a leader's log, or 0 on any other replica.
     pub fn uncommitted_bytes(&self) -> usize {
         match &self.role {
             Role::Leader(leader) => leader.room_bytes(),
@@ -120,7 +121,7 @@ impl Group {
         }
     }
 
-    /// One answer for each run of entries that follow each other, or of equal refusals.
+    /// Sends one response for each run of consecutive entries or equal refusals.
     fn answer_forwarded(
         &mut self,
         from: NodeId,
@@ -134,15 +135,17 @@ impl Group {
         let mut first_request = Some(first_request);
         for run in outcomes.chunk_by(goes_on) {
             let (Some(first), Ok(count)) = (first_request, u32::try_from(run.len())) else {
-                return; // no honest peer counts so far
+                return; // only a faulty peer overflows the request number
             };
             self.answer_proposals(from, first, count, run[0]);
             first_request = first.checked_add(u64::from(count));
         }
     }
 
-    /// A peer wants another membership. Its own removal it wants of each one up to the entry that it names: it may know how
-    /// far the group is, but not where the last change was (see [`super::extensions::quarantine`]).
+    /// Appends a configuration change that a peer has forwarded.
+    ///
+    /// For a peer's own removal, `expected` is an upper bound for the configuration's index. A quarantined replica knows a committed
+    /// index, but not the index of the last change ([`super::extensions::quarantine`]).
     pub(super) fn on_forwarded_conf_change(
         &mut self,
         from: NodeId,
@@ -178,7 +181,7 @@ impl Group {
         );
     }
 
-    /// The leader's word on proposals that we forwarded.
+    /// Reports the leader's response to forwarded proposals as one outcome for each.
     pub(super) fn on_propose_response(
         &mut self,
         first_request: u64,
@@ -191,7 +194,7 @@ impl Group {
             return;
         }
         if let Ok(index) = outcome {
-            self.lifecycle.on_told(index); // the next request counts up to there
+            self.lifecycle.on_told(index); // the next request covers changes up to this index
         }
         for i in 0..u64::from(count) {
             let Some(request) = first_request.checked_add(i) else {
@@ -214,6 +217,7 @@ impl Group {
         self.effects().proposals.push(refused);
     }
 
+    /// Appends a proposal to a leader's log, and schedules its replication. Returns its index, or the reason for its refusal.
     pub(super) fn append_proposal(
         &mut self,
         kind: EntryKind,
@@ -227,19 +231,19 @@ impl Group {
             return Err(Refusal::NoLeader);
         };
         if !is_member {
-            return Err(Refusal::NoLeader); // removed while leading: nothing new from us
+            return Err(Refusal::NoLeader); // a removed leader accepts no new entries
         }
         if kind == EntryKind::Normal && leader.survivors.is_some() {
-            return Err(Refusal::NoLeader); // not before a quorum of the survivors counts
+            return Err(Refusal::NoLeader); // a quorum recovery must finish first
         }
         if leader.transferee.is_some() || leader.is_leaving {
-            return Err(Refusal::Transferring); // the new leader must not lack it (thesis §3.10)
+            return Err(Refusal::Transferring); // the successor must have the whole log (thesis §3.10)
         }
         if self.driver.log_space != Room::Free && kind == EntryKind::Normal && !payload.is_empty() {
-            return Err(Refusal::Busy); // changes of the configuration are small, and may help
+            return Err(Refusal::Busy); // configuration changes still pass: they are small, and may help
         }
         if self.log.has_unknown_kinds() {
-            return Err(Refusal::NoLeader); // not before it knows whether it is leaving
+            return Err(Refusal::NoLeader); // an unscanned entry may remove this leader
         }
         leader.take_room(
             self.log.applied(),

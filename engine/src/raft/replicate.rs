@@ -1,7 +1,10 @@
-//! Replication as the leader does it: appends, answers, commits, snapshots (Raft §5.3, §5.4, §7).
+//! The leader's side of log replication: sending appends, handling responses, and committing entries (Raft §5.3, §5.4).
 //!
-//! Inputs only note what each peer is to be told ([`Wanted`]); [`Group::send_appends`] composes it,
-//! once a turn: so many proposals, acknowledgements and commits of a turn become one append a peer.
+//! An input only records what each peer needs ([`Wanted`]). [`Group::send_appends`] composes the messages once per batch of inputs.
+//! Many proposals, acknowledgements and commits thus result in one append for each peer.
+//!
+//! Two rules go beyond the paper. A pending configuration change limits the commit index. A witness, which is a voter that stores
+//! only entry headers, receives an entry after the voters with data.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +19,7 @@ use crate::block::Block;
 use crate::types::{Index, NodeId};
 
 impl Group {
+    /// Updates a peer's progress from its response to an append (Raft Figure 2, "Leaders").
     pub(super) fn on_append_response(&mut self, from: NodeId, response: AppendResponse) {
         let (first, end) = (self.log.first(), self.log.last());
         let Role::Leader(leader) = &mut self.role else {
@@ -30,9 +34,9 @@ impl Group {
                 if last > end {
                     tracing::error!(group = %self.id, %from, %last, "accepted what was never sent");
                 } else if last < peer.matched {
-                    peer.want(Wanted::Append); // it does not know how much we know it to hold
+                    peer.want(Wanted::Append); // an append makes the peer verify its log up to the match index
                 } else if last == Index::ZERO && peer.next > Index(1) {
-                    // It only tells its term. A probe from the start would need a snapshot, which a stand-in lacks.
+                    // The response only carries a term. A probe from index 0 would need a snapshot, which a temporary leader lacks.
                     peer.has_declined = true;
                 } else if peer.on_accepted(last, first) {
                     self.on_progress(from);
@@ -44,7 +48,7 @@ impl Group {
                 hint_term,
                 last,
             } => {
-                // Where the peer's log ends in an older term, ours may hold less of that term.
+                // The leader also skips its own entries whose term is later than that of the hint.
                 let hint = hint_index.min(last);
                 let hint = self.log.find_conflict_by_term(hint, hint_term);
                 if peer.on_rejected(prev, hint) {
@@ -64,7 +68,7 @@ impl Group {
         }
     }
 
-    /// A peer holds more than before: that may commit, free its window, end a transfer's wait.
+    /// Handles a higher match index, which may commit entries, free the peer's window, or let a leadership transfer proceed.
     fn on_progress(&mut self, from: NodeId) {
         let committed = self.maybe_commit();
         let urgent = self.urgent_commit();
@@ -94,8 +98,10 @@ impl Group {
         }
     }
 
-    /// Commits what a quorum holds durably, ourselves by our own disk's word, if the entry is of
-    /// this term (Raft §5.4.2, Figure 8). Returns whether that was news.
+    /// Advances the commit index to the highest entry that is durable on a quorum. Returns whether it has advanced.
+    ///
+    /// That entry must be of the current term. An entry of an earlier term can still be overwritten even if a majority stores it
+    /// (Raft §5.4.2, Figure 8). The leader counts its own log only up to the durable index (thesis §10.2.1).
     pub(super) fn maybe_commit(&mut self) -> bool {
         if self.awaits_lease_end() {
             return false;
@@ -115,15 +121,15 @@ impl Group {
         let alone = survivors.and_then(|survivors| self.last_decided_alone(survivors));
         let (held, agreed) = if let Some(last) = alone {
             let peers = leader.peers.values().map(|peer| peer.matched);
-            (peers.fold(last.min(durable), Index::min), last) // all survivors: see `recovery`
+            (peers.fold(last.min(durable), Index::min), last) // a quorum recovery needs all survivors
         } else if let Some(index) = joint_index(self.configuration.halves(), matched) {
             (index, self.last_agreed(&matched))
         } else {
             return false;
         };
-        // An own entry on a quorum decides all earlier ones, even while a pending change keeps that entry from committing.
+        // An entry of this term on a quorum makes all earlier ones safe, even while a pending change delays its own commit.
         let is_own = self.log.term(held) == Some(self.hard_state.term);
-        let is_decided = alone == Some(held); // of whatever term: no survivor lacks it
+        let is_decided = alone == Some(held); // all survivors have the entry, so its term does not matter
         if !(is_own || is_decided) || !self.log.commit_to(held.min(agreed)) {
             return false;
         }
@@ -135,11 +141,11 @@ impl Group {
                 }
             }
         }
-        self.advance_reads(); // those that waited for the first commit of the term
+        self.advance_reads(); // reads wait for the first commit of the term
         true
     }
 
-    /// Up to this entry every peer is told of the commit index at once.
+    /// Returns the index up to which every peer is sent a new commit index at once.
     fn urgent_commit(&self) -> Index {
         match (&self.role, self.limits.commit_notice) {
             (Role::Leader(leader), CommitNotice::OnDemand) => leader.pending_conf_change,
@@ -147,7 +153,7 @@ impl Group {
         }
     }
 
-    /// A client at a peer waits until this entry is applied there.
+    /// Records that a client of peer `at` waits for `index`, so that the peer learns of its commit without delay.
     pub(super) fn await_commit(&mut self, at: NodeId, index: Index) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&at)
@@ -161,11 +167,14 @@ impl Group {
         }
     }
 
-    /// The upper bound for the commit index while a configuration change is pending.
+    /// Returns the upper bound for the commit index while a configuration change is pending.
     ///
     /// A member of release 0.4.0 or earlier that has lost its vote compares a candidate's log only up to that change. Each majority
-    /// must therefore include a remaining voter that holds the later entries. Otherwise: 1. leader L of {L, X, Y} logs the removal
-    /// of X and an entry behind it; 2. L and X have both, so they are committed; 3. L fails, and X elects Y, which lacks the entry.
+    /// must therefore include a remaining voter that holds the later entries. Otherwise:
+    ///
+    /// 1. Leader L of {L, X, Y} appends the removal of X, and then another entry.
+    /// 2. L and X have both entries, so they are committed.
+    /// 3. L fails, and X elects Y, which lacks the second entry.
     ///
     /// A new member need not hold anything, because it is sent nothing before the change is applied.
     fn last_agreed(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
@@ -188,19 +197,21 @@ impl Group {
         }
         let held = |half: &&BTreeSet<NodeId>| blocking_index(half, |id| next.votes(id), matched);
         let held = halves.iter().map(held).max().unwrap_or_default();
-        // Figure 8 holds for the remaining voters too. Otherwise: 1. only the removed voter completes the quorum of an own entry;
-        // 2. an older entry behind the change commits; 3. that voter helps to elect a later log that has the change alone.
+        // The rule of Figure 8 applies to the remaining voters too. Otherwise:
+        // 1. An entry of this term reaches a quorum only with the removed voter.
+        // 2. An older entry that follows the change is committed.
+        // 3. The removed voter helps to elect a log with a later term, which has the change but not that entry.
         if self.log.term(held) != Some(self.hard_state.term) {
             return index;
         }
         held.max(index)
     }
 
-    /// Whether committing a change leaves somebody who can lead. With witnesses a quorum may hold a
-    /// change that takes the last vote from all who have it with data: 1. of two with data and a
-    /// witness, one and the witness hold the change that removes that one; 2. it is committed and
-    /// applied; 3. the other one lacks it, and the witness votes for nobody who lacks it: the group is
-    /// dead. So a change commits only when a voter with data of the membership after it has it.
+    /// Whether a voter with data of the `next` configuration has the change at `index`. The change commits only then. Otherwise:
+    ///
+    /// 1. A group has voters A and B with data, and a witness. A and the witness hold the change that removes A.
+    /// 2. The change is committed and applied.
+    /// 3. B lacks the change, so the witness refuses to vote for it. The group never elects a leader.
     fn leaves_a_leader(
         &self,
         index: Index,
@@ -214,14 +225,14 @@ impl Group {
             || heirs.any(|&id| matched(id) >= index)
     }
 
-    /// Whether an entry of this term is committed: then the commit index covers all that earlier
-    /// leaders committed (Raft §8).
+    /// Whether an entry of the current term is committed. The commit index then covers all commits of earlier leaders (Raft §8).
     pub(super) fn has_committed_in_term(&self) -> bool {
         self.log.term(self.log.commit()) == Some(self.hard_state.term)
     }
 
-    /// Composes what the peers are to be told, as far as their windows allow. Called by
-    /// [`Group::take_effects`]; earlier only by who wants a message for each input.
+    /// Composes the scheduled appends, as far as each peer's window allows.
+    ///
+    /// [`Group::take_effects`] calls this. Call it directly only to get separate messages for each input.
     pub fn send_appends(&mut self, source: &mut dyn Source) {
         if !matches!(self.role, Role::Leader(_)) {
             return;
@@ -251,21 +262,25 @@ impl Group {
         self.send_timeout_now();
     }
 
-    /// The last entry that the witnesses may be sent: none that only they would have without us. Else: 1. the leader of
-    /// two voters with data and a witness sends an entry to both, and dies; 2. the witness has it, the other voter not
-    /// yet; 3. the witness has the longer log, without data, and votes for nobody: the group waits for the dead one.
+    /// Returns the last index that may be sent to witnesses.
     ///
-    /// So they get what is durable here, and what all voters with data have that can be reached and keep up. One that
-    /// does not is waited for only a moment, or its failure would stop the group.
+    /// A witness must not get ahead of the followers with data. Otherwise:
     ///
-    /// The leader's own copy counts only in a configuration in which it could be elected again. If the present or the pending
+    /// 1. A group has two voters with data and a witness. The leader sends an entry to both peers, and fails.
+    /// 2. Only the witness has received the entry.
+    /// 3. The witness cannot lead, and refuses to vote for the shorter log. The group must wait for the failed leader.
+    ///
+    /// Witnesses therefore get an entry when it is durable on the leader, and on all voters with data that are reachable and keep up.
+    /// The wait for a lagging voter is short, because its failure would otherwise stop the group.
+    ///
+    /// The leader's own copy counts only in a configuration in which it could be elected again. If the current or the pending
     /// one gives it no vote, a voter with data of that configuration must have the entry, however long that takes.
     fn end_for_witnesses(&self) -> Index {
         let Role::Leader(leader) = &self.role else {
             return Index::ZERO;
         };
         if self.configuration.witnesses.is_empty() {
-            return Index::ZERO; // nobody asks
+            return Index::ZERO; // the caller does not use the result
         }
         if self.is_recovering() {
             return self.log.durable(); // each commit waits for all survivors
@@ -293,7 +308,8 @@ impl Group {
         end.min(self.log.durable())
     }
 
-    /// One append of entries from the peer's next index on and up to `last`, or a snapshot. False when nothing was sent.
+    /// Sends one append with entries from the peer's next index up to `last`, or a snapshot if those are unavailable.
+    /// Returns whether it has sent a message.
     fn send_append(
         &mut self,
         to: NodeId,
@@ -352,21 +368,20 @@ impl Group {
         true
     }
 
-    /// Drops from memory the entries that nobody is known to need: see [`super::log::RaftLog::release`].
-    /// Returns the bytes that stay.
+    /// Drops the cached entries that no peer is known to need ([`super::log::RaftLog::release`]). Returns the bytes still cached.
     pub fn release_entries(&mut self) -> usize {
         let matched = self.progress().map(|(_, peer)| peer.matched);
         let acknowledged = matched.min().unwrap_or(self.log.last());
         self.log.release(acknowledged)
     }
 
-    /// Behind this entry a living peer still needs the log, or will when it has the snapshot that it gets.
+    /// Returns the index after which a live peer still needs the log, now or after the snapshot that it is receiving.
     pub fn needed_by_peers(&self) -> Index {
         let needed = self.live_peers(1).filter_map(Progress::needed);
         needed.min().unwrap_or(Index(u64::MAX))
     }
 
-    /// The peers that have responded to this leader within so many election timeouts.
+    /// Returns the peers that have responded to this leader within the last `elections` election timeouts.
     pub(crate) fn live_peers(&self, elections: u32) -> impl Iterator<Item = &Progress> {
         let now = if let Role::Leader(leader) = &self.role {
             leader.ticks
@@ -378,7 +393,7 @@ impl Group {
         peers.filter(move |peer| peer.is_heard_since(now.saturating_sub(silence)))
     }
 
-    /// Drops all durable entries from memory; returns the bytes that stay.
+    /// Drops all durable entries from the cache. Returns the bytes still cached.
     pub fn evict_entries(&mut self) -> usize {
         self.log.evict()
     }

@@ -2,6 +2,8 @@
 //!
 //! The released [`Message`](super::message::Message) cannot gain a variant, so several of these share one of its variants.
 //! [`crate::compat::messages`] converts between the two when a message enters or leaves the core.
+//!
+//! The first four sections of [`Rpc`] are standard Raft. The remaining ones belong to [`super::extensions`].
 
 use std::sync::Arc;
 
@@ -44,14 +46,14 @@ pub(crate) enum Rpc {
     },
     /// Asks for the receiver's vote (Raft §5.2).
     RequestVote(VoteRequest),
-    /// The response repeats the end of the candidate's log. A candidate asks before its own write is durable, so a crash can
-    /// make it ask again in the same term with a shorter log. A late vote for the longer log must not count then.
+    /// The response repeats the end of the candidate's log. A candidate asks before its own write is durable, so after a crash it
+    /// can ask again in the same term with a shorter log. A delayed vote for the longer log must not count then.
     RequestVoteResponse {
         granted: bool,
         last_index: Index,
         last_term: Term,
     },
-    /// Tells a former leader the sender's newer term (Raft §5.1).
+    /// Informs a former leader of the sender's newer term (Raft §5.1).
     StaleTerm,
 
     // Replication
@@ -66,7 +68,7 @@ pub(crate) enum Rpc {
     /// Prevents elections, carries the commit index, and confirms the leadership for reads (thesis §6.4).
     ///
     /// The paper uses an empty append instead. A heartbeat checks no log position, so the transport can pack those of many groups
-    /// into one list. Its commit index therefore never exceeds what the receiver has acknowledged.
+    /// into one list. Its commit index therefore never exceeds the receiver's match index.
     Heartbeat {
         commit: Index,
         read_round: u64,
@@ -80,13 +82,13 @@ pub(crate) enum Rpc {
     },
 
     // Leadership transfer
-    /// Tells the target of a transfer to campaign at once (thesis §3.10).
+    /// Makes the target of a transfer campaign at once (thesis §3.10).
     TimeoutNow,
     /// Asks the leader for a transfer to this voter.
     TransferLeadership {
         to: NodeId,
     },
-    /// Asks the leader for a transfer to the sender, which is the preferred leader or has got an offer.
+    /// Asks the leader for a transfer to the sender, which is the preferred leader or has received an offer.
     LeadershipRequest,
     /// Offers a transfer to a voter, because the leader's node leads too many groups.
     LeadershipOffer,
@@ -127,10 +129,10 @@ pub(crate) enum Rpc {
     WakeUp,
 
     // Joining and removal
-    /// Asks for a place in the group. A follower forwards it to the leader.
+    /// Asks to add a node to the group. A follower forwards it to the leader.
     Join(Box<JoinRequest>),
     JoinRefused(JoinRefusal),
-    /// Asks for a committed index on behalf of a replica without a log. The nonce is unique to that replica's process.
+    /// Asks for a barrier: a committed index that a replica without a log must reach. The nonce is unique to that replica's process.
     BarrierRequest {
         nonce: u64,
     },
@@ -141,13 +143,14 @@ pub(crate) enum Rpc {
     },
     /// Asks whether the sender is still a member.
     MembershipRequest,
-    /// Tells a replica that the sender's configuration lacks it, or has another incarnation of its node.
+    /// Informs a replica that the sender's configuration lacks it, or has another incarnation of its node.
     RemovalNotice(Report),
-    /// Tells a voter without a leader how far the log is committed, because it may hold a change that it has not applied.
+    /// Carries the commit index to a voter without a leader, which may hold a committed change that it has not applied.
     CommitNotice(Report),
 
     // Histories
     /// Asks for the receiver's history, before the sender follows it or votes for it. The nonce is unique to the sender's process.
+    /// A history distinguishes logs that reuse the same indexes and terms ([`super::extensions::lineage`]).
     HistoryRequest {
         nonce: u64,
     },

@@ -1,6 +1,9 @@
 //! Snapshots (Raft §7, thesis ch. 5): a leader sends one in place of compacted entries, and a follower installs it.
 //!
-//! The core handles only a snapshot's description. The shard writes, sends and restores its file.
+//! The core handles only a snapshot's metadata. Its driver, the shard, writes, sends and restores the file.
+//!
+//! A joining replica also starts from a snapshot. That snapshot must cover its barrier, which is a committed entry that the group
+//! has named to it ([`super::extensions::barrier`]).
 
 use rand::Rng;
 
@@ -12,14 +15,15 @@ use super::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
 impl Group {
-    /// Compacts no further than what is applied.
+    /// Compacts the log up to `index`, but not beyond the applied index.
     pub(super) fn on_compact(&mut self, index: Index) {
         self.log.compact(index.min(self.log.applied()));
     }
 
-    /// The peer lacks entries that are compacted, or the state before them. One that is silent gets
-    /// nothing: a snapshot is too much to be sent into the void. A witness keeps no state: the
-    /// message alone lets its log go on, and when it is lost the next probe shows it.
+    /// Sends a snapshot to a peer that needs compacted entries or has lost its state. Returns whether one was sent.
+    ///
+    /// A snapshot is expensive, so only a peer that has responded recently gets one. A witness stores no state and needs only the
+    /// message. If that message is lost, the next probe detects it.
     pub(super) fn send_snapshot(
         &mut self,
         to: NodeId,
@@ -33,12 +37,12 @@ impl Group {
             return false;
         }
         let begin = self.log.state_floor();
-        // Who joined has to have one from behind that: before, it may have been a member, and left.
+        // A joining peer needs a snapshot from after its addition. An older one may date from an earlier membership of that node.
         let joined = self.membership.index;
         let from = peer
             .state_missing
             .map_or(begin, |from| from.max(begin).max(joined));
-        // The peer would refuse one from before it joined, which says that it is no member, or that it has data.
+        // The peer would refuse a snapshot that omits it, or that disagrees on whether it is a witness.
         let has_peer = |snapshot: &Snapshot| {
             let named = snapshot.membership.configuration();
             named.contains(to)
@@ -58,7 +62,7 @@ impl Group {
         true
     }
 
-    /// A new snapshot is ready for the peers that have asked for one.
+    /// Schedules a newly saved snapshot for the peers that have requested one.
     pub(crate) fn on_snapshot_saved(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -70,7 +74,7 @@ impl Group {
         }
     }
 
-    /// The snapshot's files have reached the peer, or have not.
+    /// Handles the end of a snapshot transfer. A failure delays the next attempt.
     pub(super) fn on_snapshot_sent(&mut self, to: NodeId, outcome: SnapshotOutcome) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -89,7 +93,7 @@ impl Group {
         peer.on_snapshot_ended(outcome);
     }
 
-    /// Without state nothing can be applied. From zero on would mean that nothing of the log is here either.
+    /// Requests a snapshot from the leader. A joining replica obtains its barrier first, and uses index zero to show that it has no log.
     pub(super) fn ask_for_state(&mut self, leader: NodeId) {
         let missing = |from| Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from });
         let Some(barrier) = self.lifecycle.barrier() else {
@@ -104,10 +108,13 @@ impl Group {
         self.send(leader, missing(from));
     }
 
-    /// The state after entries that the leader no longer has (Raft §7). Whatever the outcome, the leader learns from
-    /// where it can go on: behind what is committed, as the snapshot's last entry is now. Never behind more. Else:
-    /// 1. a replica has an entry of an older leader behind the snapshot, and says that it agrees up to there;
-    /// 2. the leader tells it that its own entry at that index is committed; 3. the replica applies the other one.
+    /// Handles a snapshot from the leader (Raft §7, Figure 13).
+    ///
+    /// The response acknowledges the commit index, which covers an installed snapshot. It never acknowledges more. Otherwise:
+    ///
+    /// 1. The replica has an older leader's entry after the snapshot, and acknowledges it.
+    /// 2. The leader reports its own entry at that index as committed.
+    /// 3. The replica applies the older leader's entry.
     pub(super) fn on_install_snapshot(&mut self, from: NodeId, snapshot: Snapshot) {
         if !self.follow(from) {
             return;
@@ -126,8 +133,7 @@ impl Group {
         self.accept_up_to(from, last);
     }
 
-    /// A new group begins with the state of another one, and in its term: nothing was logged or promised
-    /// here before.
+    /// Starts a new group from another group's snapshot, in that snapshot's term. The replica must have no term and no log yet.
     pub(super) fn on_import(&mut self, snapshot: Snapshot) {
         if self.hard_state.term != Term::ZERO || self.log.last() != Index::ZERO {
             tracing::error!(group = %self.id, "an import into a group that has begun: ignored");
@@ -137,9 +143,10 @@ impl Group {
         self.install(snapshot);
     }
 
-    /// Takes a snapshot over unless it is stale, in a term yet to come, not for us, or our log has
-    /// its last entry: then everything before agrees too (log matching), and entries behind it are
-    /// kept, which we may have acknowledged.
+    /// Replaces the log and the state with a snapshot, unless it is stale, has a future term, or omits this replica.
+    ///
+    /// A log that has the snapshot's last entry is kept. All earlier entries match then (Raft §5.3), and the replica may have
+    /// acknowledged later ones.
     fn install(&mut self, snapshot: Snapshot) {
         let Snapshot { index, term, .. } = snapshot;
         let is_sane = index.0 < u64::MAX / 2 && Term::ZERO < term && term <= self.hard_state.term;
@@ -167,13 +174,13 @@ impl Group {
         self.lifecycle.become_member();
         self.log.restart_after(index, term);
         for write in self.writes.pending.iter_mut() {
-            write.last = Index::ZERO; // its entries are gone
+            write.last = Index::ZERO; // the snapshot has replaced the entries of this write
         }
         self.set_membership(*snapshot.membership.clone());
         self.effects().install = Some(snapshot);
     }
 
-    /// Our log agrees with the snapshot, only the state before it is lost.
+    /// Restores a lost state from a snapshot that matches the log, and keeps the log.
     pub(super) fn replace_state(&mut self, snapshot: Snapshot) {
         self.log.replace_state(snapshot.index);
         if snapshot.membership.index > self.membership.index {

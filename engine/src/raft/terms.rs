@@ -1,17 +1,21 @@
-//! What every replica does with a message before its role does: who may speak, and the rules of terms
-//! (Raft Figure 2, all servers).
+//! The checks that each received message passes before its handler runs: the sender's membership, and the rules of terms.
+//!
+//! Terms are Raft's logical clock (Raft §5.1, Figure 2). A replica that sees a newer term adopts it and becomes a follower.
+//! A message of an older term is rejected, and its sender learns the current term.
 //!
 //! # Messages from non-members
 //!
-//! What a replica takes from a stranger: a node that is not in its configuration.
+//! A non-member is a node outside this replica's configuration. It cannot propose or transfer the leadership, and it can ask to
+//! join only for itself. It may still be a valid leader or candidate, because it may have been added while this replica was
+//! behind (thesis §4.1). The replica accepts it as such only if its own configuration may be out of date.
 //!
-//! A stranger proposes nothing, moves no leadership, and asks to join only for itself. It cannot always be refused as a
-//! leader or a candidate, because it may have been added while this replica was behind (thesis §4.1). So the replica
-//! hears it only when it has a reason to doubt its own configuration.
+//! Dropping a message is always safe. The group also stays live:
 //!
-//! A dropped message is always safe. The group also stays live: 1. a majority elects a leader that this replica does not
-//! know; 2. the former leader loses its quorum and steps down; 3. the replica hears no leader, and follows the new one.
-//! Step 2 needs check-quorum, so a group without it hears every leader.
+//! 1. A majority elects a leader that this replica does not know.
+//! 2. The former leader loses its quorum and steps down.
+//! 3. The replica receives nothing from a known leader, and then accepts the new one.
+//!
+//! Step 2 needs check-quorum. Without that setting, a replica accepts every leader.
 
 use super::Group;
 use super::effects::{ReadOutcome, Refusal};
@@ -23,14 +27,15 @@ use super::rpc::{Incoming, Rpc, Sender};
 use crate::compat::messages::{self, Nonces};
 use crate::types::{NodeId, Term};
 
-/// No replica comes this far by elections and messages. One whose disk says so is lost: it could only drive
-/// its group's term up.
+/// The highest plausible term. A replica that has stored a higher one is quarantined: its disk is treated as damaged.
+/// It would otherwise drive up the term of its group.
 pub(super) const LAST_TERM: Term = Term(u64::MAX / 2);
-/// The most by which one message raises a replica's term: a hundred years of elections, one a second.
-/// It takes four billion messages to come to the largest term.
+/// The most by which one message can raise a replica's term. It equals over a hundred years of one election per second.
+/// Reaching the largest term thus takes four billion messages.
 const MAX_TERM_STEP: u64 = 1 << 32;
 
 impl Group {
+    /// Decodes a message, and checks that its sender shares this replica's history ([`super::extensions::history`]).
     pub(super) fn on_message(&mut self, envelope: Envelope) {
         if envelope.to != self.node || envelope.from == self.node {
             tracing::debug!(group = %self.id, from = %envelope.from, "misdirected message");
@@ -52,6 +57,7 @@ impl Group {
         }
     }
 
+    /// Checks the sender's membership, incarnation and term, and then calls the message's handler.
     pub(super) fn on_checked_message(&mut self, sender: Sender, rpc: Rpc) {
         let (from, term) = (sender.node, sender.term);
         if let Rpc::BarrierResponse { index, .. } = rpc {
@@ -84,8 +90,8 @@ impl Group {
         }
     }
 
-    /// The rules that all servers follow (Raft Figure 2): newer terms rule, older ones are told so. Returns whether
-    /// the message is of this replica's term now, and still to be handled.
+    /// Applies the rules of terms (Raft Figure 2, "All Servers"). Returns whether the message is now of the current term and
+    /// still needs its handler.
     fn check_term(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
         if term < self.hard_state.term {
             self.on_old_term(from, rpc);
@@ -171,16 +177,16 @@ impl Group {
         }
     }
 
-    /// A message of a newer term. Returns whether it is still to be handled.
+    /// Handles a message of a newer term. Returns whether the message still needs its handler.
     fn enter_newer_term(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
         match rpc {
             Rpc::PreVote(request) | Rpc::RequestVote(request)
                 if !request.transfer && self.leader_is_alive() =>
             {
-                false // thesis §4.2.3: a removed or cut-off server must not disturb the others
+                false // thesis §4.2.3: a removed or partitioned server must not disrupt the group
             }
             Rpc::PreVote(request) => {
-                self.on_pre_vote(from, term, *request); // promises nothing, so changes nothing
+                self.on_pre_vote(from, term, *request); // a pre-vote changes no term (thesis §9.6)
                 false
             }
             Rpc::PreVoteResponse { granted: true } => {
@@ -191,11 +197,12 @@ impl Group {
         }
     }
 
-    /// Enters a newer term, or comes nearer to one that is far away. Returns whether it is there.
+    /// Becomes a follower in a newer term, advancing by at most [`MAX_TERM_STEP`]. Returns whether it has reached `term`.
     ///
-    /// Terms only rise. Could one message name the largest of them, two would end a group for good. First
-    /// a heartbeat of the last term but one is followed, and that term is durable. Then a `TimeoutNow`
-    /// has the replica campaign in the last one, and no election can follow.
+    /// Terms never decrease, so without the limit two faulty messages could stop a group permanently:
+    ///
+    /// 1. A heartbeat carries the second largest term, which the replica stores.
+    /// 2. A `TimeoutNow` makes the replica campaign in the largest term, and no further election is possible.
     pub(super) fn follow_term(&mut self, term: Term, leader: Option<NodeId>) -> bool {
         let farthest = Term(self.hard_state.term.0.saturating_add(MAX_TERM_STEP));
         if term > farthest {
@@ -207,16 +214,17 @@ impl Group {
         true
     }
 
-    /// A message of an old term. Its sender learns the newer one (Raft Figure 2), or it could wait for ever: a
-    /// node that came back with a higher term ignores the leader, and cannot tell the term by a campaign.
-    /// With pre-vote and check-quorum the others ignore that; and who joins has no vote to campaign for.
+    /// Responds to a message of an older term, so that its sender learns the current one (Raft Figure 2).
+    ///
+    /// A replica with a higher term than the leader's ignores that leader, and could otherwise stay cut off forever. A campaign
+    /// would not spread its term: with pre-vote and check-quorum its peers ignore the campaign, and a joining replica has none.
     fn on_old_term(&mut self, from: NodeId, rpc: &Rpc) {
         match rpc {
             Rpc::AppendEntries { .. } | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => {
                 self.promise(from, Rpc::StaleTerm);
             }
             Rpc::PreVote(_) => self.send(from, Rpc::PreVoteResponse { granted: false }),
-            // Or two that campaign by turns, one always a few terms behind, could do so for ever.
+            // Without this refusal, two candidates could campaign alternately forever, with one always a few terms behind.
             Rpc::RequestVote(request) => {
                 let response = Rpc::RequestVoteResponse {
                     granted: false,
@@ -225,20 +233,23 @@ impl Group {
                 };
                 self.send(from, response);
             }
-            _ => {} // the sender waits for no answer
+            _ => {} // the sender expects no response
         }
     }
 
-    /// Whether a leader's lease may rest on this replica, which has lately echoed a heartbeat or started.
+    /// Whether a leader's lease may depend on this replica, because it has recently responded to a heartbeat or restarted.
     ///
-    /// That promise outlasts its term. Otherwise: 1. a follower echoes a heartbeat; 2. a late response tells it a candidate's
-    /// term, in which it knows no leader; 3. it votes, and the former leader serves stale reads by its lease.
+    /// The promise not to vote outlasts its term. Otherwise:
+    ///
+    /// 1. A follower responds to a heartbeat.
+    /// 2. A delayed response moves it to a candidate's term, in which it knows no leader.
+    /// 3. It votes, and the former leader serves stale reads under its lease.
     pub(super) fn may_back_lease(&self) -> bool {
         self.limits.reads != ReadMode::Index
             && self.election.promise_elapsed < self.limits.election_ticks
     }
 
-    /// Whether a leader may live that counts on our patience (thesis §6.2, §4.2.3).
+    /// Whether a leader may be alive that relies on this replica to ignore candidates (thesis §4.2.3, §6.2).
     fn leader_is_alive(&self) -> bool {
         let is_heard = self.leader.is_some()
             && !self.election.is_leader_down
@@ -247,11 +258,11 @@ impl Group {
     }
 }
 
-/// Election timeouts without a leader after which a stranger is heard. An election among the members begins earlier.
+/// Election timeouts without a leader after which a non-member may lead or campaign. The known members campaign before that.
 const LEADERLESS_TIMEOUTS: u32 = 2;
 
 impl Group {
-    /// Returns whether the message is dropped. A sender that waits for an answer gets a refusal.
+    /// Filters a non-member's message, and returns whether it is dropped. A forwarded proposal gets a refusal.
     pub(super) fn refuses_stranger(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
         let may_be_member = self.leader == Some(from) || self.may_lack_members();
         let is_left_out = epoch(term) < epoch(self.term());
@@ -267,14 +278,15 @@ impl Group {
             Rpc::TimeoutNow if self.leader != Some(from) => {}
             Rpc::Join(request) if request.node != from => {}
             Rpc::JoinRefused(_) if !may_be_member => {}
-            // A member that a recovery has left out must not learn the term. Else: 1. it is elected in a higher one by others
-            // like it; 2. a survivor restarts, and follows it; 3. two histories are mixed.
+            // A member that a quorum recovery has excluded must not learn the current term. Otherwise:
+            // 1. Other excluded members elect it in a higher term.
+            // 2. A survivor restarts and follows it, which mixes two histories.
             _ if is_left_out && rpc.scope() != Scope::AnyTerm => {}
-            // A message of an older term changes nothing, and its sender is told the newer one.
+            // A message of an older term changes nothing, and its sender learns the current term.
             _ if may_be_member || rpc.scope() == Scope::AnyTerm || term < self.term() => {
                 return false;
             }
-            // The question keeps a true leader from resting before this replica follows it.
+            // The wake-up call keeps a valid leader from quiescing before this replica follows it.
             Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => self.send(from, Rpc::WakeUp),
             _ => {}
         }
@@ -282,7 +294,7 @@ impl Group {
         true
     }
 
-    /// Whether the group may have members that this replica does not know and has to hear.
+    /// Whether this replica's configuration may be out of date, so that a non-member could be a valid leader or candidate.
     fn may_lack_members(&self) -> bool {
         self.is_joining()
             || self.log.may_hold_conf_change()

@@ -28,6 +28,7 @@ pub(super) struct ElectionTimer {
 }
 
 impl Group {
+    /// Advances all timers by one tick. A quiesced replica, whose group is idle, runs no election or heartbeat timer.
     pub(super) fn on_tick(&mut self) {
         for write in self.writes.pending.iter_mut() {
             write.age += 1;
@@ -56,12 +57,12 @@ impl Group {
         }
     }
 
-    /// No leader was heard for so long that there may be none.
+    /// Campaigns if this replica may, and forgets the silent leader (Raft §5.2).
     pub(super) fn on_election_timeout(&mut self) {
         if self.may_lead() {
             self.election.elapsed = 0;
-            // Evidence of the leader's end made it ask soon: it asks less and less often. Else a member that alone cannot
-            // reach the leader would ask the others several times a second, for each group.
+            // A timeout that was shortened because the leader seemed down doubles with each attempt. Otherwise a single member
+            // that cannot reach the leader would send several pre-votes per second in each group.
             if self.hard_state.term > Term::ZERO
                 && self.election.timeout < self.limits.election_ticks
             {
@@ -69,14 +70,16 @@ impl Group {
             }
             self.campaign();
         }
-        // Also where it may not campaign now. Else: 1. it counts anew as often as it counts to the end, as if it had heard
-        // its leader; 2. so it refuses its vote to the others. And a survivor with a dead leader could not be recovered.
+        // A replica forgets its leader even if it may not campaign now. Otherwise:
+        // 1. Each timeout resets `elapsed`, as a message from the leader would.
+        // 2. The replica regards the leader as alive, and refuses to vote for other candidates.
+        // A quorum recovery would also be impossible on a survivor that still names a dead leader.
         if matches!(self.role, Role::Follower) && self.leader.is_some() {
             self.set_leader(None);
         }
     }
 
-    /// Draws the timeout anew, so that ties are rare (Raft §5.2).
+    /// Restarts the timer with a new random timeout, which makes split votes rare (Raft §5.2).
     pub(super) fn reset_election_timer(&mut self) {
         self.election.elapsed = 0;
         self.quiescence.leader = None;
@@ -89,8 +92,10 @@ impl Group {
             };
     }
 
-    /// The peer's node is gone. Evidence, not proof: a pre-vote after a short grace asks
-    /// the others (thesis §9.6 keeps that harmless when the evidence was wrong).
+    /// Handles the transport's report that a peer's node is down.
+    ///
+    /// A leader probes that peer again. A follower of that peer shortens its election timeout. The report may be wrong, but
+    /// pre-vote keeps the early campaign from disrupting a working leader (thesis §9.6).
     pub(super) fn on_peer_down(&mut self, node: NodeId) {
         self.forget_checks(node);
         if let Role::Leader(leader) = &mut self.role {
@@ -109,8 +114,10 @@ impl Group {
         }
     }
 
-    /// The ticks until this replica campaigns when its leader's node is gone. The voters take turns, in another order in
-    /// each group: two candidates at once may split the votes, and would then wait for a whole timeout.
+    /// Returns the ticks until this replica campaigns after its leader's node has gone down.
+    ///
+    /// The voters campaign one after another, in an order that depends on the group id. Two simultaneous candidates could split
+    /// the vote, and would then wait for a whole election timeout.
     pub(super) fn grace_after(&self, leader: NodeId) -> u32 {
         let voters = self.configuration.voters.iter().copied();
         let mut heirs: Vec<NodeId> = voters
@@ -126,7 +133,7 @@ impl Group {
             + self.limits.election_priority * self.limits.election_ticks
     }
 
-    /// Whether this is a follower that has just heard its leader, and does nothing but count for so many ticks.
+    /// Whether this is a follower with recent leader contact, on which the next `ticks` ticks would only advance counters.
     pub(crate) fn only_counts(&self, ticks: u32) -> bool {
         matches!(self.role, Role::Follower)
             && self.leader.is_some()

@@ -1,4 +1,10 @@
-//! Leadership transfer (thesis §3.10): the leader brings a voter up to date, and tells it to campaign at once.
+//! Leadership transfer (thesis §3.10).
+//!
+//! 1. The leader stops accepting proposals.
+//! 2. It replicates its whole log to the target, which is the **transferee**.
+//! 3. It sends `TimeoutNow`. The transferee campaigns before any other timer expires, and so very likely wins.
+//!
+//! The leader abandons a transfer that has not finished within an election timeout.
 
 use super::progress::Wanted;
 use super::rpc::Rpc;
@@ -6,8 +12,8 @@ use super::{Group, Role};
 use crate::types::{Index, NodeId};
 
 impl Group {
-    /// Hands leadership to `to`, which must vote and have data: brings it up to date, then tells it
-    /// to campaign (thesis §3.10). Given up after an election timeout.
+    /// Starts a transfer to `to`, which must be a voter with data. A transfer to the leader itself cancels the current one.
+    /// A follower forwards the request to its leader.
     pub(super) fn on_transfer(&mut self, to: NodeId) {
         if self.awaits_lease_end() {
             return;
@@ -23,7 +29,7 @@ impl Group {
                     return;
                 };
                 if leader.transferee.replace(to) == Some(to) {
-                    return; // it is under way
+                    return; // this transfer is already in progress
                 }
                 leader.claimant = None;
                 self.election.elapsed = 0;
@@ -41,7 +47,7 @@ impl Group {
         }
     }
 
-    /// The transferee has everything: it campaigns at once, ahead of all timeouts.
+    /// Sends `TimeoutNow` if the transferee has just caught up.
     pub(super) fn send_timeout_now(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -54,15 +60,15 @@ impl Group {
         }
     }
 
-    /// The leader hands over: campaign at once, whatever the others heard (thesis §3.10). There is
-    /// no need to ask before, for nobody was cut off.
+    /// Campaigns at once, at the leader's request. No pre-vote is needed, because the leader wants to be replaced.
     pub(super) fn on_timeout_now(&mut self) {
         if matches!(self.role, Role::Follower) && self.may_campaign() {
             self.become_candidate(true);
         }
     }
 
-    /// Of the peers that could lead, the one with most of the log, and how much. `turn` chooses among equals.
+    /// Returns the best successor and its match index: the most up-to-date peer that may lead and passes the filter.
+    /// `turn` breaks ties.
     pub(super) fn heir(
         &self,
         turn: u64,
