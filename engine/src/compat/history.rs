@@ -1,5 +1,8 @@
 //! The released form of a replica's history: a [note](super::notes) in a [`Membership`].
 //!
+//! The history is an [`Account`]: the replica's commit index and its lineage, which has a random mark for each recent term.
+//! [`crate::raft::extensions::lineage`] explains how replicas compare them.
+//!
 //! Both the `Removed` message and the description in the log were released with a membership and no spare field. A history
 //! therefore travels inside that membership, and is taken out on arrival. A membership in use has none.
 //!
@@ -14,7 +17,7 @@ use crate::raft::extensions::lineage::{Account, Lineage, MAX_MARKS, Mark, RETAIN
 use crate::raft::membership::Membership;
 use crate::types::{Index, Term};
 
-/// An account on its way to the log or to a peer, as a note in a membership. It has no part in the equality of memberships.
+/// An account that is attached to a membership for storage or transmission. Comparisons of memberships ignore it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Attached(Option<Box<Account>>);
 

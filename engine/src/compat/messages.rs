@@ -14,7 +14,8 @@
 //! | `LeadershipOffer`, `LeadershipRequest` | `WantLeadership` | A follower ignores it. |
 //! | `StaleTerm` | An accepted append that ends at index 0 | It adopts the term. |
 //!
-//! The messages of one row cannot be told apart on arrival, so the core handles them alike.
+//! The messages of one row are indistinguishable on arrival, so the core handles them alike.
+//! [`Rpc`] documents the purpose of each.
 
 use std::sync::Arc;
 
@@ -27,9 +28,9 @@ use crate::types::{Index, Term};
 /// The nonces by which a replica recognises the responses to its own requests.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Nonces {
-    /// `None` if either node has no incarnation. Such nodes compare no histories.
+    /// The nonce of history requests. It is `None` if either node has no incarnation, because such nodes compare no histories.
     pub history: Option<u64>,
-    /// `None` if the replica needs no barrier.
+    /// The nonce of barrier requests. It is `None` unless the replica is joining or quarantined.
     pub barrier: Option<u64>,
 }
 
@@ -121,12 +122,12 @@ pub(crate) fn decode(envelope: Envelope, nonces: Nonces) -> Incoming {
     Incoming { sender, rpc }
 }
 
-/// Returns the released form of a message, and the term for its envelope. `queued` has the sender's messages of this turn.
+/// Returns the released form of a message, and the term for its envelope. `queued` has the sender's pending messages.
 #[inline]
 pub(crate) fn encode(rpc: Rpc, term: Term, queued: Option<&Effects>) -> (Message, Term) {
     let message = match rpc {
         Rpc::HistoryRequest { nonce } => return (history_request(nonce), Term::ZERO),
-        // A leader would take a request in its own term for the sender's confirmation of its leadership.
+        // With the leader's term, the request would count as the sender's confirmation of that leadership.
         Rpc::BarrierRequest { nonce } => {
             return (Message::ReadIndex { request: nonce }, Term::ZERO);
         }
@@ -228,7 +229,7 @@ fn decode_report(mut membership: Arc<Membership>, applied: Index) -> Rpc {
     })
 }
 
-/// Any node can ask for a report again and again, so consecutive equal reports share the copy of their membership.
+/// Encodes a report as `Removed`. Any node can request reports repeatedly, so consecutive equal ones share their membership.
 fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
     let Report {
         membership,
@@ -263,7 +264,7 @@ fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
 }
 
 impl Message {
-    /// Whether the message may be all that wakes a quiesced replica. Only the end of its connection may lose it.
+    /// Whether the message may be the only one that wakes a quiesced replica. A transport may drop it only by closing the connection.
     #[doc(hidden)]
     pub fn is_wake_up_call(&self) -> bool {
         matches!(self, Self::AmIMember)
@@ -276,7 +277,7 @@ impl Message {
 }
 
 impl Envelope {
-    /// Returns the response of a node that has no replica of the group at hand.
+    /// Returns a response to this message, for a node that has no running replica of the group.
     pub(crate) fn reply(&self, rpc: Rpc, term: Term) -> Self {
         let (message, term) = encode(rpc, term, None);
         Self {

@@ -1,9 +1,9 @@
-//! The released forms of what the engine uses inside.
+//! Conversions between the engine's internal types and the forms that earlier releases have fixed.
 //!
-//! Each release freezes its public types, its messages and its stored bytes. A fact that came later has to fit into one of those
-//! forms. This module holds all such conversions, so that the rest of the engine has one type for each meaning.
+//! Each release freezes its public types, its messages and its stored bytes. Data that a later release adds must fit into one of
+//! those forms. This module holds all such conversions, so that the rest of the engine has one type for each meaning.
 //!
-//! | Module | Inside | Released form |
+//! | Module | Internal form | Released form |
 //! |---|---|---|
 //! | [`messages`] | [`Rpc`](crate::raft::rpc::Rpc) | [`Message`](crate::raft::message::Message) |
 //! | [`notes`] | Optional facts about a replica | Duplicate member records in an encoded membership |

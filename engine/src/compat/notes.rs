@@ -12,14 +12,14 @@ use crate::traits::PeerAddress;
 /// The version and the index, which precede the number of member records.
 const HEAD_BYTES: usize = 9;
 
-/// What a note says.
+/// The kind of a note.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Note {
-    /// The digests of the founding call.
+    /// The digests of the group's initial members.
     Founders,
     /// The role and address with which the local replica rejoins.
     Rejoin,
-    /// A replica's account of its history.
+    /// A replica's history. See [`super::history`].
     History,
 }
 

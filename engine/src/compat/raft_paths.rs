@@ -1,4 +1,4 @@
-//! The released module paths below [`crate::raft`] whose code is elsewhere.
+//! Re-exports that keep the released module paths below [`crate::raft`] valid after their code has moved.
 
 /// The versions of a group's commands.
 pub mod formats {

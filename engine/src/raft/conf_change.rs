@@ -1,20 +1,18 @@
-//! Changes of who belongs to a group (Raft §6, thesis §4): simple ones and joint ones.
+//! Configuration changes, and the memberships that result from them (Raft §6, thesis ch. 4).
 //!
-//! A change is an entry of the log. It takes effect when it is applied, and the leader logs the next
-//! one only after that; so at most one is under way. This is later than in the paper, where it counts
-//! from the append on. It is safe, first because no replica ever campaigns two configurations behind:
-//! a leader logs change B only when A is applied, so its appends of B carry a commit index that covers
-//! A; a replica stores both in one write; so whoever holds B knows that A is committed, and
-//! [`super::candidate`] does not campaign before A is applied. Second because neighbouring
-//! configurations have overlapping quorums: a simple change moves at most one voter (thesis §4.1), a
-//! joint one needs both majorities (Raft §6).
+//! A change is a log entry. Here it takes effect when it is **applied**, whereas in the paper it does when it is appended.
+//! A leader appends the next change only after applying the previous one. Three rules make this safe:
 //!
-//! The no-op that a leader commits first closes the hole of the thesis' first version (Ongaro,
-//! raft-dev 2015): a new leader takes no change before an entry of its own term is applied.
+//! 1. The quorums of consecutive configurations overlap. A simple change adds or removes at most one voter (thesis §4.1). Any other
+//!    change passes through a joint configuration, which needs both majorities (Raft §6).
+//! 2. A candidate is at most one change behind its log. A leader appends change B after applying change A, so the append of B has
+//!    a commit index that covers A. A follower stores both in one write, and applies A before it campaigns.
+//! 3. A new leader accepts a change only after applying an entry of its own term. This closes a gap in the thesis's algorithm for
+//!    single-server changes (Ongaro, raft-dev mailing list, 2015).
 //!
 //! A voter that is removed or demoted needs further rules, which `docs/internals/raft.md#configuration-changes` explains.
-//! Their code is in `unaware.rs` (scenario `removed_leader_votes`), `Group::last_agreed` (scenario
-//! `commit_behind_removal`) and `Leader::is_leaving`.
+//! Their code is in `Group::may_stand_in` and `Group::tell_commit` (scenario `removed_leader_votes`), `Group::last_agreed`
+//! (scenario `commit_behind_removal`) and `Leader::is_leaving`.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -32,26 +30,26 @@ use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
 
 const ENCODING_VERSION: u8 = 2;
-/// The same with formats behind it.
+/// The encoding version that appends the command formats.
 const WITH_FORMATS: u8 = 3;
 
-/// What happens to one member.
+/// A change to one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Change {
-    /// It becomes a voter with data.
+    /// Makes the node a voter with data.
     Voter(NodeId),
-    /// It becomes a learner.
+    /// Makes the node a learner, which has no vote.
     Learner(NodeId),
-    /// It becomes a witness.
+    /// Makes the node a witness, which votes but stores no data.
     Witness(NodeId),
-    /// It leaves.
+    /// Removes the node.
     Remove(NodeId),
-    /// Only its address changes, or its incarnation becomes known.
+    /// Keeps the member's role, and updates only its address, incarnation or command format.
     Update(NodeId),
 }
 
 impl Change {
-    /// Whom it concerns.
+    /// Returns the node that the change concerns.
     pub fn node(self) -> NodeId {
         match self {
             Self::Voter(id)
@@ -63,37 +61,36 @@ impl Change {
     }
 }
 
-/// How a change gets from one configuration to the next.
+/// The way in which a change moves from one configuration to the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Transition {
-    /// Simple if at most one member changes, else joint and left automatically.
+    /// A simple change if it concerns one member or has only updates. Otherwise the same as [`Transition::Implicit`].
     #[default]
     Auto,
-    /// Joint, left automatically.
+    /// A joint configuration, which the leader leaves automatically.
     Implicit,
-    /// Joint, until a change without members leaves it.
+    /// A joint configuration, which lasts until an empty change is proposed.
     Explicit,
 }
 
-/// An entry that changes the membership. One without changes leaves a joint configuration.
+/// The content of a log entry that changes the membership. The default, empty change leaves a joint configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConfChange {
-    /// How.
+    /// Whether and how the change uses a joint configuration.
     pub transition: Transition,
-    /// What, in order.
+    /// The changes to members, applied in order.
     pub changes: Vec<Change>,
-    /// The configuration it was made for, by [`Membership::index`]: refused under any other.
+    /// The [`Membership::index`] that the change requires, if any. The change is refused under another configuration.
     pub expected: Option<Index>,
-    /// Where members are reached, of those that are new or move.
+    /// The addresses of new and moved members.
     pub addresses: BTreeMap<NodeId, PeerAddress>,
-    /// Which life of their data is admitted, of those of whom it becomes known. One that is known
-    /// changes only by leaving and coming back.
+    /// The incarnations (data directory ids) to record. A recorded incarnation changes only if its member leaves and joins again.
     pub incarnations: BTreeMap<NodeId, u64>,
-    /// The newest form of commands that members know, of those that tell another one than before.
+    /// The newest command format of each member that reports a different one than before.
     pub formats: BTreeMap<NodeId, u32>,
 }
 
-/// Why a change is refused. Deterministic: all replicas refuse it alike.
+/// The reason why a change is refused. The check is deterministic, so all replicas reach the same result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum ChangeError {
@@ -116,7 +113,7 @@ pub enum ChangeError {
 }
 
 impl ConfChange {
-    /// A change of these members.
+    /// Creates an unconditional change without addresses.
     pub fn new(transition: Transition, changes: Vec<Change>) -> Self {
         Self {
             transition,
@@ -125,19 +122,19 @@ impl ConfChange {
         }
     }
 
-    /// Whether it needs no joint configuration: it concerns one member, or moves no voter.
+    /// Whether the change needs no joint configuration: it concerns one member, or has only updates.
     fn is_simple(&self) -> bool {
         let is_update = |change: &Change| matches!(change, Change::Update(_));
         self.transition == Transition::Auto
             && (self.changes.len() == 1 || self.changes.iter().all(is_update))
     }
 
-    /// Whether it leaves a joint configuration.
+    /// Whether the change leaves a joint configuration.
     pub fn leaves_joint(&self) -> bool {
         self.changes.is_empty() && self.transition == Transition::Auto
     }
 
-    /// The payload of its entry.
+    /// Encodes the change as the payload of a log entry.
     #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
@@ -151,7 +148,7 @@ impl ConfChange {
             Transition::Implicit => 1,
             Transition::Explicit => 2,
         });
-        // No entry has this index: blocks refuse it.
+        // `u64::MAX` stands for `None`. No entry can have that index, because blocks reject it.
         out.put_u64_le(self.expected.map_or(u64::MAX, |index| index.0));
         out.put_u16_le(u16::try_from(self.changes.len()).expect("bounded by the members"));
         for change in &self.changes {
@@ -239,7 +236,7 @@ fn take_change(bytes: &mut &[u8]) -> Result<Change, MembershipError> {
 }
 
 impl Membership {
-    /// The membership after `change`, an entry at `index`; or why there is none.
+    /// Returns the membership that results from `change`, which is the entry at `index`.
     pub fn changed(&self, change: &ConfChange, index: Index) -> Result<Self, ChangeError> {
         if let Some(expected) = change.expected.filter(|&expected| expected != self.index) {
             let present = self.index;
@@ -264,8 +261,8 @@ impl Membership {
         Ok(next)
     }
 
-    /// What is known of a member stays so while it takes part without a gap: in the outgoing half of
-    /// a joint configuration it still has the vote that its old life promised.
+    /// Sets the incarnations of `next`. A member keeps its recorded incarnation for as long as it belongs to either half.
+    /// An outgoing voter still votes, so it must remain the incarnation that made the earlier promises.
     fn carry_incarnations(&self, change: &ConfChange, next: &mut Self) {
         let was_voting = |id: &NodeId| {
             let outgoing = next.joint.as_ref().map(|joint| &joint.outgoing);
@@ -287,8 +284,7 @@ impl Membership {
         next.incarnations = incarnations;
     }
 
-    /// At most one voter more or less: the quorums overlap without a joint configuration
-    /// (thesis §4.1).
+    /// Applies a change that adds or removes at most one voter. The old and new quorums then overlap (thesis §4.1).
     pub fn simple(&self, change: &ConfChange) -> Result<Self, ChangeError> {
         if self.joint.is_some() {
             return Err(ChangeError::AlreadyJoint);
@@ -302,7 +298,7 @@ impl Membership {
         Ok(next)
     }
 
-    /// Old and new majority must agree until the change is left (Raft §6).
+    /// Applies a change by entering a joint configuration, in which decisions need the old and the new majority (Raft §6).
     pub fn enter_joint(&self, change: &ConfChange) -> Result<Self, ChangeError> {
         if self.joint.is_some() {
             return Err(ChangeError::AlreadyJoint);
@@ -321,7 +317,7 @@ impl Membership {
         Ok(next)
     }
 
-    /// Only the incoming half is left; its learners that voted in the other are learners now.
+    /// Leaves the joint configuration. Only the incoming half remains, so demoted voters lose their votes.
     pub fn leave_joint(&self) -> Result<Self, ChangeError> {
         if self.joint.is_none() {
             return Err(ChangeError::NotJoint);
@@ -349,7 +345,7 @@ impl Membership {
             };
             self.set_role(step.node(), role, change)?;
         }
-        // A group whose only voters are witnesses has a quorum that nobody can lead.
+        // Witnesses cannot lead, so a group needs a voter with data.
         if !self.members.values().any(|m| m.role == MemberRole::Voter) {
             return Err(ChangeError::NoVoter);
         }
@@ -367,7 +363,8 @@ impl Membership {
         }
     }
 
-    /// A witness has no data to become anything else with, and others would keep theirs.
+    /// Adds a member, or changes its role. A change from or to a witness is refused: a former witness would lack the data, and a
+    /// new one would keep it. Such a member must be removed and added again.
     fn set_role(
         &mut self,
         id: NodeId,

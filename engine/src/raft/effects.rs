@@ -1,4 +1,7 @@
-//! All that goes into a group, all that comes out.
+//! The interface between the Raft core and its driver: [`Input`] goes in, and [`Effects`] come out.
+//!
+//! The core performs no I/O. Its driver writes to the log, sends messages and runs the state machine (the **apply stage**).
+//! The driver reports each completion as a further input.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +15,7 @@ use crate::block::Block;
 use crate::traits::{GroupWrite, LogError, PeerAddress};
 use crate::types::{Index, Moment, NodeId, Term};
 
-/// What a snapshot stands for: the state after its last entry (Raft §7).
+/// The metadata of a snapshot, which holds the state after a log entry (Raft §7).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
     /// The last entry that it covers.
@@ -23,11 +26,12 @@ pub struct Snapshot {
     pub membership: Box<Membership>,
 }
 
-/// What the core reads when it composes messages: stored entries, and the newest snapshot.
+/// The storage from which the core reads entries and snapshots.
 pub trait Source {
-    /// Stored blocks, from `first` to `last` (both inside) and cut exactly there: at least one
-    /// block, then no more than `max_bytes`. None at all: they are being read, and whoever asked calls
-    /// [`super::Group::take_effects`] again when they are here.
+    /// Returns stored entries from `first` up to at most `last`, inclusive. The first block may exceed `max_bytes`, and further
+    /// blocks must fit into it.
+    ///
+    /// An empty result means that a read is in progress. The driver calls [`super::Group::take_effects`] again when it completes.
     fn blocks(
         &mut self,
         first: Index,
@@ -35,12 +39,11 @@ pub trait Source {
         max_bytes: usize,
     ) -> Result<Vec<Block>, LogError>;
 
-    /// The newest snapshot that can be sent, if it covers entry `from`; `None`: there is none at the
-    /// moment, and whoever owns the snapshots sees to it that there will be one.
+    /// Returns the newest snapshot, if it covers the entry at `from`. After `None`, the driver must arrange for such a snapshot.
     fn snapshot(&mut self, from: Index) -> Option<Snapshot>;
 }
 
-/// A function that reads blocks, without snapshots.
+/// A function that reads blocks is a source without snapshots.
 impl<F: FnMut(Index, Index, usize) -> Result<Vec<Block>, LogError>> Source for F {
     fn blocks(
         &mut self,
@@ -56,166 +59,165 @@ impl<F: FnMut(Index, Index, usize) -> Result<Vec<Block>, LogError>> Source for F
     }
 }
 
-/// How sending a snapshot ended.
+/// The outcome of a snapshot transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotOutcome {
-    /// The peer has it.
+    /// The peer has received the whole snapshot.
     Sent,
-    /// The peer has nothing of it.
+    /// The transfer has failed, and the peer has no usable part of the snapshot.
     Failed,
 }
 
-/// What may happen to a group.
+/// An event that advances a replica. See [`super::Group::step`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// One tick of the clock passed.
+    /// One tick of the logical clock has passed.
     Tick,
-    /// The clock's reading when the inputs that follow were taken up: what is asked in them was asked
-    /// before. Leases are measured with it, for ticks stand still while the process does.
+    /// A reading of the monotonic clock, taken after the requests in the following inputs arrived.
+    /// Leases use it in place of ticks, because ticks stop while the process is paused.
     Time(Moment),
-    /// A peer said something; checked only as far as its bytes.
+    /// A message from a peer. Only its encoding has been validated.
     Message(Envelope),
-    /// A client here proposes; the number comes back in [`ProposalOutcome`].
+    /// A local client proposes a command. The result is a [`ProposalOutcome`].
     Propose {
-        /// Rising; the caller's name for the proposal.
+        /// The caller's request number, which must increase.
         request: u64,
         /// The command.
         payload: Bytes,
     },
-    /// Somebody here wants another membership; the number comes back in [`ProposalOutcome`]. What
-    /// became of it shows when the entry is applied: a change that the leader refuses is logged as
-    /// an empty command.
+    /// A local client proposes a configuration change. The result is a [`ProposalOutcome`].
+    ///
+    /// The leader appends an empty command in place of a change that it rejects. The applied entry thus shows whether it was accepted.
     ProposeConfChange {
-        /// Rising; the caller's name for the proposal.
+        /// The caller's request number, which must increase.
         request: u64,
-        /// What.
+        /// The proposed change.
         change: Box<ConfChange>,
     },
-    /// A client here wants to read; the number comes back in [`ReadOutcome`].
+    /// A local client requests a linearizable read. The result is a [`ReadOutcome`].
     Read {
-        /// Rising; the caller's name for the read.
+        /// The caller's request number, which must increase.
         request: u64,
     },
     /// The write with this number, and all before it, are on stable storage.
     Durable(u64),
-    /// The apply stage has come to this configuration change; from here on it counts.
+    /// The apply stage has reached this configuration change, which now takes effect.
     ConfChange(Index, Box<ConfChange>),
-    /// The state machine has applied everything up to this index, or taken over a snapshot of it.
+    /// The state machine has applied all entries up to this index, or has restored a snapshot with this index.
     Applied(Index),
-    /// Entries up to this index, at most the applied one, are not needed any more.
+    /// The log may discard the entries up to this index. The core limits it to the applied index.
     Compact(Index),
-    /// Join or leave, again and again until it is so; `None`: neither any more.
+    /// Sets the desired membership: the replica keeps asking to join or leave until it succeeds. `None` stops the requests.
     Wish(Option<Wish>),
-    /// Begin with this snapshot, of another group; only before anything else.
+    /// Starts the replica from another group's snapshot. It must be the first input of a new group.
     Import(Snapshot),
-    /// Hand leadership over to this voter (thesis §3.10).
+    /// Transfers the leadership to this voter (thesis §3.10).
     TransferLeadership(NodeId),
-    /// Ask for the leadership that belongs to this replica: see [`super::extensions::placement`].
+    /// Requests the leadership, if this replica is the preferred leader. See [`super::extensions::placement`].
     WantLeadership,
-    /// Go on with only these members, without a quorum: see [`super::extensions::recovery`].
+    /// Starts a quorum recovery, which shrinks the group to these members. See [`super::extensions::recovery`].
     Recover(BTreeSet<NodeId>),
-    /// The append to this peer that follows this entry never left the node.
+    /// The transport has dropped an append to this peer. The index is the append's `prev_index`.
     Unsent(NodeId, Index),
-    /// The snapshot of this index, which was to be taken over, turned out to be damaged.
+    /// The snapshot with this index is damaged, and could not be restored.
     SnapshotLost(Index),
-    /// The state machine has lost the group's state. It begins again with this snapshot, whose file is here, or
-    /// at index zero with nothing; `None`: a peer has to send one.
+    /// The state machine has lost the group's state. It restarts from this local snapshot, or from an empty state if the index
+    /// is zero. With `None`, a peer must send a snapshot.
     StateLost(Option<Snapshot>),
-    /// The state machine does not know the next entry: a newer version wrote it.
+    /// The state machine cannot apply the next entry, for example because a newer version wrote it.
     Halt,
-    /// The log cannot give this entry back any more.
+    /// The stored entry at this index can no longer be read.
     Unreadable(Index),
-    /// Sending a snapshot to this peer has ended.
+    /// A snapshot transfer to this peer has ended.
     SnapshotSent(NodeId, SnapshotOutcome),
-    /// The node of this peer is gone: what is in flight to it is lost, and if it led, nobody does.
+    /// This peer's node is down. Messages in flight to it are lost, and the group has no leader if that peer led.
     PeerDown(NodeId),
 }
 
-/// What became of a proposal.
+/// The immediate result of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProposalOutcome {
-    /// In the leader's log; committed once an entry of this term is applied at this index.
+    /// The leader has appended the proposal. It has succeeded once an entry of this term is applied at this index.
     Appended {
-        /// The caller's number.
+        /// The caller's request number.
         request: u64,
-        /// Where.
+        /// The index of the entry.
         index: Index,
-        /// In which term.
+        /// The term of the entry.
         term: Term,
     },
-    /// Not accepted; proposing again cannot apply it twice.
+    /// The proposal was not appended, so a retry cannot apply it twice.
     Refused {
-        /// The caller's number.
+        /// The caller's request number.
         request: u64,
-        /// Why.
+        /// The reason for the refusal.
         reason: Refusal,
     },
 }
 
-/// Why a proposal or a read was not taken.
+/// The reason why a proposal or a read was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// Ask again when there is a leader.
+    /// No leader is available. Retry when there is one.
     #[error("the group has no leader at the moment")]
     NoLeader,
-    /// The group's uncommitted entries fill their limit.
+    /// The group's unapplied proposals have reached their limit, or the node's log is overloaded. Retry later.
     #[error("the group is busy")]
     Busy,
-    /// Leadership is being handed over; ask again.
+    /// A leadership transfer is in progress, or the leader is leaving the group. Retry later.
     #[error("leadership is being handed over")]
     Transferring,
-    /// Never to be taken: longer than `Limits::proposal_bytes`.
+    /// The proposal exceeds `Limits::proposal_bytes`. A retry cannot succeed.
     #[error("the proposal is too large")]
     TooLarge,
-    /// The log of the leader's node has no room.
+    /// The log of the leader's node has no free space.
     #[error("the leader's disk is full")]
     DiskFull,
 }
 
-/// What became of a read.
+/// The result of a read request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadOutcome {
-    /// The caller's number: this read and all open ones with lower numbers of the same answer.
+    /// The caller's request number. The result also holds for all pending reads with lower numbers.
     pub request: u64,
-    /// Serve once this is applied; an error: ask again.
+    /// The index that must be applied before the read is served. After an error, the caller should retry.
     pub index: Result<Index, Refusal>,
 }
 
-/// What a step asks of its caller, in the order in which `Shard::turn` does it.
+/// The work that the core asks of its driver, in the order in which `Shard::turn` performs it.
 #[must_use = "dropped effects are lost writes and lost messages"]
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// Make durable as one unit, then answer with [`Input::Durable`] and the number. An empty write
-    /// only asks for that answer, once every write before it is durable.
+    /// A numbered write to make durable atomically, and then to report with [`Input::Durable`]. An empty write only asks for that
+    /// report once all earlier writes are durable.
     pub write: Option<(u64, GroupWrite)>,
-    /// Send at once: what promises nothing about our disk. A [`super::message::Message::InstallSnapshot`]
-    /// goes with the snapshot's file, and the end of that is told by [`Input::SnapshotSent`]; but to
-    /// a witness it goes alone, and nothing is told.
+    /// Messages to send at once, because they promise nothing about this replica's disk.
+    ///
+    /// A [`super::message::Message::InstallSnapshot`] travels with the snapshot's file, and [`Input::SnapshotSent`] reports the outcome.
+    /// One for a witness has no file and needs no report.
     pub send: Vec<Envelope>,
-    /// Send when `write`, and every write before it, is durable: vote and append responses are
-    /// promises (thesis §3.8).
+    /// Messages to send when `write` and all earlier writes are durable. Votes and acknowledgements must survive a crash (thesis §3.8).
     pub send_when_durable: Vec<Envelope>,
-    /// Take this snapshot over into the state machine when `write`, and every write before it, is
-    /// durable, then answer with [`Input::Applied`], or with [`Input::SnapshotLost`].
+    /// A snapshot to restore into the state machine when `write` and all earlier writes are durable.
+    /// The driver reports the outcome with [`Input::Applied`] or [`Input::SnapshotLost`].
     pub install: Option<Snapshot>,
-    /// Apply: committed, in index order, each entry once in a run. For each configuration change
-    /// in it [`Input::ConfChange`] is due.
+    /// Committed entries to apply, in index order. Each is returned once, unless the state is lost or the process restarts.
+    /// The driver passes each configuration change among them back as [`Input::ConfChange`].
     pub apply: Vec<Block>,
-    /// What became of proposals.
+    /// The results of proposals.
     pub proposals: Vec<ProposalOutcome>,
-    /// What became of reads.
+    /// The results of read requests.
     pub reads: Vec<ReadOutcome>,
-    /// The term or the leader known here changed.
+    /// The current term and leader, if either has changed.
     pub leader: Option<(Term, Option<NodeId>)>,
-    /// Where nodes are reached that may be no members, or not known as such yet.
+    /// The addresses of nodes that the replica must reach, although its membership may not list them.
     pub learned: Vec<(NodeId, PeerAddress)>,
-    /// The log cannot give this entry back. Where the state has it, a snapshot behind it lets the log forget it;
-    /// else a peer sends one.
+    /// An entry that can no longer be read. If it is applied, a new snapshot lets the log compact it. Otherwise a peer sends one.
     pub unreadable: Option<Index>,
-    /// This node cannot join.
+    /// The reason why the group has refused this node's request to join.
     pub join_refused: Option<JoinRefusal>,
-    /// The group goes on without this replica: delete it, and keep of it only its term and vote, and
-    /// this membership, by which it is gone.
+    /// The membership that proves this replica's removal. The driver deletes the replica, and keeps only its term, its vote and
+    /// this membership.
     pub left: Option<Box<Membership>>,
 }
 

@@ -1,4 +1,4 @@
-//! The timing and limits of a group.
+//! The settings of the Raft core: timeouts, size limits and optional behaviour. Times are in ticks of the driver's clock.
 
 use super::log::ApplyRule;
 use super::progress::Window;
@@ -7,50 +7,47 @@ use super::read_index::ReadMode;
 /// The timing and limits of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Ticks without word from a leader before an election; the timeout in use is drawn from
+    /// Ticks without a message from the leader before a follower campaigns. Each timeout is drawn at random from
     /// `election_ticks..2 * election_ticks` (Raft §5.2).
     pub election_ticks: u32,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: u32,
-    /// Ticks for which the followers of a group without work do without its leader, which is silent for three quarters of them;
-    /// 0: no group rests. See [`super::extensions::quiescence`].
+    /// The quiescence period: ticks for which the followers of an idle group suspend their election timers. The leader sends nothing
+    /// for three quarters of it. Zero disables quiescence. See [`super::extensions::quiescence`].
     pub rest_ticks: u32,
-    /// Ticks after which a leader steps down whose oldest write is still not durable: a disk that
-    /// hangs must not keep one alive that can promise nothing. A slow sync must not end it either.
+    /// Ticks after which a leader with a pending write steps down. A hung disk should end a leadership, but a slow sync should not.
     pub stuck_disk_ticks: u32,
-    /// Ask before campaigning (thesis §9.6).
+    /// Whether a pre-vote precedes each election (thesis §9.6).
     pub pre_vote: bool,
-    /// A leader without a live quorum steps down; a follower with a live leader votes for nobody
-    /// (thesis §6.2, §4.2.3). A leader with a pending configuration change steps down so in any case.
+    /// Whether a leader steps down without a live quorum (thesis §6.2), and a follower with a live leader ignores candidates
+    /// (thesis §4.2.3). A leader with a pending configuration change always checks its quorum.
     pub check_quorum: bool,
-    /// How much may be in flight to one peer.
+    /// The limits for the appends in flight to one peer.
     pub window: Window,
-    /// Bytes of blocks in one append, and of proposals in one message to the leader; a single larger
-    /// one still goes.
+    /// The maximum size of the blocks in one append, and of the proposals in one forwarded message. A larger one is sent alone.
     pub append_bytes: usize,
-    /// Bytes of one proposal at most; far below what a block may hold.
+    /// The maximum size of one proposal. It must be far below the maximum size of a block.
     pub proposal_bytes: usize,
-    /// Bytes of proposals a leader holds uncommitted before it refuses more.
+    /// The total size of unapplied proposals above which a leader refuses more.
     pub uncommitted_bytes: usize,
-    /// Bytes of recent blocks kept in memory, besides those that are not durable yet.
+    /// The size of the cache of recent blocks. Blocks that are not durable or not handed to the apply stage yet may exceed it.
     pub cache_bytes: usize,
-    /// Bytes that the apply stage may have at a time.
+    /// The maximum size of the entries that are queued for the state machine.
     pub apply_bytes: usize,
     /// When a follower learns of a new commit index.
     pub commit_notice: CommitNotice,
     /// When committed entries may be applied. A host and a shard always use [`ApplyRule::Durable`].
     pub apply_rule: ApplyRule,
-    /// How a leader makes sure that it still is one before it serves a read.
+    /// The way in which a leader confirms its leadership before it serves a read.
     pub reads: ReadMode,
-    /// Who should lead, if it can: 0 campaigns first, each step more waits one election timeout
-    /// longer. No rule of safety depends on it.
+    /// The replica's rank in elections. Rank 0 campaigns first, and each further rank waits `election_ticks` longer.
+    /// No safety rule depends on it.
     pub election_priority: u32,
-    /// What a leader does that a configuration change removes or demotes.
+    /// The behaviour of a leader that a configuration change removes or demotes.
     pub on_removal: OnRemoval,
-    /// Which nodes a leader lets join.
+    /// The nodes that a leader allows to join.
     pub joins: Joins,
-    /// Log configuration changes without checking that none is under way: for tests of what the
-    /// check prevents.
+    /// Disables the leader's checks of configuration changes. Tests use it to show the failures that those checks prevent.
     #[cfg(feature = "scenarios")]
     pub unchecked_conf_changes: bool,
 }
@@ -85,27 +82,27 @@ impl Default for Limits {
     }
 }
 
-/// What a leader does when it applies a change that takes its vote away.
+/// The behaviour of a leader that applies a change which removes its vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum OnRemoval {
-    /// It steps down (Raft §6).
+    /// The leader steps down (Raft §6).
     #[default]
     StepDown,
-    /// It leads on, without a vote, until somebody else is elected (thesis §4.2.2).
+    /// The leader continues without a vote until another one is elected (thesis §4.2.2).
     LeadOn,
 }
 
-/// When a follower learns of a new commit index. No rule of safety depends on it.
+/// The time at which a follower learns of a new commit index. No safety rule depends on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommitNotice {
-    /// At once, by a message of its own if need be: for a service whose clients watch the state at followers.
+    /// At once, with an extra message if necessary. This suits a service whose clients watch the state on followers.
     AtOnce,
-    /// At once where a proposal or a read of the follower waits for it, or a change of the configuration. Else with
-    /// the next append or heartbeat, so that a follower's state may be two heartbeat periods behind.
+    /// At once for a configuration change, and if a proposal or read of that follower waits for it. Otherwise with the next append
+    /// or heartbeat, so a follower's state may lag by two heartbeat intervals.
     OnDemand,
 }
 
-/// Which nodes a leader lets join its group. All nodes of a cluster should have the same setting.
+/// The nodes that a leader allows to join its group. All nodes of a cluster should have the same setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Joins {
     /// Every node of the cluster that asks.

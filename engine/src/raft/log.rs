@@ -1,11 +1,18 @@
-//! A group's view of its log: what is stored, what is on its way to the disk, what is committed.
+//! A replica's in-memory view of its log (Raft §5.3): the terms of all entries, the commit index, and a cache of recent entries.
 //!
 //! ```text
 //!   compacted │ stored ………… │ in flight ……… │ staged
 //!             first     durable        sealed    last
 //! ```
-//! Invariants: `applied <= applying <= commit <= last`; terms never fall; the cache is a gapless run
-//! of blocks that ends at the last sealed entry and holds at least all that is not durable yet.
+//!
+//! A leader **stages** new entries one by one, and then **seals** them into a block. A [`Block`] is a run of entries of one term,
+//! encoded once for both the disk and the peers. Entries that have left the cache are read through a [`Source`].
+//!
+//! # Invariants
+//!
+//! - `applied <= applying <= commit <= last`.
+//! - Terms never decrease along the log.
+//! - The cache has no gaps, ends at the last sealed entry, and holds all sealed entries that are not durable yet.
 
 mod apply;
 mod cache;
@@ -25,75 +32,78 @@ use crate::small_queue::SmallQueue;
 use crate::traits::{GroupWrite, LogError, StoredGroup};
 use crate::types::{Index, Term};
 
-/// When committed entries may be applied.
+/// The condition under which a committed entry may be applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ApplyRule {
-    /// When they are durable here. Were an entry applied that only our memory holds: 1. it is
-    /// committed by others' disks; 2. the machine's state reaches its disk, ours does not; 3. after
-    /// a crash the log cannot explain the state.
+    /// The entry must be durable on this replica. Otherwise:
+    ///
+    /// 1. The peers' disks commit an entry that this replica has only in memory.
+    /// 2. The state machine applies the entry and persists its state.
+    /// 3. After a crash, the state is ahead of the log.
     #[default]
     Durable,
-    /// With the write that holds them: for a caller that finishes [`super::effects::Effects::write`]
-    /// before it applies, so that a restart cannot expose the difference.
+    /// The entry may be returned together with its write. The caller must complete [`super::effects::Effects::write`] before it
+    /// applies the entry.
     WithWrite,
 }
 
-/// An append contradicts a committed entry.
+/// The error for an append that conflicts with the committed entry at this index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommittedConflict(pub Index);
 
-/// Entries go into a new block once the current one has this many bytes.
+/// The payload size at which the staged entries are sealed into a block.
 const SEAL_BYTES: usize = 1 << 20;
-/// Bytes that are read at once to see which entries are configuration changes.
+/// The size of one read in the scan for configuration changes.
 const READ_BYTES: usize = 1 << 20;
 
-/// See the module's documentation.
+/// The log of one replica. The [module documentation](self) describes its layout.
 #[derive(Debug)]
 pub struct RaftLog {
+    /// The index and term of the last compacted entry, which the consistency check still needs (Raft §7).
     compacted: (Index, Term),
-    /// First index and term of each run of one term.
+    /// The first index and the term of each run of entries with the same term.
     terms: SmallQueue<(Index, Term)>,
     last: Index,
     durable: Index,
     commit: Index,
-    /// Handed to the apply stage.
+    /// The last index that was handed to the apply stage.
     applying: Index,
-    /// Acknowledged by the apply stage.
+    /// The last index that the apply stage has reported as applied.
     applied: Index,
     cache: Cache,
     cache_limit: usize,
     staged: SmallVec<[(EntryKind, Bytes); 1]>,
     staged_bytes: usize,
+    /// The sealed blocks for the next write. The next three fields belong to that write too.
     unwritten: Vec<Block>,
     truncate_from: Option<Index>,
     compact_to: Option<Index>,
     restart_after: Option<(Index, Term)>,
-    /// An installed snapshot that the state machine has not taken over yet.
+    /// The index of an installed snapshot that the state machine has not restored yet.
     snapshot: Option<Index>,
-    /// The state before the log's beginning is lost: until another snapshot comes nothing can be
-    /// applied.
+    /// Whether the state machine's state is lost. Nothing can be applied until a snapshot replaces it.
     state_missing: bool,
-    /// The state machine does not know the next entry: nothing is applied before a newer version runs here.
+    /// Whether the state machine cannot apply the next entry. Applying resumes after an upgrade, or with a new state.
     is_halted: bool,
-    /// The last entry that is known to be unreadable here; zero if there is none. What it promised stays
-    /// true, for terms and lengths are known: only its bytes are gone.
+    /// The last entry that is known to be unreadable, or zero. Only its bytes are lost. Its index and term are still known, so the
+    /// replica's votes and acknowledgements stay valid.
     unreadable: Index,
     apply_rule: ApplyRule,
-    /// Last index and bytes of what the apply stage has.
+    /// The last index and the size of each batch at the apply stage.
     at_apply: SmallQueue<(Index, usize)>,
-    /// Configuration changes that are not applied, as far as they came since the start.
+    /// The unapplied configuration changes, except for those in the `unknown` range.
     conf_changes: VecDeque<(Index, ConfChange)>,
-    /// Behind the first index and up to the second it is not known what kinds of entries the log holds: they
-    /// were there at the start.
+    /// The entries from before the restart that were not scanned for configuration changes yet. The range excludes its first index.
     unknown: (Index, Index),
-    /// How often entries were cut or replaced by a snapshot.
+    /// The number of truncations and snapshot installations.
     rewrites: u64,
 }
 
 impl RaftLog {
-    /// The log of a group as the disk holds it. `applied` comes from the state machine, which is
-    /// only given committed and durable entries: it may know a later commit than the hard state. If
-    /// it ends before the log begins, the state is lost, and a snapshot has to come from a peer.
+    /// Creates the log from its stored state.
+    ///
+    /// `applied` is the state machine's applied index. Only committed entries are applied, so it may raise the stored commit index.
+    /// If it precedes the start of the log, the state is lost and a peer must send a snapshot.
     pub fn restore(
         stored: &StoredGroup,
         applied: Index,
@@ -139,42 +149,42 @@ impl RaftLog {
         }
     }
 
-    /// The first index that can be read.
+    /// Returns the first index that is not compacted.
     pub fn first(&self) -> Index {
         self.compacted.0.next()
     }
 
-    /// The last index, written or not.
+    /// Returns the last index, which may not be written yet.
     pub fn last(&self) -> Index {
         self.last
     }
 
-    /// The term of the last entry.
+    /// Returns the term of the last entry.
     pub fn last_term(&self) -> Term {
         self.terms.back().map_or(self.compacted.1, |t| t.1)
     }
 
-    /// Everything up to here is on stable storage.
+    /// Returns the index up to which the log is on stable storage.
     pub fn durable(&self) -> Index {
         self.durable
     }
 
-    /// The commit index.
+    /// Returns the commit index.
     pub fn commit(&self) -> Index {
         self.commit
     }
 
-    /// What was handed to the apply stage.
+    /// Returns the last index that was handed to the apply stage.
     pub fn applying(&self) -> Index {
         self.applying
     }
 
-    /// What the state machine has applied.
+    /// Returns the last index that the state machine has applied.
     pub fn applied(&self) -> Index {
         self.applied
     }
 
-    /// The term of an entry; `None` when it is compacted or beyond the end.
+    /// Returns the term of an entry. `None` means that the index is beyond the end, or before the last compacted entry.
     pub fn term(&self, index: Index) -> Option<Term> {
         if index == self.compacted.0 {
             return Some(self.compacted.1);
@@ -186,8 +196,9 @@ impl RaftLog {
         Some(self.terms[run - 1].1)
     }
 
-    /// The highest index up to `index` whose term is at most `term`: what a peer whose entry has
-    /// that term may agree with. Skips a whole term at a time (Raft §5.3).
+    /// Returns the highest index up to `index` whose term is at most `term`.
+    ///
+    /// A peer whose entry at `index` has that term cannot match this log any later. The search skips a whole term at a time (Raft §5.3).
     pub fn find_conflict_by_term(&self, index: Index, term: Term) -> Index {
         let mut at = index.min(self.last);
         while at > self.compacted.0 && self.term(at).is_some_and(|t| t > term) {
@@ -197,7 +208,7 @@ impl RaftLog {
         at
     }
 
-    /// A leader appends one entry; returns its index.
+    /// Appends one entry on a leader, and returns its index.
     pub fn stage(&mut self, term: Term, kind: EntryKind, payload: Bytes) -> Index {
         self.last = self.last.next();
         self.note_term(self.last, term);
@@ -209,7 +220,7 @@ impl RaftLog {
         self.last
     }
 
-    /// Encodes what is staged, once for disk and peers.
+    /// Encodes the staged entries into one block, which both the disk and the peers receive.
     pub fn seal(&mut self) {
         if self.staged.is_empty() {
             return;
@@ -221,9 +232,10 @@ impl RaftLog {
         self.push(block);
     }
 
-    /// A follower takes a leader's blocks, which follow an entry that agrees. Skips what is there,
-    /// cuts at the first conflict, appends the rest. Returns the first index that was cut; an error,
-    /// having changed nothing, when a committed entry would be: the sender breaks Raft.
+    /// Appends a leader's blocks on a follower, after the consistency check has passed (Raft Figure 2, `AppendEntries`, steps 3 and 4).
+    ///
+    /// Entries that are already present are skipped, and the log is truncated at the first conflict. Returns the first truncated index.
+    /// A conflict with a committed entry means that the sender violates Raft. It returns an error, and changes nothing.
     pub fn accept(&mut self, blocks: &[Block]) -> Result<Option<Index>, CommittedConflict> {
         self.seal();
         let Some(from) = blocks.iter().find_map(|block| self.first_new(block)) else {
@@ -255,7 +267,7 @@ impl RaftLog {
         std::iter::once(prev).chain(ends).any(differs)
     }
 
-    /// The first index of a block that is missing here or of another term.
+    /// Returns the first index in the block at which this log has no entry, or an entry of another term.
     fn first_new(&self, block: &Block) -> Option<Index> {
         let mut at = block.first();
         while at <= block.last() {
@@ -267,7 +279,7 @@ impl RaftLog {
         None
     }
 
-    /// Entries from `from` on never happened. The caller lowers what writes in flight may prove.
+    /// Deletes the entries from `from` on. The caller must also shorten the pending writes that cover them.
     pub(super) fn truncate(&mut self, from: Index) {
         assert!(
             from > self.commit,
@@ -303,7 +315,7 @@ impl RaftLog {
         push_block(&mut self.unwritten, block);
     }
 
-    /// Moves what is not written yet into `write`.
+    /// Moves all unwritten changes into `write`.
     pub fn take_unwritten(&mut self, write: &mut GroupWrite) {
         self.seal();
         write.restart_after = self.restart_after.take();
@@ -312,7 +324,7 @@ impl RaftLog {
         write.blocks = std::mem::take(&mut self.unwritten);
     }
 
-    /// Whether [`RaftLog::take_unwritten`] would give something.
+    /// Whether [`RaftLog::take_unwritten`] has changes to return.
     pub fn has_unwritten(&self) -> bool {
         let marks = [self.truncate_from, self.compact_to];
         !self.staged.is_empty()
@@ -321,31 +333,31 @@ impl RaftLog {
             || self.restart_after.is_some()
     }
 
-    /// Whether a committed configuration change may wait to take effect; `in_force` is the index of the last one that
-    /// has. The state machine may be behind it, or have lost all it had.
+    /// Whether a committed configuration change may not have taken effect yet.
+    ///
+    /// `in_force` is the index of the last change that has. The state machine may be behind that index, or may have lost its state.
     pub fn has_waiting_conf_change(&self, in_force: Index) -> bool {
         let mut changes = self.conf_changes.iter();
         self.applied.max(self.unknown.0).max(in_force) < self.commit.min(self.unknown.1)
             || changes.any(|change| in_force < change.0 && change.0 <= self.commit)
     }
 
-    /// Whether it is not known which entries behind what is applied are configuration changes.
+    /// Whether any unapplied entries from before the restart still have to be scanned for configuration changes.
     pub fn has_unknown_kinds(&self) -> bool {
         self.applied.max(self.unknown.0) < self.unknown.1.min(self.last)
     }
 
-    /// Finds the configuration changes among the entries that were there before the start, as far as these
-    /// can be read at once.
+    /// Scans the entries from before the restart for configuration changes, as far as they can be read without waiting.
     ///
     /// # Errors
-    /// They cannot be read now.
+    /// Returns the source's error if a read fails.
     pub fn learn_kinds(&mut self, source: &mut dyn Source) -> Result<(), LogError> {
         let end = self.unknown.1.min(self.last);
         while self.has_unknown_kinds() {
             let known = self.applied.max(self.compacted.0).max(self.unknown.0);
             let blocks = self.blocks(known.next(), end, READ_BYTES, source)?;
             let Some(last) = blocks.last().map(Block::last) else {
-                break; // on their way: asked again when they are here
+                break; // a read is in progress, and the driver calls again when it completes
             };
             for change in blocks.iter().flat_map(changes_in) {
                 let at = self.conf_changes.partition_point(|c| c.0 < change.0);
@@ -356,27 +368,25 @@ impl RaftLog {
         Ok(())
     }
 
-    /// The configuration changes that are not applied, as far as they are known.
+    /// Returns the known configuration changes that are not applied yet.
     pub fn unapplied_conf_changes(&self) -> impl Iterator<Item = &(Index, ConfChange)> {
         let applied = self.applied;
         self.conf_changes.iter().filter(move |c| c.0 > applied)
     }
 
-    /// Whether a configuration change may wait behind what is applied, committed or not.
+    /// Whether the unapplied entries may include a configuration change, committed or not.
     pub fn may_hold_conf_change(&self) -> bool {
         self.has_unknown_kinds() || !self.conf_changes.is_empty()
     }
 
-    /// The last configuration change behind what is applied, as far as they are known; zero if there
-    /// is none.
+    /// Returns the index of the last known unapplied configuration change, or zero.
     pub fn last_conf_change(&self) -> Index {
         self.conf_changes
             .back()
             .map_or(Index::ZERO, |change| change.0)
     }
 
-    /// A snapshot takes the place of the whole log (Raft §7): the caller has checked that our log
-    /// does not hold its last entry.
+    /// Discards the whole log, and continues after a snapshot (Raft §7). The log must not hold the snapshot's last entry.
     pub fn restart_after(&mut self, index: Index, term: Term) {
         assert!(index > self.commit, "a snapshot below the commit index");
         self.compacted = (index, term);
@@ -402,8 +412,7 @@ impl RaftLog {
         self.unknown = (Index::ZERO, Index::ZERO);
     }
 
-    /// Entries up to `index` are not needed any more; at most what is applied. Returns whether
-    /// that is news.
+    /// Discards the entries up to `index`, which must be applied (Raft §7). Returns whether any entry was discarded.
     pub fn compact(&mut self, index: Index) -> bool {
         assert!(
             index <= self.applied,
@@ -426,7 +435,7 @@ impl RaftLog {
         true
     }
 
-    /// Everything up to `index` is on stable storage.
+    /// Records that the log is on stable storage up to `index`.
     pub fn on_durable(&mut self, index: Index) {
         assert!(
             index <= self.last,
@@ -437,7 +446,7 @@ impl RaftLog {
         self.trim_cache();
     }
 
-    /// Raises the commit index; never lowers it. Returns whether it rose.
+    /// Raises the commit index to `index`, but never lowers it. Returns whether it has risen.
     pub fn commit_to(&mut self, index: Index) -> bool {
         assert!(
             index <= self.last,
@@ -449,8 +458,8 @@ impl RaftLog {
         rose
     }
 
-    /// Blocks from `first` to at most `last`, cut exactly there; at least one, then no more than
-    /// `max_bytes`. From the cache, or from the disk.
+    /// Returns entries from `first` up to at most `last`, from the cache or else from `source`.
+    /// The limits and the meaning of an empty result are those of [`Source::blocks`].
     pub fn blocks(
         &mut self,
         first: Index,
@@ -466,22 +475,20 @@ impl RaftLog {
         Ok(self.cache.read(first, last, max_bytes))
     }
 
-    /// How often entries were cut or replaced by a snapshot: what was read of the log before the last time
-    /// may not be in it any more.
+    /// Returns the number of truncations and snapshot installations. Entries that were read before it last changed may be stale.
     pub fn rewrites(&self) -> u64 {
         self.rewrites
     }
 
-    /// Drops cached blocks from the front while over the group's limit, but none that is still to be made
-    /// durable or to be applied.
+    /// Drops the oldest blocks while the cache exceeds its limit. Blocks stay until they are durable and handed to the apply stage.
     fn trim_cache(&mut self) {
         let done = self.durable.min(self.applying);
         while self.cache.bytes() > self.cache_limit && self.cache.drop_first(done) {}
     }
 
-    /// Drops from memory what is durable and handed to the apply stage, and what all who may need it have:
-    /// the entries up to `acknowledged`. The log has its own cache of the same bytes, for all groups; here a
-    /// quiet group would keep its last entries for ever. Returns the bytes that stay.
+    /// Drops the cached entries up to `acknowledged` that are durable and handed to the apply stage. Returns the bytes still cached.
+    ///
+    /// An idle group would otherwise keep its last entries forever. The node's log has its own cache for all groups.
     pub fn release(&mut self, acknowledged: Index) -> usize {
         let done = self.durable.min(self.applying).min(acknowledged);
         while self.cache.drop_first(done) {}
@@ -492,28 +499,27 @@ impl RaftLog {
         self.cache.prefetch();
     }
 
-    /// Gives back the room of empty queues.
+    /// Frees the memory of empty queues.
     pub(super) fn shrink_queues(&mut self) {
         self.cache.shrink_to_fit();
         self.at_apply.shrink_to_fit();
         self.conf_changes.shrink_to_fit();
     }
 
-    /// Drops from memory all that is durable: who needs it again reads it from the log. Returns the bytes
-    /// that stay.
+    /// Drops all durable entries from the cache, so that later reads go to the source. Returns the bytes still cached.
     pub fn evict(&mut self) -> usize {
         while self.cache.drop_first(self.durable) {}
         self.cache.bytes()
     }
 }
 
-/// The configuration changes in a block.
+/// Returns the configuration changes in a block.
 fn changes_in(block: &Block) -> Vec<(Index, ConfChange)> {
     if !block.has_conf_change() {
         return Vec::new();
     }
     let changes = block.entries().filter(|e| e.kind == EntryKind::ConfChange);
-    // One that does not decode has no effect, but it is there.
+    // A change that fails to decode has no effect, but still counts as pending.
     let changes = changes.map(|e| (e.index, ConfChange::decode(&e.payload).unwrap_or_default()));
     changes.collect()
 }

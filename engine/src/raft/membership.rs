@@ -1,6 +1,8 @@
-//! Who belongs to a group, in which role, and where (Raft §6, thesis §4).
+//! The members of a group, with their roles and addresses (Raft §6, thesis ch. 4).
 //!
-//! A [`Membership`] is what is stored and shown; a [`Configuration`] is what the rules count with.
+//! A [`Membership`] is the complete record, which is stored and shown to operators. A [`Configuration`] is derived from it, and
+//! has only the sets of ids that quorums need. A joint configuration has two halves: the incoming one is the paper's `C_new`, and
+//! the outgoing one is `C_old`.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -20,10 +22,10 @@ use crate::interner::Interner;
 use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
 
-/// The most members a group may have. A quorum beyond a handful only costs latency.
+/// The maximum number of members in a group. A quorum of more than a few voters only adds latency.
 pub const MAX_MEMBERS: usize = 64;
 const ENCODING_VERSION: u8 = 3;
-/// The same with formats behind it, where members know more than the first.
+/// The encoding version that appends the command formats. It is used only if they differ from the default.
 const WITH_FORMATS: u8 = 4;
 
 #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
@@ -117,7 +119,7 @@ pub(super) fn take_formats(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, u32>, M
     Ok(formats)
 }
 
-/// Port, length of the host, host.
+/// Writes the port, the length of the host name, and the host name.
 #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
 pub(super) fn put_address(out: &mut BytesMut, address: &PeerAddress) {
     out.put_u16_le(address.port);
@@ -142,19 +144,19 @@ pub(super) fn take_address(bytes: &mut &[u8]) -> Result<PeerAddress, MembershipE
     })
 }
 
-/// What a member does.
+/// The role of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum MemberRole {
-    /// Votes, stores data, may lead.
+    /// A voter votes, stores data, and may lead.
     Voter,
-    /// Stores data, has no vote (thesis §4.2.1).
+    /// A learner stores data, but has no vote (thesis §4.2.1).
     Learner,
-    /// Votes and acknowledges, stores entry headers only, never leads.
+    /// A witness votes and acknowledges entries, but stores only their headers and never leads.
     Witness,
 }
 
 impl MemberRole {
-    /// Whether it counts in elections and commits.
+    /// Whether the role counts in elections and commits.
     pub fn votes(self) -> bool {
         matches!(self, Self::Voter | Self::Witness)
     }
@@ -163,40 +165,40 @@ impl MemberRole {
 /// One member of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Member {
-    /// What it does.
+    /// The member's role.
     pub role: MemberRole,
-    /// Where its node is reached for Raft.
+    /// The address at which its node receives Raft messages.
     pub address: PeerAddress,
 }
 
-/// All members of a group, by node; during a change also those it leaves behind.
+/// All members of a group. In a joint configuration, this includes the outgoing voters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Membership {
-    /// Every node with its role and address; the incoming half of a joint configuration.
+    /// The role and address of each member. In a joint configuration, this is the incoming half.
     pub members: BTreeMap<NodeId, Member>,
-    /// The outgoing half while a change is under way.
+    /// The outgoing half, if the configuration is joint.
     pub joint: Option<Joint>,
-    /// The log index of the change that made it, its id for compare-and-set; zero at the start.
+    /// The log index of the change that produced this membership, or zero for the initial one. Conditional changes compare it.
     pub index: Index,
-    /// Which life of a member's data was admitted, as far as a leader knows it yet. A node that
-    /// comes back with another one has forgotten its votes and its log: it is not the member any
-    /// more, until it has left the group and joined again. See [`super::extensions::incarnation`].
+    /// The incarnation of each member, which is the random id of its data directory, once a leader has recorded it.
+    ///
+    /// A node that returns with another incarnation has lost its votes and its log. It does not count as the member until it has left
+    /// the group and joined again. See [`super::extensions::incarnation`].
     pub incarnations: BTreeMap<NodeId, u64>,
-    /// Which form of commands the group may use.
+    /// The command formats that the members support, which determine the format that the group may use.
     pub formats: Formats,
 }
 
-/// The half of a joint configuration that is on its way out (Raft §6).
+/// The outgoing half of a joint configuration (Raft §6).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Joint {
-    /// The voters before the change. A member of both halves acts as its incoming role says; who
-    /// becomes a learner still votes here until the change is left.
+    /// The voters before the change. A member of both halves has its incoming role, except that a demoted voter keeps its vote here.
     pub outgoing: BTreeMap<NodeId, Member>,
-    /// The leader leaves the joint configuration as soon as it is applied.
+    /// Whether the leader leaves the joint configuration as soon as it is applied.
     pub auto_leave: bool,
 }
 
-/// Why a membership cannot be that of a group.
+/// The reason why a membership is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum MembershipError {
@@ -211,7 +213,7 @@ pub enum MembershipError {
 }
 
 impl Membership {
-    /// The membership that a group starts with.
+    /// Returns the initial membership of a group.
     pub fn new(members: BTreeMap<NodeId, Member>) -> Self {
         Self {
             members,
@@ -219,7 +221,7 @@ impl Membership {
         }
     }
 
-    /// Refuses what no group can start with.
+    /// Checks that a group can start with this membership.
     pub fn check(&self) -> Result<(), MembershipError> {
         if self.members.len() > MAX_MEMBERS {
             return Err(MembershipError::TooMany(self.members.len()));
@@ -236,8 +238,7 @@ impl Membership {
         Ok(())
     }
 
-    /// The bytes that the log stores: a version, the configuration's id, the members, and during a
-    /// change the outgoing half, the incarnations.
+    /// Encodes the membership for storage: a version, the index, the members, any outgoing half, the incarnations, and any formats.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         let has_formats = self.formats != Formats::default();
@@ -304,7 +305,7 @@ impl Membership {
         }
     }
 
-    /// What the rules count with.
+    /// Returns the sets of ids that quorums are computed from.
     pub fn configuration(&self) -> Configuration {
         let none = BTreeMap::new();
         let outgoing = self.joint.as_ref().map_or(&none, |joint| &joint.outgoing);
@@ -331,14 +332,14 @@ impl Membership {
         }
     }
 
-    /// The addresses of all who take part, in either half.
+    /// Returns the addresses of the members of both halves. A member of both appears twice.
     pub fn addresses(&self) -> impl Iterator<Item = (NodeId, &PeerAddress)> {
         let outgoing = self.joint.iter().flat_map(|joint| &joint.outgoing);
         let all = self.members.iter().chain(outgoing);
         all.map(|(&id, member)| (id, &member.address))
     }
 
-    /// The members that keep the data, `leader` apart.
+    /// Returns the members that store data, with `leader` listed separately.
     pub fn data_members(&self, leader: Option<NodeId>) -> DataMembers {
         let with_data = self.members.iter();
         let with_data = with_data.filter(|(_, member)| member.role != MemberRole::Witness);
@@ -351,8 +352,9 @@ impl Membership {
         }
     }
 
-    /// The member that campaigns first in a fresh group, drawn from `seed` (the group's id) so
-    /// that the leaders of many groups spread evenly over the nodes.
+    /// Returns the preferred leader, which campaigns first in a new group.
+    ///
+    /// `seed` is the group's id, so the leaders of many groups spread evenly over the nodes.
     pub fn first_candidate(&self, seed: u32) -> Option<NodeId> {
         let voters: Vec<_> = self
             .members
@@ -364,12 +366,12 @@ impl Membership {
     }
 }
 
-/// The members that keep a group's data: whom a client asks that has asked a witness.
+/// The members that store a group's data. A witness redirects clients to them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataMembers {
-    /// The leader, as far as it is known.
+    /// The leader, if it is known.
     pub leader: Option<NodeId>,
-    /// The others, by rising id.
+    /// The remaining members with data, by ascending id.
     pub others: Vec<NodeId>,
 }
 
@@ -386,25 +388,25 @@ impl std::fmt::Display for DataMembers {
     }
 }
 
-/// The sets that quorums are made of.
+/// The sets of members from which quorums are formed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Configuration {
-    /// All who vote, witnesses included; the incoming half of a joint configuration.
+    /// The voters, including witnesses. In a joint configuration, this is the incoming half.
     pub voters: BTreeSet<NodeId>,
-    /// The outgoing half; empty outside a change (Raft §6).
+    /// The voters of the outgoing half. It is empty unless the configuration is joint (Raft §6).
     pub outgoing: BTreeSet<NodeId>,
-    /// Receive entries, have no vote.
+    /// The members that receive entries, but have no vote.
     pub learners: BTreeSet<NodeId>,
-    /// Vote in the outgoing half, and become learners when it is left.
+    /// The outgoing voters that become learners when the joint configuration ends.
     pub learners_next: BTreeSet<NodeId>,
     /// The voters without data.
     pub witnesses: BTreeSet<NodeId>,
-    /// The leader leaves the joint configuration by itself.
+    /// Whether the leader leaves the joint configuration automatically.
     pub auto_leave: bool,
 }
 
 impl Configuration {
-    /// Both halves, for [`super::quorum`].
+    /// Returns the incoming and the outgoing voters, as [`super::quorum`] takes them.
     pub fn halves(&self) -> [&BTreeSet<NodeId>; 2] {
         [&self.voters, &self.outgoing]
     }
@@ -414,7 +416,7 @@ impl Configuration {
         self.voters.contains(&id) || self.outgoing.contains(&id)
     }
 
-    /// Whether `id` takes part in any role.
+    /// Whether `id` is a member in any role.
     pub fn contains(&self, id: NodeId) -> bool {
         self.votes(id) || self.learners.contains(&id)
     }
@@ -424,12 +426,12 @@ impl Configuration {
         self.votes(id) && !self.witnesses.contains(&id)
     }
 
-    /// Whether a change is under way.
+    /// Whether this is a joint configuration.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Everyone a leader replicates to, itself included, by rising id.
+    /// Returns all members: the voters of both halves, and the learners.
     pub fn all(&self) -> BTreeSet<NodeId> {
         self.voters
             .iter()
@@ -440,7 +442,7 @@ impl Configuration {
     }
 }
 
-/// The memberships of a shard's groups, each stored once.
+/// The distinct memberships of a shard's groups. Thousands of groups often have the same one, so sharing saves memory.
 #[derive(Debug, Default)]
 pub(crate) struct SharedMemberships {
     memberships: Interner<Membership>,
@@ -448,7 +450,7 @@ pub(crate) struct SharedMemberships {
 }
 
 impl SharedMemberships {
-    /// The replica gives up its own copy of its membership, if another one has the same.
+    /// Replaces the replica's membership and configuration with shared copies.
     pub(crate) fn share(&mut self, replica: &mut super::Group) {
         let mut shared = Arc::clone(&replica.membership);
         self.memberships.intern(&mut shared);

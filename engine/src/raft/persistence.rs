@@ -20,21 +20,20 @@ pub(super) struct Writes {
     pub pending: SmallQueue<PendingWrite>,
 }
 
-/// A write on its way to the disk.
+/// A write that is not durable yet.
 #[derive(Debug)]
 pub(super) struct PendingWrite {
     pub number: u64,
-    /// The log's end after this write; lowered when a conflict cuts entries of it, so that its
-    /// completion never speaks for entries that came later at the same indexes.
+    /// The log's last index after this write. A truncation lowers it, so that the write never counts for replacement entries.
     pub last: Index,
-    /// Our vote for ourselves counts with it.
+    /// The candidate's own vote, which counts when this write is durable.
     pub own_vote: Option<OwnVote>,
-    /// Ticks since it was handed out.
+    /// Ticks since the write was handed to the driver.
     pub age: u32,
 }
 
 impl Group {
-    /// Hands out what must become durable. A new commit index alone is not worth a write.
+    /// Collects all unwritten changes into one write. A new commit index alone causes no write, because Raft can recover it.
     pub(super) fn queue_write(&mut self) {
         let promise_state = HardState {
             commit: self.writes.hard_state.commit,
@@ -62,7 +61,7 @@ impl Group {
         self.effects().write = Some((self.writes.last_number, write));
     }
 
-    /// Our own disk says: everything up to write `number` is durable.
+    /// Completes all writes up to `number`. This may count a candidate's own vote, or let a leader commit.
     pub(super) fn on_durable(&mut self, number: u64) {
         while self
             .writes
@@ -82,12 +81,12 @@ impl Group {
         self.maybe_commit();
     }
 
-    /// Whether something that it wanted written is not durable yet.
+    /// Whether any write is not durable yet.
     pub fn has_writes(&self) -> bool {
         !self.writes.pending.is_empty()
     }
 
-    /// The written hard state with a commit index that covers all applied entries, if the log lacks that.
+    /// Returns the written hard state with a commit index that covers all applied entries, unless the stored one does already.
     pub(crate) fn unwritten_commit(&self) -> Option<HardState> {
         let commit = self.log.applying().min(self.log.durable());
         (commit > self.writes.hard_state.commit).then_some(HardState {
@@ -96,17 +95,20 @@ impl Group {
         })
     }
 
-    /// Entries from `cut` on are gone: what was written before proves nothing for what comes in
-    /// their place. Else: 1. entry 5 of term 1 is on its way to the disk; 2. entry 5 of term 2
-    /// replaces it; 3. the first write's completion would count the second as durable.
+    /// Removes the truncated entries, from `cut` on, from the pending writes. Otherwise:
+    ///
+    /// 1. Entry 5 of term 1 is being written.
+    /// 2. Entry 5 of term 2 replaces it.
+    /// 3. The completion of the first write marks the second entry as durable.
     pub(super) fn on_cut(&mut self, cut: Index) {
         for write in self.writes.pending.iter_mut() {
             write.last = write.last.min(cut.prev());
         }
     }
 
-    /// Whether the oldest write waits for so long that this replica can promise nothing. Such a one
-    /// neither leads nor campaigns: the others would vote for it, and its own vote would never count.
+    /// Whether the oldest write has been pending for `stuck_disk_ticks`.
+    ///
+    /// Such a replica neither leads nor campaigns. It would collect the votes of its peers, but its own vote would never count.
     pub(super) fn has_stuck_disk(&self) -> bool {
         let limit = self.limits.stuck_disk_ticks;
         self.writes
@@ -115,7 +117,7 @@ impl Group {
             .is_some_and(|write| write.age >= limit)
     }
 
-    /// Whether the completion of its writes would commit, apply or send anything.
+    /// Whether the completion of the pending writes would commit, apply or send anything.
     pub(crate) fn awaits_disk(&self) -> bool {
         let (durable, configuration) = (self.log.durable(), &self.configuration);
         durable < self.log.commit()

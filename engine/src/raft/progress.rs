@@ -1,13 +1,12 @@
-//! What a leader knows of one peer (Raft §5.3 `nextIndex` and `matchIndex`), and how much it may send.
+//! A leader's record of one peer: its `nextIndex` and `matchIndex` (Raft §5.3), and the flow control for appends.
 //!
-//! ```text
-//!   ┌─ rejected, unreachable ──────────┐     Probe: one append, then wait for word.
-//!   ▼                                  │     Replicate: optimistic, a window of appends in flight.
-//! Probe ── accepted ──────────▶ Replicate    Snapshot: wait for the state that replaces entries
-//!   │ ▲                                ▲               that the leader no longer has.
-//!   │ └─ sent, failed ─┐               │
-//!   └─ entry compacted ┴▶ Snapshot ────┘ accepted from where our log begins
-//! ```
+//! | State | The leader sends | Next state |
+//! |---|---|---|
+//! | `Probe` | One append at a time, to find where the logs match | `Replicate` when the peer accepts one |
+//! | `Replicate` | A window of pipelined appends (thesis §10.2.2) | `Probe` when the peer rejects one, or is unreachable or full |
+//! | `Snapshot` | Nothing but the snapshot (Raft §7) | `Probe` when the transfer ends, `Replicate` when the peer reaches the log |
+//!
+//! A peer enters `Snapshot` when it needs compacted entries, or has lost its state.
 
 use std::ops::RangeInclusive;
 
@@ -15,37 +14,37 @@ use super::effects::SnapshotOutcome;
 use crate::small_queue::SmallQueue;
 use crate::types::Index;
 
-/// How the leader sends to a peer.
+/// The way in which the leader replicates to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProgressState {
-    /// Where the logs agree is not known: one append at a time.
+    /// The point where the logs match is unknown. The leader sends one append at a time.
     Probe,
-    /// They agree up to `matched`: pipelined.
+    /// The logs match up to `matched`. The leader pipelines its appends.
     Replicate,
-    /// It needs the snapshot whose last entry this is.
+    /// The peer is receiving the snapshot with this last index.
     Snapshot(Index),
 }
 
-/// What the leader wants to tell a peer when messages are composed next.
+/// The message that is scheduled for a peer. A later variant includes the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Wanted {
-    /// Nothing.
+    /// No message.
     #[default]
     Nothing,
-    /// Entries, if it lacks some.
+    /// An append, if the peer lacks entries.
     Entries,
-    /// An append in any case: it tells the commit index, or asks where the logs agree.
+    /// An append, even without entries. It carries the commit index, or probes the peer's log.
     Append,
 }
 
-/// Whether messages get to a peer.
+/// The reachability of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reach {
-    /// As far as is known.
+    /// No failure is known.
     Open,
-    /// Something did not leave this node, or may be lost, and no word came since.
+    /// A message was dropped or may be lost, and the peer has not responded since.
     CutOff,
-    /// The same, but its node has connected since.
+    /// Like `CutOff`, but the peer's node has reconnected since.
     Reconnected,
 }
 
@@ -53,66 +52,67 @@ enum Reach {
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Progress {
-    /// Known to be on the peer's stable storage.
+    /// The highest index that is known to be durable on the peer: the paper's `matchIndex`.
     pub matched: Index,
-    /// The next entry to send.
+    /// The index of the next entry to send: the paper's `nextIndex`.
     pub next: Index,
-    /// How to send.
+    /// The replication state.
     pub state: ProgressState,
-    /// Word came since the last check of the quorum (thesis §6.2).
+    /// Whether the peer has responded since the last quorum check (thesis §6.2).
     pub recent_active: bool,
-    /// The change that has added the peer is at or before this entry.
+    /// An upper bound for the index of the change that added the peer.
     added_by: Index,
-    /// The leader's tick in which word came last.
+    /// The leader's tick at the peer's last response.
     heard: Option<u64>,
-    /// Whether what was sent to it last can arrive.
+    /// Whether messages are reaching the peer.
     reach: Reach,
-    /// What to tell it next.
+    /// The message that is scheduled for the peer.
     pub wanted: Wanted,
-    /// It has lost the state before this entry, and needs a snapshot although its log is fine.
+    /// The index that a requested snapshot must cover. The peer has lost its state, although its log may be intact.
     pub state_missing: Option<Index>,
-    /// Its disk takes no entries: a probe without any asks at each heartbeat whether it does again.
+    /// Whether the peer's disk is full. An empty append probes it after each heartbeat.
     has_no_room: bool,
-    /// Its last acknowledgement was that of an empty log, as after a snapshot that it has ignored.
+    /// Whether the peer's last acknowledgement was for an empty log, as it is after an ignored snapshot.
     pub(super) has_declined: bool,
-    /// A transfer has ended on its own connection, and may have overtaken a request for that state.
+    /// Whether a snapshot transfer has just ended. It uses its own connection, so it may have overtaken a request for a snapshot.
     expects_stale_request: bool,
-    /// When it may be sent a snapshot again.
+    /// The backoff after failed snapshot transfers.
     pub snapshot_retry: Retry,
-    /// The highest commit index on its way to the peer.
+    /// The highest commit index that was sent to the peer.
     sent_commit: Index,
-    /// A client at the peer waits for this entry to be committed.
+    /// The highest index whose commit a client of the peer waits for.
     awaited: Index,
-    /// A probe is out, the window is full, or an append was dropped here: send nothing until word comes.
+    /// Whether appends wait for the peer's next response: a probe is in flight, the window is full, or an append was dropped.
     paused: bool,
-    /// Last index and bytes of each append in flight.
+    /// The last index and the size of each append in flight.
     inflight: SmallQueue<(Index, usize)>,
     inflight_bytes: usize,
 }
 
-/// When to send again what could not be sent: after a pause that doubles, half of it drawn.
+/// Exponential backoff for snapshot transfers. Each delay is drawn from the upper half of the current interval.
 ///
-/// Else: 1. a node comes back without its disk, and thousands of groups have a snapshot for it; 2. it takes
-/// a few at a time, and all others are refused; 3. each of them comes again with the next heartbeat, ten
-/// times a second.
+/// Without it:
+///
+/// 1. A node returns without its disk, and thousands of groups have a snapshot for it.
+/// 2. The node accepts a few at a time, and refuses the rest.
+/// 3. Each refused snapshot is sent again at the next heartbeat, ten times per second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Retry {
     failures: u32,
-    /// Not before this tick of the leader.
+    /// The leader's tick from which the next attempt is allowed.
     at: u64,
 }
 
 impl Retry {
-    /// The longest pause is the first one doubled so often: a peer that can take it again must not wait
-    /// long.
+    /// The most times that the interval doubles. It is low, so that a recovered peer does not wait long.
     const DOUBLINGS: u32 = 2;
 
-    /// Whether it is time.
+    /// Whether the next attempt is allowed at this tick.
     pub fn is_due(&self, tick: u64) -> bool {
         tick >= self.at
     }
 
-    /// It failed at this tick. `first` is the first pause in ticks, and `draw` draws from a range.
+    /// Records a failure at `tick`. `first` is the initial interval in ticks, and `draw` picks a random number from a range.
     pub fn on_failure(
         &mut self,
         tick: u64,
@@ -125,17 +125,17 @@ impl Retry {
     }
 }
 
-/// Limits of one peer's window.
+/// The limits for the appends in flight to one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Window {
-    /// Appends in flight at most.
+    /// The maximum number of appends.
     pub messages: usize,
-    /// Bytes of blocks in flight at most; a single larger append still goes.
+    /// The maximum total size of their blocks. The last append may exceed it.
     pub bytes: usize,
 }
 
 impl Progress {
-    /// What a new leader assumes: nothing, and that the logs agree to the end (Raft §5.3).
+    /// Returns a new leader's initial record of a peer: nothing has matched yet, and probing starts after `last` (Raft §5.3).
     pub fn new(last: Index) -> Self {
         Self {
             matched: Index::ZERO,
@@ -159,8 +159,8 @@ impl Progress {
         }
     }
 
-    /// A peer that just joined. It counts as alive at first: the check of the quorum must not end a
-    /// leadership before the newcomer could speak.
+    /// Returns the record of a newly added peer. It starts as active, so that check-quorum does not depose the leader before the
+    /// peer can respond.
     pub fn joined(last: Index) -> Self {
         Self {
             next: last.max(Index(1)),
@@ -169,41 +169,41 @@ impl Progress {
         }
     }
 
-    /// The same for a member of the configuration with this index.
+    /// Sets the index of the configuration in which the leader first knew the peer.
     pub(super) fn in_configuration(self, added_by: Index) -> Self {
         Self { added_by, ..self }
     }
 
-    /// Whether the peer holds the change that has added it. An earlier replica on its node may still be deleted before that.
+    /// Whether the peer holds the change that added it. Until then, an earlier replica on its node may still be deleted.
     pub(super) fn has_arrived(&self) -> bool {
         self.matched > Index::ZERO && self.matched >= self.added_by
     }
 
-    /// Word came in this tick of the leader.
+    /// Records a response from the peer at the leader's `tick`.
     pub fn on_word(&mut self, tick: u64) {
         self.recent_active = true;
         self.reach = Reach::Open;
         self.heard = Some(tick);
     }
 
-    /// So many ticks have passed in which it had nothing to say.
+    /// Excludes `ticks` of quiescence, in which no response was due, from the time since the peer's last response.
     pub fn on_rested(&mut self, ticks: u32) {
         if self.reach == Reach::Open {
             self.heard = self.heard.map(|heard| heard + u64::from(ticks));
         }
     }
 
-    /// Whether word came in this tick of the leader or later.
+    /// Whether the peer has responded at the leader's `tick` or later.
     pub fn is_heard_since(&self, tick: u64) -> bool {
         self.heard.is_some_and(|heard| heard >= tick)
     }
 
-    /// Whether something did not get to it, and no word came since.
+    /// Whether a message to the peer may be lost, and the peer has not responded since.
     pub fn is_cut_off(&self) -> bool {
         self.reach != Reach::Open
     }
 
-    /// Whether it is cut off, and its node has not connected since.
+    /// Whether the peer is cut off, and its node has not reconnected since.
     pub(super) fn is_away(&self) -> bool {
         self.reach == Reach::CutOff
     }
@@ -212,19 +212,19 @@ impl Progress {
         self.reach = Reach::Reconnected;
     }
 
-    /// Whether it can be reached, and holds the log up to `end`.
+    /// Whether the peer is reachable, and holds the log up to `end`.
     pub fn keeps_up(&self, end: Index) -> bool {
         self.reach == Reach::Open && self.matched >= end
     }
 
-    /// Whether it holds the log but for the last entries before `commit`, and the state that belongs to it.
+    /// Whether the peer has a usable state, and is at most `most_lag` entries behind `commit`.
     pub fn is_near(&self, commit: Index, most_lag: u64) -> bool {
         let has_state =
             self.state_missing.is_none() && !matches!(self.state, ProgressState::Snapshot(_));
         has_state && self.matched > Index::ZERO && commit.0 <= self.matched.0 + most_lag
     }
 
-    /// Behind which entry the log is needed for it; `None` when it needs a snapshot first, and none is on its way.
+    /// Returns the index after which the peer needs the log. `None` means that it needs a snapshot that is not being sent yet.
     pub fn needed(&self) -> Option<Index> {
         match self.state {
             ProgressState::Snapshot(index) => Some(index),
@@ -234,33 +234,33 @@ impl Progress {
         }
     }
 
-    /// Whether it is being sent a snapshot, or cannot go on from a log that begins after `floor`.
+    /// Whether the peer is receiving a snapshot, or would need one if the log began after `floor`.
     pub(crate) fn awaits_snapshot(&self, floor: Index) -> bool {
         matches!(self.state, ProgressState::Snapshot(_)) || self.needed() < Some(floor)
     }
 
-    /// Whether nothing may be sent now.
+    /// Whether appends to the peer are suspended.
     pub fn is_paused(&self) -> bool {
         self.paused || matches!(self.state, ProgressState::Snapshot(_))
     }
 
-    /// Whether it may be sent entries; an append without any may ask in any case.
+    /// Whether the peer may be sent entries. An empty append is not subject to this limit.
     pub fn takes_entries(&self, window: Window) -> bool {
         !self.has_no_room && !self.is_full(window)
     }
 
-    /// Whether the window takes no more entries.
+    /// Whether the window is full.
     fn is_full(&self, window: Window) -> bool {
         self.state == ProgressState::Replicate
             && (self.inflight.len() >= window.messages || self.inflight_bytes >= window.bytes)
     }
 
-    /// Asks for more to be told at the next occasion.
+    /// Schedules a message for the next time that the leader composes appends.
     pub fn want(&mut self, wanted: Wanted) {
         self.wanted = self.wanted.max(wanted);
     }
 
-    /// An append with entries up to `last` left; `None` for one without entries.
+    /// Records a sent append. `last` is its last index, or `None` if it has no entries.
     pub fn on_sent(&mut self, last: Option<Index>, bytes: usize, commit: Index, window: Window) {
         self.sent_commit = commit;
         match self.state {
@@ -277,17 +277,17 @@ impl Progress {
         }
     }
 
-    /// A heartbeat told this commit index.
+    /// Records the commit index that a heartbeat has carried.
     pub fn on_commit_sent(&mut self, commit: Index) {
         self.sent_commit = commit;
     }
 
-    /// A client at the peer waits for this entry to be committed.
+    /// Records that a client of the peer waits for the commit of `index`.
     pub(super) fn await_commit(&mut self, index: Index) {
         self.awaited = self.awaited.max(index);
     }
 
-    /// Whether a client at the peer waits for an entry or a commit index.
+    /// Whether a client of the peer waits for an entry or a commit index.
     pub(super) fn has_client(&self) -> bool {
         self.awaited > self.matched.min(self.sent_commit)
     }
@@ -297,13 +297,12 @@ impl Progress {
         self.sent_commit < self.awaited.max(urgent)
     }
 
-    /// Whether telling `commit` moves the peer's commit index within what it was sent.
+    /// Whether sending `commit` would let the peer commit more of the entries that it was sent.
     pub fn can_bump_commit(&self, commit: Index) -> bool {
         commit > self.sent_commit && self.sent_commit < self.next.prev()
     }
 
-    /// The peer holds everything up to `last`; our log begins at `first`. Returns whether that
-    /// changed anything.
+    /// Handles an acknowledgement up to `last`. `first` is the leader's first index. Returns whether the progress has changed.
     pub fn on_accepted(&mut self, last: Index, first: Index) -> bool {
         let is_news = last > self.matched;
         self.has_no_room = false;
@@ -317,7 +316,7 @@ impl Progress {
         match self.state {
             ProgressState::Probe if is_news || self.matched == last => self.become_replicate(),
             ProgressState::Snapshot(_) if is_news && self.matched.next() >= first => {
-                // However it got there: it can go on from our log.
+                // The peer can continue from the leader's log, with or without the snapshot.
                 self.become_replicate();
             }
             ProgressState::Replicate if is_news => {
@@ -332,7 +331,7 @@ impl Progress {
         true
     }
 
-    /// The peer holds everything up to `last`, and its disk takes no more. Returns whether it held less before.
+    /// Handles a response from a peer whose disk is full, and whose log matches up to `last`. Returns whether `matched` has risen.
     pub fn on_no_room(&mut self, last: Index) -> bool {
         if matches!(self.state, ProgressState::Snapshot(_)) {
             return false;
@@ -345,18 +344,18 @@ impl Progress {
         is_news
     }
 
-    /// The peer refused an append after `prev`; its log may agree up to `hint`. Returns whether
-    /// the answer was to something still open.
+    /// Handles the rejection of the append after `prev`, and lowers `next` (Raft §5.3). The logs may match up to `hint`.
+    /// Returns false if the rejection is stale.
     pub fn on_rejected(&mut self, prev: Index, hint: Index) -> bool {
         if prev <= self.matched {
-            return false; // from before the match: stale
+            return false; // stale: the logs have matched at `prev` since
         }
         if self.state == ProgressState::Replicate {
             self.become_probe();
             return true;
         }
         if prev != self.next.prev() {
-            return false; // not the probe that is out
+            return false; // stale: it is not for the current probe
         }
         self.next = prev.min(hint.next()).max(self.matched.next());
         self.lower_sent_commit();
@@ -364,7 +363,7 @@ impl Progress {
         true
     }
 
-    /// The peer is alive: a lost probe or a window of lost appends may be asked about.
+    /// Resumes sending to a peer that has proved alive. A new append detects whether a probe or a whole window was lost.
     pub fn on_heartbeat_response(&mut self, last: Index) {
         self.paused = false;
         if self.matched < last || self.state == ProgressState::Probe {
@@ -372,7 +371,7 @@ impl Progress {
         }
     }
 
-    /// Appends in flight are lost, or may be.
+    /// Returns to probing, because the appends in flight may be lost.
     pub fn on_unreachable(&mut self) {
         self.reach = Reach::CutOff;
         if self.state == ProgressState::Replicate {
@@ -380,9 +379,10 @@ impl Progress {
         }
     }
 
-    /// The append that follows `prev` never left this node. The entries go again from there, but only after
-    /// the peer's next word. Else: 1. a peer is down, and thousands of groups have entries for it; 2. each
-    /// proposal makes an append that is dropped as well.
+    /// Rewinds `next` after the transport has dropped the append that follows `prev`.
+    ///
+    /// The entries are sent again only after the peer's next response. Otherwise each proposal in thousands of groups would cause
+    /// another dropped append while a peer is down.
     pub fn on_unsent(&mut self, prev: Index) {
         if self.state == ProgressState::Replicate {
             let first = prev.max(self.matched).next();
@@ -399,9 +399,9 @@ impl Progress {
         self.reach = Reach::CutOff;
     }
 
-    /// It needs a snapshot that covers `from`, whatever its log holds; one that is on its way will
-    /// do, or it asks again. From zero on: it left and came back, and has nothing more of what it
-    /// acknowledged before.
+    /// Handles a request for a snapshot that covers `from`. It is ignored during a transfer, and the peer repeats it if necessary.
+    ///
+    /// Index zero means that the peer has left and is joining again, so it has none of the entries that it acknowledged before.
     pub fn on_state_missing(&mut self, from: Index) {
         if std::mem::take(&mut self.expects_stale_request) && from == Index::ZERO {
             return; // a joiner that does lack the state asks again at the next heartbeat
@@ -416,7 +416,7 @@ impl Progress {
         }
     }
 
-    /// It gets the snapshot that ends at `index`.
+    /// Enters the `Snapshot` state for the snapshot that ends at `index`.
     pub fn become_snapshot(&mut self, index: Index) {
         self.state_missing = None;
         self.reset(ProgressState::Snapshot(index));
@@ -424,20 +424,20 @@ impl Progress {
         self.sent_commit = index;
     }
 
-    /// Sending the snapshot has ended: wait for word of the peer, or for a heartbeat.
+    /// Handles the end of a snapshot transfer. Appends stay paused until the peer responds to the snapshot or to a heartbeat.
     pub fn on_snapshot_ended(&mut self, outcome: SnapshotOutcome) {
         if !matches!(self.state, ProgressState::Snapshot(_)) {
             return;
         }
         match outcome {
             SnapshotOutcome::Sent => self.expects_stale_request = true,
-            SnapshotOutcome::Failed => self.state = ProgressState::Probe, // from the match again
+            SnapshotOutcome::Failed => self.state = ProgressState::Probe, // probing restarts at the match index
         }
         self.become_probe();
         self.paused = true;
     }
 
-    /// Gives back the room of an empty window.
+    /// Frees the memory of an empty window.
     pub(super) fn shrink_queues(&mut self) {
         self.inflight.shrink_to_fit();
     }
@@ -463,7 +463,7 @@ impl Progress {
         self.inflight_bytes = 0;
     }
 
-    /// What may be lost was perhaps never heard.
+    /// Lowers `sent_commit` after `next` was rewound, because the lost appends also carried the commit index.
     fn lower_sent_commit(&mut self) {
         self.sent_commit = self.sent_commit.min(self.next.prev());
     }

@@ -1,7 +1,7 @@
-//! Votes and commit index of majority and joint configurations: pure functions.
+//! Quorum arithmetic: the outcome of an election, and the highest index that a quorum has stored.
 //!
-//! A joint configuration decides only when both halves decide (Raft §6). An empty half agrees
-//! with everything.
+//! A quorum is a majority of the voters, so any two quorums overlap. A joint configuration needs a majority of each of its two
+//! halves (Raft §6). An empty half imposes no condition, so the same functions serve a simple configuration.
 
 use std::collections::BTreeSet;
 
@@ -9,21 +9,21 @@ use smallvec::SmallVec;
 
 use crate::types::{Index, NodeId};
 
-/// One for each voter.
+/// One match index for each voter.
 type Indexes = SmallVec<[Index; 7]>;
 
-/// Where an election stands.
+/// The state of an election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VoteResult {
-    /// A quorum said yes.
+    /// A quorum has granted its votes.
     Won,
-    /// No quorum can say yes any more.
+    /// Too many voters have refused for a quorum to be possible.
     Lost,
     /// More votes are needed.
     Pending,
 }
 
-/// The highest index that a majority of `voters` holds; `None` without voters: no limit.
+/// Returns the highest index that a majority of `voters` holds (Raft §5.3). `None` means that there are no voters, and no limit.
 pub fn majority_index(
     voters: &BTreeSet<NodeId>,
     matched: impl Fn(NodeId) -> Index,
@@ -38,7 +38,7 @@ pub fn majority_index(
         .copied()
 }
 
-/// The highest index that both halves of a configuration hold.
+/// Returns the highest index that a majority of each half holds.
 pub fn joint_index(
     halves: [&BTreeSet<NodeId>; 2],
     matched: impl Fn(NodeId) -> Index,
@@ -50,8 +50,8 @@ pub fn joint_index(
     }
 }
 
-/// The highest index that so many of those who stay hold that no majority of `voters` is without one of
-/// them; zero if too few stay.
+/// Returns the highest index that every majority of `voters` holds on at least one voter that `stays`.
+/// The result is zero if too few voters stay.
 pub fn blocking_index(
     voters: &BTreeSet<NodeId>,
     stays: impl Fn(NodeId) -> bool,
@@ -67,7 +67,7 @@ pub fn blocking_index(
         .unwrap_or_default()
 }
 
-/// The votes of one majority: `None` is not heard yet.
+/// Counts the votes of one set of voters. `vote` returns `None` for a voter that has not responded.
 pub fn majority_vote(
     voters: &BTreeSet<NodeId>,
     vote: impl Fn(NodeId) -> Option<bool>,
@@ -87,7 +87,7 @@ pub fn majority_vote(
     }
 }
 
-/// The votes of a joint configuration: won by both halves, lost by either.
+/// Counts the votes of a joint configuration. A candidate must win both halves, and loses if it loses either.
 pub fn joint_vote(
     halves: [&BTreeSet<NodeId>; 2],
     vote: impl Fn(NodeId) -> Option<bool>,
@@ -126,12 +126,12 @@ mod tests {
     #[test]
     fn enough_of_those_who_stay_hold_it_that_no_majority_is_without_one() {
         for (matched, leaving, want) in [
-            (&[9, 0][..], 2, 9), // of two a majority is both
+            (&[9, 0][..], 2, 9), // a majority of two includes both
             (&[9, 0, 9], 3, 0),
             (&[9, 7, 9], 3, 7),
             (&[9, 7, 0, 9], 4, 7), // three of four are a majority
             (&[9, 8, 7, 0, 9], 5, 7),
-            (&[9], 1, 0), // nobody stays
+            (&[9], 1, 0), // no voter stays
         ] {
             let voters = ids(u32::try_from(matched.len()).expect("small"));
             let stays = |id: NodeId| id.get() != leaving;

@@ -1,25 +1,38 @@
-//! Linearizable reads without a log entry (thesis §6.4), and with a lease (thesis §6.4.1).
+//! Linearizable reads without a log entry (thesis §6.4).
 //!
-//! A leader that answers a read must still be the leader when the read began. It notes its commit
-//! index, sends a round of heartbeats, and answers when a quorum has echoed that round or a later
-//! one. Reads that come while a round is open need a later one, which may begin at once (`overlap.rs`).
-//! Rounds are numbered through a leadership and no number is used twice, so an answer held up by a
-//! pause proves nothing new.
+//! A leader may have been deposed without knowing it, so it cannot simply read its own state. It proceeds in these steps:
 //!
-//! A follower that asks for its own clients has said with its question that it knew no newer term then, which was after
-//! its reads began. Where leader and follower are a quorum together, as in a group of three, nobody else has to be asked:
-//! the leader answers at once.
+//! 1. It waits until an entry of its term is committed. Its commit index then covers all earlier commits.
+//! 2. It records that commit index as the **read index**.
+//! 3. It sends a numbered **round** of heartbeats, and each response **echoes** that number.
+//! 4. A quorum's echoes of that round or a later one prove that it still led when the read began.
+//! 5. The read is served once the read index is applied.
 //!
-//! With [`ReadMode::Lease`] the last round that a quorum echoed is a lease: whoever echoed votes for
-//! nobody else before it has counted `election_ticks` ticks, which take at least that many periods less
-//! one. The leader measures from when it *sent* that round, by [`Input::Time`] and not in ticks: 1. its
-//! process stands still for some seconds, which is one tick; 2. another leader is elected and commits;
-//! 3. counted in ticks, the lease would still hold. It ends `drift_ticks` early. Stated bound: while one
-//! node's clock shows `election_ticks - 1` periods, no other node's shows less than
-//! `election_ticks - drift_ticks`.
+//! A read that arrives during a round needs a later round, which may begin at once (`overlap.rs`). A leader never reuses a round
+//! number, so a delayed echo confirms no later read.
+//!
+//! # Follower reads
+//!
+//! A follower requests the read index from the leader. A request in the leader's term shows that the follower knew no newer term
+//! after its reads began. If the two replicas are a quorum, as in a group of three, the leader therefore responds without a round.
+//!
+//! # Leases
+//!
+//! With [`ReadMode::Lease`], the last round that a quorum has echoed is a lease (thesis §6.4.1). A follower that has echoed grants
+//! no vote for `election_ticks` ticks, which take at least `election_ticks - 1` tick periods. The lease starts when the leader
+//! *sent* the round, and ends `drift_ticks` early. It assumes a bound on clock drift: while one node's clock advances by
+//! `election_ticks - 1` periods, every other clock advances by at least `election_ticks - drift_ticks`.
+//!
+//! The leader measures its lease by [`Input::Time`], and not in ticks. Otherwise:
+//!
+//! 1. Its process pauses for several seconds, which count as one tick.
+//! 2. Another leader is elected, and commits an entry.
+//! 3. The lease still appears valid, and the former leader serves a stale read.
+//!
+//! # Duties of the driver
 //!
 //! The core only confirms an index, and its callers do the rest:
-//! - The shard repeats a follower's unanswered request under a new number, after a leader change or a timeout
+//!
 //!   (`shard/requests.rs`).
 //! - The state that serves the read must have applied the confirmed index. A replica that was removed meanwhile therefore
 //!   returns an error, and not an empty result. A replica that awaits a snapshot serves no reads.
@@ -40,44 +53,46 @@ use super::{Group, Role};
 use crate::small_queue::SmallQueue;
 use crate::types::{Index, Moment, NodeId, Term};
 
-/// How a leader makes sure that it still is one before it serves a read.
+/// The way in which a leader confirms its leadership before it serves a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReadMode {
-    /// By a round of heartbeats: safe with any clocks.
+    /// A round of heartbeats confirms it (thesis §6.4). This makes no assumption about clocks.
     #[default]
     Index,
-    /// By a lease: no round, but wrong answers if a clock runs slower than stated. Needs
-    /// `check_quorum`. Evidence of a leader's death does not shorten an election in this mode, and
-    /// a restarted replica votes for nobody for one election timeout.
+    /// A lease confirms it without a round (thesis §6.4.1). Reads can be stale if clocks drift more than `drift_ticks` allows.
+    ///
+    /// This mode needs `check_quorum`. A report that the leader's node is down does not shorten the election timeout, and a restarted
+    /// replica grants no vote for one election timeout.
     Lease {
-        /// Ticks by which the lease ends early; at least one.
+        /// The ticks by which the lease ends early. It must be at least 1.
         drift_ticks: u32,
     },
 }
 
-/// Who asked.
+/// A read request that waits at the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reader {
-    /// The asking node; ourselves for a local client.
+    /// The requesting node, which is the leader itself for a local client.
     pub from: NodeId,
-    /// Its number for the read.
+    /// That node's request number.
     pub request: u64,
 }
 
-/// The rounds of heartbeats of a leadership, and the reads that wait for them.
+/// A leader's heartbeat rounds, and the reads that wait for them.
 #[derive(Debug, Default)]
 pub struct ReadRounds {
     /// The last round sent.
     sent: u64,
-    /// The last round that was sent before the group last had work.
+    /// The last round that was sent before the group's latest activity.
     before_work: u64,
-    /// When the last rounds were sent.
+    /// The send times of recent rounds, for leases.
     sent_at: VecDeque<(u64, Moment)>,
     /// The newest round that each peer echoed.
     echoed: LiteMap<NodeId, u64>,
-    /// Oldest first.
+    /// The rounds that reads wait for, oldest first.
     open: SmallQueue<OpenRound>,
     overlap: Overlap,
+    /// The reads that have no round yet.
     waiting: Vec<Reader>,
 }
 
@@ -91,18 +106,18 @@ struct OpenRound {
 }
 
 impl ReadRounds {
-    /// One more read, for the next round.
+    /// Queues a read for the next round.
     pub fn push(&mut self, reader: Reader) {
         self.waiting.push(reader);
     }
 
-    /// The number of the heartbeats sent now.
+    /// Returns the number for a new round of heartbeats.
     pub fn next_round(&mut self) -> u64 {
         self.sent += 1;
         self.sent
     }
 
-    /// Notes for a lease when the last round was sent; forgets rounds older than `keep_ticks`.
+    /// Records the send time of the last round for the lease, and drops the records older than `keep_ticks`.
     pub fn note_time(&mut self, now: Moment, keep_ticks: u32) {
         let is_old = |sent: &(u64, Moment)| sent.1.after(keep_ticks) <= now;
         while self.sent_at.front().is_some_and(is_old) {
@@ -111,13 +126,14 @@ impl ReadRounds {
         self.sent_at.push_back((self.sent, now));
     }
 
-    /// Waits for the next round if reads wait and none is waited for. `commit` is the leader's
-    /// commit index, with an entry of its own term committed (thesis §6.4 step 1). True: send it.
+    /// Opens a round for the queued reads, unless one is open. Returns whether the caller must now send heartbeats.
+    ///
+    /// `commit` becomes the read index. It must cover an entry of the leader's term (thesis §6.4, step 1).
     pub fn start(&mut self, commit: Index) -> bool {
         !self.is_open() && self.start_at(commit, Moment::UNKNOWN)
     }
 
-    /// The same beside open rounds, if the link is slow.
+    /// Like [`Self::start`], but on a slow link the new round may overlap open ones.
     fn start_at(&mut self, commit: Index, began: Moment) -> bool {
         if self.waiting.is_empty() || !self.overlap.admits(self.open.len()) {
             return false;
@@ -131,7 +147,7 @@ impl ReadRounds {
         true
     }
 
-    /// A peer echoed `round`; one that was never sent proves nothing.
+    /// Records a peer's echo of `round`. An echo of a round that was never sent is ignored.
     pub fn on_echo(&mut self, from: NodeId, round: u64) {
         if round <= self.sent {
             let newest = self.echoed.entry(from).or_default();
@@ -149,7 +165,7 @@ impl ReadRounds {
         self.open.front().is_some_and(|open| open.round <= round)
     }
 
-    /// The peer has to echo anew before the group rests.
+    /// Discards a peer's echo, so that the group quiesces only after a new one.
     pub(super) fn forget_echo(&mut self, id: NodeId) {
         self.echoed.remove(&id);
     }
@@ -158,25 +174,26 @@ impl ReadRounds {
         self.open.shrink_to_fit();
     }
 
-    /// The group has work.
+    /// Records activity in the group, which postpones its quiescence.
     pub(super) fn on_work(&mut self) {
         self.before_work = self.sent;
     }
 
-    /// Whether no read waits, and a peer has echoed a round from after the last work, if one was sent. The last round
-    /// is not needed: where a round trip takes longer than a heartbeat period, its echo is never there in time.
+    /// Whether no round is open, and the peer has echoed a round from after the latest activity, if one was sent.
+    ///
+    /// Any such round suffices. The echo of the very last one is always late if a round trip exceeds the heartbeat interval.
     pub(super) fn is_settled_with(&self, id: NodeId) -> bool {
         let needed = self.sent.min(self.before_work + 1);
         !self.is_open() && self.echoed.get(&id).is_some_and(|&round| round >= needed)
     }
 
-    /// The newest round that this node has echoed; of the leader itself, the last one sent.
+    /// Returns the newest round that `id` has echoed, as an index for the quorum functions. The leader counts with its last round.
     fn echoed_by(&self, id: NodeId, leader: NodeId) -> Index {
         let echoed = self.echoed.get(&id).copied().unwrap_or(0);
         Index(if id == leader { self.sent } else { echoed })
     }
 
-    /// The oldest round's readers and index once a quorum has echoed `confirmed`.
+    /// Closes the oldest open round if `confirmed` covers it, and returns its readers and read index.
     fn take_confirmed(&mut self, confirmed: u64, now: Moment) -> Option<(Vec<Reader>, Index)> {
         self.open.front().filter(|open| open.round <= confirmed)?;
         let open = self.open.pop_front()?;
@@ -184,7 +201,7 @@ impl ReadRounds {
         Some((open.readers, open.index))
     }
 
-    /// All readers, unanswered: the leader is none any more.
+    /// Removes and returns all pending reads, for a leader that steps down.
     pub fn take_all(&mut self) -> Vec<Reader> {
         let rounds = std::mem::take(&mut self.open).into_iter();
         let mut readers: Vec<Reader> = rounds.flat_map(|open| open.readers).collect();
@@ -194,7 +211,7 @@ impl ReadRounds {
 }
 
 impl Group {
-    /// A client here reads.
+    /// Handles a local client's read. A follower requests the read index from its leader.
     pub(super) fn on_read(&mut self, request: u64) {
         if matches!(self.role, Role::Leader(_)) {
             let from = self.node;
@@ -210,7 +227,7 @@ impl Group {
         }
     }
 
-    /// A peer's client reads. `term` is the peer's.
+    /// Handles a peer's request for a read index. `term` is the peer's term.
     pub(super) fn on_forwarded_read(&mut self, from: NodeId, request: u64, term: Term) {
         let reader = Reader { from, request };
         if matches!(self.role, Role::Leader(_)) {
@@ -228,17 +245,18 @@ impl Group {
         }
     }
 
-    /// A replica repeats the question for its barrier at each heartbeat, even while its leader has no quorum.
+    /// Whether this read is already queued. A joining replica repeats its request at each heartbeat, even while no quorum responds.
     pub(super) fn has_waiting(&self, reader: Reader) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.reads.waiting.contains(&reader))
     }
 
-    /// Whether no quorum is without both this replica and another one.
+    /// Whether this replica and `other` form a quorum.
     fn are_quorum_with(&self, other: NodeId) -> bool {
         let speaks = |id| Index(u64::from(id == self.node || id == other));
         joint_index(self.configuration.halves(), speaks) == Some(Index(1))
     }
 
+    /// Confirms a read at once under a lease, or else queues it for a round.
     pub(super) fn read_at_leader(&mut self, reader: Reader) {
         if self.has_lease() && self.has_committed_in_term() {
             self.answer_read(reader, Ok(self.log.commit()));
@@ -248,7 +266,7 @@ impl Group {
         }
     }
 
-    /// Whether nobody else can have been elected yet, by the clocks' stated bound.
+    /// Whether the lease is valid: no other leader can have been elected yet, given the bound on clock drift.
     fn has_lease(&self) -> bool {
         let (Role::Leader(leader), ReadMode::Lease { drift_ticks }) =
             (&self.role, self.limits.reads)
@@ -256,7 +274,7 @@ impl Group {
             return false;
         };
         if leader.timeout_now_sent {
-            return false; // somebody may campaign whatever the others promised us
+            return false; // a leadership transfer overrides the followers' promises not to vote
         }
         let confirmed = self.confirmed_round();
         let sent_at = leader.reads.sent_at.iter().find(|sent| sent.0 == confirmed);
@@ -265,7 +283,7 @@ impl Group {
             && sent_at.is_some_and(|sent| self.driver.now < sent.1.after(length))
     }
 
-    /// The newest round that a quorum has echoed.
+    /// Returns the newest round that a quorum has echoed.
     fn confirmed_round(&self) -> u64 {
         let Role::Leader(leader) = &self.role else {
             return 0;
@@ -274,7 +292,7 @@ impl Group {
         joint_index(self.configuration.halves(), echoed).map_or(0, |round| round.0)
     }
 
-    /// Starts a round for waiting reads, and answers a round that a quorum has echoed.
+    /// Starts a round for the queued reads, and responds to the reads of all confirmed rounds.
     pub(super) fn advance_reads(&mut self) {
         // The commit index of a new leader may lag behind what earlier leaders committed.
         if !self.has_committed_in_term() {
@@ -288,7 +306,7 @@ impl Group {
             if leader.reads.start_at(commit, self.driver.now) {
                 self.send_heartbeats();
             } else if !leader.reads.is_open() {
-                return; // nobody waits
+                return; // no read is pending
             }
             let confirmed = self.confirmed_round();
             let Role::Leader(leader) = &mut self.role else {
@@ -304,7 +322,7 @@ impl Group {
         }
     }
 
-    /// Tells a reader its index, here or over there.
+    /// Delivers a read index or a refusal: as an effect for a local client, and as a message for a peer.
     pub(super) fn answer_read(&mut self, reader: Reader, index: Result<Index, Refusal>) {
         let Reader { from, request } = reader;
         if from == self.node {

@@ -1,4 +1,4 @@
-//! Membership changes (thesis ch. 4): when a leader may log one, and what a replica does when it applies one.
+//! Membership changes (thesis ch. 4): when a leader may append one, and what a replica does when it applies one.
 //!
 //! [`super::conf_change`] defines the changes, and explains why they take effect when they are applied.
 
@@ -15,12 +15,11 @@ use super::{Group, OnRemoval, Role};
 use crate::block::EntryKind;
 use crate::types::{Index, NodeId};
 
-/// Entries that a learner may lack and still get a vote: what a leader commits while the change is on
-/// its way.
+/// The most entries that a learner may lag behind when it is promoted. It allows for the commits during the promotion itself.
 pub(super) const PROMOTION_LAG: u64 = 1000;
 
 impl Group {
-    /// Whether a leader may log a change now.
+    /// Whether this replica leads, and may append a configuration change now.
     pub(super) fn may_change(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -31,14 +30,15 @@ impl Group {
             && self.has_committed_in_term()
     }
 
+    /// Appends a change on the leader's own initiative. A refusal is only logged, because the caller tries again later.
     pub(super) fn log_change(&mut self, change: &ConfChange) {
         if let Err(reason) = self.append_conf_change(change) {
             tracing::debug!(group = %self.id, %reason, "a change is logged later");
         }
     }
 
-    /// One that may not be logged now is replaced by an empty command, so that its index tells the
-    /// proposer what became of it, wherever it is.
+    /// Appends a configuration change, or an empty command if the change is not allowed now.
+    /// The proposer learns the outcome on any replica from the entry at the returned index.
     pub(super) fn append_conf_change(&mut self, change: &ConfChange) -> Result<Index, Refusal> {
         if let Some(reason) = self.why_not(change) {
             tracing::debug!(group = %self.id, ?change, reason, "configuration change refused");
@@ -55,7 +55,9 @@ impl Group {
         Ok(index)
     }
 
-    /// One at a time (thesis §4.1), into joint and out again, and none that cannot apply.
+    /// Returns the reason why the leader must not append this change now, if there is one.
+    ///
+    /// Only one change may be pending at a time (thesis §4.1). It must also apply to the membership, and keep a quorum available.
     fn why_not(&self, change: &ConfChange) -> Option<&'static str> {
         let Role::Leader(leader) = &self.role else {
             return None;
@@ -85,8 +87,9 @@ impl Group {
         let Ok(next) = self.membership.changed(change, self.log.last().next()) else {
             return Some("it does not apply to this membership");
         };
-        // By leaving and coming back in one change. Else: 1. the witness applies it before we do; 2. it gets more entries
-        // without what clients wrote, and takes them for data.
+        // A change must not switch a member from or to a witness by removing and adding it. Otherwise:
+        // 1. The witness applies the change before the leader does.
+        // 2. It receives further entries without their payloads, and treats them as complete.
         let was_witness = &self.configuration.witnesses;
         let turns = |(id, member): (&NodeId, &Member)| {
             let is_witness = member.role == MemberRole::Witness;
@@ -115,8 +118,11 @@ impl Group {
             .then_some("too few of those who would vote then are reachable and up to date")
     }
 
-    /// Whether a learner should not be given a vote yet (thesis §4.2.1). Else: 1. a dead learner becomes the fourth voter;
-    /// 2. one more voter fails; 3. the group has no quorum, which it would have kept with three.
+    /// Whether a learner is unreachable, or too far behind to be promoted (thesis §4.2.1). Without this check:
+    ///
+    /// 1. A dead learner becomes the fourth voter.
+    /// 2. Another voter fails.
+    /// 3. The group loses its quorum, which it would have kept with three voters.
     fn lags_too_much(&self, id: NodeId) -> bool {
         let is_learner =
             self.membership.members.get(&id).map(|m| m.role) == Some(MemberRole::Learner);
@@ -130,9 +136,10 @@ impl Group {
         })
     }
 
-    /// Whether a quorum of these voters is there now, if they are others than before. Else: 1. of three members one
-    /// is dead, and another one is removed; 2. the two that are left need each other: nothing is committed any
-    /// more, not even the way back.
+    /// Whether a quorum of `next` is available now. A change that keeps the same voters always passes. Without this check:
+    ///
+    /// 1. One of three voters is dead, and a live one is removed.
+    /// 2. The quorum now needs the dead voter, so not even a change that undoes the removal can commit.
     fn can_go_on_with(&self, next: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return true;
@@ -145,7 +152,7 @@ impl Group {
                     self.configuration.votes(id) || peer.is_near(self.log.commit(), PROMOTION_LAG);
                 is_present(peer, since) && holds_log
             }
-            (None, Some(round)) => round.tick >= since, // it asks to join
+            (None, Some(round)) => round.tick >= since, // the node has asked to join
             (None, None) => false,
         };
         let is_there = |id| Some(is_there(id));
@@ -153,13 +160,13 @@ impl Group {
             || joint_vote(next.halves(), is_there) == VoteResult::Won
     }
 
-    /// The configuration after the change in the log that is not applied yet, and where that is. There
-    /// is one at most (see [`super::conf_change`]).
+    /// Returns the index of the first unapplied change in the log, and the configuration after it.
+    /// A leader appends only one change at a time ([`super::conf_change`]).
     pub(super) fn pending_configuration(&self) -> Option<(Index, Configuration)> {
         self.logged_configurations().next()
     }
 
-    /// The configuration after each change in the log that is not applied yet, and where that change is.
+    /// Returns the index of each unapplied change in the log, and the configuration after it.
     pub(super) fn logged_configurations(&self) -> impl Iterator<Item = (Index, Configuration)> {
         let mut newest: Option<Membership> = None;
         let changes = self.log.unapplied_conf_changes();
@@ -171,10 +178,10 @@ impl Group {
         })
     }
 
-    /// The apply stage has come to a change: from here on it counts.
+    /// Puts a configuration change into effect, when the apply stage reaches its entry.
     pub(super) fn on_conf_change(&mut self, index: Index, change: &ConfChange) {
         if index <= self.membership.index {
-            return; // applied again after a restart: the stored membership has it
+            return; // a replay after a restart: the stored membership includes this change
         }
         self.applied_change = index;
         match self.membership.changed(change, index) {
@@ -188,7 +195,7 @@ impl Group {
         }
     }
 
-    /// Follows a new configuration: other quorums, other peers.
+    /// Adopts a new membership. A leader also updates its peers, and by default steps down if it has lost its vote (thesis §4.2.2).
     pub(super) fn set_membership(&mut self, mut membership: Membership) {
         membership.keep_founders_of(&self.membership);
         self.configuration = Arc::new(membership.configuration());
@@ -224,10 +231,10 @@ impl Group {
         (leader.transferee)
             .take_if(|to| !self.configuration.votes(*to) || (is_claimed && preferred != Some(*to)));
         self.maybe_commit();
-        self.advance_reads(); // the new quorum may have echoed an open round already
+        self.advance_reads(); // the new quorum may already have confirmed an open round
     }
 
-    /// Leaves a joint configuration that is to be left automatically, once it is applied.
+    /// Appends the change that leaves an applied joint configuration, if that is to happen automatically (Raft §6).
     pub(super) fn maybe_leave_joint(&mut self) {
         let Role::Leader(leader) = &self.role else {
             return;
@@ -243,13 +250,13 @@ impl Group {
             && (leader.survivors.is_some() || is_in_reach())
             && let Err(reason) = self.append_conf_change(&ConfChange::default())
         {
-            // Tried again at the next tick, and by whoever leads then.
+            // This leader or its successor retries at the next tick.
             tracing::debug!(group = %self.id, %reason, "the joint configuration is not left yet");
         }
     }
 }
 
-/// Whether a peer has responded since this tick, and is still reached.
+/// Whether a peer has responded since this tick, and is still reachable.
 fn is_present(peer: &Progress, since: u64) -> bool {
     peer.is_heard_since(since) && !peer.is_cut_off()
 }

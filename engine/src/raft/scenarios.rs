@@ -1,4 +1,4 @@
-//! Controls that only scenarios have over a replica. A node is built without them.
+//! Test controls for scenarios, the scripts in `tests/raft/scenarios` that drive replicas step by step. A node is built without them.
 
 use super::effects::ProposalOutcome;
 use super::quorum::joint_index;
@@ -6,19 +6,19 @@ use super::read_index::ReadMode;
 use super::{Group, Role};
 use crate::types::{HardState, Index, NodeId};
 
-/// What a scenario makes a replica do.
+/// An action that a scenario forces on a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Control {
     /// The replica campaigns now, if it may.
     Campaign,
     /// The replica forgets its leader, so that it votes at once.
     ForgetLeader,
-    /// The leader takes its appends to this peer for lost.
+    /// The leader treats its appends to this peer as lost.
     Unreachable(NodeId),
 }
 
 impl Group {
-    /// The counterpart of [`Group::step`].
+    /// Performs a control, as [`Group::step`] handles an input.
     pub fn control(&mut self, control: Control) {
         self.wake(self.leader);
         match control {
@@ -28,8 +28,7 @@ impl Group {
         }
     }
 
-    /// Whether [`Group::take_effects`] would ask for something, [`Group::send_appends`] having been
-    /// called.
+    /// Whether [`Group::take_effects`] would return any work. [`Group::send_appends`] must be called first.
     pub fn has_effects(&self) -> bool {
         let state = HardState {
             commit: self.writes.hard_state.commit,
@@ -48,54 +47,54 @@ impl Group {
             || self.log.has_committed(self.limits.apply_bytes)
     }
 
-    /// What became of proposals in the last steps, ahead of the other effects.
+    /// Takes the pending results of proposals, and leaves the other effects.
     pub fn take_outcomes(&mut self) -> Vec<ProposalOutcome> {
         let effects = self.effects.as_mut();
         effects.map_or_else(Vec::new, |all| std::mem::take(&mut all.proposals))
     }
 
-    /// Sets the election timeout in use, until it is drawn anew. For scenarios.
+    /// Overrides the election timeout until the timer's next reset.
     pub fn set_election_timeout(&mut self, ticks: u32) {
         self.election.timeout = ticks;
     }
 
-    /// New voters start as members with an empty membership, so they need no barrier. Only a scenario has such replicas.
+    /// Declares that new voters start as members with an empty membership, and skip the joining protocol and its barrier.
     #[doc(hidden)]
     pub fn expect_blank_voters(&mut self) {
         self.has_blank_voters = true;
     }
 
-    /// The ticks since the election timer was last restarted.
+    /// Returns the ticks since the election timer was last reset.
     #[doc(hidden)]
     pub fn election_timer(&self) -> u32 {
         self.election.elapsed
     }
 
-    /// The term and vote that a shard keeps of a deleted replica.
+    /// Returns the term and vote that the node keeps after it deletes the replica.
     #[doc(hidden)]
     pub fn state_to_keep(&self) -> HardState {
         self.lasting_state()
     }
 
-    /// The configuration by which a peer has told this replica that another incarnation is the member.
+    /// Returns the index of a peer's configuration that records another incarnation (data directory) of this node as the member.
     #[doc(hidden)]
     pub fn told_uncounted(&self) -> Option<Index> {
         self.disowned_by().map(|told| told.index)
     }
 
-    /// Whether the replica takes a peer for one of another history.
+    /// Whether the replica has found a peer with a conflicting history.
     #[doc(hidden)]
     pub fn has_rivals(&self) -> bool {
         !self.rivals().is_empty()
     }
 
-    /// The random number by which the replica names the beginning of its history.
+    /// Returns the random number that identifies the start of the replica's history.
     #[doc(hidden)]
     pub fn founding(&self) -> Option<u32> {
         self.history.lineage.founding
     }
 
-    /// The configuration by which the replica believes itself removed, and the number of members that it has believed.
+    /// Returns the index of the configuration that has reportedly removed this replica, and the number of members that reported it.
     #[doc(hidden)]
     pub fn believed_removal(&self) -> Option<(Index, usize)> {
         let farewell = self.lifecycle.farewell().filter(|it| it.has_begun())?;
@@ -108,7 +107,7 @@ impl Group {
         self.is_stopped()
     }
 
-    /// The mistake of the paper's Figure 8: a leader commits what a quorum holds, whatever the entry's term.
+    /// Makes the mistake of the paper's Figure 8: the leader commits an entry of an earlier term because a quorum holds it.
     #[doc(hidden)]
     pub fn commit_by_counting(&mut self) {
         let Role::Leader(leader) = &self.role else {
@@ -124,8 +123,8 @@ impl Group {
         }
     }
 
-    /// Makes this replica vote again, and propose to nobody, until it hears of a leader. Not with
-    /// leases, which count on its patience.
+    /// Forgets the leader, so that the replica votes at once and forwards no proposals.
+    /// It has no effect with leases, which rely on the follower's promise not to vote.
     fn on_forget_leader(&mut self) {
         let keeps = matches!(self.role, Role::Leader(_)) || self.limits.reads != ReadMode::Index;
         if self.leader.is_some() && !keeps {

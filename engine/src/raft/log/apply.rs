@@ -1,4 +1,7 @@
-//! What the state machine has of the log, and what is to be done where it has lost its state.
+//! The log's interface to the apply stage, which runs the state machine on committed entries (Raft §5.3).
+//!
+//! Applying stops while the state is missing, while a snapshot is being restored, and at an entry that the state machine cannot
+//! apply. [`crate::raft::extensions::refill`] describes how a replica recovers from these conditions.
 
 use super::{ApplyRule, RaftLog};
 use crate::block::Block;
@@ -7,7 +10,7 @@ use crate::traits::LogError;
 use crate::types::Index;
 
 impl RaftLog {
-    /// There is no state, or none any more: a snapshot has to come first.
+    /// Marks the state as missing. Nothing is applied until a snapshot is restored.
     pub fn await_state(&mut self) {
         self.snapshot = None;
         self.state_missing = true;
@@ -15,17 +18,17 @@ impl RaftLog {
         self.at_apply.clear();
     }
 
-    /// Nothing more is applied until the process starts in a newer version, or the state is replaced.
+    /// Stops applying entries until the process restarts with a newer version, or the state is replaced.
     pub fn halt(&mut self) {
         self.is_halted = true;
     }
 
-    /// Whether the state machine does not know the next entry.
+    /// Whether applying has stopped at an entry that the state machine cannot apply.
     pub fn is_halted(&self) -> bool {
         self.is_halted
     }
 
-    /// The disk does not give this entry back. Returns whether that is news.
+    /// Records that the entry at `index` cannot be read. Returns whether that raises [`Self::unreadable`].
     pub fn on_unreadable(&mut self, index: Index) -> bool {
         let is_news = self.unreadable.max(self.compacted.0) < index && index <= self.last;
         if is_news {
@@ -34,29 +37,29 @@ impl RaftLog {
         is_news
     }
 
-    /// The last entry that is known to be unreadable here; zero if there is none.
+    /// Returns the last entry that is known to be unreadable, or zero.
     pub fn unreadable(&self) -> Index {
         self.unreadable
     }
 
-    /// Whether a snapshot is on its way to the disk or into the state machine, or has to come.
+    /// Whether a snapshot is needed, or is being written or restored.
     pub fn has_pending_snapshot(&self) -> bool {
         self.snapshot.is_some() || self.is_state_missing()
     }
 
-    /// Whether nothing can be applied before a snapshot comes, and none is on its way in: the state is lost, or
-    /// an entry that it lacks cannot be read.
+    /// Whether the replica needs a snapshot that has not arrived yet: its state is lost, or an unapplied entry is unreadable.
     pub fn is_state_missing(&self) -> bool {
         self.state_missing || self.applying < self.unreadable
     }
 
-    /// The least index of a snapshot with which this log can go on.
+    /// Returns the lowest snapshot index from which this log can continue.
     pub fn state_floor(&self) -> Index {
         self.compacted.0.max(self.unreadable)
     }
 
-    /// A snapshot of an entry that the log holds takes the place of the state that is lost; the log
-    /// stays as it is. The snapshot may be older than what was applied before: the rest is applied again.
+    /// Replaces a lost state with a snapshot whose last entry is in the log, and keeps the log.
+    ///
+    /// The snapshot may be older than the applied index. The entries after it are then applied again.
     pub fn replace_state(&mut self, index: Index) {
         assert!(
             self.is_state_missing() && self.state_floor() <= index && index <= self.last,
@@ -70,7 +73,7 @@ impl RaftLog {
         self.is_halted = false;
     }
 
-    /// The snapshot that was to be taken over is damaged.
+    /// Marks the state as missing, if the damaged snapshot at `index` is the one being restored.
     pub fn on_snapshot_lost(&mut self, index: Index) {
         if self.snapshot == Some(index) {
             self.snapshot = None;
@@ -78,7 +81,7 @@ impl RaftLog {
         }
     }
 
-    /// The state machine is done up to `index`; a later mark of before a snapshot says nothing.
+    /// Records that the state machine has applied up to `index`. A delayed report from before a pending snapshot is ignored.
     pub fn on_applied(&mut self, index: Index) {
         if self.snapshot.is_some_and(|snapshot| index < snapshot) {
             return;
@@ -100,12 +103,12 @@ impl RaftLog {
         self.trim_cache();
     }
 
-    /// Whether [`RaftLog::take_committed`] would give something.
+    /// Whether [`RaftLog::take_committed`] has entries to return.
     pub fn has_committed(&self, max_bytes: usize) -> bool {
         self.appliable(max_bytes).is_some()
     }
 
-    /// Bytes handed out that are not applied yet. Of a state that has failed nothing is applied any more.
+    /// Returns the size of the entries at the apply stage. It is zero for a halted replica, which will not apply them.
     pub fn at_apply_bytes(&self) -> usize {
         if self.is_halted {
             return 0;
@@ -113,7 +116,7 @@ impl RaftLog {
         self.at_apply.iter().map(|part| part.1).sum()
     }
 
-    /// The last index that may be applied, and for how many bytes the apply stage has room.
+    /// Returns the last index that may be applied now, and the bytes that the apply stage still accepts.
     fn appliable(&self, max_bytes: usize) -> Option<(Index, usize)> {
         let end = match self.apply_rule {
             ApplyRule::Durable => self.commit.min(self.durable),
@@ -124,8 +127,7 @@ impl RaftLog {
         (is_open && self.applying < end).then(|| (end, max_bytes - busy))
     }
 
-    /// The next committed blocks to apply, as [`ApplyRule`] allows, while the apply stage has less
-    /// than `max_bytes`.
+    /// Returns the next committed blocks that the [`ApplyRule`] permits, if the apply stage holds less than `max_bytes`.
     pub fn take_committed(
         &mut self,
         max_bytes: usize,

@@ -1,11 +1,11 @@
-//! The newest blocks of a group's log, in memory.
+//! The in-memory cache of a group's newest log entries, which serves replication and the apply stage without disk reads.
 
 use crate::block::{Block, ENTRY_HEADER_BYTES, HEADER_BYTES};
 use crate::prefetch;
 use crate::small_queue::SmallQueue;
 use crate::types::Index;
 
-/// A gapless run of blocks.
+/// A sequence of blocks without gaps.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     blocks: SmallQueue<Block>,
@@ -13,7 +13,7 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// The first entry in it.
+    /// Returns the first cached index.
     pub fn first(&self) -> Option<Index> {
         self.blocks.front().map(Block::first)
     }
@@ -49,7 +49,7 @@ impl Cache {
         self.bytes = self.blocks.iter().map(|block| block.bytes().len()).sum();
     }
 
-    /// Drops the first block if all of it is at or before `end`. Returns whether it did.
+    /// Drops the first block if it ends at or before `end`. Returns whether a block was dropped.
     pub fn drop_first(&mut self, end: Index) -> bool {
         if self.blocks.front().is_none_or(|block| block.last() > end) {
             return false;
@@ -59,15 +59,16 @@ impl Cache {
         true
     }
 
-    /// The entries from `first` to `last`, as [`cut`] gives them.
+    /// Returns the entries from `first` to `last`, with the size limit of [`cut`].
     pub fn read(&self, first: Index, last: Index, max_bytes: usize) -> Vec<Block> {
         let start = self.blocks.partition_point(|block| block.last() < first);
         cut(self.blocks.iter().skip(start), first, last, max_bytes)
     }
 }
 
-/// The part from `first` to `last` of a run of blocks that reaches back to `first`: at least one block, then
-/// no more than `max_bytes`.
+/// Returns the entries from `first` to `last`, inclusive, of consecutive blocks that start with the one that holds `first`.
+///
+/// The first block of the result may exceed `max_bytes`. Further blocks must fit into it.
 pub fn cut<'a>(
     blocks: impl IntoIterator<Item = &'a Block>,
     first: Index,
@@ -87,7 +88,7 @@ pub fn cut<'a>(
     parts
 }
 
-/// Most lists keep a single block, and a vector would begin with room for four.
+/// Appends a block. Most lists hold only one, so this avoids the initial capacity of four that `Vec::push` allocates.
 pub(super) fn push_block(blocks: &mut Vec<Block>, block: Block) {
     if blocks.is_empty() {
         *blocks = vec![block];
@@ -96,7 +97,7 @@ pub(super) fn push_block(blocks: &mut Vec<Block>, block: Block) {
     }
 }
 
-/// The part of a run of blocks that is before `from`.
+/// Returns the entries before `from`.
 pub(super) fn blocks_before<'a>(
     blocks: impl IntoIterator<Item = &'a Block>,
     from: Index,

@@ -1,10 +1,10 @@
-//! The call that founded a group, so that its repetition can be told from the founding of another group.
+//! Digests of a group's initial members (its **founders**), which distinguish a repeated `Bootstrap` from that of another group.
 //!
 //! A controller may repeat its `Bootstrap` after the members have changed. A membership therefore keeps two digests of the
 //! founding call: one of its ids and roles, and one that also covers its addresses. Snapshots pass them to new members.
 //! `docs/node-api.md#repeated-bootstrap` lists the calls that a member accepts.
 //!
-//! The digests are encoded as a note (`notes.rs`), so a release that does not know them still reads the membership.
+//! The digests are encoded as a [note](crate::compat::notes), so a release that does not know them still reads the membership.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -93,7 +93,7 @@ impl Membership {
         self.formats.founders.0 = other.formats.founders.0.or(self.formats.founders.0);
     }
 
-    /// Whether `call` is known not to be the founding call.
+    /// Whether `call` is known to differ from the founding call.
     pub(in crate::raft) fn was_founded_without(&self, call: &Self) -> bool {
         let founders = self.formats.founders.0;
         founders.is_some_and(|founders| founders != Digests::of(&call.members))

@@ -1,4 +1,4 @@
-//! Whether a read may begin its own round trip while earlier ones are open.
+//! The policy that decides whether a read starts its own round trip while earlier ones are in flight.
 //!
 //! A read cannot share a round trip that began before it. If it waits for the end of that one, all waiting reads share the next,
 //! and each takes up to two round trips. That saves messages on a fast link, and doubles the latency on a slow one.
@@ -9,12 +9,12 @@ use crate::types::Moment;
 
 /// A shorter round trip shows a fast link. The unit is a thousandth of a tick, so this is 4 ms by default.
 const FAST_ROUND_TRIP: u64 = 40;
-/// A link counts as fast until so many round trips in a row were slow. A busy node makes single ones slow.
+/// A link counts as slow after this many consecutive slow round trips. A busy node causes occasional slow ones on any link.
 const SLOW_ROUND_TRIPS: u8 = 4;
-/// Further reads wait for the oldest round trip, which bounds the messages to a peer that does not respond.
+/// The maximum number of overlapping round trips. It bounds the messages to a peer that does not respond.
 const MOST_OPEN: usize = 32;
 
-/// What one replica has seen of its round trips.
+/// A replica's estimate of whether its link is slow.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Overlap {
     /// The slow round trips that remain until reads overlap.
@@ -30,7 +30,7 @@ impl Overlap {
         };
     }
 
-    /// Whether a round trip may begin beside so many open ones.
+    /// Whether another round trip may start while `open` are in flight.
     pub fn admits(self, open: usize) -> bool {
         open == 0 || (self.patience == 0 && open < MOST_OPEN)
     }
