@@ -1,4 +1,4 @@
-//! Simple and joint changes, what refuses them, and whose life of its data stays admitted.
+//! Tests of simple and joint changes, of their refusal, and of the recorded incarnations (data directory ids).
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn address(host: &str) -> PeerAddress {
     }
 }
 
-/// `v1 l2 w3 r4 u5`.
+/// Parses steps such as `v1 l2 w3 r4 u5`: voter, learner, witness, remove and update, each with a node id.
 fn change(transition: Transition, text: &str) -> ConfChange {
     let step = |word: &str| {
         let node = id(word[1..].parse().expect("a number"));
@@ -33,7 +33,7 @@ fn change(transition: Transition, text: &str) -> ConfChange {
     ConfChange::new(transition, text.split_whitespace().map(step).collect())
 }
 
-/// Members in these roles, as the initial configuration of a group.
+/// Returns an initial membership with these roles.
 fn group(text: &str) -> Membership {
     let mut members = BTreeMap::new();
     for step in change(AUTO, text).changes {
@@ -50,7 +50,7 @@ fn group(text: &str) -> Membership {
     Membership::new(members)
 }
 
-/// `v1 l2 | v1 v2 auto`: the members, and the outgoing half with how it is left.
+/// Formats a membership as in `v1 l2 | v1 v2 auto`: the members, then the outgoing half and how it is left.
 fn text(membership: &Membership) -> String {
     let half = |members: &BTreeMap<NodeId, Member>| {
         let word = |(id, member): (&NodeId, &Member)| match member.role {
@@ -71,7 +71,7 @@ fn text(membership: &Membership) -> String {
 #[test]
 fn a_change_of_one_member_is_simple_and_others_are_joint() {
     for (before, transition, steps, after) in [
-        // Simple: at most one voter moves.
+        // A simple change adds or removes at most one voter.
         ("v1", AUTO, "v2", "v1 v2"),
         ("v1", AUTO, "l2", "v1 l2"),
         ("v1", AUTO, "w2", "v1 w2"),
@@ -79,11 +79,11 @@ fn a_change_of_one_member_is_simple_and_others_are_joint() {
         ("v1 v2", AUTO, "l2", "v1 l2"),
         ("v1 v2", AUTO, "r2", "v1"),
         ("v1 w2", AUTO, "r2", "v1"),
-        ("v1 v2", AUTO, "r3", "v1 v2"), // nobody: no effect
+        ("v1 v2", AUTO, "r3", "v1 v2"), // a non-member: no effect
         ("v1 v2", AUTO, "v2", "v1 v2"), // as before
         ("v1 v2", AUTO, "u2", "v1 v2"),
-        ("v1 v2", AUTO, "u1 u2", "v1 v2"), // several updates move nobody
-        // Joint: several, or because it is asked for.
+        ("v1 v2", AUTO, "u1 u2", "v1 v2"), // several updates change no voter
+        // A change is joint if it has several steps, or if its transition requires that.
         ("v1", AUTO, "v2 v3", "v1 v2 v3 | v1 auto"),
         ("v1", AUTO, "u1 v2", "v1 v2 | v1 auto"),
         ("v1 v2", AUTO, "l2 v3", "v1 l2 v3 | v1 v2 auto"),
@@ -92,7 +92,7 @@ fn a_change_of_one_member_is_simple_and_others_are_joint() {
         ("v1", IMPLICIT, "v2", "v1 v2 | v1 auto"),
         ("v1", EXPLICIT, "v2", "v1 v2 | v1 explicit"),
         ("v1 v2", EXPLICIT, "u1", "v1 v2 | v1 v2 explicit"),
-        // In order: the last word on a member counts.
+        // Steps apply in order, so the last one for a member wins.
         ("v1", AUTO, "v2 r2", "v1 | v1 auto"),
         ("v1 v2", AUTO, "r2 l2", "v1 l2 | v1 v2 auto"),
     ] {
@@ -128,7 +128,7 @@ fn a_joint_configuration_is_left_before_anything_else() {
     assert_eq!(left.index, Index(4));
     let again = left.changed(&ConfChange::default(), Index(5));
     assert_eq!(again, Err(ChangeError::NotJoint));
-    // Only a change without members, and without asking for a joint configuration, leaves one.
+    // Only an empty change with the `Auto` transition leaves a joint configuration.
     for (transition, steps, leaves) in [
         (AUTO, "", true),
         (IMPLICIT, "", false),
@@ -148,7 +148,7 @@ fn what_could_not_be_led_or_counted_is_refused() {
     for (before, transition, steps, reason) in [
         ("v1", AUTO, "r1", NoVoter),
         ("v1", AUTO, "l1", NoVoter),
-        ("v1 w2 w3", AUTO, "r1", NoVoter), // a quorum that nobody can lead
+        ("v1 w2 w3", AUTO, "r1", NoVoter), // no remaining voter could lead
         ("v1 v2", IMPLICIT, "r1 l2", NoVoter),
         ("v1 w2", AUTO, "v2", WitnessStays(id(2))),
         ("v1 w2", AUTO, "l2", WitnessStays(id(2))),
@@ -165,7 +165,7 @@ fn what_could_not_be_led_or_counted_is_refused() {
     let exact = group(&full).changed(&change(AUTO, "r64"), Index(9));
     let exact = exact.and_then(|group| group.changed(&change(AUTO, "l65"), Index(10)));
     assert_eq!(exact.map(|group| group.members.len()), Ok(64));
-    // Only by asking for a simple change outright.
+    // Only a direct call of `simple` can return this error.
     for (before, steps) in [("v1", "v2 v3"), ("v1 v2", "l2 v3"), ("v1 v2 v3", "r2 r3")] {
         let refused = group(before).simple(&change(AUTO, steps));
         assert_eq!(refused, Err(TooManyVoters), "{before}: {steps}");
@@ -211,17 +211,17 @@ fn a_change_for_another_configuration_is_refused() {
 
 #[test]
 fn addresses_come_with_the_change_that_needs_them() {
-    // What is done to 2; the address that the change names for it; where it is reached then.
+    // Columns: the membership, the steps, the address that the change gives node 2, and its resulting address.
     for (before, steps, given, want) in [
         ("v1", "v2", Some("new"), Some("new")),
-        ("v1", "v2", None, Some("")), // somebody will tell by an update
+        ("v1", "v2", None, Some("")), // a later update supplies the address
         ("v1 l2", "v2", Some("new"), Some("new")),
         ("v1 l2", "v2", None, Some("n2")),
         ("v1 v2", "u2", Some("new"), Some("new")),
         ("v1 v2", "u2", None, Some("n2")),
         ("v1 v2", "r2", Some("new"), None),
-        ("v1", "u2", Some("new"), None), // no member: nothing to move
-        ("v1 v2", "u1", Some("new"), Some("n2")), // not one that the change is about
+        ("v1", "u2", Some("new"), None), // a non-member has no address to update
+        ("v1 v2", "u1", Some("new"), Some("n2")), // the change does not concern node 2
     ] {
         let mut change = change(AUTO, steps);
         change.addresses = given
@@ -237,7 +237,7 @@ fn addresses_come_with_the_change_that_needs_them() {
 
 #[test]
 fn a_life_is_admitted_until_its_member_leaves() {
-    // Before; the change; the life of 2 known before, and the one that the change names; then.
+    // Columns: the membership, the change, and node 2's incarnation: as recorded, as named by the change, and afterwards.
     for (before, transition, steps, known, named, then) in [
         ("v1 v2", AUTO, "u2", None, Some(21), Some(21)), // it becomes known
         ("v1 v2", AUTO, "u2", Some(20), Some(21), Some(20)), // and stays
@@ -246,16 +246,16 @@ fn a_life_is_admitted_until_its_member_leaves() {
         ("v1 v2", AUTO, "r2", Some(20), None, None),
         ("v1 v2", AUTO, "r2", Some(20), Some(21), None),
         ("v1", AUTO, "l2", None, Some(21), Some(21)),
-        // What is known of somebody who is no member is not of the one that comes.
+        // An incarnation that is recorded for a non-member does not carry over to a new member.
         ("v1", AUTO, "l2", Some(20), None, None),
         ("v1", AUTO, "l2", Some(20), Some(21), Some(21)),
-        // Nobody is admitted who is no member.
+        // No incarnation is recorded for a non-member.
         ("v1", AUTO, "u1", None, Some(21), None),
-        // In the outgoing half it still has the vote that its old life promised.
+        // An outgoing voter still votes, so it keeps its recorded incarnation.
         ("v1 v2", IMPLICIT, "r2", Some(20), None, Some(20)),
         ("v1 v2", IMPLICIT, "r2 l2", Some(20), Some(21), Some(20)),
         ("v1 v2", IMPLICIT, "r2", None, Some(21), Some(21)),
-        // Who did not vote there may leave and come back in one change.
+        // A learner is not in the outgoing half, so one change can remove it and add a new incarnation.
         ("v1 l2", IMPLICIT, "r2 l2", Some(20), None, None),
         ("v1 l2", IMPLICIT, "r2 v2", Some(20), Some(21), Some(21)),
         ("v1 l2", IMPLICIT, "r2 v3", Some(20), None, None),

@@ -1,4 +1,4 @@
-//! The log's view through restarts, conflicts, snapshots and compaction.
+//! Tests of `RaftLog` across restarts, conflicts, snapshots and compaction.
 
 mod apply;
 
@@ -7,7 +7,7 @@ use super::*;
 use crate::types::{GroupId, HardState, NodeId};
 
 const GROUP: GroupId = GroupId(1);
-/// No limit in the way.
+/// A limit that is never reached.
 const MUCH: usize = usize::MAX;
 
 fn terms(runs: &[(u64, u64, u64)]) -> Vec<(Index, Index, Term)> {
@@ -28,7 +28,7 @@ fn stored(compacted: (u64, u64), runs: &[(u64, u64, u64)], commit: u64) -> Store
     }
 }
 
-/// Entries 1 to 3 of term 1 and 4 to 5 of term 2 on the disk, 2 committed and applied.
+/// Returns a stored log with entries 1 to 3 of term 1, and 4 to 5 of term 2. Entry 2 is committed and applied.
 fn restored() -> RaftLog {
     let stored = stored((0, 0), &[(1, 3, 1), (4, 5, 2)], 2);
     RaftLog::restore(&stored, Index(2), MUCH, ApplyRule::Durable)
@@ -38,7 +38,7 @@ fn empty(cache_limit: usize, rule: ApplyRule) -> RaftLog {
     RaftLog::restore(&stored((0, 0), &[], 0), Index(0), cache_limit, rule)
 }
 
-/// Entries of one byte each.
+/// Returns a block of one-byte entries.
 fn block(first: u64, last: u64, term: u64) -> Block {
     let entry = |_| (EntryKind::Normal, Bytes::from_static(b"x"));
     let entries: Vec<_> = (first..=last).map(entry).collect();
@@ -50,26 +50,26 @@ fn change() -> ConfChange {
     ConfChange::new(Transition::Auto, vec![Change::Learner(node)])
 }
 
-/// One configuration change, in a block of its own.
+/// Returns a block with one configuration change.
 fn change_block(index: u64, term: u64) -> Block {
     let entries = [(EntryKind::ConfChange, change().encode())];
     Block::encode(Index(index), Term(term), &entries)
 }
 
-/// First, last and term of each block.
+/// Returns the first index, last index and term of each block.
 fn spans(blocks: &[Block]) -> Vec<(u64, u64, u64)> {
     let span = |b: &Block| (b.first().0, b.last().0, b.term().0);
     blocks.iter().map(span).collect()
 }
 
-/// The terms of all entries that can be asked for.
+/// Returns the terms of all entries that are not compacted.
 fn terms_of(log: &RaftLog) -> Vec<u64> {
     let first = log.first().0;
     let term = |index| log.term(Index(index)).expect("inside").0;
     (first..=log.last().0).map(term).collect()
 }
 
-/// What goes to the disk.
+/// Takes the log's next write.
 fn written(log: &mut RaftLog) -> GroupWrite {
     let mut write = GroupWrite::new(GROUP);
     log.take_unwritten(&mut write);
@@ -77,12 +77,12 @@ fn written(log: &mut RaftLog) -> GroupWrite {
     write
 }
 
-/// A disk that must not be asked.
+/// A source that fails the test if it is read.
 fn no_disk(first: Index, last: Index, _: usize) -> Result<Vec<Block>, LogError> {
     panic!("read from {first} to {last} although the cache has it")
 }
 
-/// Takes what is committed from the cache.
+/// Takes the committed entries, which must be cached.
 fn committed(log: &mut RaftLog, max_bytes: usize) -> Vec<(u64, u64, u64)> {
     let has_some = log.has_committed(max_bytes);
     let blocks = log.take_committed(max_bytes, &mut no_disk);
@@ -95,16 +95,16 @@ fn committed(log: &mut RaftLog, max_bytes: usize) -> Vec<(u64, u64, u64)> {
 fn a_restored_log_is_what_disk_and_machine_agree_on() {
     let runs = &[(1, 3, 1), (4, 5, 2)][..];
     let tail = &[(5, 6, 2), (7, 7, 4)][..];
-    // Compacted, runs, hard state's commit, machine's applied; then first, last, last term, commit,
-    // applied, whether the state is missing.
+    // Given: compacted entry, term runs, stored commit index, applied index.
+    // Expected: first index, last index, last term, commit index, applied index, whether the state is missing.
     for (compacted, runs, commit, applied, want) in [
         ((0, 0), &[][..], 0, 0, (1, 0, 0, 0, 0, false)),
         ((0, 0), runs, 2, 1, (1, 5, 2, 2, 1, false)),
-        // The machine is only given committed entries: it knows better than the hint.
+        // Only committed entries are applied, so the applied index raises the stored commit index.
         ((0, 0), runs, 2, 4, (1, 5, 2, 4, 4, false)),
-        // The hint was written with entries that were not.
+        // The stored commit index covers entries that were never written.
         ((0, 0), runs, 9, 1, (1, 5, 2, 5, 1, false)),
-        // All is compacted.
+        // All entries are compacted.
         ((4, 2), &[][..], 4, 4, (5, 4, 2, 4, 4, false)),
         ((4, 2), tail, 0, 4, (5, 7, 4, 4, 4, false)),
         ((4, 2), tail, 6, 5, (5, 7, 4, 6, 5, false)),
@@ -153,7 +153,7 @@ fn a_term_is_known_from_the_compacted_entry_to_the_last() {
     for (index, term) in [
         (0, None),
         (3, None),
-        (4, Some(2)), // log matching at our first entry needs it
+        (4, Some(2)), // the consistency check of the first entry needs this term
         (5, Some(2)),
         (6, Some(2)),
         (7, Some(3)),
@@ -169,17 +169,17 @@ fn a_term_is_known_from_the_compacted_entry_to_the_last() {
 fn a_conflict_skips_whole_terms() {
     let stored = stored((2, 2), &[(3, 4, 2), (5, 7, 3), (8, 9, 7)], 3);
     let log = RaftLog::restore(&stored, Index(3), MUCH, ApplyRule::Durable);
-    // A peer's entry at this index has this term: where do we agree at most?
+    // Columns: the index and term of a peer's entry, and the highest index that may match.
     for (index, term, at) in [
         (9, 7, 9),
         (9, 8, 9),
-        (9, 6, 7), // none of our term 7
+        (9, 6, 7), // skips all entries of term 7
         (9, 3, 7),
         (6, 3, 6),
         (9, 2, 4),
-        (9, 1, 2), // before our log: only a snapshot tells
+        (9, 1, 2), // before the log's start, so the peer needs a snapshot
         (9, 0, 2),
-        (50, 3, 7), // beyond our end
+        (50, 3, 7), // beyond the log's end
         (50, 9, 9),
         (2, 0, 2),
         (1, 0, 1),
@@ -194,10 +194,10 @@ fn a_conflict_skips_whole_terms() {
 
 #[test]
 fn a_follower_skips_what_it_has_cuts_at_a_conflict_and_appends_the_rest() {
-    // The leader's blocks; what is cut; the terms then; what goes to the disk.
+    // Columns: the leader's blocks, the first truncated index, the resulting terms, and the resulting write.
     for (blocks, cut, terms, write) in [
         (vec![], None, vec![1, 1, 1, 2, 2], vec![]),
-        // All of it is here.
+        // All entries are already present.
         (
             vec![block(3, 3, 1), block(4, 5, 2)],
             None,
@@ -248,7 +248,7 @@ fn a_follower_skips_what_it_has_cuts_at_a_conflict_and_appends_the_rest() {
             vec![1, 1, 1, 2, 3],
             vec![(5, 5, 3)],
         ),
-        // The conflict is as near to what is committed as it can be.
+        // The conflict directly follows the commit index.
         (
             vec![block(3, 3, 5)],
             Some(3),
@@ -290,7 +290,7 @@ fn an_append_against_a_committed_entry_changes_nothing() {
 fn what_is_compacted_agrees_with_every_leader() {
     let stored = stored((4, 2), &[(5, 5, 2)], 4);
     let mut log = RaftLog::restore(&stored, Index(4), MUCH, ApplyRule::Durable);
-    // A block that reaches back behind our beginning: what is before it is not looked at.
+    // The block starts before the log does. Its compacted part is not checked.
     assert_eq!(log.accept(&[block(3, 6, 2)]), Ok(None));
     assert_eq!(terms_of(&log), [2, 2]);
     assert_eq!(spans(&written(&mut log).blocks), [(6, 6, 2)]);
@@ -305,7 +305,7 @@ fn a_cut_also_takes_what_was_not_written_yet() {
     assert_eq!(log.accept(&[block(8, 8, 3)]), Ok(Some(Index(8))));
     assert_eq!(terms_of(&log), [1, 1, 1, 2, 2, 2, 2, 3]);
     assert_eq!(log.durable(), Index(5), "6 and 7 never came to the disk");
-    // A third one cuts deeper, a fourth one less deep.
+    // A third leader truncates from an earlier index, and a fourth one from a later index.
     assert_eq!(log.accept(&[block(5, 6, 4)]), Ok(Some(Index(5))));
     assert_eq!(log.accept(&[block(6, 6, 5)]), Ok(Some(Index(6))));
     let write = written(&mut log);
@@ -406,7 +406,7 @@ fn writes_take_what_is_new_and_each_mark_alone_asks_for_one() {
 }
 
 impl RaftLog {
-    /// As if the apply stage had been given everything up to `index` and were done with it.
+    /// Marks the entries up to `index` as handed to the apply stage and applied.
     fn on_applied_to(&mut self, index: u64) {
         self.applying = Index(index);
         self.on_applied(Index(index));
@@ -456,12 +456,12 @@ fn a_snapshot_takes_the_place_of_the_whole_log() {
     );
     assert!(log.at_apply.is_empty());
 
-    // What the apply stage was still at when it came says nothing any more.
+    // A report for entries from before the snapshot is ignored.
     log.on_applied(Index(7));
     assert_eq!(log.applied(), Index(2));
     assert!(log.has_pending_snapshot());
     log.on_durable(Index(12));
-    // The leader goes on behind it meanwhile; nothing of that is applied before the snapshot is in.
+    // The leader appends further entries. None is applied before the snapshot is restored.
     assert_eq!(log.accept(&[block(13, 13, 5)]), Ok(None));
     log.commit_to(Index(13));
     log.on_durable(Index(13));
@@ -480,7 +480,7 @@ fn a_snapshot_never_takes_back_what_is_committed() {
 #[test]
 fn a_lost_state_is_replaced_and_the_log_stays() {
     let stored = stored((4, 2), &[(5, 9, 2)], 6);
-    // The snapshot's index; the commit index then.
+    // Columns: the snapshot's index, and the resulting commit index.
     for (index, commit) in [(4, 6), (5, 6), (8, 8), (9, 9)] {
         let mut log = RaftLog::restore(&stored, Index(1), MUCH, ApplyRule::Durable);
         assert!(log.is_state_missing() && log.has_pending_snapshot());
@@ -523,7 +523,7 @@ fn who_joins_has_no_state_until_a_snapshot_comes() {
 fn a_damaged_snapshot_leaves_the_state_missing() {
     let mut log = restored();
     log.restart_after(Index(12), Term(5));
-    log.on_snapshot_lost(Index(9)); // another one
+    log.on_snapshot_lost(Index(9)); // a different snapshot
     assert!(!log.is_state_missing() && log.has_pending_snapshot());
     log.on_snapshot_lost(Index(12));
     assert!(log.is_state_missing() && log.has_pending_snapshot());
@@ -533,7 +533,7 @@ fn a_damaged_snapshot_leaves_the_state_missing() {
 
 #[test]
 fn compaction_forgets_up_to_what_is_applied() {
-    // Compacted to; whether news; first and the terms from there; the compacted entry's term.
+    // Columns: the index to compact to, whether the log changes, its first index, its terms, and the compacted entry's term.
     for (to, is_news, first, terms, term) in [
         (0, false, 1, vec![1, 1, 1, 2, 2, 4], None),
         (1, true, 2, vec![1, 1, 2, 2, 4], Some(1)), // within a run
@@ -559,7 +559,7 @@ fn compaction_forgets_up_to_what_is_applied() {
         assert!(!log.compact(Index(to.saturating_sub(1))), "less");
         let compact_to = is_news.then_some(Index(to));
         assert_eq!(written(&mut log).compact_to, compact_to, "to {to}");
-        // The log goes on, in the same term or in a newer one.
+        // The log continues in the same term or in a newer one.
         assert_eq!(log.stage(Term(4), EntryKind::Noop, Bytes::new()), Index(7));
         assert_eq!(log.stage(Term(5), EntryKind::Noop, Bytes::new()), Index(8));
         let more: Vec<_> = terms.iter().copied().chain([4, 5]).collect();

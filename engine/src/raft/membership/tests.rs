@@ -1,4 +1,4 @@
-//! Who counts, and the bytes in which it is kept.
+//! Tests of the validation, the quorum sets and the encoding of memberships.
 
 use super::*;
 
@@ -21,7 +21,7 @@ fn address(host: &str, port: u16) -> PeerAddress {
     }
 }
 
-/// Each on an address of its own.
+/// Returns members with these roles and distinct addresses.
 fn members(roles: &[(u32, MemberRole)]) -> BTreeMap<NodeId, Member> {
     let member = |&(number, role): &(u32, MemberRole)| {
         let address = address(&format!("n{number}"), 5000);
@@ -34,7 +34,7 @@ fn membership(roles: &[(u32, MemberRole)]) -> Membership {
     Membership::new(members(roles))
 }
 
-/// Voters 1, 2 and witness 3 on the way out; 2 is to be a learner, 4 is new.
+/// Returns a joint membership whose outgoing half has voters 1 and 2, and witness 3. Node 2 becomes a learner, and 4 is new.
 fn joint() -> Membership {
     Membership {
         joint: Some(Joint {
@@ -53,7 +53,7 @@ fn a_group_starts_with_a_voter_and_an_address_each() {
     for (roles, want) in [
         (vec![], Err(MembershipError::NoVoter)),
         (vec![(1, LEARNER)], Err(MembershipError::NoVoter)),
-        // It could not be led.
+        // No member could lead.
         (
             vec![(1, WITNESS), (2, LEARNER)],
             Err(MembershipError::NoVoter),
@@ -116,7 +116,7 @@ fn a_configuration_counts_voters_and_witnesses_and_not_learners() {
     assert_eq!(joint.halves(), [&ids([1, 4]), &ids([1, 2, 3])]);
     assert!(joint.is_joint() && !simple.is_joint());
     assert_eq!(joint.all(), ids([1, 2, 3, 4, 5]));
-    // Node; whether it votes, takes part, may lead.
+    // Columns: the node, and whether it votes, is a member, and may lead.
     for (node, votes, contains, may_lead) in [
         (1, true, true, true),
         (2, true, true, true), // until the joint configuration is left

@@ -1,4 +1,4 @@
-//! Every transition of one peer's progress, and the limits of its window.
+//! Tests of each transition of a peer's progress, and of the limits of its window.
 
 use super::*;
 
@@ -11,7 +11,7 @@ const PROBE: ProgressState = ProgressState::Probe;
 const REPLICATE: ProgressState = ProgressState::Replicate;
 const SNAPSHOT: ProgressState = ProgressState::Snapshot(Index(20));
 
-/// Of a leader whose log ended at 5 when it was elected, and a peer that holds 6.
+/// Returns a peer that holds entry 6, of a leader whose log ended at 5 when it was elected.
 fn replicating() -> Progress {
     let mut peer = Progress::new(Index(5));
     peer.on_sent(Some(Index(6)), 10, Index(0), WINDOW);
@@ -21,7 +21,7 @@ fn replicating() -> Progress {
     peer
 }
 
-/// In any state, with any places: what a table's line begins with.
+/// Returns a peer with this state, match index and next index.
 fn peer(state: ProgressState, matched: u64, next: u64) -> Progress {
     Progress {
         matched: Index(matched),
@@ -36,7 +36,7 @@ fn a_new_leader_probes_from_its_end_and_a_newcomer_counts_as_alive() {
     for (case, peer, next, is_active) in [
         ("elected, empty log", Progress::new(Index(0)), 1, false),
         ("elected", Progress::new(Index(5)), 6, false),
-        // A newcomer is most likely empty: the first probe asks for the entry that brought it.
+        // A new peer probably has an empty log, so its first probe already carries the leader's last entry.
         ("joined, empty log", Progress::joined(Index(0)), 1, true),
         ("joined", Progress::joined(Index(5)), 5, true),
     ] {
@@ -106,7 +106,7 @@ fn a_window_of_bytes_counts_what_is_in_flight_and_no_more() {
         (&[(7, 100)], 6, true), // at the limit
         (&[(7, 60), (8, 40)], 6, true),
         (&[(7, 60), (8, 40)], 7, false),
-        (&[(7, 40), (8, 100)], 7, true), // the larger one is still out
+        (&[(7, 40), (8, 100)], 7, true), // the larger one is still in flight
         (&[(7, 40), (8, 100)], 8, false),
     ] {
         let wide = Window {
@@ -120,7 +120,7 @@ fn a_window_of_bytes_counts_what_is_in_flight_and_no_more() {
         peer.on_accepted(Index(accepted), FIRST);
         assert_eq!(peer.is_full(wide), is_full, "{sent:?} up to {accepted}");
     }
-    // Only who is sent to optimistically has a window.
+    // The window applies only in the `Replicate` state.
     for state in [PROBE, SNAPSHOT] {
         let mut peer = peer(state, 5, 6);
         peer.inflight.extend([(Index(6), 200), (Index(7), 200)]);
@@ -131,7 +131,7 @@ fn a_window_of_bytes_counts_what_is_in_flight_and_no_more() {
 
 #[test]
 fn the_commit_index_is_told_when_it_helps_and_not_twice() {
-    // Told before, the next entry to send, the commit index now.
+    // Columns: the commit index last sent, the next index, the current commit index, and the expected result.
     for (sent, next, commit, want) in [
         (5, 10, 5, false), // known
         (5, 10, 4, false), // older than known
@@ -168,24 +168,24 @@ fn an_acceptance_moves_the_match_and_the_state() {
     const NEAR: Index = Index(1);
     /// The leader has compacted up to 14.
     const FAR: Index = Index(15);
-    // Before: state, match, next. Then the acceptance. After: whether news, state, match, next.
+    // Before: state, match, next. Then the acknowledgement. After: whether the progress has changed, state, match, next.
     for (before, (last, first), is_news, after) in [
-        // A probe that is answered finds the match.
+        // An accepted probe finds the match index.
         ((PROBE, 0, 6), (5, NEAR), true, (REPLICATE, 5, 6)),
         ((PROBE, 0, 6), (3, NEAR), true, (REPLICATE, 3, 4)),
-        // The peer holds nothing new, but the logs agree where we thought.
+        // The peer holds nothing new, but confirms the match index.
         ((PROBE, 5, 6), (5, NEAR), true, (REPLICATE, 5, 6)),
-        // An older answer than the match tells nothing.
+        // A response below the match index is stale.
         ((PROBE, 5, 6), (4, NEAR), false, (PROBE, 5, 6)),
         ((REPLICATE, 5, 9), (7, NEAR), true, (REPLICATE, 7, 9)),
         ((REPLICATE, 5, 9), (5, NEAR), false, (REPLICATE, 5, 9)),
         ((REPLICATE, 5, 9), (4, NEAR), false, (REPLICATE, 5, 9)),
-        // It holds more than we thought to have sent: of an earlier leadership of ours.
+        // The peer holds more than was sent, from an earlier term of this leader.
         ((REPLICATE, 5, 7), (8, NEAR), true, (REPLICATE, 8, 9)),
-        // What it got before the snapshot does not reach our log.
+        // The entries that the peer received before the snapshot do not reach the leader's log.
         ((SNAPSHOT, 5, 21), (8, FAR), true, (SNAPSHOT, 8, 21)),
         ((SNAPSHOT, 5, 21), (13, FAR), true, (SNAPSHOT, 13, 21)),
-        // 14 is the entry before our first: it can go on.
+        // Entry 14 precedes the leader's first entry, so replication can continue.
         ((SNAPSHOT, 5, 21), (14, FAR), true, (REPLICATE, 14, 15)),
         ((SNAPSHOT, 5, 21), (20, FAR), true, (REPLICATE, 20, 21)),
         ((SNAPSHOT, 5, 21), (25, FAR), true, (REPLICATE, 25, 26)),
@@ -215,28 +215,28 @@ fn an_acceptance_frees_the_window_up_to_its_entry() {
 
 #[test]
 fn a_rejection_counts_if_it_answers_what_is_open() {
-    // Before: state, match, next. The rejection: prev, hint. After: whether open, state, next.
+    // Before: state, match, next. The rejection: prev, hint. After: whether it is current, state, next.
     for (before, (prev, hint), is_open, after) in [
-        // Exactly the probe that is out: back to behind the hint.
+        // The rejection is for the current probe, so the next probe follows the hint.
         ((PROBE, 0, 10), (9, 4), true, (PROBE, 5)),
         ((PROBE, 0, 10), (9, 0), true, (PROBE, 1)),
-        // Never above the refused place: that would ask the same again for ever.
+        // The next index never exceeds the rejected one, or the same probe would repeat forever.
         ((PROBE, 0, 10), (9, 9), true, (PROBE, 9)),
         ((PROBE, 0, 10), (9, 50), true, (PROBE, 9)),
-        // Never below the match.
+        // The next index stays above the match index.
         ((PROBE, 6, 10), (9, 2), true, (PROBE, 7)),
-        // The match itself: a peer on an old copy of its disk would reject each repetition at once.
+        // A rejection at the match index is ignored. A peer on an old copy of its disk would reject each retry at once.
         ((PROBE, 6, 7), (6, 2), false, (PROBE, 7)),
-        // Another probe's.
+        // The rejection is for a different probe.
         ((PROBE, 0, 10), (3, 2), false, (PROBE, 10)),
         ((PROBE, 0, 10), (10, 2), false, (PROBE, 10)),
-        // While replicating any append beyond the match may have been lost before it.
+        // In the `Replicate` state, any append after the match index may have been lost.
         ((REPLICATE, 4, 10), (9, 4), true, (PROBE, 5)),
         ((REPLICATE, 4, 10), (7, 0), true, (PROBE, 5)),
         ((REPLICATE, 4, 10), (5, 0), true, (PROBE, 5)),
         ((REPLICATE, 4, 10), (4, 0), false, (REPLICATE, 10)), // stale
         ((REPLICATE, 4, 10), (3, 0), false, (REPLICATE, 10)),
-        // The snapshot answers it, if it is not from before.
+        // A stale rejection does not disturb a snapshot transfer.
         ((SNAPSHOT, 4, 21), (3, 0), false, (SNAPSHOT, 21)),
     ] {
         let case = format!("{before:?} rejects {prev}, hint {hint}");
@@ -264,7 +264,7 @@ fn a_rejected_probe_may_be_repeated_and_its_commit_index_was_not_taken() {
 
 #[test]
 fn word_of_a_living_peer_lets_us_ask_again() {
-    // State, match; our last entry; what is wanted then.
+    // Columns: state, match index, the leader's last index, and the scheduled message.
     for (state, matched, last, wanted) in [
         (PROBE, 5, 5, Wanted::Append), // the probe may be lost
         (PROBE, 3, 5, Wanted::Append),
@@ -292,7 +292,7 @@ fn an_unreachable_peer_is_probed_from_the_match() {
     for (before, after) in [
         ((REPLICATE, 5, 9), (PROBE, 6)),
         ((PROBE, 5, 9), (PROBE, 9)), // the probe is repeated by a heartbeat
-        ((SNAPSHOT, 5, 21), (SNAPSHOT, 21)), // its transport tells how it ends
+        ((SNAPSHOT, 5, 21), (SNAPSHOT, 21)), // the transfer reports its own outcome
     ] {
         let mut peer = peer(before.0, before.1, before.2);
         peer.inflight.push_back((Index(8), 10));
@@ -311,7 +311,7 @@ fn a_dropped_append_is_sent_again_after_the_next_word() {
         (REPLICATE, 7, 8, 1),
         (REPLICATE, 5, 6, 0),
         (REPLICATE, 2, 6, 0),  // what is matched is not sent again
-        (REPLICATE, 9, 10, 2), // without entries, or told late
+        (REPLICATE, 9, 10, 2), // an empty append, or a late report
         (PROBE, 9, 10, 2),
         (SNAPSHOT, 9, 10, 2),
     ] {
@@ -365,12 +365,12 @@ fn a_snapshot_takes_the_place_of_what_was_in_flight() {
 #[test]
 fn a_snapshot_ends_by_word_of_the_peer_or_of_the_sender() {
     use SnapshotOutcome::{Failed, Sent};
-    // Before: state, match. The outcome. After: state, next, whether it waits for word.
+    // Before: state, match. The outcome. After: state, next, whether appends are paused.
     for (before, outcome, after) in [
         ((SNAPSHOT, 8), Sent, (PROBE, 21, true)),
         ((SNAPSHOT, 25), Sent, (PROBE, 26, true)), // it got more meanwhile
         ((SNAPSHOT, 8), Failed, (PROBE, 9, true)), // from the match again
-        // It could go on from our log before the sender knew: nothing to do any more.
+        // The peer reached the leader's log before the transfer ended, so the outcome changes nothing.
         ((REPLICATE, 8), Sent, (REPLICATE, 21, false)),
         ((REPLICATE, 8), Failed, (REPLICATE, 21, false)),
         ((PROBE, 8), Failed, (PROBE, 21, false)),

@@ -1,4 +1,4 @@
-//! Commit, apply, the cache, and configuration changes on their way from append to apply.
+//! Tests of committing and applying entries, of the cache, and of the tracking of configuration changes.
 
 use super::*;
 
@@ -68,10 +68,10 @@ fn the_apply_stage_has_so_many_bytes_at_a_time() {
     let blocks: Vec<_> = (1..=6).map(|index| block(index, index, 1)).collect();
     log.accept(&blocks).expect("empty before");
     log.commit_to(Index(6));
-    // Room for two and a half: two go.
+    // The limit is two and a half blocks, so two are returned.
     let limit = 5 * one / 2;
     assert_eq!(committed(&mut log, limit), [(1, 1, 1), (2, 2, 1)]);
-    // Half a block of room is left: a larger one still goes, so that nothing is stuck.
+    // Half a block of the limit is free. A larger block is still returned, so that applying never stalls.
     assert_eq!(committed(&mut log, limit), [(3, 3, 1)]);
     assert_eq!(committed(&mut log, limit), [], "full");
     assert_eq!(committed(&mut log, 3 * one), [], "exactly full");
@@ -94,7 +94,7 @@ fn the_apply_stage_has_so_many_bytes_at_a_time() {
 
 #[test]
 fn entries_come_from_the_cache_and_older_ones_from_the_disk() {
-    let mut log = restored(); // 1 to 5 are on the disk alone
+    let mut log = restored(); // entries 1 to 5 are only on the disk
     log.accept(&[block(6, 8, 2), block(9, 9, 3)])
         .expect("no conflict");
     let one = block(9, 9, 3).bytes().len();
@@ -111,7 +111,7 @@ fn entries_come_from_the_cache_and_older_ones_from_the_disk() {
         let found = spans(&found.expect("cached"));
         assert_eq!(found, want, "{first} to {last}, {max_bytes} bytes");
     }
-    // From the disk no further than the cache begins: the next call goes on there.
+    // A disk read ends where the cache begins, and the next call continues there.
     for (first, last, asked) in [(1, 9, (1, 5)), (3, 4, (3, 4)), (5, 5, (5, 5))] {
         let mut calls = Vec::new();
         let mut disk = |first: Index, last: Index, max_bytes: usize| {
@@ -141,7 +141,7 @@ fn an_unreadable_entry_is_not_handed_out() {
     assert_eq!(log.applying(), Index(2), "tried again later");
 }
 
-/// The first entry of each cached block.
+/// Returns the first index of each cached block.
 fn cached(log: &RaftLog) -> Vec<u64> {
     let first = log.cache.first().unwrap_or(log.last().next());
     let blocks = log.cache.read(first, log.last(), MUCH);
@@ -228,7 +228,7 @@ fn changes_are_known_from_the_append_to_the_apply() {
     log.on_applied_to(2);
     assert!(!log.has_waiting_conf_change(Index::ZERO) && !log.may_hold_conf_change());
     assert_eq!((pending(&log), log.last_conf_change()), (None, Index::ZERO));
-    // A second one, behind the first.
+    // A second change follows the first.
     log.accept(&[change_block(4, 1), change_block(5, 1)])
         .expect("no conflict");
     log.commit_to(Index(4));
@@ -253,7 +253,7 @@ fn a_change_that_does_not_decode_is_there_without_effect() {
 
 #[test]
 fn what_the_disk_held_at_the_start_may_hold_a_change_until_it_is_applied() {
-    // Committed, applied; whether a committed change may wait, whether any may.
+    // Columns: commit index, applied index, whether a committed change may be pending, whether any change may be.
     for (commit, applied, has_unapplied, may_hold) in [
         (2, 2, false, true), // 3 to 5 may be changes, not committed
         (4, 2, true, true),
@@ -271,13 +271,13 @@ fn what_the_disk_held_at_the_start_may_hold_a_change_until_it_is_applied() {
         );
         assert_eq!(log.may_hold_conf_change(), may_hold, "{case}");
     }
-    // What came since is known to be none.
+    // Entries that arrive after the restart are known not to be changes.
     let mut log = restored();
     log.accept(&[block(6, 8, 2)]).expect("no conflict");
     log.commit_to(Index(8));
     log.on_applied_to(5);
     assert!(!log.has_waiting_conf_change(Index::ZERO) && !log.may_hold_conf_change());
-    // What was unknown is cut: nothing of it waits.
+    // The unscanned entries are truncated, so no change can be pending.
     let mut log = restored();
     log.accept(&[block(3, 3, 4)])
         .expect("3 to 5 are not committed");
@@ -288,7 +288,7 @@ fn what_the_disk_held_at_the_start_may_hold_a_change_until_it_is_applied() {
 
 #[test]
 fn a_leader_reads_which_changes_its_log_holds() {
-    // Applied; which entries are read; which changes wait then: 3 and 5 are some, and 6 came since.
+    // Columns: applied index, entries read, pending changes. Entries 3 and 5 are stored changes, and 6 arrived after the restart.
     for (applied, read, waiting) in [
         (2, vec![3, 4, 5], vec![3, 5, 6]),
         (3, vec![4, 5], vec![5, 6]),
@@ -320,7 +320,7 @@ fn a_leader_reads_which_changes_its_log_holds() {
     }
 }
 
-/// Of the entries of [`restored`].
+/// Returns the term of an entry of [`restored`].
 fn log_term(index: u64) -> u64 {
     if index <= 3 { 1 } else { 2 }
 }
