@@ -264,7 +264,8 @@ fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
 }
 
 impl Message {
-    /// Whether the message may be the only one that wakes a quiesced replica. A transport may drop it only by closing the connection.
+    /// Whether the message may be the only one that wakes a quiesced replica.
+    /// A transport may drop it only by closing the connection.
     #[doc(hidden)]
     pub fn is_wake_up_call(&self) -> bool {
         matches!(self, Self::AmIMember)

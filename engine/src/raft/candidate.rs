@@ -64,8 +64,8 @@ impl Group {
 
     /// Whether this replica may start an election now.
     ///
-    /// Learners, witnesses (voters without data) and non-members never campaign. A voter waits while it installs a snapshot, and while
-    /// its disk hangs. It must also apply all committed configuration changes first, as [`super::conf_change`] explains.
+    /// Learners, witnesses (voters without data) and non-members never campaign. A voter waits while it installs a snapshot, and
+    /// while its disk hangs. It must also apply all committed configuration changes first, as [`super::conf_change`] explains.
     pub(super) fn may_campaign(&self) -> bool {
         self.may_lead()
             && !matches!(self.role, Role::Leader(_))
@@ -196,14 +196,15 @@ impl Group {
 
     /// Whether a candidate's log is at least as up to date as this replica's: by last term, then by length (Raft §5.4.1).
     ///
-    /// A joining replica compares with its barrier instead, which is a committed entry that the group has named to it. The barrier's
-    /// term matters too, because a quorum recovery may have reused its index.
+    /// A joining replica compares with its barrier instead, which is a committed entry that the group has named to it. The
+    /// barrier's term matters too, because a quorum recovery may have reused its index.
     fn knows_enough(&self, request: VoteRequest) -> bool {
         let own = (self.log.last_term(), self.log.last());
         (request.last_term, request.last_index) >= self.barrier().unwrap_or(own)
     }
 
-    /// Follows up on a refused vote. The candidate may be a joining replica's only contact with its group, or may lack a commit index.
+    /// Follows up on a refused vote.
+    /// The candidate may be a joining replica's only contact with its group, or may lack a commit index.
     fn on_vote_refused(&mut self, candidate: NodeId, request: VoteRequest) {
         if self.is_joining() {
             self.ask_for_barrier([candidate]);
@@ -233,7 +234,8 @@ impl Group {
         }
     }
 
-    /// Counts a vote response. A grant counts only for the candidate's present log, and not for one that a crash has shortened since.
+    /// Counts a vote response.
+    /// A grant counts only for the candidate's present log, and not for one that a crash has shortened since.
     pub(super) fn on_vote_response(
         &mut self,
         from: NodeId,

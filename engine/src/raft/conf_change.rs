@@ -11,8 +11,8 @@
 //!    single-server changes (Ongaro, raft-dev mailing list, 2015).
 //!
 //! A voter that is removed or demoted needs further rules, which `docs/internals/raft.md#configuration-changes` explains.
-//! Their code is in `Group::may_stand_in` and `Group::tell_commit` (scenario `removed_leader_votes`), `Group::last_agreed`
-//! (scenario `commit_behind_removal`) and `Leader::is_leaving`.
+//! Their code is in `Group::tell_commit`, `Group::votes_in`, `Group::last_agreed` (scenario `commit_behind_removal`) and
+//! `Leader::is_leaving` (scenario `removed_leader_votes`).
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)

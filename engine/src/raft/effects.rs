@@ -87,7 +87,8 @@ pub enum Input {
     },
     /// A local client proposes a configuration change. The result is a [`ProposalOutcome`].
     ///
-    /// The leader appends an empty command in place of a change that it rejects. The applied entry thus shows whether it was accepted.
+    /// The leader appends an empty command in place of a change that it rejects.
+    /// The applied entry thus shows whether it was accepted.
     ProposeConfChange {
         /// The caller's request number, which must increase.
         request: u64,
@@ -193,10 +194,11 @@ pub struct Effects {
     pub write: Option<(u64, GroupWrite)>,
     /// Messages to send at once, because they promise nothing about this replica's disk.
     ///
-    /// A [`super::message::Message::InstallSnapshot`] travels with the snapshot's file, and [`Input::SnapshotSent`] reports the outcome.
-    /// One for a witness has no file and needs no report.
+    /// A [`super::message::Message::InstallSnapshot`] travels with the snapshot's file, and [`Input::SnapshotSent`] reports the
+    /// outcome. One for a witness has no file and needs no report.
     pub send: Vec<Envelope>,
-    /// Messages to send when `write` and all earlier writes are durable. Votes and acknowledgements must survive a crash (thesis §3.8).
+    /// Messages to send when `write` and all earlier writes are durable.
+    /// Votes and acknowledgements must survive a crash (thesis §3.8).
     pub send_when_durable: Vec<Envelope>,
     /// A snapshot to restore into the state machine when `write` and all earlier writes are durable.
     /// The driver reports the outcome with [`Input::Applied`] or [`Input::SnapshotLost`].

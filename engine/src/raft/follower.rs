@@ -142,8 +142,8 @@ impl Group {
 
     /// Responds to a heartbeat, unless the replica is joining and must not count for a quorum yet ([`super::extensions::barrier`]).
     ///
-    /// With leases, the response is also a promise not to vote. A restarted replica keeps that promise only if it has stored a term.
-    /// The response of a replica without durable entries therefore waits for its writes.
+    /// With leases, the response is also a promise not to vote. A restarted replica keeps that promise only if it has stored a
+    /// term. The response of a replica without durable entries therefore waits for its writes.
     fn echo(&mut self, leader: NodeId, read_round: u64) {
         if self.awaits_barrier() {
             return;
@@ -158,7 +158,8 @@ impl Group {
         self.send(leader, echo);
     }
 
-    /// Accepts `from` as the leader of the current term, and resets the election timer. Returns false if the term has another leader.
+    /// Accepts `from` as the leader of the current term, and resets the election timer.
+    /// Returns false if the term has another leader.
     pub(super) fn follow(&mut self, from: NodeId) -> bool {
         if matches!(self.role, Role::Leader(_)) || self.leader.is_some_and(|l| l != from) {
             tracing::error!(group = %self.id, %from, "a second leader in one term: ignored");

@@ -85,7 +85,8 @@ pub struct Leader {
 impl Leader {
     /// Reserves `bytes` of the limit for unapplied proposals, after releasing the applied ones.
     ///
-    /// Any proposal fits while nothing is reserved, so one that exceeds the limit is not refused forever. An empty proposal always fits.
+    /// Any proposal fits while nothing is reserved, so one that exceeds the limit is not refused forever.
+    /// An empty proposal always fits.
     pub(super) fn take_room(
         &mut self,
         applied: Index,

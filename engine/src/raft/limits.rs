@@ -12,8 +12,8 @@ pub struct Limits {
     pub election_ticks: u32,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: u32,
-    /// The quiescence period: ticks for which the followers of an idle group suspend their election timers. The leader sends nothing
-    /// for three quarters of it. Zero disables quiescence. See [`super::extensions::quiescence`].
+    /// The quiescence period: ticks for which the followers of an idle group suspend their election timers. The leader sends
+    /// nothing for three quarters of it. Zero disables quiescence. See [`super::extensions::quiescence`].
     pub rest_ticks: u32,
     /// Ticks after which a leader with a pending write steps down. A hung disk should end a leadership, but a slow sync should not.
     pub stuck_disk_ticks: u32,

@@ -198,7 +198,8 @@ impl RaftLog {
 
     /// Returns the highest index up to `index` whose term is at most `term`.
     ///
-    /// A peer whose entry at `index` has that term cannot match this log any later. The search skips a whole term at a time (Raft §5.3).
+    /// A peer whose entry at `index` has that term cannot match this log any later.
+    /// The search skips a whole term at a time (Raft §5.3).
     pub fn find_conflict_by_term(&self, index: Index, term: Term) -> Index {
         let mut at = index.min(self.last);
         while at > self.compacted.0 && self.term(at).is_some_and(|t| t > term) {
@@ -232,10 +233,11 @@ impl RaftLog {
         self.push(block);
     }
 
-    /// Appends a leader's blocks on a follower, after the consistency check has passed (Raft Figure 2, `AppendEntries`, steps 3 and 4).
+    /// Appends a leader's blocks on a follower, after the consistency check has passed (Raft Figure 2, `AppendEntries`, steps 3 and
+    /// 4).
     ///
-    /// Entries that are already present are skipped, and the log is truncated at the first conflict. Returns the first truncated index.
-    /// A conflict with a committed entry means that the sender violates Raft. It returns an error, and changes nothing.
+    /// Entries that are already present are skipped, and the log is truncated at the first conflict. Returns the first truncated
+    /// index. A conflict with a committed entry means that the sender violates Raft. It returns an error, and changes nothing.
     pub fn accept(&mut self, blocks: &[Block]) -> Result<Option<Index>, CommittedConflict> {
         self.seal();
         let Some(from) = blocks.iter().find_map(|block| self.first_new(block)) else {
@@ -486,7 +488,8 @@ impl RaftLog {
         while self.cache.bytes() > self.cache_limit && self.cache.drop_first(done) {}
     }
 
-    /// Drops the cached entries up to `acknowledged` that are durable and handed to the apply stage. Returns the bytes still cached.
+    /// Drops the cached entries up to `acknowledged` that are durable and handed to the apply stage.
+    /// Returns the bytes still cached.
     ///
     /// An idle group would otherwise keep its last entries forever. The node's log has its own cache for all groups.
     pub fn release(&mut self, acknowledged: Index) -> usize {

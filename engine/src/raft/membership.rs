@@ -182,8 +182,8 @@ pub struct Membership {
     pub index: Index,
     /// The incarnation of each member, which is the random id of its data directory, once a leader has recorded it.
     ///
-    /// A node that returns with another incarnation has lost its votes and its log. It does not count as the member until it has left
-    /// the group and joined again. See [`super::extensions::incarnation`].
+    /// A node that returns with another incarnation has lost its votes and its log. It does not count as the member until it has
+    /// left the group and joined again. See [`super::extensions::incarnation`].
     pub incarnations: BTreeMap<NodeId, u64>,
     /// The command formats that the members support, which determine the format that the group may use.
     pub formats: Formats,
@@ -192,7 +192,8 @@ pub struct Membership {
 /// The outgoing half of a joint configuration (Raft §6).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Joint {
-    /// The voters before the change. A member of both halves has its incoming role, except that a demoted voter keeps its vote here.
+    /// The voters before the change.
+    /// A member of both halves has its incoming role, except that a demoted voter keeps its vote here.
     pub outgoing: BTreeMap<NodeId, Member>,
     /// Whether the leader leaves the joint configuration as soon as it is applied.
     pub auto_leave: bool,

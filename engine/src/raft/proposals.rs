@@ -144,8 +144,8 @@ impl Group {
 
     /// Appends a configuration change that a peer has forwarded.
     ///
-    /// For a peer's own removal, `expected` is an upper bound for the configuration's index. A quarantined replica knows a committed
-    /// index, but not the index of the last change ([`super::extensions::quarantine`]).
+    /// For a peer's own removal, `expected` is an upper bound for the configuration's index. A quarantined replica knows a
+    /// committed index, but not the index of the last change ([`super::extensions::quarantine`]).
     pub(super) fn on_forwarded_conf_change(
         &mut self,
         from: NodeId,
@@ -194,7 +194,7 @@ impl Group {
             return;
         }
         if let Ok(index) = outcome {
-            self.lifecycle.on_told(index); // the next request covers changes up to this index
+            self.lifecycle.on_told(index); // a joining replica records how far the leader's log has come
         }
         for i in 0..u64::from(count) {
             let Some(request) = first_request.checked_add(i) else {

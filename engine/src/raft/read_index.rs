@@ -61,8 +61,8 @@ pub enum ReadMode {
     Index,
     /// A lease confirms it without a round (thesis §6.4.1). Reads can be stale if clocks drift more than `drift_ticks` allows.
     ///
-    /// This mode needs `check_quorum`. A report that the leader's node is down does not shorten the election timeout, and a restarted
-    /// replica grants no vote for one election timeout.
+    /// This mode needs `check_quorum`. A report that the leader's node is down does not shorten the election timeout, and a
+    /// restarted replica grants no vote for one election timeout.
     Lease {
         /// The ticks by which the lease ends early. It must be at least 1.
         drift_ticks: u32,

@@ -270,8 +270,8 @@ impl Group {
     /// 2. Only the witness has received the entry.
     /// 3. The witness cannot lead, and refuses to vote for the shorter log. The group must wait for the failed leader.
     ///
-    /// Witnesses therefore get an entry when it is durable on the leader, and on all voters with data that are reachable and keep up.
-    /// The wait for a lagging voter is short, because its failure would otherwise stop the group.
+    /// Witnesses therefore get an entry when it is durable on the leader, and on all voters with data that are reachable and keep
+    /// up. The wait for a lagging voter is short, because its failure would otherwise stop the group.
     ///
     /// The leader's own copy counts only in a configuration in which it could be elected again. If the current or the pending
     /// one gives it no vote, a voter with data of that configuration must have the entry, however long that takes.

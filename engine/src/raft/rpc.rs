@@ -132,7 +132,8 @@ pub(crate) enum Rpc {
     /// Asks to add a node to the group. A follower forwards it to the leader.
     Join(Box<JoinRequest>),
     JoinRefused(JoinRefusal),
-    /// Asks for a barrier: a committed index that a replica without a log must reach. The nonce is unique to that replica's process.
+    /// Asks for a barrier: a committed index that a replica without a log must reach.
+    /// The nonce is unique to that replica's process.
     BarrierRequest {
         nonce: u64,
     },

@@ -1,4 +1,5 @@
-//! Test controls for scenarios, the scripts in `tests/raft/scenarios` that drive replicas step by step. A node is built without them.
+//! Test controls for scenarios, the scripts in `tests/raft/scenarios` that drive replicas step by step.
+//! A node is built without them.
 
 use super::effects::ProposalOutcome;
 use super::quorum::joint_index;

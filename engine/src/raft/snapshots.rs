@@ -93,7 +93,8 @@ impl Group {
         peer.on_snapshot_ended(outcome);
     }
 
-    /// Requests a snapshot from the leader. A joining replica obtains its barrier first, and uses index zero to show that it has no log.
+    /// Requests a snapshot from the leader.
+    /// A joining replica obtains its barrier first, and uses index zero to show that it has no log.
     pub(super) fn ask_for_state(&mut self, leader: NodeId) {
         let missing = |from| Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from });
         let Some(barrier) = self.lifecycle.barrier() else {
