@@ -16,21 +16,20 @@
 //!
 //! The type parameters `P` and `R` are the handles of waiting proposals and reads. They are one-shot senders in production.
 
-mod applying;
-mod booking;
+mod apply_budget;
 mod bootstrap;
-mod cached;
-mod changing;
+mod cache_budget;
 mod clocks;
 mod durability;
 mod effects;
+mod exports;
 mod fetches;
 mod joining;
-mod keeping;
 mod membership;
 mod moving;
 mod pacing;
 mod peer_budget;
+mod peer_silence;
 mod preferred;
 mod refill;
 mod rejoining;
@@ -38,16 +37,17 @@ mod removal;
 mod replica;
 mod replicas;
 mod requests;
+mod reservation;
 mod retention;
 mod run_queue;
 #[cfg(feature = "scenarios")]
 #[doc(hidden)]
 pub mod scenarios;
-mod silence;
 mod snapshots;
 mod spread;
 mod status;
 mod supervision;
+mod transitions;
 mod turn;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -63,7 +63,7 @@ use self::moving::Moving;
 #[doc(hidden)]
 pub use self::peer_budget::{Backlog, PeerBudget};
 pub(crate) use self::rejoining::Uncounted;
-use self::removal::{Forgetting, Removing};
+use self::removal::{OrphanSnapshots, Removing};
 use self::replica::Replica;
 use self::replicas::Replicas;
 use self::run_queue::{RunQueue, Step};
@@ -142,7 +142,7 @@ pub struct Shard<P, R> {
     /// Replicas that are being deleted.
     removing: BTreeMap<GroupId, Removing>,
     /// Pending deletions of snapshots that arrived for groups without a replica here.
-    forgetting: BTreeMap<GroupId, Forgetting>,
+    orphan_snapshots: BTreeMap<GroupId, OrphanSnapshots>,
     /// Groups that this node has left, each with its last hard state and the membership that removed the node.
     left: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
     /// Empty writes of the previous turn that had no batch to wait for. The next turn reports them as durable.
@@ -171,7 +171,7 @@ impl<P, R> Shard<P, R> {
             repeated: Vec::new(),
             removals: Vec::new(),
             removing: BTreeMap::new(),
-            forgetting: BTreeMap::new(),
+            orphan_snapshots: BTreeMap::new(),
             left: BTreeMap::new(),
             settled: Vec::new(),
             settled_installs: Vec::new(),
@@ -199,11 +199,11 @@ impl<P, R> Shard<P, R> {
     pub fn restore(&mut self, stored: &StoredGroup, loaded: Loaded) {
         let group = stored.group;
         if let Some(index) = loaded.recovered {
-            (self.turn).tell_snapshot(group, index, SnapshotEvent::Recovered);
+            (self.turn).emit_snapshot_event(group, index, SnapshotEvent::Recovered);
         }
         self.insert(stored, loaded);
         self.with(group, |replica, turn| {
-            if let Some(wish) = replica.wish_of_lost()
+            if let Some(wish) = replica.desired_after_quarantine()
                 && replica.raft.rejoins_as().is_none()
             {
                 replica.step(turn, Input::Wish(Some(wish)));
@@ -223,7 +223,7 @@ impl<P, R> Shard<P, R> {
         let (group, node) = (stored.group, turn.config.node);
         let first = description.membership.first_candidate(group.0) == Some(node);
         // Two replicas of a group in one process must not draw the same request numbers.
-        let seed = turn.number_request() ^ (u64::from(group.0) << 32) ^ u64::from(node.get());
+        let seed = turn.next_request_number() ^ (u64::from(group.0) << 32) ^ u64::from(node.get());
         let limits = Arc::clone(&turn.limits);
         let own = Identity {
             node,
@@ -247,7 +247,7 @@ impl<P, R> Shard<P, R> {
         if !is_missing {
             replica.on_ready(turn);
         }
-        replica.touch(turn);
+        replica.mark_dirty(turn);
         self.groups.insert(group, replica);
     }
 
@@ -263,13 +263,13 @@ impl<P, R> Shard<P, R> {
         }
         self.change_memberships();
         for input in inbox {
-            self.take_in(input);
+            self.route_input(input);
         }
-        self.go_on_applying();
+        self.resume_applying();
         self.collect();
         self.turn.out.wants_turn |= self.wants_to_apply();
         self.evict_entries();
-        self.go_on_moving();
+        self.advance_move();
         self.run_steps(); // queued inputs of a group whose move was cancelled
         self.turn.out.wants_turn |= !self.turn.dirty.is_empty(); // collecting effects has caused another step
         self.turn.out.fetches = self.turn.fetches.take_due();
@@ -363,7 +363,7 @@ impl<P, R> Shard<P, R> {
                 }
             }
             ShardInput::Fetched(fetched) => {
-                self.with(fetched.group(), Replica::touch);
+                self.with(fetched.group(), Replica::mark_dirty);
                 self.turn.fetches.on_fetched(fetched);
             }
             ShardInput::TransferLeadership(group, to) => {
@@ -377,7 +377,7 @@ impl<P, R> Shard<P, R> {
                 self.with(group, |replica, turn| replica.compact_covered(turn, index));
             }
             ShardInput::Reclaimed(group, index) => self.with(group, |_, turn| {
-                turn.tell_snapshot(group, index, SnapshotEvent::LogDbCompacted);
+                turn.emit_snapshot_event(group, index, SnapshotEvent::LogDbCompacted);
             }),
             ShardInput::PeerDown(node) => self.on_peer_down(node),
         }
@@ -392,7 +392,7 @@ impl<P, R> Shard<P, R> {
         turn.spread.lock().release(node);
         for (_, replica) in groups.iter_mut() {
             if replica.raft.configuration().contains(node) {
-                replica.give_up_forwarded(turn, node);
+                replica.fail_forwarded(turn, node);
                 replica.step(turn, Input::PeerDown(node));
             }
         }
@@ -454,7 +454,7 @@ impl<P, R> Shard<P, R> {
         }
         out.apply.push(ApplyTask::GiveUp);
         self.turn.fenced = Some(error);
-        self.give_up_moving();
+        self.cancel_move();
     }
 
     /// Runs the queued steps, collects the effects of all dirty replicas, and merges their writes into one batch.
@@ -488,12 +488,12 @@ impl<P, R> Shard<P, R> {
         });
         self.in_flight = in_flight;
         batch.replies.append(&mut self.repeated);
-        self.hand_out(batch, writes.all);
+        self.submit_batch(batch, writes.all);
     }
 
     /// Submits the turn's writes. Without writes, the work in `batch` waits for the newest batch in flight instead. If there is
     /// none, that work is released at once.
-    fn hand_out(&mut self, mut batch: BatchInFlight, writes: Vec<GroupWrite>) {
+    fn submit_batch(&mut self, mut batch: BatchInFlight, writes: Vec<GroupWrite>) {
         let out = &mut self.turn.out;
         if !writes.is_empty() {
             self.turn.supervision.writers.on_batch(&writes);

@@ -77,7 +77,7 @@ impl Account {
             self.commit.0.0,
             self.commit.1.0,
             u64::from(self.leads),
-            self.question,
+            self.nonce,
             self.acknowledged.0,
         ];
         // The newest marks come first, because release 0.4.0 ignores the others.
@@ -102,7 +102,7 @@ impl Account {
         let mut next = || numbers.next().flatten();
         let founding = u32::try_from(next()?).ok();
         let commit = (Index(next()?), Term(next()?));
-        let (leads, question, acknowledged) = (next()? == 1, next()?, Index(next()?));
+        let (leads, nonce, acknowledged) = (next()? == 1, next()?, Index(next()?));
         let marks = std::iter::from_fn(|| {
             Some(Mark {
                 term: Term(next()?),
@@ -117,7 +117,7 @@ impl Account {
             lineage: Lineage { founding, marks },
             commit,
             leads,
-            question,
+            nonce,
             acknowledged,
         })
     }

@@ -32,7 +32,7 @@ pub struct Candidate {
 
 impl Candidate {
     /// Creates the candidate of a quorum recovery ([`super::extensions::recovery`]).
-    pub(super) fn without_quorum(survivors: BTreeSet<NodeId>) -> Self {
+    pub(super) fn for_recovery(survivors: BTreeSet<NodeId>) -> Self {
         Self {
             survivors: Some(survivors),
             ..Self::default()
@@ -69,7 +69,7 @@ impl Group {
     pub(super) fn may_campaign(&self) -> bool {
         self.may_lead()
             && !matches!(self.role, Role::Leader(_))
-            && !self.is_amnesiac()
+            && !self.is_uncounted()
             && !self.defers_to_rivals()
             && !self.has_stuck_disk()
             && !self.log.has_waiting_conf_change(self.applied_change)
@@ -77,7 +77,7 @@ impl Group {
     }
 
     /// Whether this replica is campaigning for a quorum recovery.
-    pub(super) fn begins_recovery(&self) -> bool {
+    pub(super) fn is_recovery_candidate(&self) -> bool {
         self.survivors().is_some() && !matches!(self.role, Role::Leader(_))
     }
 
@@ -85,7 +85,7 @@ impl Group {
     pub(super) fn may_lead(&self) -> bool {
         let is_allowed = match self.phase().rights().leads {
             Leads::Never => false,
-            Leads::AsLastResort => self.may_stand_in(),
+            Leads::AsLastResort => self.may_campaign_without_state(),
             Leads::Yes => true,
         };
         is_allowed && self.configuration.may_lead(self.node)
@@ -121,12 +121,12 @@ impl Group {
     /// Sends a pre-vote or vote request to every other voter.
     fn ask_for_votes(&mut self, transfer: bool) {
         let request = self.vote_request(transfer);
-        let ask_only = matches!(self.role, Role::PreCandidate(_));
+        let is_pre_vote = matches!(self.role, Role::PreCandidate(_));
         for peer in self.configuration.all() {
             if peer == self.node || !self.configuration.votes(peer) {
                 continue;
             }
-            if ask_only {
+            if is_pre_vote {
                 self.send_in_term(peer, self.hard_state.term.next(), Rpc::PreVote(request));
             } else {
                 // The request does not wait for the candidate's write, because the response identifies the log that it is for.
@@ -147,7 +147,7 @@ impl Group {
         }
         if self.election.is_leader_down
             && self.configuration.voters.len() <= 3
-            && !self.knows_enough(request)
+            && !self.is_log_up_to_date(request)
         {
             self.campaign(); // the only other candidate lacks entries
         }
@@ -171,16 +171,16 @@ impl Group {
             last_index,
             last_term,
         };
-        self.promise(from, response);
+        self.send_when_durable(from, response);
         if !granted {
             self.on_vote_refused(from, request);
         }
         // A candidate without pre-vote that cannot win would otherwise interrupt most of this replica's slower campaigns.
-        let is_hopeless = self.configuration.needs(self.node) && !self.knows_enough(request);
+        let is_hopeless = self.configuration.needs(self.node) && !self.is_log_up_to_date(request);
         if is_hopeless
             && self.limits.pre_vote
             && self.leader.is_none()
-            && !self.begins_recovery()
+            && !self.is_recovery_candidate()
             && !request.transfer
         {
             self.campaign();
@@ -191,14 +191,14 @@ impl Group {
     fn accepts(&self, candidate: NodeId, request: VoteRequest) -> bool {
         self.has_vote_for(request)
             && self.votes_in(candidate, request.configuration)
-            && self.knows_enough(request)
+            && self.is_log_up_to_date(request)
     }
 
     /// Whether a candidate's log is at least as up to date as this replica's: by last term, then by length (Raft §5.4.1).
     ///
     /// A joining replica compares with its barrier instead, which is a committed entry that the group has named to it. The
     /// barrier's term matters too, because a quorum recovery may have reused its index.
-    fn knows_enough(&self, request: VoteRequest) -> bool {
+    fn is_log_up_to_date(&self, request: VoteRequest) -> bool {
         let own = (self.log.last_term(), self.log.last());
         (request.last_term, request.last_index) >= self.barrier().unwrap_or(own)
     }
@@ -209,7 +209,7 @@ impl Group {
         if self.is_joining() {
             self.ask_for_barrier([candidate]);
         }
-        self.tell_commit(candidate, request.configuration);
+        self.send_commit_notice(candidate, request.configuration);
     }
 
     /// Whether this replica's vote in the current term is available to the candidate.
@@ -242,8 +242,8 @@ impl Group {
         granted: bool,
         (last_index, last_term): (Index, Term),
     ) {
-        let is_ours = (last_index, last_term) == (self.log.last(), self.log.last_term());
-        if matches!(self.role, Role::Candidate(_)) && (is_ours || !granted) {
+        let is_for_current_log = (last_index, last_term) == (self.log.last(), self.log.last_term());
+        if matches!(self.role, Role::Candidate(_)) && (is_for_current_log || !granted) {
             self.count_vote(from, granted);
         }
     }
@@ -276,7 +276,7 @@ impl Group {
     }
 
     fn count_vote(&mut self, from: NodeId, granted: bool) {
-        if self.begins_recovery() {
+        if self.is_recovery_candidate() {
             return self.count_survivor(from, granted);
         }
         if let Role::PreCandidate(candidate) | Role::Candidate(candidate) = &mut self.role {

@@ -11,7 +11,7 @@
 //!    single-server changes (Ongaro, raft-dev mailing list, 2015).
 //!
 //! A voter that is removed or demoted needs further rules, which `docs/internals/raft.md#configuration-changes` explains.
-//! Their code is in `Group::tell_commit`, `Group::votes_in`, `Group::last_agreed` (scenario `commit_behind_removal`) and
+//! Their code is in `Group::send_commit_notice`, `Group::votes_in`, `Group::pending_change_commit_limit` (scenario `commit_behind_removal`) and
 //! `Leader::is_leaving` (scenario `removed_leader_votes`).
 #![cfg_attr(
     not(test),
@@ -374,11 +374,11 @@ impl Membership {
         let address = change.addresses.get(&id);
         match self.members.get_mut(&id) {
             None => {
-                let nowhere = PeerAddress {
+                let empty_address = PeerAddress {
                     host: String::new(),
                     port: 0,
                 };
-                let address = address.cloned().unwrap_or(nowhere);
+                let address = address.cloned().unwrap_or(empty_address);
                 self.members.insert(id, Member { role, address });
             }
             Some(member) => {

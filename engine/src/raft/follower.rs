@@ -26,8 +26,8 @@ impl Group {
             return;
         }
         if self.is_joining() {
-            self.lifecycle.on_told(commit);
-            self.ask_for_state(from);
+            self.lifecycle.on_leader_commit(commit);
+            self.request_snapshot(from);
             return;
         }
         if self.log.is_contradicted((prev_index, prev_term), blocks) {
@@ -44,11 +44,11 @@ impl Group {
             return;
         }
         // Only a full log refuses entries. A busy log accepts them, because the leader would only send its window again.
-        let has_room = self.driver.log_space != Room::Full || is_without_data(blocks);
-        let blocks = if has_room { blocks } else { &[] };
+        let has_space = self.driver.log_space != Room::Full || is_without_data(blocks);
+        let blocks = if has_space { blocks } else { &[] };
         match self.log.accept(blocks) {
             Ok(None) => {}
-            Ok(Some(cut)) => self.on_cut(cut),
+            Ok(Some(cut)) => self.on_truncate(cut),
             Err(conflict) => {
                 tracing::error!(group = %self.id, %from, ?conflict, "append ignored");
                 return;
@@ -56,18 +56,18 @@ impl Group {
         }
         let last = blocks.last().map_or(prev_index, Block::last);
         let agreed = std::mem::replace(&mut self.matched, (self.hard_state.term, last));
-        let is_news = self.log.commit_to(commit.min(last));
-        if is_news && has_room && blocks.is_empty() && agreed == self.matched {
+        let has_changed = self.log.commit_to(commit.min(last));
+        if has_changed && has_space && blocks.is_empty() && agreed == self.matched {
             return; // only the commit index is new, and a leader that lacks the acknowledgement probes again
         }
-        if self.would_lose_source(last) {
+        if self.would_remove_last_state(last) {
             return; // the replica requests a snapshot at the next heartbeat
         }
-        if has_room {
+        if has_space {
             self.accept_up_to(from, last);
         } else {
             let response = AppendResponse::NoRoom { last };
-            self.promise(from, Rpc::AppendEntriesResponse(response));
+            self.send_when_durable(from, Rpc::AppendEntriesResponse(response));
         }
     }
 
@@ -82,7 +82,7 @@ impl Group {
             hint_term,
             last,
         };
-        self.promise(from, Rpc::AppendEntriesResponse(response));
+        self.send_when_durable(from, Rpc::AppendEntriesResponse(response));
     }
 
     /// Whether the blocks follow `prev_index` without a gap, in terms that never decrease and do not exceed the current term.
@@ -122,7 +122,7 @@ impl Group {
         if !self.follow(from) {
             return;
         }
-        self.lifecycle.on_told(Index::ZERO);
+        self.lifecycle.on_leader_commit(Index::ZERO);
         let end = self.trusted_end();
         self.log.commit_to(commit.min(end));
         if commit > end && !self.is_confirmed() {
@@ -136,7 +136,7 @@ impl Group {
         // durable acknowledgements from a quorum, and the quorum of each read round overlaps that one.
         self.echo(from, read_round);
         if self.log.is_state_missing() && !self.log.is_halted() {
-            self.ask_for_state(from);
+            self.request_snapshot(from);
         }
     }
 
@@ -152,7 +152,7 @@ impl Group {
         if self.limits.reads != ReadMode::Index {
             self.election.promise_elapsed = 0;
             if self.log.durable() == Index::ZERO {
-                return self.promise(leader, echo);
+                return self.send_when_durable(leader, echo);
             }
         }
         self.send(leader, echo);

@@ -60,7 +60,7 @@ impl Group {
                 "a leader's log ends in its term",
             ),
             (
-                !has_campaigned || (!self.is_joining() && self.disowned_by().is_none()),
+                !has_campaigned || (!self.is_joining() && self.uncounted_in().is_none()),
                 "only a counted member campaigns",
             ),
             (

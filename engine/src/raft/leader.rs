@@ -12,8 +12,8 @@ use bytes::Bytes;
 use litemap::LiteMap;
 
 use super::effects::{Refusal, Source};
-use super::extensions::joining::Round;
-use super::extensions::removal::Farewell;
+use super::extensions::joining::JoinRound;
+use super::extensions::removal::RemovalNotices;
 use super::message::JoinRequest;
 use super::progress::{Progress, Wanted};
 use super::quorum::{VoteResult, joint_vote};
@@ -25,7 +25,7 @@ use crate::small_queue::SmallQueue;
 use crate::types::{Index, NodeId};
 
 /// The ticks for which appends to witnesses wait for a lagging voter with data. The wait lasts at most twice as long.
-pub(super) const WITNESS_PATIENCE: u64 = 2;
+pub(super) const WITNESS_DELAY_TICKS: u64 = 2;
 
 /// The volatile state of a leader (Raft Figure 2). Each election starts with a new one.
 #[derive(Debug)]
@@ -36,11 +36,11 @@ pub struct Leader {
     /// Ticks since the election.
     pub(super) ticks: u64,
     /// The incarnations (data directory ids) that peers have presented, and that the membership has not recorded yet.
-    pub(super) met: LiteMap<NodeId, u64>,
-    /// The log's last index at the two latest multiples of [`WITNESS_PATIENCE`] ticks, the older one first.
+    pub(super) unrecorded_incarnations: LiteMap<NodeId, u64>,
+    /// The log's last index at the two latest multiples of [`WITNESS_DELAY_TICKS`] ticks, the older one first.
     pub(super) past_ends: [Index; 2],
     /// The catch-up rounds of the nodes that have asked to become voters (thesis §4.2.1).
-    pub(super) rounds: BTreeMap<NodeId, Round>,
+    pub(super) rounds: BTreeMap<NodeId, JoinRound>,
     /// The request of a wiped node whose former incarnation is being removed.
     pub(super) returning: Option<Box<JoinRequest>>,
     /// An upper bound for the index of any unapplied configuration change in the log.
@@ -50,7 +50,7 @@ pub struct Leader {
     /// The target of the leadership transfer in progress.
     pub(super) transferee: Option<NodeId>,
     /// The transferee, if it has requested the transfer as the group's preferred leader.
-    pub(super) claimant: Option<NodeId>,
+    pub(super) preferred_transferee: Option<NodeId>,
     /// The voter that was offered the leadership, and may ask for it.
     pub(super) offered: Option<NodeId>,
     /// Whether the log has a change that removes this leader's vote. The leader then appends nothing more. Otherwise:
@@ -73,13 +73,13 @@ pub struct Leader {
     /// The log's last index when heartbeats were last due.
     last_at_heartbeat: Index,
     /// The consecutive ticks for which appends have replaced heartbeats.
-    spared_ticks: u32,
+    skipped_heartbeat_ticks: u32,
     /// The index and size of each unapplied proposal.
-    room: SmallQueue<(Index, usize)>,
+    reservations: SmallQueue<(Index, usize)>,
     /// The total size of the unapplied proposals.
-    room_bytes: usize,
+    reserved_bytes: usize,
     /// The size of the last reservation, until its entry has an index.
-    room_taken: usize,
+    unassigned_bytes: usize,
 }
 
 impl Leader {
@@ -87,38 +87,38 @@ impl Leader {
     ///
     /// Any proposal fits while nothing is reserved, so one that exceeds the limit is not refused forever.
     /// An empty proposal always fits.
-    pub(super) fn take_room(
+    pub(super) fn reserve_bytes(
         &mut self,
         applied: Index,
         bytes: usize,
         limit: usize,
     ) -> Result<(), Refusal> {
-        self.give_back_room(applied);
-        if self.room_bytes > 0 && bytes > 0 && self.room_bytes + bytes > limit {
+        self.release_reservations(applied);
+        if self.reserved_bytes > 0 && bytes > 0 && self.reserved_bytes + bytes > limit {
             return Err(Refusal::Busy);
         }
-        self.room_bytes += bytes;
-        self.room_taken = bytes;
+        self.reserved_bytes += bytes;
+        self.unassigned_bytes = bytes;
         Ok(())
     }
 
     /// Releases the reservations of the proposals up to `applied`.
-    pub(super) fn give_back_room(&mut self, applied: Index) {
-        while let Some(&(_, bytes)) = self.room.front().filter(|r| r.0 <= applied) {
-            self.room.pop_front();
-            self.room_bytes -= bytes;
+    pub(super) fn release_reservations(&mut self, applied: Index) {
+        while let Some(&(_, bytes)) = self.reservations.front().filter(|r| r.0 <= applied) {
+            self.reservations.pop_front();
+            self.reserved_bytes -= bytes;
         }
     }
 
     /// Returns the total size of the unapplied proposals.
-    pub(super) fn room_bytes(&self) -> usize {
-        self.room_bytes
+    pub(super) fn reserved_bytes(&self) -> usize {
+        self.reserved_bytes
     }
 
     /// Assigns the last reservation to the entry at `index`.
-    pub(super) fn note_room(&mut self, index: Index) {
-        let bytes = std::mem::take(&mut self.room_taken);
-        self.room.push_back((index, bytes));
+    pub(super) fn assign_reservation(&mut self, index: Index) {
+        let bytes = std::mem::take(&mut self.unassigned_bytes);
+        self.reservations.push_back((index, bytes));
     }
 
     /// Schedules any missing entries for these peers.
@@ -134,10 +134,10 @@ impl Leader {
     ///
     /// Appends replace heartbeats for at most a quarter of an election timeout: an append may queue behind other data, and its
     /// response waits for a disk. Pending reads and leases always need heartbeat responses.
-    fn spares_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
+    fn skips_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
         let has_grown = std::mem::replace(&mut self.last_at_heartbeat, last) < last;
-        let ticks = std::mem::take(&mut self.spared_ticks) + limits.heartbeat_ticks;
-        let is_spared = has_grown
+        let ticks = std::mem::take(&mut self.skipped_heartbeat_ticks) + limits.heartbeat_ticks;
+        let is_skipped = has_grown
             && ticks <= limits.election_ticks / 4
             && limits.reads == ReadMode::Index
             && !self.reads.is_open()
@@ -145,15 +145,15 @@ impl Leader {
                 .peers
                 .values()
                 .all(|peer| peer.next > last && !peer.is_paused());
-        if is_spared {
-            self.spared_ticks = ticks;
+        if is_skipped {
+            self.skipped_heartbeat_ticks = ticks;
         }
-        is_spared
+        is_skipped
     }
 
     /// Frees the memory of empty queues.
     pub(super) fn shrink_queues(&mut self) {
-        self.room.shrink_to_fit();
+        self.reservations.shrink_to_fit();
         self.reads.shrink_queues();
         for (_, peer) in &mut self.peers {
             peer.shrink_queues();
@@ -171,7 +171,7 @@ impl Leader {
 impl Group {
     /// Becomes the leader after a won election, and records the term in the replica's history ([`super::extensions::lineage`]).
     pub(super) fn become_leader(&mut self) {
-        self.take_office();
+        self.start_leading();
         self.mark_term();
     }
 
@@ -179,7 +179,7 @@ impl Group {
     ///
     /// A leader commits entries of earlier terms only by committing one of its own term (Raft §5.4.2). The empty entry does that
     /// without waiting for a client (Raft §8).
-    pub(super) fn take_office(&mut self) {
+    pub(super) fn start_leading(&mut self) {
         let last = self.log.last();
         let peers = self.configuration.all().into_iter();
         let peers = peers.filter(|&id| id != self.node);
@@ -195,7 +195,7 @@ impl Group {
             peers: progress,
             reads: ReadRounds::default(),
             ticks: 0,
-            met: LiteMap::new(),
+            unrecorded_incarnations: LiteMap::new(),
             past_ends: [Index::ZERO; 2],
             rounds: BTreeMap::new(),
             returning: None,
@@ -204,7 +204,7 @@ impl Group {
             pending_conf_change: last.next(),
             survivors: None,
             transferee: None,
-            claimant: None,
+            preferred_transferee: None,
             offered: None,
             is_leaving: false,
             timeout_now_due: false,
@@ -213,16 +213,16 @@ impl Group {
             spare: None,
             heartbeat_elapsed: 0,
             last_at_heartbeat: last,
-            spared_ticks: 0,
-            room: SmallQueue::default(),
-            room_bytes: 0,
-            room_taken: 0,
+            skipped_heartbeat_ticks: 0,
+            reservations: SmallQueue::default(),
+            reserved_bytes: 0,
+            unassigned_bytes: 0,
         };
         leader.want_all(Wanted::Append);
         let term = self.hard_state.term;
         self.log.stage(term, EntryKind::Noop, Bytes::new());
         self.role = Role::Leader(Box::new(leader));
-        self.note_own_leave();
+        self.update_is_leaving();
         self.election.is_first_candidate = false;
         self.forget_hand_over();
         self.reset_election_timer();
@@ -230,7 +230,7 @@ impl Group {
     }
 
     /// Sets `is_leaving` from the pending configuration change.
-    fn note_own_leave(&mut self) {
+    fn update_is_leaving(&mut self) {
         let next = self.pending_configuration();
         let loses_vote = next.is_some_and(|(_, next)| !next.votes(self.node));
         if let Role::Leader(leader) = &mut self.role {
@@ -248,9 +248,12 @@ impl Group {
     pub(super) fn learn_kinds(&mut self, source: &mut dyn Source) {
         let is_leader = matches!(self.role, Role::Leader(_));
         let may_be_asked = self.is_leaderless_voter() && self.configuration.needs(self.node);
-        let is_told_to_go = self.lifecycle.farewell().is_some_and(Farewell::needs_kinds);
-        let stands_in = self.is_stateless() && self.may_lead();
-        let is_needed = is_leader || is_told_to_go || stands_in || may_be_asked;
+        let has_removal_notice = self
+            .lifecycle
+            .removal_notices()
+            .is_some_and(RemovalNotices::needs_kinds);
+        let stands_in = self.cannot_apply() && self.may_lead();
+        let is_needed = is_leader || has_removal_notice || stands_in || may_be_asked;
         let is_readable = self.log.unreadable() <= self.log.applied();
         if !is_needed || !is_readable || !self.log.has_unknown_kinds() {
             return;
@@ -259,7 +262,7 @@ impl Group {
             self.on_read_error(&error, self.log.applied().next());
             return;
         }
-        self.note_own_leave();
+        self.update_is_leaving();
         self.maybe_commit();
     }
 
@@ -293,18 +296,18 @@ impl Group {
             return;
         };
         leader.ticks += 1;
-        if leader.ticks.is_multiple_of(WITNESS_PATIENCE) {
+        if leader.ticks.is_multiple_of(WITNESS_DELAY_TICKS) {
             leader.past_ends = [leader.past_ends[1], self.log.last()];
             leader.want_entries(&self.configuration.witnesses);
         }
         leader.heartbeat_elapsed += 1;
         if leader.heartbeat_elapsed >= self.limits.heartbeat_ticks {
             leader.heartbeat_elapsed = 0;
-            let is_spared = leader.spares_heartbeats(self.log.last(), &self.limits);
-            if self.maybe_rest() {
+            let is_skipped = leader.skips_heartbeats(self.log.last(), &self.limits);
+            if self.maybe_quiesce() {
                 return;
             }
-            if !is_spared {
+            if !is_skipped {
                 self.send_heartbeats();
             }
         }
@@ -312,10 +315,10 @@ impl Group {
             self.maybe_commit(); // no further write or response may follow
         }
         self.prune_lineage();
-        self.admit_members();
+        self.record_incarnations();
         self.maybe_leave_joint();
         self.shrink();
-        self.give_way();
+        self.transfer_if_unable_to_apply();
     }
 
     /// Whether this leader commits with the survivors of a quorum recovery, in place of a quorum.
@@ -327,7 +330,7 @@ impl Group {
             return false;
         };
         let survivors = leader.survivors.as_ref();
-        survivors.is_some_and(|survivors| self.last_decided_alone(survivors).is_some())
+        survivors.is_some_and(|survivors| self.recovery_commit_limit(survivors).is_some())
     }
 
     /// Whether check-quorum applies. It always does while a configuration change is pending. Otherwise:

@@ -177,7 +177,7 @@ impl Group {
             (None, Standing::Lost) => Phase::Quarantined,
             (None, Standing::Joining) if rejoins => Phase::Rejoining,
             (None, Standing::Joining) => Phase::Joining,
-            _ if self.disowned_by().is_some() => Phase::Uncounted,
+            _ if self.uncounted_in().is_some() => Phase::Uncounted,
             _ if self.log.is_halted() => Phase::Halted,
             _ if self.is_in_conflict() => Phase::InConflict,
             _ if self.needs_export() => Phase::Unverified,
@@ -204,7 +204,7 @@ impl Group {
 
     /// Whether the replica is quarantined: it may have forgotten a vote or an acknowledged entry.
     pub fn is_lost(&self) -> bool {
-        self.lifecycle.lost().is_some()
+        self.lifecycle.quarantine().is_some()
     }
 
     /// Whether the group may depend on this joining replica, which is so after the first message of a leader.
@@ -212,11 +212,12 @@ impl Group {
     /// A witness may be counted as soon as it has its barrier, because it then asks to join. A later replica in its place might
     /// get no barrier.
     pub fn is_counted(&self) -> bool {
-        self.lifecycle.told().is_some() || (self.barrier_to_store().is_some() && !self.is_lost())
+        self.lifecycle.leader_commit().is_some()
+            || (self.barrier_to_store().is_some() && !self.is_lost())
     }
 
     /// Adds nodes to which a joining or quarantined replica sends its requests. A member uses only its own membership.
-    pub(crate) fn hear_of(&mut self, members: impl IntoIterator<Item = NodeId>) {
+    pub(crate) fn add_contacts(&mut self, members: impl IntoIterator<Item = NodeId>) {
         if self.is_joining() {
             self.lifecycle.add_named(members);
         }
@@ -273,7 +274,7 @@ impl Group {
     pub(crate) fn end_outcast(&mut self) {
         if self.phase() == Phase::Outcast {
             self.lifecycle.set_stop(None);
-            self.lifecycle.forget_farewell();
+            self.lifecycle.clear_removal_notices();
         }
     }
 }

@@ -259,7 +259,7 @@ impl Membership {
         }
         put_incarnations(&mut out, &self.incarnations);
         if has_formats {
-            out.put_u32_le(self.formats.risen_to);
+            out.put_u32_le(self.formats.group_format);
             put_formats(&mut out, &self.formats.known);
         }
         let encoded = self.formats.founders.write(out.freeze());
@@ -290,7 +290,7 @@ impl Membership {
         };
         let incarnations = take_incarnations(&mut bytes)?;
         if version == WITH_FORMATS {
-            formats.risen_to = bytes.try_get_u32_le().map_err(bad)?;
+            formats.group_format = bytes.try_get_u32_le().map_err(bad)?;
             formats.known = take_formats(&mut bytes)?;
         }
         if bytes.is_empty() {

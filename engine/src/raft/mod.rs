@@ -80,7 +80,7 @@ use self::extensions::barrier::Barrier;
 use self::extensions::formats::NodeFormat;
 use self::extensions::history::History;
 use self::extensions::incarnation::Identity;
-use self::extensions::quarantine::Lost;
+use self::extensions::quarantine::Quarantine;
 use self::extensions::quiescence::Quiescence;
 use self::leader::Leader;
 use self::lifecycle::Lifecycle;
@@ -100,7 +100,7 @@ use crate::traits::{Room, StoredGroup};
 use crate::types::{GroupId, HardState, Index, Moment, NodeId, Term};
 
 /// The election timeout of a group's preferred leader after a restart. It is short, but gives the peers time to start listening.
-const EARLY_TICKS: std::ops::Range<u32> = 3..6;
+const RESTART_ELECTION_TICKS: std::ops::Range<u32> = 3..6;
 
 /// A replica's role in its current term (Raft §5.1), with the state that only this role needs.
 #[derive(Debug)]
@@ -219,7 +219,10 @@ impl Group {
         let hard_state = hard_state.unwrap_or_default();
         let mut lifecycle = Lifecycle::default();
         if is_lost {
-            lifecycle.become_waiting(Barrier::new(rng.random(), None), Some(Lost::default()));
+            lifecycle.become_waiting(
+                Barrier::new(rng.random(), None),
+                Some(Quarantine::default()),
+            );
         } else if standing == Standing::Joining {
             lifecycle.become_waiting(Barrier::new(rng.random(), barrier), None);
         }
@@ -287,14 +290,14 @@ impl Group {
             has_blank_voters: false,
         };
         group.reset_election_timer();
-        let may_ask_early = limits.pre_vote
+        let may_campaign_early = limits.pre_vote
             && limits.check_quorum
             && limits.election_priority == 0
             && limits.reads == ReadMode::Index;
-        if first_candidate && hard_state.term > Term::ZERO && may_ask_early {
+        if first_candidate && hard_state.term > Term::ZERO && may_campaign_early {
             // After a restart of all nodes, this elects a leader quickly, and spreads the leaders over the nodes.
             // If only this node was down, the pre-vote fails and shows the leader that the node is back.
-            group.election.timeout = group.rng.random_range(EARLY_TICKS);
+            group.election.timeout = group.rng.random_range(RESTART_ELECTION_TICKS);
         }
         group
     }
@@ -316,7 +319,7 @@ impl Group {
             Input::ConfChange(index, change) => self.on_conf_change(index, &change),
             Input::Applied(index) => self.on_applied(index),
             Input::Compact(index) => self.on_compact(index),
-            Input::Wish(wish) => self.on_wish(wish),
+            Input::Wish(wish) => self.on_desired_membership(wish),
             Input::TransferLeadership(to) => self.on_transfer(to),
             Input::WantLeadership => self.want_leadership(),
             Input::Import(snapshot) => self.on_import(snapshot),
@@ -398,7 +401,7 @@ impl Group {
     }
 
     /// Returns the term and vote that the node keeps after it deletes the replica.
-    pub(crate) fn lasting_state(&self) -> HardState {
+    pub(crate) fn retained_hard_state(&self) -> HardState {
         HardState {
             commit: Index::ZERO,
             ..self.hard_state
@@ -473,7 +476,7 @@ impl Group {
             self.advance_join();
         }
         if let Role::Leader(leader) = &mut self.role {
-            leader.give_back_room(index);
+            leader.release_reservations(index);
         }
         if had_unknown_kinds {
             self.maybe_commit(); // applied entries hide no pending change
@@ -518,12 +521,13 @@ impl Group {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
-        let has_handed_over =
-            leader.timeout_now_sent && leader.transferee.is_some() && leader.claimant.is_none();
+        let has_transferred_leadership = leader.timeout_now_sent
+            && leader.transferee.is_some()
+            && leader.preferred_transferee.is_none();
         for reader in leader.reads.take_all() {
-            self.answer_read(reader, Err(Refusal::NoLeader));
+            self.respond_to_read(reader, Err(Refusal::NoLeader));
         }
-        if has_handed_over && !self.is_stateless() {
+        if has_transferred_leadership && !self.cannot_apply() {
             self.transferred_in = self.hard_state.term;
         }
     }
@@ -562,7 +566,7 @@ impl Group {
     }
 
     /// Sends a message once all of this group's writes up to this turn are durable (thesis §3.8).
-    fn promise(&mut self, to: NodeId, rpc: Rpc) {
+    fn send_when_durable(&mut self, to: NodeId, rpc: Rpc) {
         let envelope = self.envelope(to, self.hard_state.term, rpc);
         self.effects().send_when_durable.push(envelope);
     }
@@ -570,6 +574,6 @@ impl Group {
     /// Acknowledges that the log matches the leader's up to `last`.
     fn accept_up_to(&mut self, leader: NodeId, last: Index) {
         let response = AppendResponse::Accepted { last };
-        self.promise(leader, Rpc::AppendEntriesResponse(response));
+        self.send_when_durable(leader, Rpc::AppendEntriesResponse(response));
     }
 }

@@ -100,7 +100,7 @@ impl Group {
     /// 1. Entry 5 of term 1 is being written.
     /// 2. Entry 5 of term 2 replaces it.
     /// 3. The completion of the first write marks the second entry as durable.
-    pub(super) fn on_cut(&mut self, cut: Index) {
+    pub(super) fn on_truncate(&mut self, cut: Index) {
         for write in self.writes.pending.iter_mut() {
             write.last = write.last.min(cut.prev());
         }

@@ -63,7 +63,7 @@ pub struct Progress {
     /// An upper bound for the index of the change that added the peer.
     added_by: Index,
     /// The leader's tick at the peer's last response.
-    heard: Option<u64>,
+    last_response_tick: Option<u64>,
     /// Whether messages are reaching the peer.
     reach: Reach,
     /// The message that is scheduled for the peer.
@@ -71,7 +71,7 @@ pub struct Progress {
     /// The index that a requested snapshot must cover. The peer has lost its state, although its log may be intact.
     pub state_missing: Option<Index>,
     /// Whether the peer's disk is full. An empty append probes it after each heartbeat.
-    has_no_room: bool,
+    is_disk_full: bool,
     /// Whether the peer's last acknowledgement was for an empty log, as it is after an ignored snapshot.
     pub(super) has_declined: bool,
     /// Whether a snapshot transfer has just ended. It uses its own connection, so it may have overtaken a request for a snapshot.
@@ -143,11 +143,11 @@ impl Progress {
             state: ProgressState::Probe,
             recent_active: false,
             added_by: Index::ZERO,
-            heard: None,
+            last_response_tick: None,
             reach: Reach::Open,
             wanted: Wanted::Nothing,
             state_missing: None,
-            has_no_room: false,
+            is_disk_full: false,
             has_declined: false,
             expects_stale_request: false,
             snapshot_retry: Retry::default(),
@@ -175,7 +175,7 @@ impl Progress {
     }
 
     /// Whether the peer holds the change that added it. Until then, an earlier replica on its node may still be deleted.
-    pub(super) fn has_arrived(&self) -> bool {
+    pub(super) fn holds_own_addition(&self) -> bool {
         self.matched > Index::ZERO && self.matched >= self.added_by
     }
 
@@ -183,19 +183,22 @@ impl Progress {
     pub fn on_word(&mut self, tick: u64) {
         self.recent_active = true;
         self.reach = Reach::Open;
-        self.heard = Some(tick);
+        self.last_response_tick = Some(tick);
     }
 
     /// Excludes `ticks` of quiescence, in which no response was due, from the time since the peer's last response.
     pub fn on_rested(&mut self, ticks: u32) {
         if self.reach == Reach::Open {
-            self.heard = self.heard.map(|heard| heard + u64::from(ticks));
+            self.last_response_tick = self
+                .last_response_tick
+                .map(|last_response_tick| last_response_tick + u64::from(ticks));
         }
     }
 
     /// Whether the peer has responded at the leader's `tick` or later.
     pub fn is_heard_since(&self, tick: u64) -> bool {
-        self.heard.is_some_and(|heard| heard >= tick)
+        self.last_response_tick
+            .is_some_and(|last_response_tick| last_response_tick >= tick)
     }
 
     /// Whether a message to the peer may be lost, and the peer has not responded since.
@@ -204,7 +207,7 @@ impl Progress {
     }
 
     /// Whether the peer is cut off, and its node has not reconnected since.
-    pub(super) fn is_away(&self) -> bool {
+    pub(super) fn is_disconnected(&self) -> bool {
         self.reach == Reach::CutOff
     }
 
@@ -217,11 +220,11 @@ impl Progress {
         self.reach == Reach::Open && self.matched >= end
     }
 
-    /// Whether the peer has a usable state, and is at most `most_lag` entries behind `commit`.
-    pub fn is_near(&self, commit: Index, most_lag: u64) -> bool {
+    /// Whether the peer has a usable state, and is at most `max_lag` entries behind `commit`.
+    pub fn is_near(&self, commit: Index, max_lag: u64) -> bool {
         let has_state =
             self.state_missing.is_none() && !matches!(self.state, ProgressState::Snapshot(_));
-        has_state && self.matched > Index::ZERO && commit.0 <= self.matched.0 + most_lag
+        has_state && self.matched > Index::ZERO && commit.0 <= self.matched.0 + max_lag
     }
 
     /// Returns the index after which the peer needs the log. `None` means that it needs a snapshot that is not being sent yet.
@@ -246,7 +249,7 @@ impl Progress {
 
     /// Whether the peer may be sent entries. An empty append is not subject to this limit.
     pub fn takes_entries(&self, window: Window) -> bool {
-        !self.has_no_room && !self.is_full(window)
+        !self.is_disk_full && !self.is_full(window)
     }
 
     /// Whether the window is full.
@@ -264,7 +267,7 @@ impl Progress {
     pub fn on_sent(&mut self, last: Option<Index>, bytes: usize, commit: Index, window: Window) {
         self.sent_commit = commit;
         match self.state {
-            ProgressState::Probe => self.paused |= last.is_some() || self.has_no_room,
+            ProgressState::Probe => self.paused |= last.is_some() || self.is_disk_full,
             ProgressState::Replicate => {
                 if let Some(last) = last {
                     self.next = last.next();
@@ -304,28 +307,28 @@ impl Progress {
 
     /// Handles an acknowledgement up to `last`. `first` is the leader's first index. Returns whether the progress has changed.
     pub fn on_accepted(&mut self, last: Index, first: Index) -> bool {
-        let is_news = last > self.matched;
-        self.has_no_room = false;
+        let has_changed = last > self.matched;
+        self.is_disk_full = false;
         self.has_declined = false;
         self.expects_stale_request = false;
-        if is_news {
+        if has_changed {
             self.matched = last;
             self.next = self.next.max(last.next());
             self.paused = false;
         }
         match self.state {
-            ProgressState::Probe if is_news || self.matched == last => self.become_replicate(),
-            ProgressState::Snapshot(_) if is_news && self.matched.next() >= first => {
+            ProgressState::Probe if has_changed || self.matched == last => self.become_replicate(),
+            ProgressState::Snapshot(_) if has_changed && self.matched.next() >= first => {
                 // The peer can continue from the leader's log, with or without the snapshot.
                 self.become_replicate();
             }
-            ProgressState::Replicate if is_news => {
+            ProgressState::Replicate if has_changed => {
                 while self.inflight.front().is_some_and(|part| part.0 <= last) {
                     self.free_first();
                 }
             }
             ProgressState::Probe | ProgressState::Snapshot(_) | ProgressState::Replicate => {
-                return is_news;
+                return has_changed;
             }
         }
         true
@@ -336,12 +339,12 @@ impl Progress {
         if matches!(self.state, ProgressState::Snapshot(_)) {
             return false;
         }
-        let is_news = last > self.matched;
+        let has_changed = last > self.matched;
         self.matched = self.matched.max(last);
         self.become_probe();
-        self.has_no_room = true;
+        self.is_disk_full = true;
         self.paused = true;
-        is_news
+        has_changed
     }
 
     /// Handles the rejection of the append after `prev`, and lowers `next` (Raft §5.3). The logs may match up to `hint`.

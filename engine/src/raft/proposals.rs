@@ -24,7 +24,7 @@ impl Group {
     pub(super) fn on_propose(&mut self, request: u64, payload: Bytes) {
         if matches!(self.role, Role::Leader(_)) {
             let appended = self.append_proposal(EntryKind::Normal, payload);
-            self.tell_outcome(request, appended);
+            self.report_outcome(request, appended);
             return;
         }
         let Some(leader) = self.leader.filter(|_| !self.election.is_leader_down) else {
@@ -32,7 +32,7 @@ impl Group {
             return;
         };
         let bytes = payload.len() + FORWARDED_BYTES;
-        let most = self.limits.append_bytes;
+        let max_bytes = self.limits.append_bytes;
         let effects = self.effects.as_mut();
         if let Some(last) = effects.and_then(|all| all.send.last_mut())
             && let Message::Propose {
@@ -41,7 +41,7 @@ impl Group {
             } = &mut last.message
             && last.to == leader
             && *first_request + payloads.len() as u64 == request
-            && self.forwarded_bytes + bytes <= most
+            && self.forwarded_bytes + bytes <= max_bytes
         {
             payloads.push(payload);
             self.forwarded_bytes += bytes;
@@ -63,7 +63,7 @@ impl Group {
     pub(super) fn on_propose_conf_change(&mut self, request: u64, change: ConfChange) {
         if matches!(self.role, Role::Leader(_)) {
             let appended = self.append_conf_change(&change);
-            self.tell_outcome(request, appended);
+            self.report_outcome(request, appended);
         } else if let Some(leader) = self.leader.filter(|_| !self.election.is_leader_down) {
             self.forward_conf_change(leader, request, change);
         } else {
@@ -77,7 +77,7 @@ impl Group {
         self.send(to, Rpc::ProposeConfChange { request, change });
     }
 
-    fn tell_outcome(&mut self, request: u64, appended: Result<Index, Refusal>) {
+    fn report_outcome(&mut self, request: u64, appended: Result<Index, Refusal>) {
         let term = self.hard_state.term;
         match appended {
             Ok(index) => self.effects().proposals.push(ProposalOutcome::Appended {
@@ -98,7 +98,7 @@ impl Group {
     ) {
         let append = |payload| self.append_proposal(EntryKind::Normal, payload);
         let outcomes: Vec<_> = payloads.into_iter().map(append).collect();
-        self.answer_forwarded(from, first_request, &outcomes);
+        self.respond_to_forwarded(from, first_request, &outcomes);
     }
 
     /// Refuses `count` forwarded proposals, for example because this node is overloaded.
@@ -110,34 +110,35 @@ impl Group {
         reason: Refusal,
     ) {
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        self.answer_proposals(from, first_request, count, Err(reason));
+        self.send_propose_response(from, first_request, count, Err(reason));
     }
 
     /// Returns the total size of the unapplied proposals in a leader's log, or 0 on any other replica.
     pub fn uncommitted_bytes(&self) -> usize {
         match &self.role {
-            Role::Leader(leader) => leader.room_bytes(),
+            Role::Leader(leader) => leader.reserved_bytes(),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => 0,
         }
     }
 
     /// Sends one response for each run of consecutive entries or equal refusals.
-    fn answer_forwarded(
+    fn respond_to_forwarded(
         &mut self,
         from: NodeId,
         first_request: u64,
         outcomes: &[Result<Index, Refusal>],
     ) {
-        let goes_on = |one: &Result<Index, Refusal>, next: &Result<Index, Refusal>| match one {
+        let continues_run = |one: &Result<Index, Refusal>, next: &Result<Index, Refusal>| match one
+        {
             Ok(index) => *next == Ok(index.next()),
             Err(_) => one == next,
         };
         let mut first_request = Some(first_request);
-        for run in outcomes.chunk_by(goes_on) {
+        for run in outcomes.chunk_by(continues_run) {
             let (Some(first), Ok(count)) = (first_request, u32::try_from(run.len())) else {
                 return; // only a faulty peer overflows the request number
             };
-            self.answer_proposals(from, first, count, run[0]);
+            self.send_propose_response(from, first, count, run[0]);
             first_request = first.checked_add(u64::from(count));
         }
     }
@@ -158,10 +159,10 @@ impl Group {
             *expected = self.membership.index.min(*expected);
         }
         let outcome = self.append_conf_change(&change);
-        self.answer_proposals(from, request, 1, outcome);
+        self.send_propose_response(from, request, 1, outcome);
     }
 
-    fn answer_proposals(
+    fn send_propose_response(
         &mut self,
         to: NodeId,
         first_request: u64,
@@ -194,7 +195,7 @@ impl Group {
             return;
         }
         if let Ok(index) = outcome {
-            self.lifecycle.on_told(index); // a joining replica records how far the leader's log has come
+            self.lifecycle.on_leader_commit(index); // a joining replica records how far the leader's log has come
         }
         for i in 0..u64::from(count) {
             let Some(request) = first_request.checked_add(i) else {
@@ -245,13 +246,13 @@ impl Group {
         if self.log.has_unknown_kinds() {
             return Err(Refusal::NoLeader); // an unscanned entry may remove this leader
         }
-        leader.take_room(
+        leader.reserve_bytes(
             self.log.applied(),
             payload.len(),
             self.limits.uncommitted_bytes,
         )?;
         let index = self.log.stage(self.hard_state.term, kind, payload);
-        leader.note_room(index);
+        leader.assign_reservation(index);
         leader.want_all(Wanted::Append);
         Ok(index)
     }

@@ -57,8 +57,8 @@ pub fn blocking_index(
     stays: impl Fn(NodeId) -> bool,
     matched: impl Fn(NodeId) -> Index,
 ) -> Index {
-    let stayers = voters.iter().copied().filter(|&id| stays(id));
-    let mut indexes: Vec<Index> = stayers.map(matched).collect();
+    let remaining = voters.iter().copied().filter(|&id| stays(id));
+    let mut indexes: Vec<Index> = remaining.map(matched).collect();
     indexes.sort_unstable();
     let count = voters.len().div_ceil(2);
     let at = indexes.len().checked_sub(count);

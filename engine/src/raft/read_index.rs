@@ -166,7 +166,7 @@ impl ReadRounds {
     }
 
     /// Discards a peer's echo, so that the group quiesces only after a new one.
-    pub(super) fn forget_echo(&mut self, id: NodeId) {
+    pub(super) fn clear_echo(&mut self, id: NodeId) {
         self.echoed.remove(&id);
     }
 
@@ -231,11 +231,11 @@ impl Group {
     pub(super) fn on_forwarded_read(&mut self, from: NodeId, request: u64, term: Term) {
         let reader = Reader { from, request };
         if matches!(self.role, Role::Leader(_)) {
-            let is_answered = self.hard_state.term == term
+            let is_confirmed = self.hard_state.term == term
                 && self.are_quorum_with(from)
                 && self.has_committed_in_term();
-            if is_answered {
-                self.answer_read(reader, Ok(self.log.commit()));
+            if is_confirmed {
+                self.respond_to_read(reader, Ok(self.log.commit()));
             } else {
                 self.read_at_leader(reader);
             }
@@ -252,14 +252,14 @@ impl Group {
 
     /// Whether this replica and `other` form a quorum.
     fn are_quorum_with(&self, other: NodeId) -> bool {
-        let speaks = |id| Index(u64::from(id == self.node || id == other));
-        joint_index(self.configuration.halves(), speaks) == Some(Index(1))
+        let is_in_pair = |id| Index(u64::from(id == self.node || id == other));
+        joint_index(self.configuration.halves(), is_in_pair) == Some(Index(1))
     }
 
     /// Confirms a read at once under a lease, or else queues it for a round.
     pub(super) fn read_at_leader(&mut self, reader: Reader) {
         if self.has_lease() && self.has_committed_in_term() {
-            self.answer_read(reader, Ok(self.log.commit()));
+            self.respond_to_read(reader, Ok(self.log.commit()));
         } else if let Role::Leader(leader) = &mut self.role {
             leader.reads.push(reader);
             self.advance_reads();
@@ -317,13 +317,13 @@ impl Group {
                 return;
             };
             for reader in readers {
-                self.answer_read(reader, Ok(index));
+                self.respond_to_read(reader, Ok(index));
             }
         }
     }
 
     /// Delivers a read index or a refusal: as an effect for a local client, and as a message for a peer.
-    pub(super) fn answer_read(&mut self, reader: Reader, index: Result<Index, Refusal>) {
+    pub(super) fn respond_to_read(&mut self, reader: Reader, index: Result<Index, Refusal>) {
         let Reader { from, request } = reader;
         if from == self.node {
             self.effects().reads.push(ReadOutcome { request, index });

@@ -20,7 +20,7 @@ pub(super) const PROMOTION_LAG: u64 = 1000;
 
 impl Group {
     /// Whether this replica leads, and may append a configuration change now.
-    pub(super) fn may_change(&self) -> bool {
+    pub(super) fn may_append_conf_change(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
@@ -31,7 +31,7 @@ impl Group {
     }
 
     /// Appends a change on the leader's own initiative. A refusal is only logged, because the caller tries again later.
-    pub(super) fn log_change(&mut self, change: &ConfChange) {
+    pub(super) fn try_append_conf_change(&mut self, change: &ConfChange) {
         if let Err(reason) = self.append_conf_change(change) {
             tracing::debug!(group = %self.id, %reason, "a change is logged later");
         }
@@ -40,7 +40,7 @@ impl Group {
     /// Appends a configuration change, or an empty command if the change is not allowed now.
     /// The proposer learns the outcome on any replica from the entry at the returned index.
     pub(super) fn append_conf_change(&mut self, change: &ConfChange) -> Result<Index, Refusal> {
-        if let Some(reason) = self.why_not(change) {
+        if let Some(reason) = self.change_refusal(change) {
             tracing::debug!(group = %self.id, ?change, reason, "configuration change refused");
             return self.append_proposal(EntryKind::Normal, Bytes::new());
         }
@@ -58,7 +58,7 @@ impl Group {
     /// Returns the reason why the leader must not append this change now, if there is one.
     ///
     /// Only one change may be pending at a time (thesis §4.1). It must also apply to the membership, and keep a quorum available.
-    fn why_not(&self, change: &ConfChange) -> Option<&'static str> {
+    fn change_refusal(&self, change: &ConfChange) -> Option<&'static str> {
         let Role::Leader(leader) = &self.role else {
             return None;
         };
@@ -69,7 +69,7 @@ impl Group {
         if leader.pending_conf_change > self.log.applied() {
             return Some("an earlier change may not be applied yet");
         }
-        if leader.survivors.is_some() && self.next_shrinking().as_ref() != Some(change) {
+        if leader.survivors.is_some() && self.next_recovery_change().as_ref() != Some(change) {
             return Some("the group is being shrunk to its survivors");
         }
         match (self.configuration.is_joint(), change.changes.is_empty()) {
@@ -100,22 +100,24 @@ impl Group {
                 "a witness has to be out of the group before it comes back with data, and the other way round",
             );
         }
-        let is_stranger = |change: &Change| match change {
+        let removes_non_member = |change: &Change| match change {
             Change::Remove(id) => !self.membership.members.contains_key(id),
             _ => false,
         };
-        if !change.changes.is_empty() && change.changes.iter().all(is_stranger) {
+        if !change.changes.is_empty() && change.changes.iter().all(removes_non_member) {
             return Some("who is to be removed is no member");
         }
         if leader.survivors.is_some() {
             return None;
         }
         let next = next.configuration();
-        if !self.keeps_barriers_in_reach(&next) {
+        if !self.can_issue_barriers_for(&next) {
             return Some("a quorum would need voters that may lack both the log and a barrier");
         }
-        (self.limits.check_quorum && !change.changes.is_empty() && !self.can_go_on_with(&next))
-            .then_some("too few of those who would vote then are reachable and up to date")
+        (self.limits.check_quorum
+            && !change.changes.is_empty()
+            && !self.has_available_quorum(&next))
+        .then_some("too few of those who would vote then are reachable and up to date")
     }
 
     /// Whether a learner is unreachable, or too far behind to be promoted (thesis §4.2.1). Without this check:
@@ -140,12 +142,12 @@ impl Group {
     ///
     /// 1. One of three voters is dead, and a live one is removed.
     /// 2. The quorum now needs the dead voter, so not even a change that undoes the removal can commit.
-    fn can_go_on_with(&self, next: &Configuration) -> bool {
+    fn has_available_quorum(&self, next: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return true;
         };
         let since = (leader.ticks).saturating_sub(u64::from(self.limits.election_ticks));
-        let is_there = |id: NodeId| match (leader.peers.get(&id), leader.rounds.get(&id)) {
+        let is_available = |id: NodeId| match (leader.peers.get(&id), leader.rounds.get(&id)) {
             _ if id == self.node => true,
             (Some(peer), _) => {
                 let holds_log =
@@ -155,9 +157,9 @@ impl Group {
             (None, Some(round)) => round.tick >= since, // the node has asked to join
             (None, None) => false,
         };
-        let is_there = |id| Some(is_there(id));
+        let is_available = |id| Some(is_available(id));
         next.halves() == self.configuration.halves()
-            || joint_vote(next.halves(), is_there) == VoteResult::Won
+            || joint_vote(next.halves(), is_available) == VoteResult::Won
     }
 
     /// Returns the index of the first unapplied change in the log, and the configuration after it.
@@ -210,7 +212,9 @@ impl Group {
         };
         let all = self.configuration.all();
         leader.peers.retain(|id, _| all.contains(id));
-        leader.met.retain(|id, _| all.contains(id));
+        leader
+            .unrecorded_incarnations
+            .retain(|id, _| all.contains(id));
         leader.rounds.retain(|id, _| all.contains(id));
         let is_lost =
             |id: &NodeId| (leader.survivors.as_ref()).is_some_and(|left| !left.contains(id));
@@ -227,7 +231,7 @@ impl Group {
         }
         leader.want_all(Wanted::Entries);
         let preferred = self.membership.first_candidate(self.id.0);
-        let is_claimed = leader.claimant.is_some();
+        let is_claimed = leader.preferred_transferee.is_some();
         (leader.transferee)
             .take_if(|to| !self.configuration.votes(*to) || (is_claimed && preferred != Some(*to)));
         self.maybe_commit();
@@ -243,7 +247,7 @@ impl Group {
             let next = self
                 .membership
                 .changed(&ConfChange::default(), self.log.last());
-            next.is_ok_and(|next| self.keeps_barriers_in_reach(&next.configuration()))
+            next.is_ok_and(|next| self.can_issue_barriers_for(&next.configuration()))
         };
         if self.configuration.auto_leave
             && self.log.applied() >= leader.pending_conf_change

@@ -118,19 +118,19 @@ impl Group {
             }
         };
         let survivors = leader.survivors.as_ref();
-        let alone = survivors.and_then(|survivors| self.last_decided_alone(survivors));
-        let (held, agreed) = if let Some(last) = alone {
+        let alone = survivors.and_then(|survivors| self.recovery_commit_limit(survivors));
+        let (held, commit_limit) = if let Some(last) = alone {
             let peers = leader.peers.values().map(|peer| peer.matched);
             (peers.fold(last.min(durable), Index::min), last) // a quorum recovery needs all survivors
         } else if let Some(index) = joint_index(self.configuration.halves(), matched) {
-            (index, self.last_agreed(&matched))
+            (index, self.pending_change_commit_limit(&matched))
         } else {
             return false;
         };
         // An entry of this term on a quorum makes all earlier ones safe, even while a pending change delays its own commit.
         let is_own = self.log.term(held) == Some(self.hard_state.term);
         let is_decided = alone == Some(held); // all survivors have the entry, so its term does not matter
-        if !(is_own || is_decided) || !self.log.commit_to(held.min(agreed)) {
+        if !(is_own || is_decided) || !self.log.commit_to(held.min(commit_limit)) {
             return false;
         }
         let urgent = self.urgent_commit();
@@ -177,7 +177,7 @@ impl Group {
     /// 3. L fails, and X elects Y, which lacks the second entry.
     ///
     /// A new member need not hold anything, because it is sent nothing before the change is applied.
-    fn last_agreed(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
+    fn pending_change_commit_limit(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
         let end = self.log.last();
         if self.log.has_unknown_kinds() {
             return self.log.commit();
@@ -219,10 +219,10 @@ impl Group {
         matched: &impl Fn(NodeId) -> Index,
     ) -> bool {
         let all = next.all();
-        let mut heirs = all.iter().filter(|&&id| next.may_lead(id));
+        let mut successors = all.iter().filter(|&&id| next.may_lead(id));
         index <= self.log.commit()
             || self.configuration.witnesses.is_empty() // every quorum has data then
-            || heirs.any(|&id| matched(id) >= index)
+            || successors.any(|&id| matched(id) >= index)
     }
 
     /// Whether an entry of the current term is committed. The commit index then covers all commits of earlier leaders (Raft §8).
@@ -288,23 +288,26 @@ impl Group {
         if self.log.has_unknown_kinds() {
             return self.log.commit(); // a change may be pending
         }
-        let held_by_heir = |configuration: &Configuration| {
+        let held_by_successor = |configuration: &Configuration| {
             let peers = leader.peers.iter();
-            let heirs = peers.filter(|(id, _)| configuration.may_lead(**id));
-            let best = heirs.map(|(_, peer)| peer.matched).max();
+            let successors = peers.filter(|(id, _)| configuration.may_lead(**id));
+            let best = successors.map(|(_, peer)| peer.matched).max();
             best.unwrap_or_default()
         };
         let next = self.pending_configuration();
         let configurations = next.iter().map(|(_, next)| next);
         let configurations = configurations.chain([&*self.configuration]);
-        let without_us = configurations.filter(|it| !it.votes(self.node));
-        let end = without_us.map(held_by_heir).min().unwrap_or_else(|| {
-            let heirs = leader.peers.iter().filter(|(id, peer)| {
-                self.configuration.may_lead(**id) && peer.keeps_up(leader.past_ends[0])
+        let without_own_vote = configurations.filter(|it| !it.votes(self.node));
+        let end = without_own_vote
+            .map(held_by_successor)
+            .min()
+            .unwrap_or_else(|| {
+                let successors = leader.peers.iter().filter(|(id, peer)| {
+                    self.configuration.may_lead(**id) && peer.keeps_up(leader.past_ends[0])
+                });
+                let least = successors.map(|(_, peer)| peer.matched).min();
+                least.unwrap_or(self.log.last())
             });
-            let least = heirs.map(|(_, peer)| peer.matched).min();
-            least.unwrap_or(self.log.last())
-        });
         end.min(self.log.durable())
     }
 
@@ -328,12 +331,12 @@ impl Group {
             return self.send_snapshot(to, peer, source);
         };
         let mut blocks = Vec::new();
-        let mut are_coming = false;
+        let mut is_read_pending = false;
         if peer.next <= last && peer.takes_entries(self.limits.window) {
             let bytes = self.limits.append_bytes;
             match self.log.blocks(peer.next, last, bytes, source) {
                 Ok(found) => {
-                    are_coming = found.is_empty();
+                    is_read_pending = found.is_empty();
                     blocks = found;
                 }
                 Err(error) => {
@@ -343,7 +346,7 @@ impl Group {
                 }
             }
         }
-        if are_coming {
+        if is_read_pending {
             peer.want(Wanted::Entries);
         }
         if blocks.is_empty() && wanted < Wanted::Append {

@@ -74,13 +74,13 @@ impl Group {
     /// Returns the term and vote that the node keeps after it deletes the replica.
     #[doc(hidden)]
     pub fn state_to_keep(&self) -> HardState {
-        self.lasting_state()
+        self.retained_hard_state()
     }
 
     /// Returns the index of a peer's configuration that records another incarnation (data directory) of this node as the member.
     #[doc(hidden)]
     pub fn told_uncounted(&self) -> Option<Index> {
-        self.disowned_by().map(|told| told.index)
+        self.uncounted_in().map(|reported| reported.index)
     }
 
     /// Whether the replica has found a peer with a conflicting history.
@@ -98,8 +98,14 @@ impl Group {
     /// Returns the index of the configuration that has reportedly removed this replica, and the number of members that reported it.
     #[doc(hidden)]
     pub fn believed_removal(&self) -> Option<(Index, usize)> {
-        let farewell = self.lifecycle.farewell().filter(|it| it.has_begun())?;
-        Some((farewell.newest().index, farewell.told.len()))
+        let removal_notices = self
+            .lifecycle
+            .removal_notices()
+            .filter(|it| it.has_begun())?;
+        Some((
+            removal_notices.newest().index,
+            removal_notices.reported.len(),
+        ))
     }
 
     /// Whether the shard has stopped the replica for its export. Its whole log then counts as committed.

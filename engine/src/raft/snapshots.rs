@@ -95,7 +95,7 @@ impl Group {
 
     /// Requests a snapshot from the leader.
     /// A joining replica obtains its barrier first, and uses index zero to show that it has no log.
-    pub(super) fn ask_for_state(&mut self, leader: NodeId) {
+    pub(super) fn request_snapshot(&mut self, leader: NodeId) {
         let missing = |from| Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from });
         let Some(barrier) = self.lifecycle.barrier() else {
             return self.send(leader, missing(self.log.state_floor().max(Index(1))));
@@ -127,7 +127,7 @@ impl Group {
             barrier.declined = barrier
                 .declined
                 .max(barrier.entry.map(|_| (term, snapshot.index)));
-            return self.ask_for_state(from);
+            return self.request_snapshot(from);
         }
         self.install(snapshot);
         let last = self.log.commit();

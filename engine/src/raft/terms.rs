@@ -47,7 +47,7 @@ impl Group {
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
         let nonces = Nonces {
             history: has_incarnations.then(|| self.history.nonce()),
-            barrier: self.lifecycle.barrier().map(|barrier| barrier.question),
+            barrier: self.lifecycle.barrier().map(|barrier| barrier.nonce),
         };
         let Incoming { sender, rpc } = messages::decode(envelope, nonces);
         if has_incarnations {
@@ -64,7 +64,7 @@ impl Group {
             return self.on_barrier_response(term, index);
         }
         if self.is_lost() {
-            return self.on_message_while_lost(sender, rpc);
+            return self.on_message_in_quarantine(sender, rpc);
         }
         // A new replica learns of its group from the requests of non-members. A response always comes from a member.
         if rpc.is_response() && !self.configuration.contains(from) {
@@ -79,7 +79,7 @@ impl Group {
             tracing::debug!(group = %self.id, %from, "message with a malformed address");
             return;
         }
-        if !self.configuration.contains(from) && self.refuses_stranger(from, term, &rpc) {
+        if !self.configuration.contains(from) && self.refuses_non_member(from, term, &rpc) {
             return;
         }
         if self.takes_recovery_pre_vote(from, term, &rpc) {
@@ -124,7 +124,7 @@ impl Group {
                 self.on_forwarded_conf_change(from, request, *change);
             }
             Rpc::TransferLeadership { to } => self.on_transfer(to),
-            Rpc::LeadershipRequest | Rpc::LeadershipOffer => self.on_want_leadership(from),
+            Rpc::LeadershipRequest | Rpc::LeadershipOffer => self.on_leadership_request(from),
             Rpc::MembershipRequest | Rpc::WakeUp => self.on_membership_request(from),
             Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report)
@@ -168,7 +168,7 @@ impl Group {
             Rpc::Heartbeat { commit, read_round } => {
                 self.on_heartbeat(from, commit, read_round);
             }
-            Rpc::Quiesce { commit, ticks } => self.on_rest(from, commit, ticks),
+            Rpc::Quiesce { commit, ticks } => self.on_quiesce(from, commit, ticks),
             Rpc::AppendEntriesResponse(response) => self.on_append_response(from, response),
             Rpc::HeartbeatResponse { read_round } => {
                 self.on_heartbeat_response(from, read_round);
@@ -221,7 +221,7 @@ impl Group {
     fn on_old_term(&mut self, from: NodeId, rpc: &Rpc) {
         match rpc {
             Rpc::AppendEntries { .. } | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => {
-                self.promise(from, Rpc::StaleTerm);
+                self.send_when_durable(from, Rpc::StaleTerm);
             }
             Rpc::PreVote(_) => self.send(from, Rpc::PreVoteResponse { granted: false }),
             // Without this refusal, two candidates could campaign alternately forever, with one always a few terms behind.
@@ -263,7 +263,7 @@ const LEADERLESS_TIMEOUTS: u32 = 2;
 
 impl Group {
     /// Filters a non-member's message, and returns whether it is dropped. A forwarded proposal gets a refusal.
-    pub(super) fn refuses_stranger(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
+    pub(super) fn refuses_non_member(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
         let may_be_member = self.leader == Some(from) || self.may_lack_members();
         let is_left_out = epoch(term) < epoch(self.term());
         match rpc {

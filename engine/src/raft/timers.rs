@@ -37,22 +37,22 @@ impl Group {
             (self.election.promise_elapsed + 1).min(self.limits.election_ticks);
         self.tick_checks();
         self.tick_conflict();
-        self.pursue();
-        self.tell_format();
+        self.tick_membership_goal();
+        self.announce_format();
         if self.quiescence.remaining_ticks > 0 {
             self.quiescence.remaining_ticks -= 1;
             return;
         }
         match self.role {
             Role::Leader(_) => self.on_leader_tick(),
-            _ if self.begins_recovery() => self.tick_recovery(),
+            _ if self.is_recovery_candidate() => self.tick_recovery(),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
                 self.election.elapsed = self.election.elapsed.saturating_add(1);
                 if self.election.elapsed >= self.election.timeout {
                     self.on_election_timeout();
                 }
                 self.election.leaderless_ticks = self.election.leaderless_ticks.saturating_add(1);
-                self.maybe_ask();
+                self.maybe_request_membership();
             }
         }
     }
@@ -106,11 +106,11 @@ impl Group {
             leader.want_entries(&self.configuration.witnesses);
         } else if self.leader == Some(node) && self.limits.reads == ReadMode::Index {
             self.election.is_leader_down = true;
-            let grace = self.grace_after(node);
+            let delay = self.failover_delay_ticks(node);
             self.election.timeout = self
                 .election
                 .timeout
-                .min(self.election.elapsed.saturating_add(grace));
+                .min(self.election.elapsed.saturating_add(delay));
         }
     }
 
@@ -118,23 +118,23 @@ impl Group {
     ///
     /// The voters campaign one after another, in an order that depends on the group id. Two simultaneous candidates could split
     /// the vote, and would then wait for a whole election timeout.
-    pub(super) fn grace_after(&self, leader: NodeId) -> u32 {
+    pub(super) fn failover_delay_ticks(&self, leader: NodeId) -> u32 {
         let voters = self.configuration.voters.iter().copied();
-        let mut heirs: Vec<NodeId> = voters
+        let mut successors: Vec<NodeId> = voters
             .filter(|&id| id != leader && self.configuration.may_lead(id))
             .collect();
         // The remainder of this division has chosen the preferred leader.
-        let turn = self.id.0 as usize / (heirs.len() + 1);
-        let first = turn.checked_rem(heirs.len()).unwrap_or(0);
-        heirs.rotate_left(first);
-        let ahead = heirs.iter().take_while(|&&id| id != self.node);
+        let turn = self.id.0 as usize / (successors.len() + 1);
+        let first = turn.checked_rem(successors.len()).unwrap_or(0);
+        successors.rotate_left(first);
+        let ahead = successors.iter().take_while(|&&id| id != self.node);
         let step = (self.limits.election_ticks / 3).max(1);
         1 + ahead.map(|_| step).sum::<u32>()
             + self.limits.election_priority * self.limits.election_ticks
     }
 
     /// Whether this is a follower with recent leader contact, on which the next `ticks` ticks would only advance counters.
-    pub(crate) fn only_counts(&self, ticks: u32) -> bool {
+    pub(crate) fn can_skip_ticks(&self, ticks: u32) -> bool {
         matches!(self.role, Role::Follower)
             && self.leader.is_some()
             && self.quiescence.remaining_ticks == 0
@@ -143,6 +143,6 @@ impl Group {
             && self.election.elapsed.saturating_add(ticks) < self.election.timeout
             && self.lifecycle.is_settled()
             && self.is_confirmed()
-            && !self.has_news_of_format()
+            && !self.must_announce_format()
     }
 }

@@ -31,7 +31,7 @@ impl Group {
                 if leader.transferee.replace(to) == Some(to) {
                     return; // this transfer is already in progress
                 }
-                leader.claimant = None;
+                leader.preferred_transferee = None;
                 self.election.elapsed = 0;
                 if peer.matched == last {
                     leader.timeout_now_due = true;
@@ -69,16 +69,19 @@ impl Group {
 
     /// Returns the best successor and its match index: the most up-to-date peer that may lead and passes the filter.
     /// `turn` breaks ties.
-    pub(super) fn heir(
+    pub(super) fn best_transferee(
         &self,
         turn: u64,
-        is_asked: impl Fn(&super::Progress) -> bool,
+        is_eligible: impl Fn(&super::Progress) -> bool,
     ) -> Option<(NodeId, Index)> {
-        let heirs = self.progress();
-        let heirs = heirs.filter(|(id, peer)| self.configuration.may_lead(*id) && is_asked(peer));
-        let mut heirs: Vec<_> = heirs.map(|(id, peer)| (id, peer.matched)).collect();
-        let steps = usize::try_from(turn).ok()?.checked_rem(heirs.len())?;
-        heirs.rotate_right(steps);
-        heirs.into_iter().max_by_key(|heir| heir.1)
+        let successors = self.progress();
+        let successors =
+            successors.filter(|(id, peer)| self.configuration.may_lead(*id) && is_eligible(peer));
+        let mut successors: Vec<_> = successors.map(|(id, peer)| (id, peer.matched)).collect();
+        let steps = usize::try_from(turn).ok()?.checked_rem(successors.len())?;
+        successors.rotate_right(steps);
+        successors
+            .into_iter()
+            .max_by_key(|best_transferee| best_transferee.1)
     }
 }

@@ -27,7 +27,7 @@ pub(super) struct Clocks {
     /// Pending updates of `awake`, in order. `None` removes the group. Applying them together overlaps their CPU cache misses.
     changes: Vec<(GroupId, Option<bool>)>,
     /// The timers of quiesced replicas. A timer stays when its replica wakes early, and is reused for the next quiescence.
-    rests: BTreeSet<(u64, GroupId)>,
+    timers: BTreeSet<(u64, GroupId)>,
     /// Peers that have connected, each with the tick in which the leaders here that consider it absent wake.
     connected: Vec<(u64, NodeId)>,
 }
@@ -40,7 +40,7 @@ pub(super) struct Clock {
     /// The last tick that the core has received, if the replica is lazy.
     lazy_at: Option<u64>,
     /// The tick in which quiescence ends, or 0 if the replica is not quiesced.
-    rests_until: u64,
+    quiesced_until: u64,
     /// The tick in which the replica's timer fires, or 0 if it has none.
     timer: u64,
     /// Whether to skip the next tick. A replica that has moved here may have had a tick on its former shard a moment ago. Two
@@ -88,9 +88,9 @@ impl Clocks {
     }
 
     /// Takes the timers that are due by `tick`.
-    fn take_rested(&mut self, tick: u64) -> BTreeSet<(u64, GroupId)> {
-        let later = self.rests.split_off(&(tick + 1, GroupId(0)));
-        std::mem::replace(&mut self.rests, later)
+    fn take_due_timers(&mut self, tick: u64) -> BTreeSet<(u64, GroupId)> {
+        let later = self.timers.split_off(&(tick + 1, GroupId(0)));
+        std::mem::replace(&mut self.timers, later)
     }
 }
 
@@ -98,20 +98,20 @@ impl<P, R> Replica<P, R> {
     /// Whether a request or a retry is pending. The replica then needs ticks for its timeouts.
     fn is_awaited(&self) -> bool {
         !(self.proposals.is_empty()
-            && self.questions.is_empty()
+            && self.read_requests.is_empty()
             && self.unserved.is_empty()
             && self.arrived.is_empty())
-            || self.is_changing(|it| it.is_awaited() || it.failures.wait_ticks > 0)
+            || self.has_transition(|it| it.is_awaited() || it.failures.wait_ticks > 0)
     }
 
     /// Passes the time that has elapsed up to `tick` to a lazy or quiesced core. Call this before any other input.
     pub(super) fn catch_up(&mut self, tick: u64) {
-        if let Some(told) = &mut self.clock.lazy_at {
-            for _ in std::mem::replace(told, tick)..tick {
+        if let Some(last_tick) = &mut self.clock.lazy_at {
+            for _ in std::mem::replace(last_tick, tick)..tick {
                 self.raft.step(Input::Tick);
             }
-        } else if self.clock.rests_until > 0 {
-            let left = self.clock.rests_until.saturating_sub(tick);
+        } else if self.clock.quiesced_until > 0 {
+            let left = self.clock.quiesced_until.saturating_sub(tick);
             (self.raft).go_on_resting(u32::try_from(left).unwrap_or(u32::MAX));
         }
     }
@@ -119,7 +119,7 @@ impl<P, R> Replica<P, R> {
     /// Resumes the replica's ticks from the current one.
     fn wake(&mut self, turn: &mut Turn<P, R>, is_lazy: bool) {
         self.catch_up(turn.ticks);
-        self.clock.rests_until = 0;
+        self.clock.quiesced_until = 0;
         self.clock.is_awake = true;
         self.clock.lazy_at = is_lazy.then_some(turn.ticks);
         turn.clocks.changes.push((self.group, Some(is_lazy)));
@@ -132,18 +132,18 @@ impl<P, R> Replica<P, R> {
         if rest == 0 || is_busy {
             let is_lazy = !is_busy
                 && !self.clock.skips_tick
-                && self.changing.is_none()
-                && self.raft.only_counts(LAZY_TICKS);
+                && self.transitions.is_none()
+                && self.raft.can_skip_ticks(LAZY_TICKS);
             if !self.clock.is_awake || is_lazy != self.clock.lazy_at.is_some() {
                 self.wake(turn, is_lazy);
             }
-        } else if self.clock.rests_until == 0 {
+        } else if self.clock.quiesced_until == 0 {
             turn.clocks.forget(self.group);
             (self.clock.is_awake, self.clock.lazy_at) = (false, None);
-            self.clock.rests_until = turn.ticks + u64::from(rest);
+            self.clock.quiesced_until = turn.ticks + u64::from(rest);
             self.set_timer(turn);
             self.proposals.shrink_to_fit();
-            self.questions.shrink_to_fit();
+            self.read_requests.shrink_to_fit();
             self.unserved.shrink_to_fit();
             self.raft.shrink_queues();
         }
@@ -152,18 +152,20 @@ impl<P, R> Replica<P, R> {
     /// Ensures that the timer fires no later than the end of quiescence.
     fn set_timer(&mut self, turn: &mut Turn<P, R>) {
         let Clock {
-            rests_until, timer, ..
+            quiesced_until,
+            timer,
+            ..
         } = self.clock;
-        if timer == 0 || timer > rests_until {
-            turn.clocks.rests.remove(&(timer, self.group));
-            turn.clocks.rests.insert((rests_until, self.group));
-            self.clock.timer = rests_until;
+        if timer == 0 || timer > quiesced_until {
+            turn.clocks.timers.remove(&(timer, self.group));
+            turn.clocks.timers.insert((quiesced_until, self.group));
+            self.clock.timer = quiesced_until;
         }
     }
 
     fn on_timer(&mut self, turn: &mut Turn<P, R>) {
         self.clock.timer = 0;
-        if self.clock.rests_until > turn.ticks {
+        if self.clock.quiesced_until > turn.ticks {
             self.set_timer(turn);
         } else if !self.clock.is_awake {
             self.wake(turn, false);
@@ -180,7 +182,8 @@ impl<P, R> Replica<P, R> {
         } else {
             self.raft.step(Input::Tick);
         }
-        self.raft.heed_silence(&turn.silence.silent, &Input::Tick);
+        self.raft
+            .check_leader_silence(&turn.silence.silent, &Input::Tick);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.after_input(&mut self.raft));
         self.check_invariants(turn);
@@ -188,10 +191,10 @@ impl<P, R> Replica<P, R> {
         if let Some(held) = &mut self.held {
             held.ticks += 1;
         }
-        if self.has_old_question(turn.ticks) {
-            self.ask_again();
+        if self.has_overdue_read(turn.ticks) {
+            self.retry_reads();
         }
-        self.touch(turn);
+        self.mark_dirty(turn);
     }
 }
 
@@ -216,7 +219,7 @@ impl<P, R> Shard<P, R> {
             {
                 replica.catch_up(turn.ticks);
                 replica.raft.on_peer_up(node);
-                replica.touch(turn);
+                replica.mark_dirty(turn);
             }
         }
     }
@@ -225,7 +228,7 @@ impl<P, R> Shard<P, R> {
         self.wake_for_connected();
         let Self { groups, turn, .. } = self;
         turn.ticks += 1;
-        for (until, group) in turn.clocks.take_rested(turn.ticks) {
+        for (until, group) in turn.clocks.take_due_timers(turn.ticks) {
             let replica = groups.get_mut(&group);
             if let Some(replica) = replica.filter(|replica| replica.clock.timer == until) {
                 replica.on_timer(turn);
@@ -239,8 +242,8 @@ impl<P, R> Shard<P, R> {
         // Iterating over a hash map takes time in proportion to its capacity.
         let awake = &mut turn.clocks.awake;
         awake.shrink_to(4 * awake.len());
-        self.ask_for_leads();
-        self.offer_leads();
+        self.request_leaderships();
+        self.offer_leaderships();
         self.maybe_sweep();
         let turn = &self.turn;
         let is_due = turn

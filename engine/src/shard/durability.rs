@@ -23,7 +23,7 @@ impl<P, R> Replica<P, R> {
     /// Reports the unlisted write to the core if it is durable. Called at the start of a visit.
     pub(super) fn learn_durable(&mut self, turn: &Turn<P, R>) {
         if let Some(write) = self.unlisted.take_if(|write| write.ticket <= turn.durable) {
-            self.tell(turn, Input::Durable(write.number));
+            self.step_core(turn, Input::Durable(write.number));
         }
     }
 
@@ -47,7 +47,7 @@ impl<P, R> Replica<P, R> {
     ) {
         if let Some(write) = self
             .unlisted
-            .take_if(|_| self.changing.is_some() || self.raft.awaits_disk())
+            .take_if(|_| self.transitions.is_some() || self.raft.awaits_disk())
         {
             let at = in_flight.partition_point(|batch| batch.ticket < write.ticket);
             in_flight

@@ -80,9 +80,9 @@ pub(super) struct Fetches {
     shard: u32,
     /// The maximum number of bytes in flight.
     limit: usize,
-    on_their_way: usize,
+    bytes_in_flight: usize,
     /// The state of each fetch, by group and first index.
-    asked: BTreeMap<(GroupId, Index), State>,
+    states: BTreeMap<(GroupId, Index), State>,
     waiting: VecDeque<Fetch>,
     next_number: u64,
 }
@@ -92,8 +92,8 @@ impl Fetches {
         Self {
             shard,
             limit: limit.max(1),
-            on_their_way: 0,
-            asked: BTreeMap::new(),
+            bytes_in_flight: 0,
+            states: BTreeMap::new(),
             waiting: VecDeque::new(),
             next_number: 0,
         }
@@ -108,7 +108,7 @@ impl Fetches {
         max_bytes: usize,
         rewrites: u64,
     ) -> Result<Vec<Block>, LogError> {
-        match self.asked.get(&(group, first)) {
+        match self.states.get(&(group, first)) {
             Some(State::Open(_)) => return Ok(Vec::new()),
             Some(State::Here(here)) if here.fetch.rewrites == rewrites => {
                 let blocks = here.blocks.as_ref().map_err(LogError::clone)?;
@@ -118,7 +118,7 @@ impl Fetches {
         }
         let number = self.next_number;
         self.next_number += 1;
-        self.asked.insert((group, first), State::Open(number));
+        self.states.insert((group, first), State::Open(number));
         self.waiting.push_back(Fetch {
             group,
             shard: self.shard,
@@ -140,8 +140,8 @@ impl Fetches {
             max_bytes,
             ..
         } = fetched.fetch;
-        self.on_their_way -= max_bytes;
-        if let Some(state) = self.asked.get_mut(&(group, first))
+        self.bytes_in_flight -= max_bytes;
+        if let Some(state) = self.states.get_mut(&(group, first))
             && matches!(state, State::Open(open) if *open == number)
         {
             *state = State::Here(fetched);
@@ -155,19 +155,19 @@ impl Fetches {
 
     /// Drops the fetches of groups that are no longer on this shard.
     pub(super) fn forget(&mut self, is_gone: impl Fn(GroupId) -> bool) {
-        self.asked.retain(|(group, _), _| !is_gone(*group));
+        self.states.retain(|(group, _), _| !is_gone(*group));
         self.waiting.retain(|fetch| !is_gone(fetch.group));
     }
 
     fn retain(&mut self, group: GroupId, keep: impl Fn(&State) -> bool) {
-        if self.asked.is_empty() {
+        if self.states.is_empty() {
             return; // the usual case
         }
         let all = (group, Index::ZERO)..=(group, Index(u64::MAX));
-        let gone = self.asked.range(all).filter(|(_, state)| !keep(state));
+        let gone = self.states.range(all).filter(|(_, state)| !keep(state));
         let gone: Vec<_> = gone.map(|(&key, _)| key).collect();
         for key in gone {
-            self.asked.remove(&key);
+            self.states.remove(&key);
         }
     }
 
@@ -175,9 +175,9 @@ impl Fetches {
     pub(super) fn take_due(&mut self) -> Vec<Fetch> {
         let mut due = Vec::new();
         while let Some(next) = self.waiting.front()
-            && next.max_bytes <= self.limit - self.on_their_way
+            && next.max_bytes <= self.limit - self.bytes_in_flight
         {
-            self.on_their_way += next.max_bytes;
+            self.bytes_in_flight += next.max_bytes;
             due.extend(self.waiting.pop_front());
         }
         due

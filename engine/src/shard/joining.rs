@@ -58,9 +58,9 @@ impl<P, R> Replica<P, R> {
         let stored = self.raft.rejoins_as().cloned();
         let leavers = stored
             .as_ref()
-            .map(|_| std::mem::take(&mut self.changing().leavers));
+            .map(|_| std::mem::take(&mut self.transitions().leavers));
         let place = stored.or_else(|| self.raft.wished_place().filter(|_| self.raft.is_lost()))?;
-        let joiners = std::mem::take(&mut self.changing().joiners);
+        let joiners = std::mem::take(&mut self.transitions().joiners);
         Some(Rejoin {
             place,
             joiners,
@@ -70,24 +70,24 @@ impl<P, R> Replica<P, R> {
 
     /// Whether the replica is still joining, and can be deleted without its group's consent. A replica that knows a leader is
     /// already a member, so the group must remove it first. A witness may count towards a quorum even without a leader.
-    fn may_just_go(&self) -> bool {
+    fn may_leave_unilaterally(&self) -> bool {
         let is_needed = self.is_witness && self.raft.is_counted();
         let is_allowed = self.phase().rights().deletion == Deletion::OnRequest;
         is_allowed && !is_needed && self.raft.leader().is_none()
     }
 
     /// Returns an error if the remaining members would include no voter with data.
-    fn why_not_leave(&self) -> Option<LeaveError> {
+    fn leave_error(&self) -> Option<LeaveError> {
         let membership = self.raft.membership();
         let own = self.raft.node();
         let mut others = membership.members.iter().filter(|(id, _)| **id != own);
         let is_alone = others.clone().next().is_none();
-        let has_heir = others.any(|(_, member)| member.role == MemberRole::Voter);
-        (!is_alone && !has_heir).then_some(LeaveError::LastVoter)
+        let has_other_voter = others.any(|(_, member)| member.role == MemberRole::Voter);
+        (!is_alone && !has_other_voter).then_some(LeaveError::LastVoter)
     }
 
     /// Returns the desired membership of a quarantined replica: its former role and address, if they are known.
-    pub(super) fn wish_of_lost(&self) -> Option<Wish> {
+    pub(super) fn desired_after_quarantine(&self) -> Option<Wish> {
         let members = &self.raft.membership().members;
         let place = members.get(&self.raft.node());
         place
@@ -99,16 +99,16 @@ impl<P, R> Replica<P, R> {
     /// Starts to leave the group. The caller gets its response when the replica has been deleted.
     fn on_leave(&mut self, turn: &mut Turn<P, R>, reply: LeaveReply) {
         if self.leaves_alone(turn) {
-            self.changing().leavers.push(reply);
-            return self.touch(turn);
+            self.transitions().leavers.push(reply);
+            return self.mark_dirty(turn);
         }
-        if let Some(error) = self.why_not_leave() {
+        if let Some(error) = self.leave_error() {
             turn.answer(Answer::Leave(reply, Err(error)));
             return;
         }
-        self.changing().leavers.push(reply);
-        if self.may_just_go() {
-            self.go(turn);
+        self.transitions().leavers.push(reply);
+        if self.may_leave_unilaterally() {
+            self.abandon_join(turn);
         } else if self.raft.rejoins_as().is_none() {
             self.step(turn, Input::Wish(Some(Wish::Leave)));
         }
@@ -117,31 +117,38 @@ impl<P, R> Replica<P, R> {
     /// Cancels the pending requests to join or leave. A joining replica that no leader has contacted is deleted. A replica that
     /// is already a member continues to catch up.
     pub(super) fn on_give_up(&mut self, turn: &mut Turn<P, R>) {
-        self.changing().joiners.clear();
-        self.changing().leavers.clear();
-        let is_forlorn = self.may_just_go();
+        self.transitions().joiners.clear();
+        self.transitions().leavers.clear();
+        let is_abandoned = self.may_leave_unilaterally();
         let own = self.raft.rejoins_as().cloned().map(Wish::Join);
-        self.step(turn, Input::Wish(own.or_else(|| self.wish_of_lost())));
-        if is_forlorn {
-            self.go(turn);
+        self.step(
+            turn,
+            Input::Wish(own.or_else(|| self.desired_after_quarantine())),
+        );
+        if is_abandoned {
+            self.abandon_join(turn);
         }
     }
 
     /// Deletes a joining replica. That is safe at any time, because it has promised nothing but its vote, which the log keeps.
-    fn go(&mut self, turn: &mut Turn<P, R>) {
+    fn abandon_join(&mut self, turn: &mut Turn<P, R>) {
         let membership = self.raft.membership().clone();
         self.end(turn, membership);
     }
 
     /// Responds to the callers whose join has succeeded or has been refused.
-    pub(super) fn answer_joiners(&mut self, turn: &mut Turn<P, R>, refused: Option<JoinRefusal>) {
+    pub(super) fn respond_to_joiners(
+        &mut self,
+        turn: &mut Turn<P, R>,
+        refused: Option<JoinRefusal>,
+    ) {
         if let Some(reason) = refused {
-            let refused = self.changing().joiners.drain(..);
+            let refused = self.transitions().joiners.drain(..);
             let refused = refused.map(|(_, reply)| Answer::Join(reply, Err(reason.into())));
             turn.out.answers.extend(refused);
             if self.raft.rejoins_as().is_some() {
                 self.on_rejoin_refused(turn, reason);
-            } else if self.changing().leavers.is_empty() {
+            } else if self.transitions().leavers.is_empty() {
                 self.on_give_up(turn);
             } else {
                 self.step(turn, Input::Wish(Some(Wish::Leave)));
@@ -149,21 +156,21 @@ impl<P, R> Replica<P, R> {
             return;
         }
         let raft = &self.raft;
-        let Some(changing) = &mut self.changing else {
+        let Some(transitions) = &mut self.transitions else {
             return;
         };
         // The core pursues only the last caller's request. Once that has succeeded, requests for another role cannot.
-        let last = changing.joiners.last().map(|(place, _)| place);
+        let last = transitions.joiners.last().map(|(place, _)| place);
         let reached = last
             .filter(|place| raft.has_place(place))
             .map(|place| place.role);
         let is_overruled = |place: &Member| reached.is_some_and(|role| role != place.role);
-        let overruled = (changing.joiners).extract_if(.., |(place, _)| is_overruled(place));
+        let overruled = (transitions.joiners).extract_if(.., |(place, _)| is_overruled(place));
         let refusal = || Err(JoinRefusal::OtherRole.into());
         turn.out
             .answers
             .extend(overruled.map(|(_, reply)| Answer::Join(reply, refusal())));
-        let joined = (changing.joiners).extract_if(.., |(place, _)| raft.has_place(place));
+        let joined = (transitions.joiners).extract_if(.., |(place, _)| raft.has_place(place));
         let joined = joined.map(|(_, reply)| Answer::Join(reply, Ok(())));
         turn.out.answers.extend(joined);
     }
@@ -191,9 +198,9 @@ impl<P, R> Shard<P, R> {
             self.turn.out.peers.push((group, peers)); // the caller may have newer addresses
         }
         self.with(group, |replica, turn| {
-            replica.raft.hear_of(named);
-            replica.changing().joiners.push((member.clone(), reply));
-            replica.wish_to_join(turn, member);
+            replica.raft.add_contacts(named);
+            replica.transitions().joiners.push((member.clone(), reply));
+            replica.request_join(turn, member);
         });
     }
 
@@ -243,10 +250,10 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Creates the successor of a quarantined or uncounted replica that has been deleted, and starts its join.
-    pub(super) fn rejoin(&mut self, group: GroupId, rejoin: Rejoin, mut told: Membership) {
-        let own = told.members.entry(self.turn.config.node);
+    pub(super) fn rejoin(&mut self, group: GroupId, rejoin: Rejoin, mut reported: Membership) {
+        let own = reported.members.entry(self.turn.config.node);
         own.or_insert_with(|| rejoin.place.clone());
-        self.create_joining(group, told, rejoin.place.role, rejoin.stored_place());
+        self.create_joining(group, reported, rejoin.place.role, rejoin.stored_place());
         let Rejoin {
             place,
             joiners,
@@ -254,9 +261,9 @@ impl<P, R> Shard<P, R> {
         } = rejoin;
         let place = joiners.last().map_or(place, |(asked, _)| asked.clone());
         self.with(group, |replica, turn| {
-            replica.changing().joiners = joiners;
-            replica.changing().leavers = leavers.unwrap_or_default();
-            replica.wish_to_join(turn, place);
+            replica.transitions().joiners = joiners;
+            replica.transitions().leavers = leavers.unwrap_or_default();
+            replica.request_join(turn, place);
         });
     }
 

@@ -9,8 +9,8 @@
 //! If the entries were applied earlier, a crash could leave a state machine that is past the change, and a description without it.
 //! The change would then be lost, because its entry is never applied again.
 
-use super::changing::Changing;
 use super::replica::Replica;
+use super::transitions::Transitions;
 use super::turn::Turn;
 use super::{Answer, ApplyTask, MembershipReply, Shard};
 use crate::block::{Block, EntryKind};
@@ -40,7 +40,7 @@ impl<P, R> Shard<P, R> {
 
     /// Runs step 2 for all groups that reached a change in the previous turn.
     pub(super) fn change_memberships(&mut self) {
-        for group in std::mem::take(&mut self.turn.changing) {
+        for group in std::mem::take(&mut self.turn.transitions) {
             self.with(group, Replica::change_membership);
         }
     }
@@ -50,7 +50,7 @@ impl<P, R> Shard<P, R> {
 pub(super) struct PlacedChange {
     reply: MembershipReply,
     /// The tick in which the request arrived.
-    pub(super) asked: u64,
+    pub(super) requested_at: u64,
     /// The term of the change's entry. Another leader may have put a different entry at that index.
     term: Term,
     /// The resulting membership, once the change is in effect. The response waits until the entry is applied. The leader accepts
@@ -59,10 +59,10 @@ pub(super) struct PlacedChange {
 }
 
 impl PlacedChange {
-    pub(super) fn new(reply: MembershipReply, asked: u64, term: Term) -> Self {
+    pub(super) fn new(reply: MembershipReply, requested_at: u64, term: Term) -> Self {
         Self {
             reply,
-            asked,
+            requested_at,
             term,
             membership: None,
         }
@@ -81,8 +81,10 @@ impl<P, R> Replica<P, R> {
         change: ConfChange,
         reply: MembershipReply,
     ) {
-        let request = turn.number_request();
-        self.changing().changes.insert(request, (turn.ticks, reply));
+        let request = turn.next_request_number();
+        self.transitions()
+            .changes
+            .insert(request, (turn.ticks, reply));
         let change = Box::new(change);
         self.step(turn, Input::ProposeConfChange { request, change });
     }
@@ -92,16 +94,16 @@ impl<P, R> Replica<P, R> {
         let Some(end) = blocks.last().map(Block::last) else {
             return;
         };
-        self.handed_out = end;
+        self.submitted = end;
         if !self.is_witness && blocks.iter().any(Block::is_headers_only) {
-            return self.give_up_state(turn);
+            return self.abandon_state(turn);
         }
         if blocks.iter().any(Block::has_conf_change) {
-            self.changing().due.extend(changes(&blocks));
-            turn.changing.insert(self.group); // even if no change decodes, so that the held tasks are released
-            self.changing().held.get_or_insert_default();
+            self.transitions().due.extend(changes(&blocks));
+            turn.transitions.insert(self.group); // even if no change decodes, so that the held tasks are released
+            self.transitions().held.get_or_insert_default();
             turn.out.wants_turn = true;
-        } else if self.changing.is_some() {
+        } else if self.transitions.is_some() {
             // The leader appends an empty command in place of a change that it refuses.
             self.refuse_changes(turn, end);
         }
@@ -114,9 +116,9 @@ impl<P, R> Replica<P, R> {
             ApplyTask::Apply(self.group, blocks)
         };
         match self
-            .changing
+            .transitions
             .as_mut()
-            .and_then(|changing| changing.held.as_mut())
+            .and_then(|transitions| transitions.held.as_mut())
         {
             Some(held) => held.push(task),
             None => turn.out.apply.push(task),
@@ -128,14 +130,14 @@ impl<P, R> Replica<P, R> {
     /// 1. The replica has the group's newest entry, so no other replica can be elected.
     /// 2. It may not campaign while a committed change is not in effect.
     /// 3. The group has no leader, so the replica never gets a snapshot.
-    pub(super) fn follow_without_state(&mut self, turn: &mut Turn<P, R>) {
+    pub(super) fn reconfigure_without_state(&mut self, turn: &mut Turn<P, R>) {
         let cannot_apply = self.awaits_state() || self.raft.log().is_halted();
-        if !cannot_apply || self.is_changing(Changing::is_reconfiguring) {
+        if !cannot_apply || self.has_transition(Transitions::is_reconfiguring) {
             return;
         }
-        self.changing().due = self.raft.waiting_conf_changes();
-        if !self.changing().due.is_empty() {
-            turn.changing.insert(self.group);
+        self.transitions().due = self.raft.waiting_conf_changes();
+        if !self.transitions().due.is_empty() {
+            turn.transitions.insert(self.group);
             turn.out.wants_turn = true;
         }
     }
@@ -144,21 +146,21 @@ impl<P, R> Replica<P, R> {
     fn change_membership(&mut self, turn: &mut Turn<P, R>) {
         let before = self.raft.membership().index;
         let mut lacks_data = false;
-        for (index, change) in std::mem::take(&mut self.changing().due) {
+        for (index, change) in std::mem::take(&mut self.transitions().due) {
             let old = self.raft.shared_membership();
-            self.tell(turn, Input::ConfChange(index, Box::new(change)));
+            self.step_core(turn, Input::ConfChange(index, Box::new(change)));
             turn.memberships.share(&mut self.raft);
-            lacks_data |= self.follow_role();
+            lacks_data |= self.update_witness_flag();
             let membership = self.raft.membership();
             if *membership != *old {
-                turn.tell(GroupEvent::MembershipChanged {
+                turn.emit(GroupEvent::MembershipChanged {
                     group: self.group,
                     membership: self.raft.shared_membership(),
                     changed: changed_nodes(&old, membership),
                 });
                 let term = self.raft.log().term(index);
-                if let Some(changing) = &mut self.changing
-                    && let Some(placed) = changing.placed_changes.get_mut(&index)
+                if let Some(transitions) = &mut self.transitions
+                    && let Some(placed) = transitions.placed_changes.get_mut(&index)
                     && term == Some(placed.term)
                 {
                     placed.membership = Some(membership.clone());
@@ -167,7 +169,7 @@ impl<P, R> Replica<P, R> {
         }
         self.refuse_reads_as_witness(turn);
         // An empty command after these changes may stand for a refused change.
-        let end = self.handed_out;
+        let end = self.submitted;
         if self.raft.membership().index == before {
             self.release_applies(turn);
         } else {
@@ -176,15 +178,15 @@ impl<P, R> Replica<P, R> {
         if lacks_data {
             self.begin_with_data(turn);
         }
-        self.touch(turn);
+        self.mark_dirty(turn);
         self.on_membership(turn);
-        self.maybe_want_lead(turn);
+        self.maybe_request_leadership(turn);
         self.refuse_changes(turn, end);
     }
 
     /// Writes the replica's description in this turn's batch.
     pub(super) fn describe(&mut self, turn: &mut Turn<P, R>) {
-        self.changing().meta_writes += 1;
+        self.transitions().meta_writes += 1;
         let description = self.description().encode_rejoining(self.raft.rejoins_as());
         turn.descriptions.insert(self.group, description);
     }
@@ -192,7 +194,7 @@ impl<P, R> Replica<P, R> {
     /// Updates the peer addresses and the leadership counts after a membership change.
     pub(super) fn on_membership(&mut self, turn: &mut Turn<P, R>) {
         turn.memberships.share(&mut self.raft);
-        self.note_stake(turn);
+        self.update_spread(turn);
         let peers = turn.peers_in(self.raft.membership());
         turn.out.peers.push((self.group, peers));
     }
@@ -207,8 +209,8 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Responds to the callers whose changes are in effect and applied.
-    pub(super) fn answer_changes(&mut self, turn: &mut Turn<P, R>, applied: Index) {
-        if self.changing.is_none() {
+    pub(super) fn respond_to_changes(&mut self, turn: &mut Turn<P, R>, applied: Index) {
+        if self.transitions.is_none() {
             return;
         }
         let in_force = |placed: &PlacedChange| placed.membership.is_some();
@@ -219,14 +221,14 @@ impl<P, R> Replica<P, R> {
 
     /// Handles the completion of a description write.
     pub(super) fn on_description_durable(&mut self, turn: &mut Turn<P, R>) {
-        self.changing().meta_writes -= 1;
+        self.transitions().meta_writes -= 1;
         self.release_applies(turn);
     }
 
     /// Runs step 3, unless another change is still pending.
     fn release_applies(&mut self, turn: &mut Turn<P, R>) {
-        if !self.is_changing(Changing::is_reconfiguring) {
-            let held = self.changing().held.take().unwrap_or_default();
+        if !self.has_transition(Transitions::is_reconfiguring) {
+            let held = self.transitions().held.take().unwrap_or_default();
             turn.out.apply.extend(held);
             self.maybe_save(turn);
         }
@@ -241,8 +243,8 @@ impl<P, R> Replica<P, R> {
         index: Index,
         mut placed: PlacedChange,
     ) -> Option<PlacedChange> {
-        if index > self.handed_out.max(self.raft.membership().index) {
-            return self.changing().placed_changes.insert(index, placed);
+        if index > self.submitted.max(self.raft.membership().index) {
+            return self.transitions().placed_changes.insert(index, placed);
         }
         let membership = self.raft.membership();
         let is_applied = index <= self.raft.log().applied();
@@ -257,13 +259,13 @@ impl<P, R> Replica<P, R> {
         end: Index,
         due: impl Fn(&PlacedChange) -> bool,
     ) -> Vec<PlacedChange> {
-        let Some(changing) = &mut self.changing else {
+        let Some(transitions) = &mut self.transitions else {
             return Vec::new();
         };
-        let placed = changing.placed_changes.range(..=end);
+        let placed = transitions.placed_changes.range(..=end);
         let due: Vec<Index> = placed.filter(|(_, p)| due(p)).map(|(&at, _)| at).collect();
         let due = due.iter();
-        due.filter_map(|at| changing.placed_changes.remove(at))
+        due.filter_map(|at| transitions.placed_changes.remove(at))
             .collect()
     }
 }

@@ -26,7 +26,7 @@ use crate::traits::Unsent;
 use crate::types::{GroupId, Term};
 
 /// The ticks for which a move waits for the group's last write. It is short, so that peers do not consider the replica dead.
-const PATIENCE: u64 = 3;
+const MOVE_TIMEOUT_TICKS: u64 = 3;
 /// The length of one window of the load measurement, in ticks.
 const WINDOW_TICKS: u64 = 20;
 
@@ -62,14 +62,14 @@ impl<P, R> Moved<P, R> {
 
 /// The recent load of a replica, counted in visits and applied entries.
 #[derive(Debug, Default)]
-pub(super) struct Work {
+pub(super) struct RecentLoad {
     window: u32,
     units: u32,
     /// The load of the previous window. The current window may just have begun.
     before: u32,
 }
 
-impl Work {
+impl RecentLoad {
     pub(super) fn add(&mut self, tick: u64, units: u32) {
         let window = window(tick);
         if self.window != window {
@@ -83,7 +83,7 @@ impl Work {
         self.units = self.units.saturating_add(units);
     }
 
-    fn lately(&self, tick: u64) -> u64 {
+    fn recent(&self, tick: u64) -> u64 {
         match window(tick).saturating_sub(self.window) {
             0 => u64::from(self.before) + u64::from(self.units),
             1 => self.units.into(),
@@ -101,7 +101,7 @@ impl<P, R> Replica<P, R> {
     /// it could miss the notification that its leader is down.
     fn may_move(&self) -> bool {
         self.has_settled_membership()
-            && self.snapshots.works() == 0
+            && self.snapshots.running_tasks() == 0
             && self.failure().is_none()
             && self.raft.phase() == Phase::Member
             && !self.raft.is_resting()
@@ -110,36 +110,41 @@ impl<P, R> Replica<P, R> {
     /// Returns the apply state to the apply stage, and registers the proposals that were appended meanwhile.
     fn attach(&mut self, turn: &mut Turn<P, R>, place: Place<P>) {
         turn.out.apply.push(ApplyTask::Attach(self.group, place));
-        for (index, term, waiter) in self.changing().detached.take().into_iter().flatten() {
+        for (index, term, waiter) in self.transitions().detached.take().into_iter().flatten() {
             let task = ApplyTask::Await(self.group, index, term, waiter);
             turn.out.apply.push(task);
         }
-        self.touch(turn);
+        self.mark_dirty(turn);
     }
 
     /// Converts the replica's tick values from the source shard's count (`before`) to the destination's (`now`).
-    fn count_anew(&mut self, before: u64, now: u64) {
-        let anew = |tick: &mut u64| *tick = (*tick + now).saturating_sub(before);
-        self.proposals.iter_mut().for_each(|p| anew(&mut p.asked));
-        self.changing()
+    fn rebase_ticks(&mut self, before: u64, now: u64) {
+        let rebase = |tick: &mut u64| *tick = (*tick + now).saturating_sub(before);
+        self.proposals
+            .iter_mut()
+            .for_each(|p| rebase(&mut p.requested_at));
+        self.transitions()
             .changes
             .values_mut()
-            .for_each(|(at, _)| anew(at));
-        let placed = self.changing().placed_changes.values_mut();
-        placed.for_each(|placed| anew(&mut placed.asked));
-        for question in self.questions.iter_mut() {
-            anew(&mut question.asked);
-            question.readers.iter_mut().for_each(|(at, _)| anew(at));
+            .for_each(|(at, _)| rebase(at));
+        let placed = self.transitions().placed_changes.values_mut();
+        placed.for_each(|placed| rebase(&mut placed.requested_at));
+        for read_request in self.read_requests.iter_mut() {
+            rebase(&mut read_request.requested_at);
+            read_request
+                .readers
+                .iter_mut()
+                .for_each(|(at, _)| rebase(at));
         }
-        self.arrived.iter_mut().for_each(|(at, _)| anew(at));
+        self.arrived.iter_mut().for_each(|(at, _)| rebase(at));
         let unserved = self.unserved.iter_mut();
-        unserved.for_each(|(_, (at, _))| anew(at));
-        anew(self.snapshots.pause_end());
-        anew(&mut self.paced_from);
+        unserved.for_each(|(_, (at, _))| rebase(at));
+        rebase(self.snapshots.pause_end());
+        rebase(&mut self.paced_from);
         self.clock = Clock::adopted();
         self.is_dirty = false; // the flag referred to the list of the source shard
-        self.work = Work::default();
-        self.asks_at = 0;
+        self.work = RecentLoad::default();
+        self.leadership_request_tick = 0;
     }
 }
 
@@ -154,8 +159,8 @@ impl<P, R> Shard<P, R> {
             && !turn.leaving.contains_key(&group);
         let replica = groups.get_mut(&group).filter(|replica| replica.may_move());
         if let Some(replica) = replica.filter(|_| is_possible) {
-            replica.changing().detached = Some(Vec::new());
-            replica.touch(turn); // the move waits for its writes
+            replica.transitions().detached = Some(Vec::new());
+            replica.mark_dirty(turn); // the move waits for its writes
             turn.out.apply.push(ApplyTask::Detach(group));
             self.moving = Some(Moving {
                 group,
@@ -170,17 +175,17 @@ impl<P, R> Shard<P, R> {
     /// because they would only overload the destination.
     pub(super) fn on_relieve(&mut self, to: u32, wanted: u32) {
         let tick = self.turn.ticks;
-        let works = self.groups.iter();
-        let works: Vec<(GroupId, u64)> = works
-            .map(|(group, replica)| (group, replica.work.lately(tick)))
+        let running_tasks = self.groups.iter();
+        let running_tasks: Vec<(GroupId, u64)> = running_tasks
+            .map(|(group, replica)| (group, replica.work.recent(tick)))
             .filter(|&(_, work)| work > 0)
             .collect();
-        let all: u64 = works.iter().map(|&(_, work)| work).sum();
+        let all: u64 = running_tasks.iter().map(|&(_, work)| work).sum();
         let wanted = u64::from(wanted) * all / 1000;
         let fits = |(group, work): &(GroupId, u64)| {
             *work < wanted * 7 / 4 && self.groups.get(group).is_some_and(Replica::may_move)
         };
-        let fitting = works.into_iter().filter(fits);
+        let fitting = running_tasks.into_iter().filter(fits);
         if let Some((group, _)) = fitting.min_by_key(|&(_, work)| work.abs_diff(wanted)) {
             self.on_move(group, to);
         }
@@ -202,7 +207,7 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Completes the move, cancels it, or keeps waiting for the group's last write. Called at the end of a turn.
-    pub(super) fn go_on_moving(&mut self) {
+    pub(super) fn advance_move(&mut self) {
         let Some(mut moving) = self.moving.take_if(|moving| moving.place.is_some()) else {
             return;
         };
@@ -218,7 +223,7 @@ impl<P, R> Shard<P, R> {
             turn.leaving.contains_key(&group) || unsent.any(|envelope| envelope.group == group);
         match self.groups.get_mut(&group) {
             None => self.refuse_waiters(place), // it was removed
-            Some(replica) if !replica.may_move() || turn.ticks > since + PATIENCE => {
+            Some(replica) if !replica.may_move() || turn.ticks > since + MOVE_TIMEOUT_TICKS => {
                 replica.attach(turn, place);
             }
             Some(replica) if is_held || replica.raft.has_writes() => {
@@ -226,15 +231,15 @@ impl<P, R> Shard<P, R> {
                 self.moving = Some(moving);
                 return;
             }
-            Some(_) => return self.hand_over(moving, place),
+            Some(_) => return self.complete_move(moving, place),
         }
         self.turn.out.wants_turn = true;
         for input in moving.waiting {
-            self.take_in(input);
+            self.route_input(input);
         }
     }
 
-    fn hand_over(&mut self, moving: Moving<P, R>, place: Place<P>) {
+    fn complete_move(&mut self, moving: Moving<P, R>, place: Place<P>) {
         let Moving {
             group, to, waiting, ..
         } = moving;
@@ -242,7 +247,7 @@ impl<P, R> Shard<P, R> {
             return;
         };
         let turn = &mut self.turn;
-        replica.leave_budgets(turn);
+        replica.release_budgets(turn);
         turn.clocks.forget(group);
         turn.fetches.forget(|other| other == group);
         let sending = std::mem::take(&mut turn.sending).into_iter();
@@ -273,11 +278,11 @@ impl<P, R> Shard<P, R> {
         } = moved;
         let (group, turn) = (replica.group, &mut self.turn);
         self.moved.remove(&group);
-        replica.count_anew(ticks, turn.ticks);
+        replica.rebase_ticks(ticks, turn.ticks);
         turn.next_request = turn.next_request.max(next_request);
         turn.sending.extend(sending);
         turn.clocks.adopt(group);
-        replica.maybe_want_lead(turn);
+        replica.maybe_request_leadership(turn);
         if let Some(error) = turn.fenced.clone() {
             replica.fence(turn, &error);
             self.refuse_waiters(place);
@@ -286,12 +291,12 @@ impl<P, R> Shard<P, R> {
         }
         self.groups.insert(group, replica);
         for input in waiting {
-            self.take_in(input);
+            self.route_input(input);
         }
     }
 
     /// Cancels the move after the log has failed.
-    pub(super) fn give_up_moving(&mut self) {
+    pub(super) fn cancel_move(&mut self) {
         let Some(moving) = self.moving.take() else {
             return;
         };
@@ -299,12 +304,12 @@ impl<P, R> Shard<P, R> {
             self.refuse_waiters(place);
         }
         for input in moving.waiting {
-            self.take_in(input);
+            self.route_input(input);
         }
     }
 
     /// Handles an input. An input for a moving group is queued instead, and one for a moved group is forwarded.
-    pub(super) fn take_in(&mut self, input: ShardInput<P, R>) {
+    pub(super) fn route_input(&mut self, input: ShardInput<P, R>) {
         if self.moving.is_none() && self.moved.is_empty() {
             return self.on_input(input); // the usual case
         }
@@ -321,7 +326,7 @@ impl<P, R> Shard<P, R> {
                             .send
                             .push(envelope.reply(Rpc::WakeUp, Term::ZERO));
                     } else {
-                        self.send_after(group, ShardInput::Messages(vec![envelope]));
+                        self.queue_or_forward(group, ShardInput::Messages(vec![envelope]));
                     }
                 }
                 self.on_input(ShardInput::Messages(envelopes));
@@ -330,14 +335,14 @@ impl<P, R> Shard<P, R> {
                 let gone = |unsent: &mut Unsent| self.moved.contains_key(&unsent.group);
                 for unsent in appends.extract_if(.., gone).collect::<Vec<_>>() {
                     let group = unsent.group;
-                    self.send_after(group, ShardInput::Unsent(vec![unsent]));
+                    self.queue_or_forward(group, ShardInput::Unsent(vec![unsent]));
                 }
                 self.on_input(ShardInput::Unsent(appends));
             }
             input => match input.group().filter(|&group| {
                 self.is_away(group) || (self.is_detached(group) && !is_for_core(&input))
             }) {
-                Some(group) => self.send_after(group, input),
+                Some(group) => self.queue_or_forward(group, input),
                 None => self.on_input(input),
             },
         }
@@ -355,7 +360,7 @@ impl<P, R> Shard<P, R> {
         moving.is_some_and(|moving| moving.group == group)
     }
 
-    fn send_after(&mut self, group: GroupId, input: ShardInput<P, R>) {
+    fn queue_or_forward(&mut self, group: GroupId, input: ShardInput<P, R>) {
         match (&mut self.moving, self.moved.get(&group)) {
             (Some(moving), _) if moving.group == group => moving.waiting.push(input),
             (_, Some(&to)) => self.turn.out.for_shards.push((to, input)),

@@ -72,12 +72,12 @@ pub(super) struct Held {
 
 impl Held {
     fn is_too_slow(&self, limits: &Limits) -> bool {
-        let most_ticks = u64::from(limits.election_ticks / 2);
-        let least_bytes = self.ticks.saturating_mul(limits.append_bytes as u64);
+        let max_ticks = u64::from(limits.election_ticks / 2);
+        let min_bytes = self.ticks.saturating_mul(limits.append_bytes as u64);
         self.inputs
             .front()
-            .is_some_and(|(_, _, since)| self.ticks - since >= most_ticks)
-            || (self.ticks >= most_ticks && self.released_bytes < least_bytes)
+            .is_some_and(|(_, _, since)| self.ticks - since >= max_ticks)
+            || (self.ticks >= max_ticks && self.released_bytes < min_bytes)
     }
 }
 
@@ -95,7 +95,7 @@ impl<P, R> Replica<P, R> {
         let held = self.held.get_or_insert_default();
         held.inputs.push_back((input, bytes, held.ticks));
         held.bytes += bytes;
-        self.touch(turn);
+        self.mark_dirty(turn);
     }
 
     pub(super) fn release_held(&mut self, turn: &Turn<P, R>) {
@@ -116,7 +116,7 @@ impl<P, R> Replica<P, R> {
             }
             held.bytes -= bytes;
             held.released_bytes += bytes as u64;
-            self.tell(turn, input);
+            self.step_core(turn, input);
         }
     }
 }

@@ -18,13 +18,13 @@ use crate::traits::Room;
 use crate::types::GroupId;
 
 /// The maximum number of leadership requests in one tick. Each transfer leaves its group without a leader for a moment.
-const ASKED_A_TICK: usize = 32;
+const MAX_REQUESTS_PER_TICK: usize = 32;
 /// The delay doubles after each unsuccessful request, up to this many times. The leader may have a reason to refuse.
-const MOST_DOUBLINGS: u32 = 8;
+const MAX_DOUBLINGS: u32 = 8;
 
 /// The scheduled leadership requests of a shard. Each has its tick, its group, and the number of earlier attempts.
 #[derive(Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct LeadershipRequests {
     due: BTreeSet<(u64, GroupId, u32)>,
     /// Whether the node is drained or unhealthy, and therefore requests no leadership.
     pub gives_way: bool,
@@ -32,14 +32,14 @@ pub(super) struct Wanted {
 
 impl<P, R> Replica<P, R> {
     /// Schedules a leadership request if this replica is the preferred leader but does not lead. Resets the backoff once it leads.
-    pub(super) fn maybe_want_lead(&mut self, turn: &mut Turn<P, R>) {
-        if self.asks_at == 0 || !self.raft.misses_leadership() {
-            self.want_lead(turn, 0);
+    pub(super) fn maybe_request_leadership(&mut self, turn: &mut Turn<P, R>) {
+        if self.leadership_request_tick == 0 || !self.raft.misses_leadership() {
+            self.schedule_leadership_request(turn, 0);
         }
     }
 
     /// Updates this replica's entry in the node's [`Spread`], after a change of leader or membership.
-    pub(super) fn note_stake(&self, turn: &Turn<P, R>) {
+    pub(super) fn update_spread(&self, turn: &Turn<P, R>) {
         let (node, configuration) = (self.raft.node(), self.raft.configuration());
         let voters = configuration
             .voters
@@ -49,7 +49,7 @@ impl<P, R> Replica<P, R> {
             voters: u8::try_from(voters).unwrap_or(u8::MAX),
             is_preferred: self.raft.is_preferred(node),
             leads: self.raft.leader() == Some(node),
-            has_handed_over: self.raft.has_handed_over(),
+            has_transferred_leadership: self.raft.has_transferred_leadership(),
         });
         let mut spread = turn.spread.lock();
         spread.set(self.group, stake);
@@ -79,17 +79,19 @@ impl<P, R> Replica<P, R> {
     }
 
     fn can_lead(&self, turn: &Turn<P, R>) -> bool {
-        let is_well = !turn.wanted.gives_way && turn.room_of(self.group) == Room::Free;
-        is_well && self.failure().is_none() && !self.awaits_state()
+        let is_healthy = !turn.wanted.gives_way && turn.room_of(self.group) == Room::Free;
+        is_healthy && self.failure().is_none() && !self.awaits_state()
     }
 
     /// Schedules the next leadership request, after `tries` unsuccessful ones.
-    fn want_lead(&mut self, turn: &mut Turn<P, R>, tries: u32) {
-        let delay = u64::from(turn.config.lead_again_ticks) << tries.min(MOST_DOUBLINGS);
-        self.asks_at = 0;
+    fn schedule_leadership_request(&mut self, turn: &mut Turn<P, R>, tries: u32) {
+        let delay = u64::from(turn.config.lead_again_ticks) << tries.min(MAX_DOUBLINGS);
+        self.leadership_request_tick = 0;
         if delay > 0 && self.raft.misses_leadership() {
-            self.asks_at = turn.ticks + delay;
-            turn.wanted.due.insert((self.asks_at, self.group, tries));
+            self.leadership_request_tick = turn.ticks + delay;
+            turn.wanted
+                .due
+                .insert((self.leadership_request_tick, self.group, tries));
         }
     }
 }
@@ -105,7 +107,7 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Sends this shard's leadership offers. Shard 0 starts a new round of offers in each election timeout.
-    pub(super) fn offer_leads(&mut self) {
+    pub(super) fn offer_leaderships(&mut self) {
         let turn = &self.turn;
         let mut spread = turn.spread.lock();
         let is_due = turn.ticks.is_multiple_of(turn.limits.election_ticks.into());
@@ -118,37 +120,41 @@ impl<P, R> Shard<P, R> {
             self.with(group, |replica, turn| {
                 replica.catch_up(turn.ticks);
                 replica.raft.offer_leadership();
-                replica.touch(turn);
+                replica.mark_dirty(turn);
             });
         }
     }
 
     /// Sends the leadership requests that are due.
-    pub(super) fn ask_for_leads(&mut self) {
+    pub(super) fn request_leaderships(&mut self) {
         let Self { groups, turn, .. } = self;
         if turn.wanted.gives_way {
             return;
         }
-        for _ in 0..ASKED_A_TICK {
+        for _ in 0..MAX_REQUESTS_PER_TICK {
             let due = turn.wanted.due.first().filter(|due| due.0 <= turn.ticks);
             let Some(&(at, group, tries)) = due else {
                 return;
             };
             turn.wanted.due.pop_first();
             let replica = groups.get_mut(&group);
-            let Some(replica) = replica.filter(|replica| replica.asks_at == at) else {
+            let Some(replica) = replica.filter(|replica| replica.leadership_request_tick == at)
+            else {
                 continue; // the replica was removed, or its request was rescheduled
             };
             let is_able = replica.raft.misses_leadership() && replica.can_lead(turn);
             if is_able && !turn.spread.lock().claim_preferred(group) {
-                replica.want_lead(turn, tries);
+                replica.schedule_leadership_request(turn, tries);
                 continue;
             }
             // The backoff is not reset while the group has no leader. Otherwise:
             // 1. This node reaches the leader, but no quorum.
             // 2. The leader transfers to it, and it loses the election.
             // 3. It asks the next leader after the same short delay, and the cycle never ends.
-            replica.want_lead(turn, tries + u32::from(replica.raft.leader().is_some()));
+            replica.schedule_leadership_request(
+                turn,
+                tries + u32::from(replica.raft.leader().is_some()),
+            );
             if is_able {
                 replica.step(turn, Input::WantLeadership);
             }
@@ -158,15 +164,17 @@ impl<P, R> Shard<P, R> {
     /// Lets this node request the leaderships again that it has transferred away.
     pub(super) fn on_lead_again(&mut self) {
         let Self { groups, turn, .. } = self;
-        turn.wanted = Wanted::default();
+        turn.wanted = LeadershipRequests::default();
         for (_, replica) in groups.iter_mut() {
-            if replica.raft.has_handed_over() && !replica.raft.is_preferred(turn.config.node) {
+            if replica.raft.has_transferred_leadership()
+                && !replica.raft.is_preferred(turn.config.node)
+            {
                 replica.raft.request_leadership(); // the leader may offer the group again
-                replica.touch(turn);
+                replica.mark_dirty(turn);
             }
             replica.raft.forget_hand_over();
-            replica.note_stake(turn);
-            replica.want_lead(turn, 0);
+            replica.update_spread(turn);
+            replica.schedule_leadership_request(turn, 0);
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::types::{Index, Term};
 
 /// The election timeouts before the second round of remedies. The wait doubles with each round.
 const FIRST_WAIT_ELECTIONS: u32 = 8;
-const MOST_DOUBLINGS: u32 = 6;
+const MAX_DOUBLINGS: u32 = 6;
 
 /// The ways to repair a failed state, in the order in which they are tried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +85,7 @@ impl Failures {
     }
 
     fn next_wait<P, R>(&self, turn: &Turn<P, R>) -> u32 {
-        let elections = FIRST_WAIT_ELECTIONS << self.rounds.min(MOST_DOUBLINGS);
+        let elections = FIRST_WAIT_ELECTIONS << self.rounds.min(MAX_DOUBLINGS);
         turn.config.limits.election_ticks.saturating_mul(elections)
     }
 
@@ -110,7 +110,7 @@ impl Failures {
 impl<P, R> Replica<P, R> {
     /// Returns the failure that keeps this replica from serving, if any.
     pub(super) fn failure(&self) -> Option<&Failure> {
-        self.changing.as_ref()?.failures.error.as_ref()
+        self.transitions.as_ref()?.failures.error.as_ref()
     }
 
     /// The reason for which a replica with intact data has stopped serving.
@@ -157,7 +157,7 @@ impl<P, R> Replica<P, R> {
         index: Index,
         error: GroupError,
     ) {
-        let failures = &mut self.changing().failures;
+        let failures = &mut self.transitions().failures;
         let remedy = failures.next_remedy(index, &error);
         let may_pass = matches!(error, GroupError::Damaged(_));
         failures.wait_ticks = if may_pass {
@@ -178,21 +178,21 @@ impl<P, R> Replica<P, R> {
         };
         let group = self.group;
         tracing::error!(%group, %index, %error, "a replica cannot go on with its state: {what}");
-        self.changing().held = None;
-        self.changing().due.clear();
+        self.transitions().held = None;
+        self.transitions().due.clear();
         self.step(turn, input);
         self.stop_serving(turn, error);
     }
 
     /// Counts a tick of the wait, and begins the next round of remedies at its end.
     pub(super) fn maybe_refill_again(&mut self, turn: &mut Turn<P, R>) {
-        if !self.is_changing(|changing| changing.failures.wait_ticks > 0) {
+        if !self.has_transition(|transitions| transitions.failures.wait_ticks > 0) {
             return;
         }
         if !(self.raft.log().is_halted() || self.raft.log().is_state_missing()) {
             return; // a snapshot is being restored
         }
-        let failures = &mut self.changing().failures;
+        let failures = &mut self.transitions().failures;
         failures.wait_ticks -= 1;
         if failures.wait_ticks == 0 {
             failures.rounds += 1;
@@ -205,7 +205,7 @@ impl<P, R> Replica<P, R> {
     /// Requests a snapshot for a witness that was removed and re-added with data before its replica was deleted. Its log has no
     /// payloads. Without a snapshot it would serve, and perhaps lead, with only the writes since the change.
     pub(super) fn begin_with_data(&mut self, turn: &mut Turn<P, R>) {
-        self.changing().held = None;
+        self.transitions().held = None;
         self.raft.evict_entries(); // only reads from the log check for missing payloads
         self.step(turn, Input::StateLost(None));
         let error = GroupError::Damaged("it was a witness, which has no data".to_owned());
@@ -216,8 +216,8 @@ impl<P, R> Replica<P, R> {
     /// longer sends it payloads. Otherwise:
     /// 1. It applies the entries before that change without their commands.
     /// 2. It serves a wrong state.
-    pub(super) fn give_up_state(&mut self, turn: &mut Turn<P, R>) {
-        self.changing().held = None;
+    pub(super) fn abandon_state(&mut self, turn: &mut Turn<P, R>) {
+        self.transitions().held = None;
         self.step(turn, Input::StateLost(None));
         let error = GroupError::Damaged("it is a witness now, which has no data".to_owned());
         self.stop_serving(turn, error);
@@ -236,12 +236,12 @@ impl<P, R> Replica<P, R> {
             self.stop_serving(turn, error);
         } else {
             tracing::error!(%group, %index, "an old entry cannot be read: a snapshot takes its place");
-            self.forget_unreadable(turn);
+            self.compact_unreadable(turn);
         }
     }
 
     /// Compacts unreadable entries once a snapshot covers them. Until then, their segment and all later ones stay on the disk.
-    pub(super) fn forget_unreadable(&mut self, turn: &mut Turn<P, R>) {
+    pub(super) fn compact_unreadable(&mut self, turn: &mut Turn<P, R>) {
         let unreadable = self.raft.log().unreadable();
         let is_covered = self.is_witness || unreadable <= self.snapshots.covered();
         if unreadable > Index::ZERO && is_covered {
@@ -257,8 +257,8 @@ impl<P, R> Replica<P, R> {
         turn.out.reads.extend(refused);
         self.is_ready = false;
         let error = failure.to_error();
-        self.changing().failures.error = Some(failure);
-        turn.tell(GroupEvent::Halted { group, error });
+        self.transitions().failures.error = Some(failure);
+        turn.emit(GroupEvent::Halted { group, error });
     }
 
     /// Resumes serving if the replica had stopped and its state is usable again.
@@ -266,7 +266,7 @@ impl<P, R> Replica<P, R> {
         if self.failure().is_none() || !self.phase().rights().serves {
             return;
         }
-        let failures = &mut self.changing().failures;
+        let failures = &mut self.transitions().failures;
         (failures.error, failures.wait_ticks) = (None, 0);
         let group = self.group;
         tracing::info!(%group, "the replica has its state again");

@@ -43,7 +43,7 @@ pub(crate) enum Uncounted {
 
 impl<P, R> Replica<P, R> {
     pub(super) fn is_uncounted(&self) -> bool {
-        self.raft.rejoins_as().is_some() || self.raft.disowned_by().is_some()
+        self.raft.rejoins_as().is_some() || self.raft.uncounted_in().is_some()
     }
 
     pub(super) fn rejoin_cause(&self) -> Withdrawal {
@@ -73,7 +73,7 @@ impl<P, R> Replica<P, R> {
         }
         self.raft.set_rejoins_as(Some(place.clone()));
         self.stop_serving(turn, self.rejoin_cause());
-        turn.tell(GroupEvent::MembershipChanged {
+        turn.emit(GroupEvent::MembershipChanged {
             group: self.group,
             membership: self.raft.shared_membership(),
             changed: changed_nodes(&Membership::default(), self.raft.membership()),
@@ -90,14 +90,14 @@ impl<P, R> Replica<P, R> {
         request: Envelope,
     ) {
         if turn.successors.get(&node) == Some(&incarnation) {
-            self.raft.waive_pause(node, incarnation);
+            self.raft.skip_repeat_interval(node, incarnation);
         }
         self.step(turn, Input::Message(request));
         turn.successors.extend(self.raft.successor());
     }
 
     /// Requests this role and address. They replace those of a rejoin in progress.
-    pub(super) fn wish_to_join(&mut self, turn: &mut Turn<P, R>, place: Member) {
+    pub(super) fn request_join(&mut self, turn: &mut Turn<P, R>, place: Member) {
         if self.raft.rejoins_as().is_some() {
             self.raft.set_rejoins_as(Some(place.clone()));
         }
@@ -109,8 +109,8 @@ impl<P, R> Replica<P, R> {
         if self.phase() == Phase::Exporting {
             return;
         }
-        if let Some(told) = self.raft.disowned_by().cloned() {
-            self.on_uncounted(turn, told);
+        if let Some(reported) = self.raft.uncounted_in().cloned() {
+            self.on_uncounted(turn, reported);
         } else if self
             .raft
             .rejoins_as()
@@ -121,7 +121,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    fn on_uncounted(&mut self, turn: &mut Turn<P, R>, told: Membership) {
+    fn on_uncounted(&mut self, turn: &mut Turn<P, R>, reported: Membership) {
         if self.failure().is_none() {
             let remedy = match turn.uncounted {
                 Uncounted::Rejoins => "it rejoins when the other voters have a quorum",
@@ -131,30 +131,30 @@ impl<P, R> Replica<P, R> {
             self.stop_serving(turn, Withdrawal::Uncounted);
         }
         if turn.uncounted == Uncounted::Rejoins
-            && let Some(place) = self.raft.place_to_rejoin()
+            && let Some(place) = self.raft.rejoin_member()
         {
             self.raft.set_rejoins_as(Some(place));
-            self.on_dismissed(turn, told);
+            self.on_dismissed(turn, reported);
         }
     }
 
     /// Handles the leader's refusal. The replica retries, because an operator can fix every cause except a different role. A
     /// waiting `Leave` also ends the rejoin.
     pub(super) fn on_rejoin_refused(&mut self, turn: &mut Turn<P, R>, reason: JoinRefusal) {
-        if self.changing().refusal.replace(reason) != Some(reason) {
+        if self.transitions().refusal.replace(reason) != Some(reason) {
             tracing::warn!(group = %self.group, %reason, "the leader refuses this replica's return");
         }
-        if reason == JoinRefusal::OtherRole || !self.changing().leavers.is_empty() {
+        if reason == JoinRefusal::OtherRole || !self.transitions().leavers.is_empty() {
             self.end_rejoin(turn);
         } else if let Some(place) = self.raft.rejoins_as().cloned() {
-            self.raft.wish_later(Wish::Join(place));
+            self.raft.retry_membership_later(Wish::Join(place));
         }
     }
 
     /// Ends the rejoin, and starts a waiting `Leave`. That had to wait, because the leader ignores it from an uncounted replica.
     fn end_rejoin(&mut self, turn: &mut Turn<P, R>) {
         self.raft.set_rejoins_as(None);
-        if !self.changing().leavers.is_empty() {
+        if !self.transitions().leavers.is_empty() {
             self.step(turn, Input::Wish(Some(Wish::Leave)));
             turn.out.wants_turn = true;
         }
@@ -174,7 +174,7 @@ impl<P, R> Shard<P, R> {
         }
         let replica = self.groups.get(&envelope.group)?;
         let recorded = replica.raft.membership().members.get(&envelope.from)?;
-        let is_called = replica.is_changing(|changing| !changing.joiners.is_empty());
+        let is_called = replica.has_transition(|transitions| !transitions.joiners.is_empty());
         (replica.raft.rejoins_as().is_some() && replica.raft.is_joining())
             .then_some((&recorded.address, is_called))
     }

@@ -37,18 +37,18 @@ pub(super) struct Removing {
     /// The hard state and the membership that outlive the replica.
     kept: (HardState, Membership),
     /// Whether the replica was quarantined. It may then have promised more than `kept` shows, and may have a state without a term.
-    was_lost: bool,
+    was_quarantined: bool,
     /// Whether the removal from the log is durable.
     is_durable: bool,
     /// The number of its snapshot tasks that are still running.
-    works: u32,
+    running_tasks: u32,
     /// Whether deleting the state has failed. The next startup deletes it.
     pub is_stuck: bool,
 }
 
 /// The pending deletions of snapshots that arrived for a group without a replica here.
 #[derive(Default)]
-pub(super) struct Forgetting {
+pub(super) struct OrphanSnapshots {
     count: u32,
     /// The rejoin that waits for these deletions, and the last membership that the old replica received.
     rejoin: Option<(Rejoin, Membership)>,
@@ -58,7 +58,7 @@ impl Removing {
     /// Whether the log must keep a record of the replica.
     fn has_promised(&self) -> bool {
         let (hard_state, membership) = &self.kept;
-        hard_state.term > Term::ZERO || membership.index > Index::ZERO || self.was_lost
+        hard_state.term > Term::ZERO || membership.index > Index::ZERO || self.was_quarantined
     }
 }
 
@@ -67,7 +67,7 @@ impl<P, R> Replica<P, R> {
         tracing::warn!(group = %self.group, "a recovery has cast this replica out: it stays until its export succeeds");
         self.raft.become_outcast();
         turn.supervision.outcasts.lock().insert(self.group);
-        self.touch(turn);
+        self.mark_dirty(turn);
     }
 
     /// An operator has chosen this replica as the survivor, so it is no outcast of an earlier recovery any more.
@@ -77,24 +77,24 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    fn tell_removal(&self, turn: &mut Turn<P, R>, membership: &Membership) {
+    fn emit_removal(&self, turn: &mut Turn<P, R>, membership: &Membership) {
         let (group, old) = (self.group, self.raft.membership());
         if !self.raft.is_joining() && old != membership {
-            turn.tell(GroupEvent::MembershipChanged {
+            turn.emit(GroupEvent::MembershipChanged {
                 group,
                 membership: membership.clone().into(),
                 changed: changed_nodes(old, membership),
             });
         }
-        turn.tell(GroupEvent::Left { group });
+        turn.emit(GroupEvent::Left { group });
         turn.out.peers.push((group, Vec::new()));
     }
 
     /// Fails all requests that wait for this replica.
     fn refuse_all(mut self, turn: &mut Turn<P, R>) {
         let group = self.group;
-        self.give_up_requests(turn, &ReadError::UnknownGroup(group));
-        for (_, reply) in self.changing().joiners.drain(..) {
+        self.fail_requests(turn, &ReadError::UnknownGroup(group));
+        for (_, reply) in self.transitions().joiners.drain(..) {
             let removed = Err(JoinError::Removed(group));
             turn.answer(Answer::Join(reply, removed));
         }
@@ -116,7 +116,7 @@ impl<P, R> Shard<P, R> {
         match self.removing.get(&group) {
             Some(removing) if removing.is_stuck => None,
             Some(removing) => removing.rejoin.as_ref().map(|_| &removing.kept.1),
-            None => Some(&self.forgetting.get(&group)?.rejoin.as_ref()?.1),
+            None => Some(&self.orphan_snapshots.get(&group)?.rejoin.as_ref()?.1),
         }
     }
 
@@ -124,7 +124,7 @@ impl<P, R> Shard<P, R> {
     pub(super) fn pending_rejoin(&mut self, group: GroupId) -> Option<&mut Rejoin> {
         match self.removing.get_mut(&group) {
             Some(removing) => removing.rejoin.as_mut().filter(|_| !removing.is_stuck),
-            None => Some(&mut self.forgetting.get_mut(&group)?.rejoin.as_mut()?.0),
+            None => Some(&mut self.orphan_snapshots.get_mut(&group)?.rejoin.as_mut()?.0),
         }
     }
 
@@ -160,7 +160,7 @@ impl<P, R> Shard<P, R> {
     pub(super) fn phase_of(&self, group: GroupId) -> Option<Phase> {
         let is_deleting = self.turn.leaving.contains_key(&group)
             || self.removing.contains_key(&group)
-            || self.forgetting.contains_key(&group);
+            || self.orphan_snapshots.contains_key(&group);
         if is_deleting {
             return Some(Phase::Deleting);
         }
@@ -169,27 +169,29 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Deletes a snapshot that arrived for a group without a replica here.
-    pub(super) fn forget_snapshot(&mut self, group: GroupId) {
+    pub(super) fn delete_orphan_snapshot(&mut self, group: GroupId) {
         if self.removing.get(&group).is_some_and(|it| !it.is_durable) {
             return; // a crash would revive a replica that needs its files, and the removal deletes them anyway
         }
-        self.forgetting.entry(group).or_default().count += 1;
+        self.orphan_snapshots.entry(group).or_default().count += 1;
         let forget = SnapshotTask::Forget(group);
         self.turn.out.snapshot_tasks.push(forget);
     }
 
-    /// Handles the completion of [`Self::forget_snapshot`]. The last completion starts a waiting rejoin.
-    pub(super) fn on_forgotten(&mut self, group: GroupId) {
-        let Some(forgetting) = self.forgetting.get_mut(&group) else {
+    /// Handles the completion of [`Self::delete_orphan_snapshot`]. The last completion starts a waiting rejoin.
+    pub(super) fn on_orphan_deleted(&mut self, group: GroupId) {
+        let Some(orphan_snapshots) = self.orphan_snapshots.get_mut(&group) else {
             return;
         };
-        forgetting.count -= 1;
-        if forgetting.count > 0 {
+        orphan_snapshots.count -= 1;
+        if orphan_snapshots.count > 0 {
             return;
         }
-        let forgetting = self.forgetting.remove(&group);
-        if let Some((rejoin, told)) = forgetting.and_then(|forgetting| forgetting.rejoin) {
-            self.rejoin(group, rejoin, told);
+        let orphan_snapshots = self.orphan_snapshots.remove(&group);
+        if let Some((rejoin, reported)) =
+            orphan_snapshots.and_then(|orphan_snapshots| orphan_snapshots.rejoin)
+        {
+            self.rejoin(group, rejoin, reported);
         }
     }
 
@@ -217,27 +219,30 @@ impl<P, R> Shard<P, R> {
     }
 
     fn remove(&mut self, group: GroupId, mut replica: Replica<P, R>, membership: Membership) {
-        replica.leave_budgets(&mut self.turn);
+        replica.release_budgets(&mut self.turn);
         self.turn.spread.lock().set(group, None);
         self.turn.supervision.outcasts.lock().remove(&group);
         self.turn.supervision.unexported.lock().remove(&group);
         if replica.raft.rejoins_as().is_none() {
-            replica.tell_removal(&mut self.turn, &membership);
+            replica.emit_removal(&mut self.turn, &membership);
         }
-        let was_lost = replica.raft.is_lost();
-        let works = replica.snapshots.works();
+        let was_quarantined = replica.raft.is_lost();
+        let running_tasks = replica.snapshots.running_tasks();
         let rejoin = replica.take_rejoin();
-        let leavers = std::mem::take(&mut replica.changing().leavers);
-        let hard_state = replica.raft.lasting_state();
-        self.turn.out.send.extend(replica.raft.calls_at_deletion());
+        let leavers = std::mem::take(&mut replica.transitions().leavers);
+        let hard_state = replica.raft.retained_hard_state();
+        self.turn
+            .out
+            .send
+            .extend(replica.raft.wake_ups_at_deletion());
         replica.refuse_all(&mut self.turn);
         let removing = Removing {
             leavers,
             rejoin,
             kept: (hard_state, membership),
-            was_lost,
+            was_quarantined,
             is_durable: false,
-            works,
+            running_tasks,
             is_stuck: false,
         };
         let has_promised = removing.has_promised();
@@ -268,7 +273,7 @@ impl<P, R> Shard<P, R> {
 
     fn delete_state(&mut self, group: GroupId) {
         let removing = self.removing.get(&group);
-        if removing.is_some_and(|removing| removing.is_durable && removing.works == 0) {
+        if removing.is_some_and(|removing| removing.is_durable && removing.running_tasks == 0) {
             self.turn.out.apply.push(ApplyTask::Remove(group));
         }
     }
@@ -287,11 +292,11 @@ impl<P, R> Shard<P, R> {
             | SnapshotDone::Unsound(..)
             | SnapshotDone::NotTaken(..)
             | SnapshotDone::Lost(_) => {
-                removing.works = removing.works.saturating_sub(1);
+                removing.running_tasks = removing.running_tasks.saturating_sub(1);
                 self.delete_state(group);
             }
             SnapshotDone::Removed(removed) => {
-                self.turn.tell_removed(group, removed);
+                self.turn.emit_snapshots_deleted(group, removed);
                 self.end_removal(group);
             }
             SnapshotDone::NotRemoved => {
@@ -309,8 +314,8 @@ impl<P, R> Shard<P, R> {
         let Some(removing) = self.removing.remove(&group) else {
             return;
         };
-        let (_, told) = &removing.kept;
-        let told = told.clone();
+        let (_, reported) = &removing.kept;
+        let reported = reported.clone();
         if removing.has_promised() {
             let (hard_state, membership) = removing.kept;
             self.left.insert(group, (hard_state, membership.into()));
@@ -318,24 +323,26 @@ impl<P, R> Shard<P, R> {
         let leavers = removing.leavers.into_iter();
         let done = leavers.map(|reply| Answer::Leave(reply, Ok(())));
         self.turn.out.answers.extend(done);
-        match (removing.rejoin, self.forgetting.get_mut(&group)) {
-            (Some(rejoin), Some(forgetting)) => forgetting.rejoin = Some((rejoin, told)),
-            (Some(rejoin), None) => self.rejoin(group, rejoin, told),
+        match (removing.rejoin, self.orphan_snapshots.get_mut(&group)) {
+            (Some(rejoin), Some(orphan_snapshots)) => {
+                orphan_snapshots.rejoin = Some((rejoin, reported))
+            }
+            (Some(rejoin), None) => self.rejoin(group, rejoin, reported),
             (None, _) => {}
         }
     }
 
     /// Responds to a peer that asks whether it is still a member of a group that this node has left. The response has the last
     /// membership known here, because this node may be the only one that the peer can reach.
-    pub(super) fn answer_for_left(&mut self, envelope: &Envelope) {
+    pub(super) fn respond_after_leaving(&mut self, envelope: &Envelope) {
         let Some((kept, membership)) = self.left.get(&envelope.group) else {
             return;
         };
         let is_asked = envelope.message.is_membership_request();
         // After a cancelled join, the stored membership is the caller's list, which was never committed.
         let members = &membership.members;
-        let is_hearsay = members.len() > 1 && members.contains_key(&self.turn.config.node);
-        if is_asked && !is_hearsay && !membership.configuration().contains(envelope.from) {
+        let is_uncommitted = members.len() > 1 && members.contains_key(&self.turn.config.node);
+        if is_asked && !is_uncommitted && !membership.configuration().contains(envelope.from) {
             let notice = Rpc::RemovalNotice(Report {
                 membership: Arc::clone(membership),
                 applied: membership.index,
@@ -356,10 +363,11 @@ impl<P, R> Shard<P, R> {
         }
         let removing = self.removing.values_mut();
         let removing = removing.filter_map(|removing| removing.rejoin.take());
-        let forgetting = self.forgetting.values_mut();
-        let forgetting = forgetting.filter_map(|forgetting| Some(forgetting.rejoin.take()?.0));
+        let orphan_snapshots = self.orphan_snapshots.values_mut();
+        let orphan_snapshots =
+            orphan_snapshots.filter_map(|orphan_snapshots| Some(orphan_snapshots.rejoin.take()?.0));
         let fenced = removing
-            .chain(forgetting)
+            .chain(orphan_snapshots)
             .flat_map(|rejoin| rejoin.fence(error));
         self.turn.out.answers.extend(fenced);
     }

@@ -4,17 +4,17 @@
 //! (one iteration of the shard's loop), [`Replica::collect`] runs for each dirty replica. It adds the replica's writes to the
 //! turn's batch, and its other effects to the [`Turn`].
 
-use super::booking::Booking;
-use super::cached::Kept;
-use super::changing::Changing;
+use super::cache_budget::CacheUsage;
 use super::clocks::Clock;
 use super::durability::UnlistedWrite;
 use super::membership::PlacedChange;
-use super::moving::Work;
+use super::moving::RecentLoad;
 use super::pacing::Held;
-use super::requests::{Proposal, Question, Reader};
+use super::requests::{Proposal, ReadRequest, Reader};
+use super::reservation::Reservation;
 use super::retention::Retention;
 use super::snapshots::{ReplicaSource, Snapshots};
+use super::transitions::Transitions;
 use super::turn::Turn;
 use super::{Answer, BatchInFlight, Writes};
 use crate::error::{JoinError, LeaveError, ProposeError, ReadError};
@@ -39,30 +39,30 @@ pub(super) struct Replica<P, R> {
     pub(super) paced_from: u64,
     pub(super) unlisted: Option<UnlistedWrite>,
     /// Open read index requests, each with the reads that wait for it.
-    pub(super) questions: SmallQueue<Question<R>>,
+    pub(super) read_requests: SmallQueue<ReadRequest<R>>,
     pub(super) overlap: Overlap,
     /// Reads that wait until their index is applied.
     pub(super) unserved: Vec<(Index, Reader<R>)>,
     /// Reads that are not part of a read index request yet.
     pub(super) arrived: Vec<Reader<R>>,
     /// The last committed index that was submitted to the apply stage, or is held back from it.
-    pub(super) handed_out: Index,
-    pub(super) changing: Option<Box<Changing<P>>>,
+    pub(super) submitted: Index,
+    pub(super) transitions: Option<Box<Transitions<P>>>,
     pub(super) snapshots: Snapshots,
     pub(super) retention: Retention,
-    pub(super) booking: Booking,
+    pub(super) reservation: Reservation,
     /// This replica's share of [`Turn::uncommitted_bytes`], as last counted.
     pub(super) uncommitted_bytes: usize,
     /// This replica's bytes in the apply stage, as last counted.
     pub(super) applying_bytes: usize,
     /// The size of this replica's cached log entries.
-    pub(super) kept: Kept,
+    pub(super) kept: CacheUsage,
     pub(super) clock: Clock,
     /// Whether the replica's effects will be collected at the end of the turn.
     pub(super) is_dirty: bool,
-    pub(super) work: Work,
+    pub(super) work: RecentLoad,
     /// The tick of the next leadership request ([`super::preferred`]), or 0 if none is scheduled.
-    pub(super) asks_at: u64,
+    pub(super) leadership_request_tick: u64,
     /// Whether the replica is a witness: a voter without payloads or state.
     pub(super) is_witness: bool,
     /// Whether the replica has announced that it can serve.
@@ -82,22 +82,22 @@ impl<P, R> Replica<P, R> {
             held: None,
             paced_from: 0,
             unlisted: None,
-            questions: SmallQueue::default(),
+            read_requests: SmallQueue::default(),
             overlap: Overlap::default(),
             unserved: Vec::new(),
             arrived: Vec::new(),
-            handed_out: Index::ZERO,
-            changing: None,
+            submitted: Index::ZERO,
+            transitions: None,
             snapshots,
             retention,
-            booking: Booking::default(),
+            reservation: Reservation::default(),
             uncommitted_bytes: 0,
             applying_bytes: 0,
-            kept: Kept::default(),
+            kept: CacheUsage::default(),
             clock: Clock::default(),
             is_dirty: false,
-            work: Work::default(),
-            asks_at: 0,
+            work: RecentLoad::default(),
+            leadership_request_tick: 0,
             is_witness: false,
             is_ready: false,
         }
@@ -114,7 +114,7 @@ impl<P, R> Replica<P, R> {
 
     /// Returns the members that have the group's data, if this replica is a witness. A witness refuses all client requests. A read
     /// would miss existing data, and a proposal would commit without its result ever being known here.
-    pub(super) fn data_elsewhere(&self) -> Option<DataMembers> {
+    pub(super) fn data_members_if_witness(&self) -> Option<DataMembers> {
         let members = || self.raft.membership().data_members(self.raft.leader());
         self.is_witness.then(members)
     }
@@ -130,16 +130,16 @@ impl<P, R> Replica<P, R> {
 
     /// Passes an input to the core, and marks the replica as dirty.
     pub(super) fn step(&mut self, turn: &mut Turn<P, R>, input: Input) {
-        self.tell(turn, input);
-        self.touch(turn);
+        self.step_core(turn, input);
+        self.mark_dirty(turn);
     }
 
     /// Passes an input to the core without marking the replica as dirty. The caller ensures that its effects are collected.
-    pub(super) fn tell(&mut self, turn: &Turn<P, R>, input: Input) {
+    pub(super) fn step_core(&mut self, turn: &Turn<P, R>, input: Input) {
         self.catch_up(turn.ticks);
         self.raft.set_time(turn.now);
         self.raft.set_room(turn.room_of(self.group));
-        self.raft.heed_silence(&turn.silence.silent, &input);
+        self.raft.check_leader_silence(&turn.silence.silent, &input);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.before_input(&self.raft, &input));
         let before = turn.checks_invariants.then(|| self.phase());
@@ -163,7 +163,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Marks the replica as dirty, so that its effects are collected at the end of the turn.
-    pub(super) fn touch(&mut self, turn: &mut Turn<P, R>) {
+    pub(super) fn mark_dirty(&mut self, turn: &mut Turn<P, R>) {
         if !std::mem::replace(&mut self.is_dirty, true) {
             turn.dirty.push(self.group);
         }
@@ -173,14 +173,14 @@ impl<P, R> Replica<P, R> {
     pub(super) fn on_applied(&mut self, turn: &mut Turn<P, R>, index: Index) {
         self.step(turn, Input::Applied(index));
         self.serve_reads(turn, index);
-        self.answer_changes(turn, index);
+        self.respond_to_changes(turn, index);
         self.compact_witness(turn);
     }
 
     /// Announces that the replica can serve. The event is emitted once, and again after each repair.
     pub(super) fn on_ready(&mut self, turn: &mut Turn<P, R>) {
         if self.phase().rights().serves && !std::mem::replace(&mut self.is_ready, true) {
-            turn.tell(GroupEvent::MemberReady {
+            turn.emit(GroupEvent::MemberReady {
                 group: self.group,
                 membership: self.raft.shared_membership(),
             });
@@ -225,8 +225,9 @@ impl<P, R> Replica<P, R> {
             "the next replica gets none of these effects"
         );
         turn.spare_effects = Some(effects);
-        self.follow_without_state(turn);
-        self.changing.take_if(|changing| changing.is_over());
+        self.reconfigure_without_state(turn);
+        self.transitions
+            .take_if(|transitions| transitions.is_over());
         if self.retains(turn) {
             turn.retaining.insert(self.group);
         }
@@ -234,39 +235,40 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Releases the replica's share of this shard's memory budgets.
-    pub(super) fn leave_budgets(&mut self, turn: &mut Turn<P, R>) {
+    pub(super) fn release_budgets(&mut self, turn: &mut Turn<P, R>) {
         turn.cached.note(self.group, &mut self.kept, 0);
-        self.kept = Kept::default();
+        self.kept = CacheUsage::default();
         (turn.applying).note(self.group, &mut self.applying_bytes, 0, false);
         turn.uncommitted_bytes -= std::mem::take(&mut self.uncommitted_bytes);
     }
 
     /// Fails all waiting proposals, reads and membership changes.
-    pub(super) fn give_up_requests(&mut self, turn: &mut Turn<P, R>, error: &ReadError) {
+    pub(super) fn fail_requests(&mut self, turn: &mut Turn<P, R>, error: &ReadError) {
         self.held = None;
-        self.give_up_proposals(turn, u64::MAX);
+        self.fail_proposals(turn, u64::MAX);
         let out = &mut turn.out;
         let readers = self.take_readers();
         out.reads
             .extend(readers.map(|reader| (reader, Err(error.clone()))));
-        let changing = self.changing();
-        let detached = changing.detached.take().into_iter().flatten();
+        let transitions = self.transitions();
+        let detached = transitions.detached.take().into_iter().flatten();
         out.refused
             .extend(detached.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
-        let changes = std::mem::take(&mut changing.changes).into_values();
-        let changes = changes.map(|(asked, reply)| PlacedChange::new(reply, asked, Term::ZERO));
-        let changes = changes.chain(std::mem::take(&mut changing.placed_changes).into_values());
+        let changes = std::mem::take(&mut transitions.changes).into_values();
+        let changes =
+            changes.map(|(requested_at, reply)| PlacedChange::new(reply, requested_at, Term::ZERO));
+        let changes = changes.chain(std::mem::take(&mut transitions.placed_changes).into_values());
         out.answers.extend(changes.map(PlacedChange::answer));
     }
 
     /// Fails all waiting requests and notifies the peers, after the node's log has failed.
     pub(super) fn fence(&mut self, turn: &mut Turn<P, R>, error: &LogError) {
-        self.give_up_requests(turn, &ReadError::Fenced(error.clone()));
-        let (out, changing) = (&mut turn.out, self.changing());
+        self.fail_requests(turn, &ReadError::Fenced(error.clone()));
+        let (out, transitions) = (&mut turn.out, self.transitions());
         let fenced = || error.clone();
-        let joiners = changing.joiners.drain(..);
+        let joiners = transitions.joiners.drain(..);
         let joiners = joiners.map(|(_, r)| Answer::Join(r, Err(JoinError::Fenced(fenced()))));
-        let leavers = changing.leavers.drain(..);
+        let leavers = transitions.leavers.drain(..);
         let leavers = leavers.map(|r| Answer::Leave(r, Err(LeaveError::Fenced(fenced()))));
         out.answers.extend(joiners.chain(leavers));
         out.send.extend(self.raft.last_call());
@@ -282,7 +284,7 @@ impl<P, R> Replica<P, R> {
             self.raft.uncommitted_bytes() + self.held.as_ref().map_or(0, |held| held.bytes);
         turn.uncommitted_bytes += uncommitted;
         turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
-        let is_detached = self.is_changing(|changing| changing.detached.is_some());
+        let is_detached = self.has_transition(|transitions| transitions.detached.is_some());
         let mut source = ReplicaSource {
             group: self.group,
             rewrites: self.raft.log().rewrites(),
@@ -316,12 +318,12 @@ impl<P, R> Replica<P, R> {
             self.on_read_outcome(turn, request, &index.map_err(ReadError::from));
         }
         if let Some((term, leader)) = effects.leader.take() {
-            self.note_stake(turn);
+            self.update_spread(turn);
             if leader.is_some() {
-                self.ask_new_leader(turn);
-                self.maybe_want_lead(turn);
+                self.retry_reads_at_new_leader(turn);
+                self.maybe_request_leadership(turn);
             }
-            turn.tell(GroupEvent::LeaderUpdated {
+            turn.emit(GroupEvent::LeaderUpdated {
                 group: self.group,
                 term,
                 leader,
@@ -329,15 +331,15 @@ impl<P, R> Replica<P, R> {
         }
         turn.out.learned.append(&mut effects.learned);
         let left = effects.left.take();
-        if left.is_some() && turn.supervision.has_begun() && self.raft.is_cast_out() {
+        if left.is_some() && turn.supervision.has_begun() && self.raft.is_excluded_by_recovery() {
             self.cast_out(turn);
         } else if let Some(membership) = left {
             self.on_dismissed(turn, *membership);
         }
         self.advance_rejoin(turn);
-        self.tend_kept(turn);
+        self.check_conflict_and_leave(turn);
         self.request_export(turn);
-        self.answer_joiners(turn, effects.join_refused.take());
+        self.respond_to_joiners(turn, effects.join_refused.take());
         if let Some(index) = effects.unreadable.take() {
             self.on_unreadable(turn, index);
         }

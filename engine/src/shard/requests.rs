@@ -19,7 +19,7 @@ use crate::types::{GroupId, Index, Moment, NodeId};
 
 /// The ticks after which a read index request is retried. The request or its response may have been lost with a connection.
 /// etcd also retries after half a second.
-const ASK_AGAIN_TICKS: u64 = 5;
+const READ_RETRY_TICKS: u64 = 5;
 
 /// A client's read, with the tick in which it arrived.
 pub(super) type Reader<R> = (u64, R);
@@ -28,15 +28,15 @@ pub(super) type Reader<R> = (u64, R);
 pub(super) struct Proposal<P> {
     request: u64,
     /// The tick in which the proposal arrived.
-    pub asked: u64,
+    pub requested_at: u64,
     waiter: P,
 }
 
 /// An open read index request, and the reads that share it.
-pub(super) struct Question<R> {
+pub(super) struct ReadRequest<R> {
     request: u64,
     /// The tick in which the request was made.
-    pub asked: u64,
+    pub requested_at: u64,
     began: Moment,
     pub readers: Vec<Reader<R>>,
 }
@@ -44,9 +44,10 @@ pub(super) struct Question<R> {
 impl<P, R> Replica<P, R> {
     /// Whether a read index request to a remote leader is due for a retry. Returns false while no leader is known, because the
     /// requests are retried as soon as one is.
-    pub(super) fn has_old_question(&self, tick: u64) -> bool {
-        let question = self.questions.front();
-        question.is_some_and(|question| tick >= question.asked + ASK_AGAIN_TICKS)
+    pub(super) fn has_overdue_read(&self, tick: u64) -> bool {
+        let read_request = self.read_requests.front();
+        read_request
+            .is_some_and(|read_request| tick >= read_request.requested_at + READ_RETRY_TICKS)
             && self
                 .raft
                 .leader()
@@ -55,15 +56,15 @@ impl<P, R> Replica<P, R> {
 
     /// Requeues the reads of all open read index requests, so that they share one new request. Retrying a read is always safe.
     /// Responses to the old requests are ignored.
-    pub(super) fn ask_again(&mut self) {
-        let questions = std::mem::take(&mut self.questions).into_iter();
+    pub(super) fn retry_reads(&mut self) {
+        let read_requests = std::mem::take(&mut self.read_requests).into_iter();
         self.arrived
-            .extend(questions.flat_map(|question| question.readers));
+            .extend(read_requests.flat_map(|read_request| read_request.readers));
     }
 
     /// Takes all waiting reads.
     pub(super) fn take_readers(&mut self) -> impl Iterator<Item = R> + use<P, R> {
-        self.ask_again();
+        self.retry_reads();
         let unserved = std::mem::take(&mut self.unserved).into_iter();
         let unserved = unserved.map(|(_, reader)| reader);
         let readers = std::mem::take(&mut self.arrived)
@@ -75,16 +76,16 @@ impl<P, R> Replica<P, R> {
     /// Takes the waiting reads that arrived no later than `tick`.
     fn take_readers_until(&mut self, tick: u64) -> Vec<R> {
         let is_old = |reader: &mut Reader<R>| reader.0 <= tick;
-        let questions = self.questions.iter_mut();
-        let mut old: Vec<Reader<R>> = questions
-            .flat_map(|question| question.readers.extract_if(.., is_old))
+        let read_requests = self.read_requests.iter_mut();
+        let mut old: Vec<Reader<R>> = read_requests
+            .flat_map(|read_request| read_request.readers.extract_if(.., is_old))
             .collect();
         while self
-            .questions
+            .read_requests
             .front()
             .is_some_and(|it| it.readers.is_empty())
         {
-            self.questions.pop_front();
+            self.read_requests.pop_front();
         }
         let unserved = self.unserved.extract_if(.., |(_, reader)| is_old(reader));
         old.extend(unserved.map(|(_, reader)| reader));
@@ -93,8 +94,8 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Fails the proposals that arrived no later than `tick`, with an unknown outcome. They may still commit.
-    pub(super) fn give_up_proposals(&mut self, turn: &mut Turn<P, R>, tick: u64) {
-        let count = self.proposals.partition_point(|p| p.asked <= tick);
+    pub(super) fn fail_proposals(&mut self, turn: &mut Turn<P, R>, tick: u64) {
+        let count = self.proposals.partition_point(|p| p.requested_at <= tick);
         let old = std::iter::from_fn(|| self.proposals.pop_front()).take(count);
         turn.out
             .refused
@@ -113,14 +114,14 @@ impl<P, R> Replica<P, R> {
     }
 
     fn expire_requests(&mut self, turn: &mut Turn<P, R>, limit: u64) {
-        self.give_up_proposals(turn, limit);
-        while let Some(changing) = &mut self.changing
-            && let Some(entry) = (changing.changes.first_entry()).filter(|e| e.get().0 <= limit)
+        self.fail_proposals(turn, limit);
+        while let Some(transitions) = &mut self.transitions
+            && let Some(entry) = (transitions.changes.first_entry()).filter(|e| e.get().0 <= limit)
         {
             let unknown = Err(ChangeMembershipError::Unknown);
             turn.answer(Answer::Membership(entry.remove().1, unknown));
         }
-        let placed = self.take_changes(Index(u64::MAX), |placed| placed.asked <= limit);
+        let placed = self.take_changes(Index(u64::MAX), |placed| placed.requested_at <= limit);
         let unknown = placed.into_iter().map(PlacedChange::answer);
         turn.out.answers.extend(unknown);
         let lost = self.take_readers_until(limit).into_iter();
@@ -129,39 +130,39 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Retries the open read index requests after a change of leader.
-    pub(super) fn ask_new_leader(&mut self, turn: &mut Turn<P, R>) {
-        if !self.questions.is_empty() {
-            self.ask_again();
-            self.touch(turn);
+    pub(super) fn retry_reads_at_new_leader(&mut self, turn: &mut Turn<P, R>) {
+        if !self.read_requests.is_empty() {
+            self.retry_reads();
+            self.mark_dirty(turn);
             turn.out.wants_turn = true;
         }
     }
 
     /// Fails the forwarded proposals if the connection to the leader has ended. Their responses are lost, so their outcome is
     /// unknown.
-    pub(super) fn give_up_forwarded(&mut self, turn: &mut Turn<P, R>, node: NodeId) {
+    pub(super) fn fail_forwarded(&mut self, turn: &mut Turn<P, R>, node: NodeId) {
         if self.raft.leader() == Some(node) {
-            self.give_up_proposals(turn, u64::MAX);
+            self.fail_proposals(turn, u64::MAX);
         }
     }
 
     pub(super) fn on_propose(&mut self, turn: &mut Turn<P, R>, payload: Bytes, waiter: P) {
-        if let Some(error) = self.why_not_propose(turn) {
+        if let Some(error) = self.propose_error(turn) {
             turn.out.refused.push((waiter, error));
             return;
         }
-        let request = turn.number_request();
+        let request = turn.next_request_number();
         self.proposals.push_back(Proposal {
             request,
-            asked: turn.ticks,
+            requested_at: turn.ticks,
             waiter,
         });
         let bytes = payload.len();
         self.pace(turn, Input::Propose { request, payload }, bytes);
     }
 
-    fn why_not_propose(&self, turn: &Turn<P, R>) -> Option<ProposeError> {
-        if let Some(members) = self.data_elsewhere() {
+    fn propose_error(&self, turn: &Turn<P, R>) -> Option<ProposeError> {
+        if let Some(members) = self.data_members_if_witness() {
             return Some(ProposeError::Witness(members));
         }
         if self.raft.role() == RoleName::Leader && turn.is_overfull {
@@ -174,7 +175,7 @@ impl<P, R> Replica<P, R> {
     /// Whether the state has failed, or is missing and no other member can send it.
     fn refuses_clients(&self) -> bool {
         let is_missing = self.raft.log().is_state_missing() && !self.raft.is_joining();
-        self.failure().is_some() || (is_missing && !self.has_heirs())
+        self.failure().is_some() || (is_missing && !self.has_other_data_voter())
     }
 
     /// Refuses forwarded proposals if this leader's disk is full, or if its shard has too many uncommitted bytes. Local proposals
@@ -197,17 +198,17 @@ impl<P, R> Replica<P, R> {
         };
         let (from, count) = (envelope.from, payloads.len());
         (self.raft).refuse_forwarded(from, *first_request, count, reason);
-        self.touch(turn);
+        self.mark_dirty(turn);
         true
     }
 
     pub(super) fn on_read(&mut self, turn: &mut Turn<P, R>, waiter: R) {
-        let error = match self.data_elsewhere() {
+        let error = match self.data_members_if_witness() {
             Some(members) => ReadError::Witness(members),
             None if self.refuses_clients() => ReadError::Stateless(self.group),
             None => {
                 self.arrived.push((turn.ticks, waiter));
-                self.touch(turn);
+                self.mark_dirty(turn);
                 return;
             }
         };
@@ -216,7 +217,7 @@ impl<P, R> Replica<P, R> {
 
     /// Fails the waiting reads if the replica has become a witness, which has no state to read.
     pub(super) fn refuse_reads_as_witness(&mut self, turn: &mut Turn<P, R>) {
-        if let Some(members) = self.data_elsewhere() {
+        if let Some(members) = self.data_members_if_witness() {
             let refusal = |reader| (reader, Err(ReadError::Witness(members.clone())));
             turn.out.reads.extend(self.take_readers().map(refusal));
         }
@@ -224,19 +225,19 @@ impl<P, R> Replica<P, R> {
 
     /// Starts one read index request for all new reads. On a fast link, they first wait for the open request to complete.
     pub(super) fn start_reads(&mut self, turn: &mut Turn<P, R>) {
-        if self.arrived.is_empty() || !self.overlap.admits(self.questions.len()) {
+        if self.arrived.is_empty() || !self.overlap.admits(self.read_requests.len()) {
             return;
         }
-        let request = turn.number_request();
+        let request = turn.next_request_number();
         let readers = std::mem::take(&mut self.arrived);
-        let asked = turn.ticks;
-        self.questions.push_back(Question {
+        let requested_at = turn.ticks;
+        self.read_requests.push_back(ReadRequest {
             request,
-            asked,
+            requested_at,
             began: turn.now,
             readers,
         });
-        self.tell(turn, Input::Read { request });
+        self.step_core(turn, Input::Read { request });
     }
 
     pub(super) fn serve_reads(&mut self, turn: &mut Turn<P, R>, applied: Index) {
@@ -256,24 +257,26 @@ impl<P, R> Replica<P, R> {
                 term,
             } => {
                 if let Some(waiter) = self.take_proposal(request) {
-                    if let Some(changing) = &mut self.changing
-                        && let Some(waiters) = &mut changing.detached
+                    if let Some(transitions) = &mut self.transitions
+                        && let Some(waiters) = &mut transitions.detached
                     {
                         waiters.push((index, term, waiter));
                         return;
                     }
                     let task = ApplyTask::Await(self.group, index, term, waiter);
                     turn.out.apply.push(task);
-                } else if let Some((asked, reply)) = self.changing().changes.remove(&request) {
-                    let placed = PlacedChange::new(reply, asked, term);
-                    let told = self.place_change(index, placed);
-                    turn.out.answers.extend(told.map(PlacedChange::answer));
+                } else if let Some((requested_at, reply)) =
+                    self.transitions().changes.remove(&request)
+                {
+                    let placed = PlacedChange::new(reply, requested_at, term);
+                    let completed = self.place_change(index, placed);
+                    turn.out.answers.extend(completed.map(PlacedChange::answer));
                 }
             }
             ProposalOutcome::Refused { request, reason } => {
                 if let Some(waiter) = self.take_proposal(request) {
                     turn.out.refused.push((waiter, ProposeError::from(reason)));
-                } else if let Some((_, reply)) = self.changing().changes.remove(&request) {
+                } else if let Some((_, reply)) = self.transitions().changes.remove(&request) {
                     let refused = Err(ChangeMembershipError::NotAccepted(reason));
                     turn.answer(Answer::Membership(reply, refused));
                 }
@@ -287,8 +290,12 @@ impl<P, R> Replica<P, R> {
         request: u64,
         index: &Result<Index, ReadError>,
     ) {
-        let at = self.questions.iter().position(|it| it.request == request);
-        let Some(Question { readers, began, .. }) = at.and_then(|at| self.questions.remove(at))
+        let at = self
+            .read_requests
+            .iter()
+            .position(|it| it.request == request);
+        let Some(ReadRequest { readers, began, .. }) =
+            at.and_then(|at| self.read_requests.remove(at))
         else {
             return; // the request was retried under a new number
         };
@@ -296,7 +303,7 @@ impl<P, R> Replica<P, R> {
             self.overlap.on_round_trip(began, turn.now);
         }
         if !self.arrived.is_empty() {
-            self.touch(turn); // to start the next request
+            self.mark_dirty(turn); // to start the next request
             turn.out.wants_turn = true;
         }
         let applied = self.raft.log().applied();

@@ -35,7 +35,7 @@ struct Sweep {
     /// How long an unused file stays.
     grace: Duration,
     /// Whether any group's snapshot waits for disk space.
-    is_room_awaited: bool,
+    is_space_awaited: bool,
 }
 
 /// The entries and files that one replica retains.
@@ -100,7 +100,7 @@ impl<P, R> Replica<P, R> {
         self.has_backlog()
             || self.retention.follows_snapshot
             || self.retention.has_loan
-            || self.booking.is_open()
+            || self.reservation.is_open()
             || self.has_spare_file(turn)
     }
 
@@ -152,7 +152,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Compacts the entries that only the slowest peer needs. Returns whether the log became shorter.
-    fn give_up_slowest(&mut self, turn: &mut Turn<P, R>) -> bool {
+    fn compact_past_slowest(&mut self, turn: &mut Turn<P, R>) -> bool {
         let first = self.raft.log().first();
         let next = self.needs().filter(|&need| need >= first).min();
         let is_shorter = self.compact_up_to(turn, next.unwrap_or(Index(u64::MAX)));
@@ -183,8 +183,8 @@ impl<P, R> Replica<P, R> {
     fn sweep(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         self.catch_up(turn.ticks);
         self.compact_up_to(turn, self.first_need());
-        self.sweep_booking(turn);
-        let gives_way = sweep.is_room_awaited && self.has_stalled_transfer();
+        self.sweep_reservation(turn);
+        let gives_way = sweep.is_space_awaited && self.has_stalled_transfer();
         let is_used = (self.is_snapshot_awaited(1) && !gives_way) || self.awaits_state();
         let is_behind = self.is_snapshot_awaited(TRANSFER_ELECTIONS) || self.has_backlog();
         let retention = &mut self.retention;
@@ -202,7 +202,7 @@ impl<P, R> Replica<P, R> {
     fn expire_files(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         let (log, last) = (self.raft.log(), self.retention.last_file);
         // A file ahead of the state may still be installed. A file may also hold a membership that is not durable in the log yet.
-        if last > log.applied() || self.is_changing(|changing| changing.meta_writes > 0) {
+        if last > log.applied() || self.has_transition(|transitions| transitions.meta_writes > 0) {
             return;
         }
         let idle = sweep.period.saturating_mul(self.retention.idle_sweeps);
@@ -219,7 +219,7 @@ impl<P, R> Replica<P, R> {
             self.retention.has_loan = !account.settle(self.group);
             self.retention.has_loan && idle >= sweep.grace
         } else {
-            is_obsolete && self.booking.lacks_room
+            is_obsolete && self.reservation.lacks_space
         };
         if !is_deleted || !turn.keeps_state {
             return;
@@ -264,13 +264,13 @@ impl<P, R> Shard<P, R> {
             } else {
                 FILE_GRACE
             },
-            is_room_awaited: !turn.peer_budget.waiting_for_room().is_empty(),
+            is_space_awaited: !turn.peer_budget.waiting_for_room().is_empty(),
         };
         let mut waiting = Vec::new();
         for group in std::mem::take(&mut self.turn.retaining) {
             self.with(group, |replica, turn| {
                 replica.sweep(turn, sweep);
-                waiting.extend(replica.booking.lacks_room.then_some(group));
+                waiting.extend(replica.reservation.lacks_space.then_some(group));
                 turn.retaining
                     .extend(replica.retains(turn).then_some(group));
             });
@@ -289,7 +289,7 @@ impl<P, R> Shard<P, R> {
         let mut is_shorter = false;
         for group in excess {
             self.with(group, |replica, turn| {
-                is_shorter |= replica.give_up_slowest(turn);
+                is_shorter |= replica.compact_past_slowest(turn);
             });
         }
         is_shorter

@@ -18,7 +18,7 @@ use crate::types::{GroupId, Index};
 /// The minimum capacity to which the queue shrinks, in steps.
 const IDLE_STEPS: usize = 64;
 /// The number of replicas that are looked up together, before they are prefetched.
-const LOCATED: usize = 16;
+const LOOKUP_BATCH: usize = 16;
 
 /// An input for one replica.
 pub(super) enum Step<P, R> {
@@ -37,14 +37,14 @@ pub(super) struct RunQueue<P, R> {
     /// The steps in order of arrival.
     steps: Vec<Step<P, R>>,
     /// Ranges of consecutive `steps` for one group: the group, the first position, and the position after the last.
-    stretches: Vec<(GroupId, usize, usize)>,
+    ranges: Vec<(GroupId, usize, usize)>,
 }
 
 impl<P, R> Default for RunQueue<P, R> {
     fn default() -> Self {
         Self {
             steps: Vec::new(),
-            stretches: Vec::new(),
+            ranges: Vec::new(),
         }
     }
 }
@@ -53,9 +53,9 @@ impl<P, R> RunQueue<P, R> {
     pub fn push(&mut self, group: GroupId, step: Step<P, R>) {
         let at = self.steps.len();
         self.steps.push(step);
-        match self.stretches.last_mut() {
+        match self.ranges.last_mut() {
             Some((last, _, end)) if *last == group => *end += 1,
-            _ => self.stretches.push((group, at, at + 1)),
+            _ => self.ranges.push((group, at, at + 1)),
         }
     }
 
@@ -63,7 +63,7 @@ impl<P, R> RunQueue<P, R> {
     pub fn shrink(&mut self) {
         let kept = IDLE_STEPS.max(4 * self.steps.len());
         self.steps.shrink_to(kept);
-        self.stretches.shrink_to(kept);
+        self.ranges.shrink_to(kept);
     }
 }
 
@@ -98,29 +98,27 @@ impl<P, R> Shard<P, R> {
         mut finish: impl FnMut(&mut Replica<P, R>, &mut Turn<P, R>),
     ) {
         let mut queue = std::mem::take(&mut self.queue);
-        queue.stretches.sort_by_key(|stretch| stretch.0);
-        let mut next = queue.stretches.chunk_by(|one, next| one.0 == next.0);
-        let mut ahead = next.clone().skip(3).map(|stretches| stretches[0].0);
+        queue.ranges.sort_by_key(|range| range.0);
+        let mut next = queue.ranges.chunk_by(|one, next| one.0 == next.0);
+        let mut ahead = next.clone().skip(3).map(|ranges| ranges[0].0);
         let mut done = 0_usize;
-        for (nth, stretches) in next.clone().enumerate() {
-            if nth % LOCATED == 0 {
-                self.groups.locate(ahead.by_ref().take(LOCATED));
+        for (nth, ranges) in next.clone().enumerate() {
+            if nth % LOOKUP_BATCH == 0 {
+                self.groups.locate(ahead.by_ref().take(LOOKUP_BATCH));
             }
             next.next();
-            self.groups
-                .prefetch(next.clone().map(|stretches| stretches[0].0));
-            for _ in stretches {
-                let step =
-                    |distance: usize| queue.steps.get(queue.stretches.get(done + distance)?.1);
-                step(LOCATED).inspect(|step| prefetch::value(*step));
+            self.groups.prefetch(next.clone().map(|ranges| ranges[0].0));
+            for _ in ranges {
+                let step = |distance: usize| queue.steps.get(queue.ranges.get(done + distance)?.1);
+                step(LOOKUP_BATCH).inspect(|step| prefetch::value(*step));
                 prefetch::messages(|distance| match step(distance)? {
                     Step::Message(envelope) => Some(&envelope.message),
                     _ => None,
                 });
                 done += 1;
             }
-            let group = stretches[0].0;
-            let places = stretches.iter().flat_map(|&(_, first, end)| first..end);
+            let group = ranges[0].0;
+            let places = ranges.iter().flat_map(|&(_, first, end)| first..end);
             let steps = places.map(|at| std::mem::replace(&mut queue.steps[at], Step::Visit));
             if let Some(replica) = self.groups.get_mut(&group) {
                 replica.is_dirty = true;
@@ -133,7 +131,7 @@ impl<P, R> Shard<P, R> {
             }
         }
         queue.steps.clear();
-        queue.stretches.clear();
+        queue.ranges.clear();
         self.queue = queue;
     }
 
@@ -146,7 +144,7 @@ impl<P, R> Shard<P, R> {
             Step::Read(waiter) => out
                 .reads
                 .push((waiter, Err(ReadError::UnknownGroup(group)))),
-            Step::Message(envelope) => self.answer_for_left(&envelope),
+            Step::Message(envelope) => self.respond_after_leaving(&envelope),
             Step::Tick => self.turn.clocks.forget(group),
             Step::Visit | Step::Durable(_) | Step::Applied(_) => {}
         }

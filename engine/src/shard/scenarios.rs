@@ -85,9 +85,9 @@ impl<P, R> Shard<P, R> {
 }
 
 impl<P, R> Turn<P, R> {
-    pub(super) fn observe(&self, tell: impl FnOnce(&dyn Observer)) {
+    pub(super) fn observe(&self, emit: impl FnOnce(&dyn Observer)) {
         if let Some(observer) = &self.observer {
-            tell(&**observer);
+            emit(&**observer);
         }
     }
 }

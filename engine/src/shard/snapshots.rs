@@ -49,7 +49,7 @@ pub(super) struct Snapshots {
     /// The number of entries to keep, if an immediate compaction was requested.
     shorten_to: Option<u64>,
     /// Whether the last task was a flush, successful or not. A snapshot for a peer then has priority.
-    was_kept: bool,
+    last_was_flush: bool,
     /// Whether the state machine is restoring a snapshot.
     is_restoring: bool,
     /// The snapshot to restore next. Two concurrent restores could finish in the wrong order, and leave the older state.
@@ -67,7 +67,7 @@ impl Snapshots {
     }
 
     /// Returns the number of running snapshot tasks.
-    pub fn works(&self) -> u32 {
+    pub fn running_tasks(&self) -> u32 {
         u32::from(self.is_making) + u32::from(self.is_restoring)
     }
 
@@ -136,7 +136,7 @@ impl Source for ReplicaSource<'_> {
 impl<P, R> Replica<P, R> {
     /// Updates `is_witness` from the membership. A replica that is currently not a member keeps its value. Returns whether a
     /// witness has become a member with data.
-    pub(super) fn follow_role(&mut self) -> bool {
+    pub(super) fn update_witness_flag(&mut self) -> bool {
         let configuration = self.raft.configuration();
         let node = self.raft.node();
         let was_witness = self.is_witness;
@@ -165,7 +165,7 @@ impl<P, R> Replica<P, R> {
 
     /// Whether another voter stores the data too. A replica without such a peer always creates snapshot files, because they are
     /// the only way to repair its state.
-    pub(super) fn has_heirs(&self) -> bool {
+    pub(super) fn has_other_data_voter(&self) -> bool {
         let configuration = self.raft.configuration();
         let mut others = configuration.halves().into_iter().flatten();
         others.any(|&id| id != self.raft.node() && configuration.may_lead(id))
@@ -173,12 +173,14 @@ impl<P, R> Replica<P, R> {
 
     /// Whether the state needs no snapshot file: it survives a restart, and a peer can replace it.
     pub(super) fn only_flushes(&self, turn: &Turn<P, R>) -> bool {
-        turn.keeps_state && self.has_heirs()
+        turn.keeps_state && self.has_other_data_voter()
     }
 
     /// Whether the core and the state machine have reached the same membership.
     pub(super) fn has_settled_membership(&self) -> bool {
-        !self.is_changing(|changing| changing.held.is_some() || changing.is_reconfiguring())
+        !self.has_transition(|transitions| {
+            transitions.held.is_some() || transitions.is_reconfiguring()
+        })
     }
 
     /// Counts bytes that are submitted to the apply stage, and starts a snapshot if one is now due.
@@ -204,14 +206,14 @@ impl<P, R> Replica<P, R> {
         let is_wanted = self.snapshots.index() < wanted && wanted <= applying;
         // Flushes and snapshots for a peer alternate. A snapshot that cannot be written must not block compaction, and the
         // constant flushes of a busy group must not block the peer's snapshot.
-        let is_next = is_wanted && self.snapshots.was_kept;
-        if !(is_due || is_wanted || self.is_bare()) || self.savable(turn).is_none() {
+        let is_next = is_wanted && self.snapshots.last_was_flush;
+        if !(is_due || is_wanted || self.lacks_fallback()) || self.savable(turn).is_none() {
             return;
         }
         let only_flushes = only_flushes();
         if is_wanted && (is_next || !is_due || !only_flushes) {
-            if self.book_transfer(turn) {
-                return self.save_booked(turn);
+            if self.reserve_transfer(turn) {
+                return self.save_reserved(turn);
             }
             if !self.is_snapshot_awaited(1) {
                 self.snapshots.wanted = Index::ZERO; // a peer that returns asks again
@@ -219,7 +221,7 @@ impl<P, R> Replica<P, R> {
         }
         if is_due && only_flushes {
             self.flush(turn, self.next_log_start());
-        } else if is_due || self.is_bare() {
+        } else if is_due || self.lacks_fallback() {
             let is_saved = self.save_fallback(turn);
             if is_due && !is_saved {
                 self.flush_without_fallback(turn);
@@ -228,23 +230,23 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Whether this is the only replica with data, and its snapshot and log are not enough to rebuild its state.
-    fn is_bare(&self) -> bool {
-        self.snapshots.index() < self.raft.log().first().prev() && !self.has_heirs()
+    fn lacks_fallback(&self) -> bool {
+        self.snapshots.index() < self.raft.log().first().prev() && !self.has_other_data_voter()
     }
 
     /// Starts to write the file from which the replica can rebuild its state. Returns false if disk space is lacking, or if no
     /// snapshot can start now.
     pub(super) fn save_fallback(&mut self, turn: &mut Turn<P, R>) -> bool {
-        let purpose = if self.is_bare() {
+        let purpose = if self.lacks_fallback() {
             Purpose::NewFallback
         } else {
             Purpose::Fallback
         };
-        let is_booked = self.savable(turn).is_some() && self.book(turn, purpose);
-        if is_booked {
-            self.save_booked(turn);
+        let is_reserved = self.savable(turn).is_some() && self.book(turn, purpose);
+        if is_reserved {
+            self.save_reserved(turn);
         }
-        is_booked
+        is_reserved
     }
 
     /// Flushes the state and compacts the log without a fallback file, once client writes are about to need the space. Otherwise:
@@ -254,15 +256,15 @@ impl<P, R> Replica<P, R> {
     fn flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
         let account = &turn.peer_budget.account;
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
-        if turn.keeps_state && (self.is_bare() || !account.fits(Priority::Puts, margin)) {
+        if turn.keeps_state && (self.lacks_fallback() || !account.fits(Priority::Puts, margin)) {
             self.flush(turn, self.next_log_start());
         }
     }
 
-    fn save_booked(&mut self, turn: &mut Turn<P, R>) {
+    fn save_reserved(&mut self, turn: &mut Turn<P, R>) {
         self.save(turn);
         if !self.snapshots.is_making {
-            self.booking.on_save_ended();
+            self.reservation.on_save_ended();
         }
     }
 
@@ -318,7 +320,7 @@ impl<P, R> Replica<P, R> {
     fn keep(&mut self, turn: &mut Turn<P, R>, index: Index, begin: Index) {
         let snapshots = &mut self.snapshots;
         snapshots.is_making = true;
-        snapshots.was_kept = true;
+        snapshots.last_was_flush = true;
         snapshots.deletes_before = begin;
         if snapshots.wanted <= snapshots.index() {
             snapshots.wanted = Index::ZERO;
@@ -351,7 +353,7 @@ impl<P, R> Replica<P, R> {
             return;
         }
         self.snapshots.is_making = true;
-        self.snapshots.was_kept = false;
+        self.snapshots.last_was_flush = false;
         self.snapshots.bytes = 0;
         let membership = self.raft.membership().clone();
         let snapshot = Snapshot {
@@ -399,7 +401,7 @@ impl<P, R> Replica<P, R> {
         self.step(turn, Input::Compact(index));
         let after = self.raft.log().first();
         if after > before {
-            turn.tell_snapshot(self.group, after.prev(), SnapshotEvent::LogCompacted);
+            turn.emit_snapshot_event(self.group, after.prev(), SnapshotEvent::LogCompacted);
         }
     }
 
@@ -408,8 +410,8 @@ impl<P, R> Replica<P, R> {
         let kept = self.snapshots.shorten_to.take();
         let end = Index((index.0).saturating_sub(kept.unwrap_or(turn.config.retain_entries)));
         self.compact_when_unneeded(turn, end);
-        self.touch(turn);
-        self.forget_unreadable(turn);
+        self.mark_dirty(turn);
+        self.compact_unreadable(turn);
     }
 
     fn on_snapshot_done(&mut self, turn: &mut Turn<P, R>, done: SnapshotDone) {
@@ -419,7 +421,7 @@ impl<P, R> Replica<P, R> {
                 let pause = RETRY_ELECTIONS * u64::from(turn.config.limits.election_ticks);
                 self.snapshots.is_making = false;
                 self.snapshots.not_before = turn.ticks + pause;
-                self.touch(turn); // a quiesced replica must wake to count these ticks
+                self.mark_dirty(turn); // a quiesced replica must wake to count these ticks
             }
             SnapshotDone::Postponed => self.snapshots.is_making = false,
             SnapshotDone::Saved { snapshot, removed } => {
@@ -430,8 +432,8 @@ impl<P, R> Replica<P, R> {
                 }
                 self.take_as_newest(snapshot);
                 self.raft.on_snapshot_saved();
-                turn.tell_snapshot(group, index, SnapshotEvent::Created);
-                turn.tell_removed(group, &removed);
+                turn.emit_snapshot_event(group, index, SnapshotEvent::Created);
+                turn.emit_snapshots_deleted(group, &removed);
                 self.compact_behind(turn, index);
             }
             SnapshotDone::Kept { index, removed } => {
@@ -441,7 +443,7 @@ impl<P, R> Replica<P, R> {
                 newest.take_if(|newest| removed.contains(&newest.index));
                 self.retention
                     .on_files_deleted(self.snapshots.deletes_before);
-                turn.tell_removed(group, &removed);
+                turn.emit_snapshots_deleted(group, &removed);
                 if index > Index::ZERO || self.raft.log().applying() == Index::ZERO {
                     self.compact_behind(turn, index);
                 }
@@ -461,11 +463,11 @@ impl<P, R> Replica<P, R> {
                 self.retention.on_restore(index);
                 turn.peer_budget.account.on_installed(group);
                 self.take_as_newest(snapshot);
-                turn.tell_snapshot(group, index, SnapshotEvent::Recovered);
-                turn.tell_removed(group, &removed);
+                turn.emit_snapshot_event(group, index, SnapshotEvent::Recovered);
+                turn.emit_snapshots_deleted(group, &removed);
                 self.step(turn, Input::Applied(index));
                 self.on_ready(turn);
-                self.forget_unreadable(turn);
+                self.compact_unreadable(turn);
                 self.serve_reads(turn, index);
                 self.restore_next(turn);
             }
@@ -483,7 +485,7 @@ impl<P, R> Replica<P, R> {
             }
         }
         if !self.snapshots.is_making {
-            self.booking.on_save_ended();
+            self.reservation.on_save_ended();
         }
         self.maybe_save(turn); // another snapshot may have become due meanwhile
     }
@@ -538,13 +540,13 @@ impl<P, R> Replica<P, R> {
         self.step(turn, Input::Message(envelope));
         let membership = self.raft.membership();
         if old != *membership {
-            turn.tell(GroupEvent::MembershipChanged {
+            turn.emit(GroupEvent::MembershipChanged {
                 group: self.group,
                 membership: self.raft.shared_membership(),
                 changed: changed_nodes(&old, membership),
             });
             self.on_membership(turn);
-            self.maybe_want_lead(turn);
+            self.maybe_request_leadership(turn);
         }
     }
 
@@ -557,18 +559,19 @@ impl<P, R> Replica<P, R> {
         batch: &mut BatchInFlight,
         write: &mut GroupWrite,
     ) {
-        self.follow_role();
+        self.update_witness_flag();
         self.refuse_reads_as_witness(turn);
-        self.changing().held = None;
-        self.changing().due.clear();
+        self.transitions().held = None;
+        self.transitions().due.clear();
         let later = self
-            .changing()
+            .transitions()
             .placed_changes
             .split_off(&snapshot.index.next());
-        let covered = std::mem::replace(&mut self.changing().placed_changes, later).into_values();
+        let covered =
+            std::mem::replace(&mut self.transitions().placed_changes, later).into_values();
         turn.out.answers.extend(covered.map(PlacedChange::answer));
         write.meta = Some(self.description().encode_rejoining(self.raft.rejoins_as()));
-        self.changing().meta_writes += 1;
+        self.transitions().meta_writes += 1;
         batch.descriptions.push(self.group);
         batch.installs.push((self.group, snapshot));
     }
@@ -627,7 +630,7 @@ impl<P, R> Shard<P, R> {
 
     pub(super) fn on_snapshot_done(&mut self, group: GroupId, done: SnapshotDone) {
         if done == SnapshotDone::Forgotten {
-            self.on_forgotten(group);
+            self.on_orphan_deleted(group);
         } else if !self.on_removing_done(group, &done) {
             self.with(group, |replica, turn| replica.on_snapshot_done(turn, done));
         }
@@ -639,11 +642,11 @@ impl<P, R> Shard<P, R> {
         };
         let (group, turn) = (envelope.group, &mut self.turn);
         let Some(replica) = self.groups.get_mut(&group) else {
-            self.forget_snapshot(group);
+            self.delete_orphan_snapshot(group);
             return;
         };
         let received = SnapshotEvent::Received(envelope.from);
-        turn.tell_snapshot(group, snapshot.index, received);
+        turn.emit_snapshot_event(group, snapshot.index, received);
         replica.retention.on_file(snapshot.index);
         replica.on_snapshot_received(turn, envelope);
     }
@@ -654,7 +657,7 @@ impl<P, R> Shard<P, R> {
         let (event, outcome) = match sending {
             SnapshotSending::Started => {
                 turn.sending.insert(sent);
-                turn.tell_snapshot(group, index, SnapshotEvent::SendStarted(to));
+                turn.emit_snapshot_event(group, index, SnapshotEvent::SendStarted(to));
                 self.with(group, |replica, _| replica.retention.on_transfer());
                 return;
             }
@@ -664,13 +667,13 @@ impl<P, R> Shard<P, R> {
             }
         };
         if turn.sending.remove(&sent) {
-            turn.tell_snapshot(group, index, event); // only a transfer with a start event gets an end event
+            turn.emit_snapshot_event(group, index, event); // only a transfer with a start event gets an end event
         }
         let Some(replica) = self.groups.get_mut(&group) else {
             return;
         };
         if sending == SnapshotSending::Completed {
-            replica.booking.on_sent();
+            replica.reservation.on_sent();
         }
         // Verification reads the whole file, so only a suspect one is verified. A node that needs thousands of snapshots refuses
         // most of them at first. A file that a newer snapshot has replaced is already deleted.

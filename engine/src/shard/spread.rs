@@ -15,11 +15,11 @@ use crate::types::{GroupId, NodeId};
 /// The fixed-point value of one group. It is divisible by each number of voters up to 16.
 const WHOLE_GROUP: u64 = 720_720;
 /// A node with fewer replicas has no limit.
-const FEWEST_REPLICAS: usize = 10;
+const MIN_REPLICAS: usize = 10;
 /// The maximum number of offers in a round. Each transfer leaves its group without a leader for a moment.
-const MOST_OFFERS: usize = 256;
+const MAX_OFFERS: usize = 256;
 /// The maximum number of offers after a round without effect. Each offer wakes a quiesced group.
-const MOST_PROBES: usize = 4;
+const MAX_PROBES: usize = 4;
 /// After this many rounds without effect, offers are made only once in this many rounds.
 const IDLE_ROUNDS: u64 = 16;
 /// Rounds for which a requested leadership counts as held.
@@ -32,7 +32,7 @@ pub(super) struct Stake {
     pub is_preferred: bool,
     pub leads: bool,
     /// Whether an operator has transferred the leadership away. The node then takes no other group in its place.
-    pub has_handed_over: bool,
+    pub has_transferred_leadership: bool,
 }
 
 /// A node's leadership counts, and its pending offers and requests.
@@ -72,13 +72,13 @@ impl Spread {
             self.share -= WHOLE_GROUP / u64::from(old.voters);
             self.preferred -= usize::from(old.is_preferred);
             self.led -= usize::from(old.leads);
-            self.handed_over -= usize::from(old.has_handed_over);
+            self.handed_over -= usize::from(old.has_transferred_leadership);
         }
         if let Some(stake) = stake {
             self.share += WHOLE_GROUP / u64::from(stake.voters);
             self.preferred += usize::from(stake.is_preferred);
             self.led += usize::from(stake.leads);
-            self.handed_over += usize::from(stake.has_handed_over);
+            self.handed_over += usize::from(stake.has_transferred_leadership);
         }
         if stake.is_some_and(|stake| stake.leads) {
             self.claims.remove(&group);
@@ -127,8 +127,8 @@ impl Spread {
     /// Chooses the next offers, in round-robin order of the groups.
     pub(super) fn begin_round(&mut self) {
         let most = match self.round - self.changed_in {
-            0 => MOST_OFFERS,
-            idle if idle < IDLE_ROUNDS || idle.is_multiple_of(IDLE_ROUNDS) => MOST_PROBES,
+            0 => MAX_OFFERS,
+            idle if idle < IDLE_ROUNDS || idle.is_multiple_of(IDLE_ROUNDS) => MAX_PROBES,
             _ => 0,
         };
         self.round += 1;
@@ -154,7 +154,7 @@ impl Spread {
 
     /// Returns the limit, which is 25% above the fair share. A nearly balanced cluster thus keeps its preferred leaders.
     fn limit(&self) -> usize {
-        if self.stakes.len() < FEWEST_REPLICAS {
+        if self.stakes.len() < MIN_REPLICAS {
             return usize::MAX;
         }
         usize::try_from((5 * self.share).div_ceil(4 * WHOLE_GROUP)).unwrap_or(usize::MAX)

@@ -18,7 +18,7 @@ pub struct Supervision {
     pub(super) writers: super::pacing::Writers,
     first_own: OnceLock<GroupId>,
     pub(super) outcasts: Mutex<BTreeSet<GroupId>>,
-    /// Replicas other than outcasts that wait for an export ([`super::keeping`]).
+    /// Replicas other than outcasts that wait for an export ([`super::exports`]).
     pub(super) unexported: Mutex<BTreeSet<GroupId>>,
     has_exports: AtomicBool,
 }

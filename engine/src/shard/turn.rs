@@ -8,16 +8,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::applying::Applying;
-use super::cached::Cached;
+use super::apply_budget::ApplyBudget;
+use super::cache_budget::CacheBudget;
 use super::clocks::Clocks;
 use super::effects::{Answer, TurnEffects};
 use super::fetches::Fetches;
 use super::pacing::Sharing;
 use super::peer_budget::PeerBudget;
-use super::preferred::Wanted;
+use super::peer_silence::SilenceDetector;
+use super::preferred::LeadershipRequests;
 use super::rejoining::Uncounted;
-use super::silence::Silence;
 use super::spread::Spread;
 use super::supervision::Supervision;
 use crate::config::Config;
@@ -59,16 +59,16 @@ pub(super) struct Turn<P, R> {
     /// Replicas whose effects are collected at the end of the turn.
     pub dirty: Vec<GroupId>,
     /// Replicas with configuration changes that the next turn passes to the core.
-    pub changing: BTreeSet<GroupId>,
+    pub transitions: BTreeSet<GroupId>,
     /// Replicas that the next turn deletes, each with the membership to record for it.
     pub leaving: BTreeMap<GroupId, Membership>,
     /// The encoded replica metadata to write in this turn.
     pub descriptions: BTreeMap<GroupId, Bytes>,
     pub memberships: SharedMemberships,
     pub clocks: Clocks,
-    pub silence: Silence,
+    pub silence: SilenceDetector,
     /// The scheduled requests for the leadership of groups that prefer this node.
-    pub wanted: Wanted,
+    pub wanted: LeadershipRequests,
     pub spread: Arc<Mutex<Spread>>,
     pub uncounted: Uncounted,
     /// For each wiped node, the incarnation (data directory id) that a leader here has last accepted in place of a former one.
@@ -82,9 +82,9 @@ pub(super) struct Turn<P, R> {
     /// Entries that are being read from the log.
     pub fetches: Fetches,
     /// The budget for entries in the apply stage.
-    pub applying: Applying,
+    pub applying: ApplyBudget,
     /// The budget for cached log entries.
-    pub cached: Cached,
+    pub cached: CacheBudget,
     /// Running snapshot transfers whose start event has been emitted.
     pub sending: BTreeSet<Travelling>,
     /// Replicas that the next sweep visits ([`super::retention`]).
@@ -126,13 +126,13 @@ impl<P, R> Turn<P, R> {
             fenced: None,
             next_request: seed >> 1,
             dirty: Vec::new(),
-            changing: BTreeSet::new(),
+            transitions: BTreeSet::new(),
             leaving: BTreeMap::new(),
             descriptions: BTreeMap::new(),
             memberships: SharedMemberships::default(),
             clocks: Clocks::default(),
-            silence: Silence::default(),
-            wanted: Wanted::default(),
+            silence: SilenceDetector::default(),
+            wanted: LeadershipRequests::default(),
             spread: Arc::default(),
             uncounted: Uncounted::Rejoins,
             successors: BTreeMap::new(),
@@ -141,8 +141,8 @@ impl<P, R> Turn<P, R> {
             observer: None,
             uncommitted_bytes: 0,
             fetches: Fetches::new(shard, config.share_of(config.fetch_bytes)),
-            applying: Applying::new(config.share_of(config.apply_bytes)),
-            cached: Cached::new(config.share_of(config.entry_cache_bytes)),
+            applying: ApplyBudget::new(config.share_of(config.apply_bytes)),
+            cached: CacheBudget::new(config.share_of(config.entry_cache_bytes)),
             sending: BTreeSet::new(),
             retaining: BTreeSet::new(),
             peer_budget: Arc::default(),
@@ -157,7 +157,7 @@ impl<P, R> Turn<P, R> {
     }
 
     /// Returns the number for a new proposal, read or membership change.
-    pub fn number_request(&mut self) -> u64 {
+    pub fn next_request_number(&mut self) -> u64 {
         let request = self.next_request;
         self.next_request += 1;
         request
@@ -193,12 +193,12 @@ impl<P, R> Turn<P, R> {
         self.out.answers.push(answer);
     }
 
-    pub fn tell(&mut self, event: GroupEvent) {
+    pub fn emit(&mut self, event: GroupEvent) {
         self.out.events.push(event);
     }
 
-    pub fn tell_snapshot(&mut self, group: GroupId, index: Index, event: SnapshotEvent) {
-        self.tell(GroupEvent::Snapshot {
+    pub fn emit_snapshot_event(&mut self, group: GroupId, index: Index, event: SnapshotEvent) {
+        self.emit(GroupEvent::Snapshot {
             group,
             index,
             event,
@@ -206,9 +206,9 @@ impl<P, R> Turn<P, R> {
     }
 
     /// Emits an event for each deleted snapshot.
-    pub fn tell_removed(&mut self, group: GroupId, removed: &[Index]) {
+    pub fn emit_snapshots_deleted(&mut self, group: GroupId, removed: &[Index]) {
         for &index in removed {
-            self.tell_snapshot(group, index, SnapshotEvent::Compacted);
+            self.emit_snapshot_event(group, index, SnapshotEvent::Compacted);
         }
     }
 }

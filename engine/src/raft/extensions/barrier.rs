@@ -54,7 +54,7 @@ use crate::types::{Index, NodeId, Term};
 #[derive(Debug)]
 pub(in crate::raft) struct Barrier {
     /// The random number in this replica's requests. A response with another number may be meant for an earlier replica.
-    pub question: u64,
+    pub nonce: u64,
     /// The term of the response and the committed index in it. The entry was committed in that term or an earlier one.
     pub entry: Option<(Term, Index)>,
     /// The term in which a leader has sent a snapshot that does not cover the barrier, and that snapshot's index.
@@ -62,9 +62,9 @@ pub(in crate::raft) struct Barrier {
 }
 
 impl Barrier {
-    pub(in crate::raft) fn new(question: u64, entry: Option<(Term, Index)>) -> Self {
+    pub(in crate::raft) fn new(nonce: u64, entry: Option<(Term, Index)>) -> Self {
         Self {
-            question,
+            nonce,
             entry,
             declined: None,
         }
@@ -129,7 +129,7 @@ impl Group {
 
     /// Requests the barrier from each of these nodes. A follower does not forward the request, so each possible leader needs one.
     pub(in crate::raft) fn ask_for_barrier(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
-        let Some(nonce) = self.lifecycle.barrier().map(|barrier| barrier.question) else {
+        let Some(nonce) = self.lifecycle.barrier().map(|barrier| barrier.nonce) else {
             return;
         };
         for node in nodes {
@@ -139,7 +139,7 @@ impl Group {
 
     /// Handles a barrier request. A leader treats it as a read, which a quorum must confirm. The sender counts for no quorum yet.
     pub(in crate::raft) fn on_barrier_request(&mut self, from: NodeId, nonce: u64) {
-        if self.names_barrier_alone(from, nonce) {
+        if self.issue_barrier_without_quorum(from, nonce) {
             return;
         }
         let reader = Reader {
@@ -163,8 +163,8 @@ impl Group {
         if is_lowest {
             barrier.entry = Some((term, index));
         }
-        if let Some(lost) = self.lifecycle.lost_mut() {
-            lost.on_read_index(index);
+        if let Some(quarantine) = self.lifecycle.quarantine_mut() {
+            quarantine.on_barrier_index(index);
         } else if is_lowest {
             self.on_barrier(term);
         }
@@ -177,8 +177,8 @@ impl Group {
             self.follow_term(term, None);
         }
         match self.leader {
-            Some(leader) => self.ask_for_state(leader),
-            None if self.joins_as_witness() => self.pursue_now(),
+            Some(leader) => self.request_snapshot(leader),
+            None if self.joins_as_witness() => self.request_membership_now(),
             None => {}
         }
     }
@@ -210,11 +210,11 @@ impl Group {
     /// 1. This replica appends the addition of a third voter, and fails.
     /// 2. The other two commit that change and further entries.
     /// 3. This replica returns, and issues a barrier that precedes those entries.
-    fn names_barrier_alone(&mut self, to: NodeId, nonce: u64) -> bool {
+    fn issue_barrier_without_quorum(&mut self, to: NodeId, nonce: u64) -> bool {
         // The configuration at index 0 proves nothing: an initial member that was wiped and bootstrapped again has it too.
         let is_member = self.membership.index > Index::ZERO && !self.is_joining();
         let is_needed = is_member
-            && !self.is_amnesiac()
+            && !self.is_uncounted()
             && self.configuration.votes(to)
             && self.configuration.needs(self.node)
             && !self.log.has_unknown_kinds()
@@ -242,7 +242,7 @@ impl Group {
         let added = configuration.voters.difference(&self.configuration.voters);
         let is_lone_witness = configuration.witnesses.contains(&voter) && added.eq([&voter]);
         voter == self.node
-            || (leader.peers.get(&voter)).is_some_and(Progress::has_arrived)
+            || (leader.peers.get(&voter)).is_some_and(Progress::holds_own_addition)
             || (is_lone_witness && leader.rounds.contains_key(&voter))
     }
 
@@ -254,7 +254,7 @@ impl Group {
     /// - A voter of `next` with data has the log. A leader would otherwise send the witnesses no entries, and could confirm no
     ///   read.
     /// - A quorum of `next` needs no barrier, or else that voter is part of each quorum of `next`.
-    pub(in crate::raft) fn keeps_barriers_in_reach(&self, next: &Configuration) -> bool {
+    pub(in crate::raft) fn can_issue_barriers_for(&self, next: &Configuration) -> bool {
         let can_decide = |it: &Configuration| it.has_quorum_of(|id| self.can_vote(id, it));
         let mut holders = next.all();
         holders.retain(|&id| next.may_lead(id) && self.can_vote(id, next));

@@ -63,10 +63,10 @@ impl Conflict {
     /// Returns a rival membership that a quorum of its own voters has reported, if any.
     fn rival_quorum(&self) -> Option<&Membership> {
         let mut memberships = self.rivals.values().map(|rival| &rival.membership);
-        memberships.find(|told| {
-            let agrees = |id| Some(self.rivals.get(&id)?.membership == **told);
-            told.index > Index::ZERO
-                && joint_vote(told.configuration().halves(), agrees) == VoteResult::Won
+        memberships.find(|reported| {
+            let agrees = |id| Some(self.rivals.get(&id)?.membership == **reported);
+            reported.index > Index::ZERO
+                && joint_vote(reported.configuration().halves(), agrees) == VoteResult::Won
         })
     }
 }
@@ -94,7 +94,7 @@ impl Group {
     pub(crate) fn rival_membership(&self) -> Option<&Membership> {
         let rivals = self.history.conflict.as_ref()?.rivals.values();
         let memberships = rivals.map(|rival| &rival.membership);
-        memberships.max_by_key(|told| told.index)
+        memberships.max_by_key(|reported| reported.index)
     }
 
     /// Whether the log is known to have no client command.
@@ -106,16 +106,20 @@ impl Group {
 
     /// Whether the replica has no client data, and a rival has recorded another incarnation (data directory) of its node.
     pub(crate) fn is_wiped_to_rivals(&self) -> bool {
-        let disowns = |it: &Rival| it.membership.disowns(self.node, self.incarnation);
+        let has_other_incarnation = |it: &Rival| {
+            it.membership
+                .has_other_incarnation(self.node, self.incarnation)
+        };
         let conflict = self.history.conflict.as_ref();
-        conflict.is_some_and(|it| self.is_blank(it) && it.rivals.values().any(disowns))
+        conflict
+            .is_some_and(|it| self.is_blank(it) && it.rivals.values().any(has_other_incarnation))
     }
 
     /// Returns the membership of the other history, if this replica should be deleted and join that history.
-    pub(crate) fn gives_way_to(&self) -> Option<&Membership> {
+    pub(crate) fn rival_membership_to_join(&self) -> Option<&Membership> {
         let conflict = self.history.conflict.as_ref()?;
-        let told = conflict.rival_quorum();
-        told.filter(|_| self.is_blank(conflict) && self.is_in_conflict())
+        let reported = conflict.rival_quorum();
+        reported.filter(|_| self.is_blank(conflict) && self.is_in_conflict())
     }
 
     /// Whether the replica must not lead, because the other history takes precedence. Otherwise:
@@ -129,17 +133,18 @@ impl Group {
         };
         let own = &*self.membership;
         // This history still has its initial members, and has never recorded the rival. The rival's history has recorded this node.
-        let is_ahead = |node: &NodeId, told: &Membership| {
-            told.incarnations.contains_key(&self.node)
+        let is_ahead = |node: &NodeId, reported: &Membership| {
+            reported.incarnations.contains_key(&self.node)
                 && !own.incarnations.contains_key(node)
                 && !own.was_founded_without(own)
         };
-        let is_older =
-            |told: &Membership| self.is_new_founder && told.disowns(self.node, self.incarnation);
+        let is_older = |reported: &Membership| {
+            self.is_new_founder && reported.has_other_incarnation(self.node, self.incarnation)
+        };
         let mut rivals = conflict.rivals.iter();
         conflict
             .rival_quorum()
-            .is_some_and(|told| told.members.contains_key(&self.node))
+            .is_some_and(|reported| reported.members.contains_key(&self.node))
             || rivals.any(|(node, it)| is_ahead(node, &it.membership) || is_older(&it.membership))
     }
 
@@ -159,7 +164,7 @@ impl Group {
     /// 1. A leader finds a replica whose committed entries it lacks, and steps down.
     /// 2. Its log now looks like that of any deposed leader, so both replicas drop the conflict.
     /// 3. It is elected again.
-    pub(in crate::raft) fn awaits_election_beside(&self, sender: Sender, theirs: &Account) -> bool {
+    pub(in crate::raft) fn is_leaderless_conflict(&self, sender: Sender, theirs: &Account) -> bool {
         self.is_rival(sender) && self.leader.is_none() && !theirs.leads
     }
 

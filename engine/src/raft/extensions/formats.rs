@@ -43,7 +43,7 @@ fn unpack(number: u32) -> (u32, u32) {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Formats {
     /// The group's format, packed with [`Self::founded_in`]. Zero means [`FIRST_FORMAT`].
-    pub(in crate::raft) risen_to: u32,
+    pub(in crate::raft) group_format: u32,
     /// The newest format that each member supports. Members with only [`FIRST_FORMAT`] are omitted.
     pub(in crate::raft) known: BTreeMap<NodeId, u32>,
     /// Identifies the bootstrap call. The field is here because the released [`Membership`] cannot gain a private field.
@@ -58,7 +58,7 @@ impl Formats {
     /// The format in force is still [`FIRST_FORMAT`], because another initial member may run an older release.
     pub fn founding(format: u32) -> Self {
         Self {
-            risen_to: pack(0, format),
+            group_format: pack(0, format),
             ..Self::default()
         }
     }
@@ -67,12 +67,12 @@ impl Formats {
     ///
     /// Initial members with different formats agree on the lowest one, once each has announced its own.
     pub fn founded_in(&self) -> u32 {
-        unpack(self.risen_to).1
+        unpack(self.group_format).1
     }
 
     /// Returns the newest format that proposals may use.
     pub fn in_force(&self) -> u32 {
-        unpack(self.risen_to).0.max(FIRST_FORMAT)
+        unpack(self.group_format).0.max(FIRST_FORMAT)
     }
 
     /// Returns the newest format that this member has announced, or [`FIRST_FORMAT`] if it has announced none.
@@ -81,28 +81,32 @@ impl Formats {
         known.map_or(FIRST_FORMAT, |&number| unpack(number).0)
     }
 
-    /// Returns the formats after the announcements in `told`. `apply` lists the members that apply commands.
+    /// Returns the formats after the announcements in `reported`. `apply` lists the members that apply commands.
     pub(in crate::raft) fn changed(
         &self,
-        told: &BTreeMap<NodeId, u32>,
+        reported: &BTreeMap<NodeId, u32>,
         apply: impl Iterator<Item = NodeId>,
     ) -> Self {
-        let format_of = |id| told.get(&id).map_or_else(|| self.of(id), |&n| unpack(n).0);
+        let format_of = |id| {
+            reported
+                .get(&id)
+                .map_or_else(|| self.of(id), |&n| unpack(n).0)
+        };
         let all: BTreeMap<NodeId, u32> = apply.map(|id| (id, format_of(id))).collect();
         let least = all.values().min().copied().unwrap_or(FIRST_FORMAT);
-        let (mut risen_to, founded_in) = unpack(self.risen_to);
+        let (mut group_format, founded_in) = unpack(self.group_format);
         if least > FIRST_FORMAT {
-            risen_to = risen_to.max(least);
+            group_format = group_format.max(least);
         }
         // A member that was downgraded to the first format does not know the format in which the group was created.
-        let claims = told.values().map(|&number| unpack(number));
+        let claims = reported.values().map(|&number| unpack(number));
         let claims = claims.filter(|(format, _)| *format > FIRST_FORMAT);
         let founded_in = claims.fold(founded_in, |least, (_, claim)| least.min(claim));
-        let risen_to = pack(risen_to, founded_in);
+        let group_format = pack(group_format, founded_in);
         let is_newer = |known: &(NodeId, u32)| known.1 > FIRST_FORMAT;
         let known = all.into_iter().filter(is_newer).collect();
         Self {
-            risen_to,
+            group_format,
             known,
             founders: self.founders,
             account: Attached::default(),
@@ -136,7 +140,7 @@ pub(in crate::raft) struct NodeFormat {
 
 impl Group {
     /// Whether this replica must announce its format, because the group has recorded a different one.
-    pub(in crate::raft) fn has_news_of_format(&self) -> bool {
+    pub(in crate::raft) fn must_announce_format(&self) -> bool {
         if self.membership.formats.of(self.node) == self.format.supported {
             return false;
         }
@@ -148,15 +152,15 @@ impl Group {
         // A rejoining replica waits until it has its role. Its next incarnation can then tell it from a permanent learner.
         let is_rejoining = self.rejoins_as().is_some();
         // A replica that cannot apply would never see its announcement take effect, and would repeat it forever.
-        applies && is_recorded && !is_rejoining && !self.is_stateless()
+        applies && is_recorded && !is_rejoining && !self.cannot_apply()
     }
 
     /// Counts a tick, and announces this node's format if that is necessary.
     ///
     /// A follower repeats the announcement after an election timeout, because the request or its entry may be lost. It repeats it
     /// sooner if another change overtakes it.
-    pub(in crate::raft) fn tell_format(&mut self) {
-        if !self.has_news_of_format() || self.is_joining() || self.configuration.is_joint() {
+    pub(in crate::raft) fn announce_format(&mut self) {
+        if !self.must_announce_format() || self.is_joining() || self.configuration.is_joint() {
             self.format.retry_ticks = 0;
             return;
         }
@@ -164,15 +168,15 @@ impl Group {
             self.format.retry_ticks -= 1;
             return;
         }
-        let told = pack(self.format.supported, self.membership.formats.founded_in());
+        let reported = pack(self.format.supported, self.membership.formats.founded_in());
         let change = ConfChange {
             expected: Some(self.membership.index),
-            formats: BTreeMap::from([(self.node, told)]),
+            formats: BTreeMap::from([(self.node, reported)]),
             ..ConfChange::new(Transition::Auto, vec![Change::Update(self.node)])
         };
         if matches!(self.role, Role::Leader(_)) {
-            if self.may_change() {
-                self.log_change(&change);
+            if self.may_append_conf_change() {
+                self.try_append_conf_change(&change);
             }
         } else if let Some(leader) = self.leader {
             let request = 0; // No caller waits for the response.
@@ -193,7 +197,7 @@ mod tests {
     #[test]
     fn the_format_rises_with_the_last_member_and_never_falls() {
         let mut formats = Formats::default();
-        for (told, members, in_force) in [
+        for (reported, members, in_force) in [
             (vec![(1, 2)], vec![1, 2, 3], 1),
             (vec![(2, 3)], vec![1, 2, 3], 1),
             (vec![(1, 1)], vec![1, 2, 3], 1), // node 1 is downgraded
@@ -203,12 +207,13 @@ mod tests {
             (vec![(4, 3), (3, 3)], vec![2, 3, 4], 3),
             (vec![(2, 1)], vec![2, 3, 4], 3),
         ] {
-            let told: BTreeMap<NodeId, u32> = told.iter().map(|&(n, f)| (id(n), f)).collect();
-            formats = formats.changed(&told, members.iter().copied().map(id));
+            let reported: BTreeMap<NodeId, u32> =
+                reported.iter().map(|&(n, f)| (id(n), f)).collect();
+            formats = formats.changed(&reported, members.iter().copied().map(id));
             assert_eq!(
                 formats.in_force(),
                 in_force,
-                "{told:?} of {members:?}: {formats:?}"
+                "{reported:?} of {members:?}: {formats:?}"
             );
         }
         assert_eq!(formats.of(id(1)), FIRST_FORMAT, "who left is forgotten");
@@ -240,8 +245,8 @@ mod tests {
 
     #[test]
     fn founders_agree_on_the_oldest_of_their_formats() {
-        let tell = |formats: &Formats, node, told| {
-            formats.changed(&[(id(node), told)].into(), [1, 2].map(id).into_iter())
+        let tell = |formats: &Formats, node, reported| {
+            formats.changed(&[(id(node), reported)].into(), [1, 2].map(id).into_iter())
         };
         let (new, old) = (Formats::founding(2), Formats::default());
         assert_eq!((new.founded_in(), new.in_force()), (2, 1));

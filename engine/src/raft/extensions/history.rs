@@ -30,9 +30,9 @@ use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
 /// The maximum number of messages that wait for accounts. The oldest one is dropped, and its sender repeats it.
-const MOST_HELD: usize = 8;
+const MAX_HELD_MESSAGES: usize = 8;
 /// The maximum payload of a waiting message. The limit is low, because thousands of groups run a check at once after a restart.
-const MOST_HELD_BYTES: usize = 1 << 10;
+const MAX_HELD_BYTES: usize = 1 << 10;
 
 /// A replica's lineage, and the state of its checks of peers.
 #[derive(Debug)]
@@ -200,8 +200,8 @@ impl Group {
     /// Passes a message on to the rules of Raft, if its sender has this replica's history.
     pub(in crate::raft) fn check_history(&mut self, sender: Sender, rpc: Rpc) {
         match rpc {
-            Rpc::HistoryRequest { nonce } => self.on_question(sender, nonce),
-            Rpc::HistoryUnsupported => self.on_no_account(sender),
+            Rpc::HistoryRequest { nonce } => self.on_history_request(sender, nonce),
+            Rpc::HistoryUnsupported => self.on_history_unsupported(sender),
             Rpc::HistoryResponse(report)
             | Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report) => self.on_account(sender, report),
@@ -246,12 +246,12 @@ impl Group {
         let may_wait = match &rpc {
             // The caller of the core acts on a snapshot's file when it arrives, so the message cannot be handled later.
             Rpc::InstallSnapshot { .. } => false,
-            Rpc::AppendEntries { blocks, .. } => blocks_bytes(blocks) <= MOST_HELD_BYTES,
+            Rpc::AppendEntries { blocks, .. } => blocks_bytes(blocks) <= MAX_HELD_BYTES,
             _ => true,
         };
         if may_wait {
             let held = &mut self.history.pending().held;
-            if held.len() == MOST_HELD {
+            if held.len() == MAX_HELD_MESSAGES {
                 held.remove(0);
             }
             held.push(Incoming { sender, rpc });
@@ -268,18 +268,18 @@ impl Group {
     }
 
     /// Responds to a `HistoryRequest`. A sender that the group does not count gets the account in a removal notice.
-    fn on_question(&mut self, sender: Sender, question: u64) {
+    fn on_history_request(&mut self, sender: Sender, nonce: u64) {
         let peer = self.progress().find(|(id, _)| *id == sender.node);
         let peer = peer.filter(|_| self.incarnation_of(sender.node) == Some(sender.incarnation));
         let report = self.report(Account {
-            question,
+            nonce,
             acknowledged: peer.map_or(Index::ZERO, |(_, peer)| peer.matched),
             ..self.account()
         });
         if self.membership.counts(sender.node, sender.incarnation) {
             self.send(sender.node, Rpc::HistoryResponse(report));
         } else {
-            self.promise(sender.node, Rpc::RemovalNotice(report));
+            self.send_when_durable(sender.node, Rpc::RemovalNotice(report));
         }
     }
 
@@ -313,17 +313,17 @@ impl Group {
 
     fn evidence<'a>(&'a self, account: &'a Account) -> Evidence<'a> {
         // A removed replica also uses the incarnations in its removal notices, to recognize its group after further changes.
-        let told = self
+        let reported = self
             .lifecycle
-            .farewell()
-            .map(|told| &told.newest().incarnations);
+            .removal_notices()
+            .map(|reported| &reported.newest().incarnations);
         let own = &self.membership.incarnations;
         let has_records = !own.is_empty() && (self.is_lost() || !self.is_joining());
-        let recorded = own.iter().chain(told.into_iter().flatten());
+        let recorded = own.iter().chain(reported.into_iter().flatten());
         let recorded = recorded.filter(|_| has_records);
         Evidence {
             account,
-            given_up: self.is_lost().then_some(&self.history.lineage),
+            quarantined_lineage: self.is_lost().then_some(&self.history.lineage),
             recorded: recorded.map(|(&node, &it)| (node, it)).collect(),
             volume: (self.node, self.incarnation),
         }
@@ -333,40 +333,42 @@ impl Group {
         &self,
         own: &Account,
         peer: Sender,
-        told: &Membership,
+        reported: &Membership,
         theirs: &Account,
     ) -> Relation {
         self.evidence(own).relation_to(&Evidence {
             account: theirs,
-            given_up: None,
-            recorded: told.incarnations.clone().into_iter().collect(),
+            quarantined_lineage: None,
+            recorded: reported.incarnations.clone().into_iter().collect(),
             volume: (peer.node, peer.incarnation),
         })
     }
 
     /// Compares a peer's account with this replica's, and then handles or drops the messages that have waited for it.
     fn on_account(&mut self, sender: Sender, report: Report) {
-        let (told, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
+        let (reported, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
         let (mut own, mut theirs) = (self.account(), *report.history.unwrap_or_default());
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
-        let relation = if self.awaits_election_beside(sender, &theirs) {
+        let relation = if self.is_leaderless_conflict(sender, &theirs) {
             let (own, theirs) = (own.as_candidate_of(&theirs), theirs.as_candidate_of(&own));
-            self.relation(&own, sender, &told, &theirs)
+            self.relation(&own, sender, &reported, &theirs)
         } else {
-            self.relation(&own, sender, &told, &theirs)
+            self.relation(&own, sender, &reported, &theirs)
         };
         let mut held = self.take_held(sender);
         // A replica that a quorum recovery has excluded stays in the membership until its removal, but the leader sends it nothing.
         let is_led = self.is_rival(sender) || held.iter().any(|it| is_from_leader(&it.rpc));
-        let is_member = is_led && told.counts(self.node, self.incarnation);
+        let is_member = is_led && reported.counts(self.node, self.incarnation);
         match relation {
-            Relation::Same if self.has_contradicted(sender, &theirs) => self.on_rival(sender, told),
+            Relation::Same if self.has_contradicted(sender, &theirs) => {
+                self.on_rival(sender, reported)
+            }
             Relation::Same => {
                 self.forget_rival(sender.node);
                 if self.lacks_acknowledged(sender.term, &theirs) {
                     self.history.is_unsaved = true;
-                    return self.on_rollback(&told);
+                    return self.on_rollback(&reported);
                 }
                 let is_unexported = matches!(self.history.export, Export::Unneeded | Export::Due);
                 if is_unexported && !self.is_joining() && theirs.has_outgrown(&own) {
@@ -379,7 +381,7 @@ impl Group {
                     Coverage::Unknown
                 };
                 self.learn_commit(sender.node, &theirs);
-                self.on_removed(sender.node, sender.term, &told, applied, coverage);
+                self.on_removed(sender.node, sender.term, &reported, applied, coverage);
                 // A candidate that lacks a committed entry cannot win within one history (Raft §5.4.1).
                 held.retain(|it| {
                     !is_from_candidate(&it.rpc) || !theirs.as_candidate_of(&own).contradicts(&own)
@@ -392,9 +394,15 @@ impl Group {
             Relation::Unproven => self.on_unproven(sender, held),
             Relation::Branch if self.is_recovery_between(&theirs, is_member) => {
                 self.forget_rival(sender.node);
-                self.on_removed(sender.node, sender.term, &told, applied, Coverage::Unknown);
+                self.on_removed(
+                    sender.node,
+                    sender.term,
+                    &reported,
+                    applied,
+                    Coverage::Unknown,
+                );
             }
-            Relation::Branch | Relation::Foreign => self.on_rival(sender, told),
+            Relation::Branch | Relation::Foreign => self.on_rival(sender, reported),
         }
     }
 
@@ -404,7 +412,10 @@ impl Group {
     /// term, and each of its own campaigns could be a term behind.
     fn on_unproven(&mut self, sender: Sender, mut held: Vec<Incoming>) {
         self.forget_rival(sender.node);
-        if self.membership.disowns(sender.node, sender.incarnation) {
+        if self
+            .membership
+            .has_other_incarnation(sender.node, sender.incarnation)
+        {
             return self.send_report(sender.node, Rpc::RemovalNotice);
         }
         let own = (self.log.last_term(), self.log.last());
@@ -426,7 +437,7 @@ impl Group {
     /// Only a response with the current nonce counts, and a log never shrinks within a term. A delayed or duplicated account
     /// therefore causes no false result.
     fn lacks_acknowledged(&self, term: Term, leader: &Account) -> bool {
-        let is_fresh = leader.leads && leader.question == self.history.random;
+        let is_fresh = leader.leads && leader.nonce == self.history.random;
         let mark = leader.lineage.mark_of(term);
         let is_of_term = mark.is_some_and(|mark| mark.first <= leader.acknowledged);
         let lacks =
@@ -435,10 +446,12 @@ impl Group {
     }
 
     /// Handles a peer of an earlier release, which has no account. It is trusted, unless it is a rival or an uncounted incarnation.
-    fn on_no_account(&mut self, sender: Sender) {
+    fn on_history_unsupported(&mut self, sender: Sender) {
         let held = self.take_held(sender);
-        let is_replaced =
-            !self.is_joining() && self.membership.disowns(sender.node, sender.incarnation);
+        let is_replaced = !self.is_joining()
+            && self
+                .membership
+                .has_other_incarnation(sender.node, sender.incarnation);
         if is_replaced || self.is_rival(sender) {
             self.send_report(sender.node, Rpc::RemovalNotice);
             self.send(sender.node, Rpc::MembershipRequest);
@@ -500,7 +513,7 @@ impl Group {
                 // The logs conflict at entry 1 (Raft §5.3). They are truncated now, so that the stored lineage matches the entries.
                 self.log.seal();
                 self.log.truncate(Index(1));
-                self.on_cut(Index(1));
+                self.on_truncate(Index(1));
             }
             lineage
         };

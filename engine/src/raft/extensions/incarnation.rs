@@ -80,11 +80,11 @@ impl Group {
     /// A leader also notes the incarnations of responding peers, and enforces them before the log has recorded them.
     pub(in crate::raft) fn is_admitted(&mut self, sender: Sender, rpc: &Rpc) -> bool {
         let (from, incarnation) = (sender.node, sender.incarnation);
-        let is_disowned = self.membership.disowns(from, incarnation);
+        let is_other_incarnation = self.membership.has_other_incarnation(from, incarnation);
         let is_trusted = match rpc {
             // A join request must have the incarnation of its connection, and not 0 or an earlier one.
             Rpc::Join(request) if request.node == from => {
-                if is_disowned {
+                if is_other_incarnation {
                     self.send_report(from, Rpc::RemovalNotice);
                 }
                 return incarnation == 0 || request.incarnation == incarnation;
@@ -92,7 +92,7 @@ impl Group {
             // A barrier request counts towards no quorum. A quarantined replica accepts no removal notice before it has its
             // barrier.
             Rpc::BarrierRequest { .. } => {
-                if is_disowned {
+                if is_other_incarnation {
                     self.send_report(from, Rpc::RemovalNotice);
                 }
                 return true;
@@ -103,7 +103,7 @@ impl Group {
             | Rpc::Quiesce { .. }
             | Rpc::InstallSnapshot { .. }
             | Rpc::TimeoutNow => {
-                !is_disowned || Some(sender.term) > self.log.term(self.membership.index)
+                !is_other_incarnation || Some(sender.term) > self.log.term(self.membership.index)
             }
             Rpc::MembershipRequest
             | Rpc::WakeUp
@@ -136,7 +136,7 @@ impl Group {
             rpc,
             Rpc::MembershipRequest | Rpc::WakeUp | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. }
         );
-        if is_disowned && (is_periodic || !is_trusted) {
+        if is_other_incarnation && (is_periodic || !is_trusted) {
             self.send_report(from, Rpc::RemovalNotice);
         }
         if incarnation == 0 || is_trusted {
@@ -151,28 +151,28 @@ impl Group {
                 Rpc::AppendEntriesResponse(_) | Rpc::HeartbeatResponse { .. }
             )
         {
-            leader.met.insert(from, incarnation);
+            leader.unrecorded_incarnations.insert(from, incarnation);
         }
         known.is_none_or(|known| known == incarnation)
     }
 
     /// Returns the incarnation of a member that the group has recorded, or else the one that has responded to this leader.
     pub(in crate::raft) fn incarnation_of(&self, node: NodeId) -> Option<u64> {
-        let met = || match &self.role {
-            Role::Leader(leader) => leader.met.get(&node),
+        let unrecorded_incarnations = || match &self.role {
+            Role::Leader(leader) => leader.unrecorded_incarnations.get(&node),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => None,
         };
         self.membership
             .incarnations
             .get(&node)
-            .or_else(met)
+            .or_else(unrecorded_incarnations)
             .copied()
     }
 
     /// Whether this incarnation may vote. An uncounted replica votes only for a candidate with a newer configuration than it knows.
     pub(in crate::raft) fn has_vote_for(&self, request: VoteRequest) -> bool {
-        let known = self.disowned_by().unwrap_or(&self.membership);
-        !self.is_amnesiac() || request.configuration > known.index
+        let known = self.uncounted_in().unwrap_or(&self.membership);
+        !self.is_uncounted() || request.configuration > known.index
     }
 
     /// Whether the applied membership has recorded this node's current incarnation. It is always true without incarnations.
@@ -182,12 +182,14 @@ impl Group {
     }
 
     /// Whether this replica is uncounted: the applied membership, or a peer's newer one, has another incarnation of this node.
-    pub(in crate::raft) fn is_amnesiac(&self) -> bool {
-        self.membership.disowns(self.node, self.incarnation) || self.disowned_by().is_some()
+    pub(in crate::raft) fn is_uncounted(&self) -> bool {
+        self.membership
+            .has_other_incarnation(self.node, self.incarnation)
+            || self.uncounted_in().is_some()
     }
 
     /// Whether the group has recorded the incarnation of each member. It is always true without incarnations.
-    pub(in crate::raft) fn has_met_all(&self) -> bool {
+    pub(in crate::raft) fn has_all_incarnations(&self) -> bool {
         let known = &self.membership.incarnations;
         let mut members = self.membership.members.keys();
         self.incarnation == 0 || members.all(|id| known.contains_key(id))
@@ -210,7 +212,7 @@ impl Group {
     /// Appends a change that records the missing incarnations.
     ///
     /// The leader does so as soon as it knows all of them. Until then, it records the known ones once in each election timeout.
-    pub(in crate::raft) fn admit_members(&mut self) {
+    pub(in crate::raft) fn record_incarnations(&mut self) {
         let Role::Leader(leader) = &self.role else {
             return;
         };
@@ -231,26 +233,29 @@ impl Group {
             .copied()
             .collect();
         let own = (self.node, self.incarnation);
-        let met = leader
-            .met
+        let unrecorded_incarnations = leader
+            .unrecorded_incarnations
             .iter()
             .map(|(&id, &incarnation)| (id, incarnation));
-        let met: BTreeMap<NodeId, u64> = met
+        let unrecorded_incarnations: BTreeMap<NodeId, u64> = unrecorded_incarnations
             .chain([own])
             .filter(|(id, _)| unknown.contains(id))
             .collect();
-        let is_time = met.len() == unknown.len()
+        let is_time = unrecorded_incarnations.len() == unknown.len()
             || leader
                 .ticks
                 .is_multiple_of(u64::from(self.limits.election_ticks));
-        if met.is_empty() || !is_time {
+        if unrecorded_incarnations.is_empty() || !is_time {
             return;
         }
         let change = ConfChange {
-            incarnations: met.clone(),
+            incarnations: unrecorded_incarnations.clone(),
             ..ConfChange::new(
                 Transition::Auto,
-                met.into_keys().map(Change::Update).collect(),
+                unrecorded_incarnations
+                    .into_keys()
+                    .map(Change::Update)
+                    .collect(),
             )
         };
         if let Err(reason) = self.append_conf_change(&change) {
@@ -265,11 +270,11 @@ const UNRECORDED_TIMEOUTS: u32 = 2;
 impl Membership {
     /// Whether this incarnation of `node` is a member.
     pub(in crate::raft) fn counts(&self, node: NodeId, incarnation: u64) -> bool {
-        self.addresses().any(|(id, _)| id == node) && !self.disowns(node, incarnation)
+        self.addresses().any(|(id, _)| id == node) && !self.has_other_incarnation(node, incarnation)
     }
 
     /// Whether the recorded incarnation of `node` differs from this one.
-    pub(in crate::raft) fn disowns(&self, node: NodeId, incarnation: u64) -> bool {
+    pub(in crate::raft) fn has_other_incarnation(&self, node: NodeId, incarnation: u64) -> bool {
         let recorded = self.incarnations.get(&node);
         incarnation != 0 && recorded.is_some_and(|&recorded| recorded != incarnation)
     }
@@ -277,35 +282,36 @@ impl Membership {
 
 impl Group {
     /// Returns the newest membership that a peer has reported, if it has another incarnation of this node.
-    pub(crate) fn disowned_by(&self) -> Option<&Membership> {
-        let told = self.lifecycle.farewell()?.newest();
-        let is_current = told.index >= self.membership.index;
-        (is_current && told.disowns(self.node, self.incarnation)).then_some(told)
+    pub(crate) fn uncounted_in(&self) -> Option<&Membership> {
+        let reported = self.lifecycle.removal_notices()?.newest();
+        let is_current = reported.index >= self.membership.index;
+        (is_current && reported.has_other_incarnation(self.node, self.incarnation))
+            .then_some(reported)
     }
 
     /// Returns the role and address with which an uncounted replica rejoins, once it may be deleted.
     ///
     /// A replica with data waits for the notices of a quorum, because a single member may lack that data.
-    pub(crate) fn place_to_rejoin(&self) -> Option<Member> {
-        let told = self.disowned_by()?;
+    pub(crate) fn rejoin_member(&self) -> Option<Member> {
+        let reported = self.uncounted_in()?;
         let has_data = self.log.last() > Index::ZERO || self.is_lost();
-        if has_data && !self.lifecycle.farewell()?.has_quorum() {
+        if has_data && !self.lifecycle.removal_notices()?.has_quorum() {
             return None;
         }
         if let Some(wished) = self.wished_place().filter(|_| self.is_joining()) {
             return Some(wished);
         }
-        let mut place = told.members.get(&self.node)?.clone();
+        let mut place = reported.members.get(&self.node)?.clone();
         let Some(named) = self.membership.members.get(&self.node) else {
             return Some(place);
         };
         // A repeated original bootstrap call may have an old address. Any other call has the current one.
-        if self.membership.index == Index::ZERO && told.was_founded_without(&self.membership) {
+        if self.membership.index == Index::ZERO && reported.was_founded_without(&self.membership) {
             place.address = named.address.clone();
         }
         // A learner that has not announced its format lost its disk before its promotion.
-        let is_unfinished =
-            place.role == MemberRole::Learner && told.formats.of(self.node) < self.format.supported;
+        let is_unfinished = place.role == MemberRole::Learner
+            && reported.formats.of(self.node) < self.format.supported;
         if is_unfinished && named.role == MemberRole::Voter {
             place.role = MemberRole::Voter;
         }
@@ -315,15 +321,15 @@ impl Group {
     /// Whether a non-member's membership shows that an earlier incarnation of this node got the same bootstrap call.
     ///
     /// All other initial members may have been replaced since, so this replica may know no current member.
-    pub(in crate::raft) fn was_founded_before(&self, told: &Membership) -> bool {
+    pub(in crate::raft) fn was_founded_before(&self, reported: &Membership) -> bool {
         self.log.last() == Index::ZERO
             && self.limits.joins == Joins::Open
-            && told.shares_founders_with(&self.membership)
-            && told.disowns(self.node, self.incarnation)
+            && reported.shares_founders_with(&self.membership)
+            && reported.has_other_incarnation(self.node, self.incarnation)
     }
 
     /// Ends a campaign or a leadership that began before the replica learned that it is uncounted.
-    pub(in crate::raft) fn on_disowned(&mut self) {
+    pub(in crate::raft) fn on_uncounted(&mut self) {
         if !matches!(self.role, Role::Follower) {
             self.become_follower(self.hard_state.term, None);
         }
@@ -332,9 +338,9 @@ impl Group {
     /// Counts a tick, and returns whether an uncounted or unrecorded replica must send membership requests now.
     ///
     /// The replica has to ask, because a leader of an earlier release sends no removal notice by itself.
-    pub(in crate::raft) fn tick_doubt(&mut self) -> bool {
+    pub(in crate::raft) fn tick_incarnation_check(&mut self) -> bool {
         let election = self.limits.election_ticks;
-        let period = if self.disowned_by().is_some() {
+        let period = if self.uncounted_in().is_some() {
             (election / 3).max(1)
         } else if self.leader.is_some() && !self.is_confirmed() {
             UNRECORDED_TIMEOUTS * election

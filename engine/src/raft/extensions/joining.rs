@@ -56,19 +56,19 @@ pub enum Wish {
 
 /// A desired membership, and the state of the requests for it.
 #[derive(Debug)]
-pub(in crate::raft) struct Pursuit {
+pub(in crate::raft) struct MembershipGoal {
     wish: Wish,
     /// Ticks until the next request.
     wait: u32,
     /// The recipient of the last request.
     asked: Option<NodeId>,
     /// Whether this leader has already tried a leadership transfer in order to leave.
-    has_offered: bool,
+    has_tried_transfer: bool,
 }
 
 /// A leader's record of a node's latest join request. It begins a round of catching up (thesis §4.2.1).
 #[derive(Debug, Clone, Copy)]
-pub(in crate::raft) struct Round {
+pub(in crate::raft) struct JoinRound {
     incarnation: u64,
     /// The leader's commit index at the request. A learner must reach it before it is promoted.
     target: Index,
@@ -78,31 +78,35 @@ pub(in crate::raft) struct Round {
 
 impl Group {
     /// Sets the desired membership. `None` cancels it.
-    pub(in crate::raft) fn on_wish(&mut self, wish: Option<Wish>) {
+    pub(in crate::raft) fn on_desired_membership(&mut self, wish: Option<Wish>) {
         // The last recipient is kept, so that repeated calls still try the members in turn.
-        let asked = self.lifecycle.pursuit().and_then(|pursuit| pursuit.asked);
-        self.lifecycle.set_pursuit(wish.map(|wish| Pursuit {
-            wish,
-            wait: 0,
-            asked,
-            has_offered: false,
-        }));
-        self.pursue();
+        let asked = self
+            .lifecycle
+            .membership_goal()
+            .and_then(|membership_goal| membership_goal.asked);
+        self.lifecycle
+            .set_membership_goal(wish.map(|wish| MembershipGoal {
+                wish,
+                wait: 0,
+                asked,
+                has_tried_transfer: false,
+            }));
+        self.tick_membership_goal();
     }
 
     /// Sets the desired membership again after a refusal. The next request waits for an election timeout.
-    pub(crate) fn wish_later(&mut self, wish: Wish) {
-        self.lifecycle.set_pursuit(Some(Pursuit {
+    pub(crate) fn retry_membership_later(&mut self, wish: Wish) {
+        self.lifecycle.set_membership_goal(Some(MembershipGoal {
             wish,
             wait: self.limits.election_ticks,
             asked: None,
-            has_offered: false,
+            has_tried_transfer: false,
         }));
     }
 
     /// Returns the role and address with which this node is asking to join, if any.
     pub fn wished_place(&self) -> Option<Member> {
-        match &self.lifecycle.pursuit()?.wish {
+        match &self.lifecycle.membership_goal()?.wish {
             Wish::Join(member) => Some(member.clone()),
             Wish::Leave => None,
         }
@@ -123,30 +127,35 @@ impl Group {
 
     /// Whether this node has asked for a role and an address that it does not have yet.
     pub(in crate::raft) fn wants_to_join(&self) -> bool {
-        let wish = self.lifecycle.pursuit().map(|pursuit| &pursuit.wish);
+        let wish = self
+            .lifecycle
+            .membership_goal()
+            .map(|membership_goal| &membership_goal.wish);
         matches!(wish, Some(Wish::Join(member)) if !self.has_place(member))
     }
 
     /// Counts a tick, and sends the next request for the desired membership if it is due. The interval is half an election timeout.
-    pub(in crate::raft) fn pursue(&mut self) {
+    pub(in crate::raft) fn tick_membership_goal(&mut self) {
         let pause = (self.limits.election_ticks / 2).max(1);
-        let Some(pursuit) = self.lifecycle.pursuit_mut() else {
+        let Some(membership_goal) = self.lifecycle.membership_goal_mut() else {
             return;
         };
-        if pursuit.wait > 0 {
-            pursuit.wait -= 1;
+        if membership_goal.wait > 0 {
+            membership_goal.wait -= 1;
             return;
         }
-        pursuit.wait = pause;
+        membership_goal.wait = pause;
         if self.is_lost() {
             self.ask_for_removal();
             return;
         }
-        let Some(pursuit) = self.lifecycle.pursuit() else {
+        let Some(membership_goal) = self.lifecycle.membership_goal() else {
             return;
         };
-        match pursuit.wish.clone() {
-            Wish::Join(member) if self.has_place(&member) => self.lifecycle.set_pursuit(None),
+        match membership_goal.wish.clone() {
+            Wish::Join(member) if self.has_place(&member) => {
+                self.lifecycle.set_membership_goal(None)
+            }
             Wish::Join(member) => self.ask_to_join(member),
             Wish::Leave => self.leave(),
         }
@@ -163,18 +172,18 @@ impl Group {
         if !self.wants_to_join() {
             return;
         }
-        if self.has_news_of_format() {
-            self.tell_format();
+        if self.must_announce_format() {
+            self.announce_format();
         } else {
-            self.pursue_now();
+            self.request_membership_now();
         }
     }
 
     /// Sends the next request for the desired membership at once.
-    pub(in crate::raft) fn pursue_now(&mut self) {
-        if let Some(pursuit) = self.lifecycle.pursuit_mut() {
-            pursuit.wait = 0;
-            self.pursue();
+    pub(in crate::raft) fn request_membership_now(&mut self) {
+        if let Some(membership_goal) = self.lifecycle.membership_goal_mut() {
+            membership_goal.wait = 0;
+            self.tick_membership_goal();
         }
     }
 
@@ -183,7 +192,7 @@ impl Group {
     /// A node whose earlier incarnation is still a member is excluded: it must first have that incarnation removed.
     pub(in crate::raft) fn joins_as_witness(&self) -> bool {
         let role = self.wished_place().map(|place| place.role);
-        role == Some(MemberRole::Witness) && self.is_joining() && !self.is_amnesiac()
+        role == Some(MemberRole::Witness) && self.is_joining() && !self.is_uncounted()
     }
 
     /// Sends a join request. A leader, which asks only to change its own address, handles the request itself.
@@ -202,7 +211,7 @@ impl Group {
         let mut others = self.configuration.all();
         others.extend(self.lifecycle.named());
         others.remove(&self.node);
-        if self.awaits_barrier() && !self.is_amnesiac() {
+        if self.awaits_barrier() && !self.is_uncounted() {
             self.ask_for_barrier(others.clone());
         }
         let Some(to) = self.next_to_ask(self.leader, &others) else {
@@ -214,7 +223,7 @@ impl Group {
         } else if self.awaits_barrier() {
             self.send(to, Rpc::MembershipRequest); // The response lists the members, which include the leader.
         } else {
-            self.promise(to, request);
+            self.send_when_durable(to, request);
         }
     }
 
@@ -224,12 +233,12 @@ impl Group {
         leader: Option<NodeId>,
         others: &BTreeSet<NodeId>,
     ) -> Option<NodeId> {
-        let pursuit = self.lifecycle.pursuit_mut()?;
+        let membership_goal = self.lifecycle.membership_goal_mut()?;
         let others = || others.iter().copied().filter(|&id| id != self.node);
         let leader = leader.filter(|&id| id != self.node);
-        let next = || others().find(|&id| Some(id) > pursuit.asked);
-        pursuit.asked = leader.or_else(next).or_else(|| others().next());
-        pursuit.asked
+        let next = || others().find(|&id| Some(id) > membership_goal.asked);
+        membership_goal.asked = leader.or_else(next).or_else(|| others().next());
+        membership_goal.asked
     }
 
     /// Asks for this node's removal. A leader first tries one leadership transfer. The last member ends the group instead.
@@ -238,7 +247,7 @@ impl Group {
             return; // The removal is applied. The replica waits for the remaining members' removal notices.
         }
         let known = if self.is_joining() {
-            self.lifecycle.told().unwrap_or_default() // The stored membership may be that of an earlier replica.
+            self.lifecycle.leader_commit().unwrap_or_default() // The stored membership may be that of an earlier replica.
         } else {
             self.membership.index
         };
@@ -260,17 +269,19 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return;
         };
-        if leader.transferee.is_some() || !self.may_change() {
+        if leader.transferee.is_some() || !self.may_append_conf_change() {
             return;
         }
-        let heir = self.heir(0, |_| true).map(|(id, _)| id);
-        let has_offered = self
-            .lifecycle
-            .pursuit_mut()
-            .is_none_or(|pursuit| std::mem::replace(&mut pursuit.has_offered, true));
-        match heir {
-            Some(heir) if !has_offered => self.on_transfer(heir),
-            Some(_) | None => self.log_change(&change),
+        let best_transferee = self.best_transferee(0, |_| true).map(|(id, _)| id);
+        let has_tried_transfer =
+            self.lifecycle
+                .membership_goal_mut()
+                .is_none_or(|membership_goal| {
+                    std::mem::replace(&mut membership_goal.has_tried_transfer, true)
+                });
+        match best_transferee {
+            Some(best_transferee) if !has_tried_transfer => self.on_transfer(best_transferee),
+            Some(_) | None => self.try_append_conf_change(&change),
         }
     }
 
@@ -296,7 +307,7 @@ impl Group {
 
     /// Appends the next configuration change for a join request, if one is due and no other change is pending.
     fn admit(&mut self, request: &JoinRequest) -> Result<(), JoinRefusal> {
-        if !self.may_change() || self.configuration.is_joint() {
+        if !self.may_append_conf_change() || self.configuration.is_joint() {
             return Ok(());
         }
         let Some(change) = self.next_step(request)? else {
@@ -315,7 +326,7 @@ impl Group {
         }
         let next = self.membership.changed(&change, self.log.last().next());
         next.map_err(JoinRefusal::from)?;
-        self.log_change(&change);
+        self.try_append_conf_change(&change);
         if let (Role::Leader(leader), [Change::Remove(_)]) = (&mut self.role, &change.changes[..]) {
             leader.returning = Some(Box::new(request.clone()));
         }
@@ -352,10 +363,10 @@ impl Group {
             }
             return Ok(Some(match member.role {
                 MemberRole::Voter | MemberRole::Learner => {
-                    self.note_round(request); // The snapshot transfer is the learner's first round of catching up.
+                    self.record_join_request(request); // The snapshot transfer is the learner's first round of catching up.
                     Change::Learner(node)
                 }
-                MemberRole::Witness if self.asks_again(request) => Change::Witness(node),
+                MemberRole::Witness if self.is_repeated_request(request) => Change::Witness(node),
                 MemberRole::Witness => return Ok(None),
             }));
         };
@@ -364,7 +375,7 @@ impl Group {
             // The member is another incarnation of this node. If that incarnation still responds, the request is a delayed one.
             // A first request only gets the membership in response. Its sender then checks the recorded address for a second
             // process with the same node id.
-            let is_due = self.asks_again(request) && !self.is_heard(node);
+            let is_due = self.is_repeated_request(request) && !self.has_responded_recently(node);
             return Ok(is_due.then_some(Change::Remove(node)));
         }
         if present.role == member.role {
@@ -380,7 +391,7 @@ impl Group {
     }
 
     /// Whether the member with this id has responded within the last election timeout.
-    fn is_heard(&self, node: NodeId) -> bool {
+    fn has_responded_recently(&self, node: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
@@ -396,8 +407,8 @@ impl Group {
     /// The previous request must be at most two election timeouts old, and the learner must have all entries that were committed
     /// then. A voter that is far behind would slow down commits.
     fn keeps_up(&mut self, request: &JoinRequest) -> bool {
-        let before = self.note_round(request);
-        let patience = u64::from(2 * self.limits.election_ticks);
+        let before = self.record_join_request(request);
+        let timeout_ticks = u64::from(2 * self.limits.election_ticks);
         let Role::Leader(leader) = &self.role else {
             return false;
         };
@@ -405,7 +416,7 @@ impl Group {
             .peers
             .get(&request.node)
             .map_or(Index::ZERO, |p| p.matched);
-        let is_recent = |round: &Round| leader.ticks - round.tick <= patience;
+        let is_recent = |round: &JoinRound| leader.ticks - round.tick <= timeout_ticks;
         before.is_some_and(|round| matched >= round.target && is_recent(&round))
     }
 
@@ -416,14 +427,14 @@ impl Group {
     /// 1. The witness's request is delayed, for example in a paused process.
     /// 2. The caller cancels the join, and the replica is deleted.
     /// 3. The request arrives, and the group depends on a voter that does not exist.
-    fn asks_again(&mut self, request: &JoinRequest) -> bool {
-        let before = self.note_round(request);
-        let patience = u64::from(4 * self.limits.election_ticks);
+    fn is_repeated_request(&mut self, request: &JoinRequest) -> bool {
+        let before = self.record_join_request(request);
+        let timeout_ticks = u64::from(4 * self.limits.election_ticks);
         let Role::Leader(leader) = &self.role else {
             return false;
         };
         let pause = before.map(|round| leader.ticks - round.tick);
-        pause.is_some_and(|pause| (REPEAT_TICKS..=patience).contains(&pause))
+        pause.is_some_and(|pause| (REPEAT_TICKS..=timeout_ticks).contains(&pause))
     }
 
     /// Returns the node whose former incarnation this leader is removing, and that node's new incarnation.
@@ -439,8 +450,8 @@ impl Group {
     ///
     /// This applies only to a node that replaces its former incarnation. The caller must have seen another group accept the new
     /// one.
-    pub(crate) fn waive_pause(&mut self, node: NodeId, incarnation: u64) {
-        if self.membership.disowns(node, incarnation)
+    pub(crate) fn skip_repeat_interval(&mut self, node: NodeId, incarnation: u64) {
+        if self.membership.has_other_incarnation(node, incarnation)
             && let Role::Leader(leader) = &mut self.role
             && let Some(round) = leader.rounds.get_mut(&node)
         {
@@ -449,12 +460,12 @@ impl Group {
     }
 
     /// Records a join request, and returns the record of the previous request from the same incarnation.
-    fn note_round(&mut self, request: &JoinRequest) -> Option<Round> {
+    fn record_join_request(&mut self, request: &JoinRequest) -> Option<JoinRound> {
         let target = self.log.commit();
         let Role::Leader(leader) = &mut self.role else {
             return None;
         };
-        let round = Round {
+        let round = JoinRound {
             incarnation: request.incarnation,
             target,
             tick: leader.ticks,
@@ -466,7 +477,7 @@ impl Group {
     /// Ends the join, because the leader has refused the requested role or address.
     pub(in crate::raft) fn on_join_refused(&mut self, reason: JoinRefusal) {
         if self.wants_to_join() {
-            self.lifecycle.set_pursuit(None);
+            self.lifecycle.set_membership_goal(None);
             self.effects().join_refused = Some(reason);
         }
     }

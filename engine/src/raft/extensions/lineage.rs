@@ -150,7 +150,7 @@ pub(crate) struct Account {
     /// Whether the sender leads in the term of the message.
     pub leads: bool,
     /// The nonce of the request that this account responds to, or 0.
-    pub question: u64,
+    pub nonce: u64,
     /// The last entry that the receiver has acknowledged to this leader.
     pub acknowledged: Index,
 }
@@ -227,7 +227,7 @@ pub(in crate::raft) enum Relation {
 pub(in crate::raft) struct Evidence<'a> {
     pub account: &'a Account,
     /// The stored lineage of a [quarantined](super::quarantine) replica. Its entries may be gone, but it still shows the founding.
-    pub given_up: Option<&'a Lineage>,
+    pub quarantined_lineage: Option<&'a Lineage>,
     /// The incarnations in the replica's membership.
     pub recorded: BTreeSet<(NodeId, u64)>,
     /// The replica's own node and incarnation.
@@ -264,15 +264,16 @@ impl Evidence<'_> {
     fn shares_founding_with(&self, peer: &Self) -> bool {
         let (own, other) = (&self.account.lineage, &peer.account.lineage);
         own.has_founding_of(other).unwrap_or_else(|| {
-            let marks = &self.given_up.unwrap_or(own).marks;
+            let marks = &self.quarantined_lineage.unwrap_or(own).marks;
             let shares_mark = marks.iter().any(|mark| other.marks.contains(mark));
             let shares_volume = !self.recorded.is_disjoint(&peer.recorded)
                 || self.recorded.contains(&peer.volume)
                 || peer.recorded.contains(&self.volume);
             // A node that has left, or runs an earlier release, reports only a membership. All common members may have been
             // replaced.
-            let is_open =
-                *peer.account == Account::default() && !self.disowns(peer) && !peer.disowns(self);
+            let is_open = *peer.account == Account::default()
+                && !self.has_other_incarnation(peer)
+                && !peer.has_other_incarnation(self);
             shares_mark
                 || shares_volume
                 || is_open
@@ -282,7 +283,7 @@ impl Evidence<'_> {
     }
 
     /// Whether this side has recorded a different incarnation of the other side's node.
-    fn disowns(&self, other: &Self) -> bool {
+    fn has_other_incarnation(&self, other: &Self) -> bool {
         let mut recorded = self.recorded.iter();
         recorded.any(|known| known.0 == other.volume.0 && *known != other.volume)
     }
@@ -290,7 +291,7 @@ impl Evidence<'_> {
     /// Whether this side may be an initial member of the other side's history that has not applied any incarnation yet.
     fn may_precede(&self, other: &Self) -> bool {
         let is_younger = self.account.lineage.founding.is_some() && !other.recorded.is_empty();
-        self.recorded.is_empty() && !other.disowns(self) && !is_younger
+        self.recorded.is_empty() && !other.has_other_incarnation(self) && !is_younger
     }
 }
 

@@ -12,7 +12,7 @@
 
 use rand::seq::IndexedRandom;
 
-use crate::raft::leader::WITNESS_PATIENCE;
+use crate::raft::leader::WITNESS_DELAY_TICKS;
 #[expect(unused_imports, reason = "for the documentation")]
 use crate::raft::membership::Membership;
 use crate::raft::progress::Progress;
@@ -42,7 +42,7 @@ impl Group {
     }
 
     /// Whether this replica has transferred the leadership away since its start, or since [`Self::forget_hand_over`].
-    pub(crate) fn has_handed_over(&self) -> bool {
+    pub(crate) fn has_transferred_leadership(&self) -> bool {
         self.transferred_in != Term::ZERO
     }
 
@@ -82,12 +82,12 @@ impl Group {
     }
 
     /// Begins a transfer to the sender, if it has caught up, and is the preferred leader or has an offer.
-    pub(in crate::raft) fn on_want_leadership(&mut self, from: NodeId) {
+    pub(in crate::raft) fn on_leadership_request(&mut self, from: NodeId) {
         let Role::Leader(leader) = &self.role else {
             return;
         };
         let commit = self.log.commit();
-        let is_young = leader.ticks < 2 * WITNESS_PATIENCE; // `past_ends` is not filled yet.
+        let is_young = leader.ticks < 2 * WITNESS_DELAY_TICKS; // `past_ends` is not filled yet.
         let keeps_up = |peer: &Progress| {
             peer.is_near(commit, PROMOTION_LAG) || (!is_young && peer.keeps_up(leader.past_ends[0]))
         };
@@ -98,7 +98,7 @@ impl Group {
         }
         self.on_transfer(from);
         if let Role::Leader(leader) = &mut self.role {
-            (leader.claimant, leader.offered) = (Some(from), None);
+            (leader.preferred_transferee, leader.offered) = (Some(from), None);
         }
     }
 }

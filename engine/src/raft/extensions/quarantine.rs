@@ -34,7 +34,7 @@
 use rand::Rng;
 
 use super::barrier::Barrier;
-use super::removal::{Coverage, Farewell};
+use super::removal::{Coverage, RemovalNotices};
 use crate::raft::Group;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::membership::{Member, Membership};
@@ -45,17 +45,17 @@ use crate::types::{Index, NodeId, Term};
 /// The replica proposes its removal again once in this many rounds of membership requests.
 ///
 /// The node may have been added again before a quorum's removal notices arrived. No further notice would come then.
-const ASKS_A_PROPOSAL: u32 = 4;
+const ROUNDS_PER_PROPOSAL: u32 = 4;
 
 /// The state of a quarantined replica.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct Lost {
+pub(in crate::raft) struct Quarantine {
     /// The latest term in which a leader has sent a message, and that leader.
     leader: Option<(Term, NodeId)>,
     /// The highest index in a barrier response. A proposal for the removal is refused if the membership has changed after it.
     known: Index,
     /// The rounds of membership requests so far.
-    asks: u32,
+    request_rounds: u32,
     /// The role and address of a replica that has just detected its rollback, until [`Group::take_rollback`] takes them.
     rolled_back: Option<Member>,
 }
@@ -63,43 +63,43 @@ pub(in crate::raft) struct Lost {
 impl Group {
     /// Quarantines the replica, because the leader has proved that it lacks entries that it has acknowledged.
     ///
-    /// `told` is the leader's membership.
-    pub(in crate::raft) fn on_rollback(&mut self, told: &Membership) {
+    /// `reported` is the leader's membership.
+    pub(in crate::raft) fn on_rollback(&mut self, reported: &Membership) {
         self.become_follower(self.term(), None);
-        let outgoing = told.joint.iter().flat_map(|joint| &joint.outgoing);
-        let mut members = told.members.iter().chain(outgoing);
+        let outgoing = reported.joint.iter().flat_map(|joint| &joint.outgoing);
+        let mut members = reported.members.iter().chain(outgoing);
         let place = members.find(|(id, _)| **id == self.node);
-        let lost = Lost {
+        let quarantine = Quarantine {
             rolled_back: place.map(|(_, place)| place.clone()),
-            ..Lost::default()
+            ..Quarantine::default()
         };
         let barrier = Barrier::new(self.rng.random(), None);
-        self.lifecycle.become_waiting(barrier, Some(lost));
-        self.hear_of(told.configuration().all());
-        self.learn_addresses(told);
+        self.lifecycle.become_waiting(barrier, Some(quarantine));
+        self.add_contacts(reported.configuration().all());
+        self.learn_addresses(reported);
     }
 
     /// Returns the role and address with which the replica must rejoin, if it has just detected its rollback.
     pub(crate) fn take_rollback(&mut self) -> Option<Member> {
-        self.lifecycle.lost_mut()?.rolled_back.take()
+        self.lifecycle.quarantine_mut()?.rolled_back.take()
     }
 
     /// Whether this replica is quarantined, and a peer with this applied index may have missed its latest rejoin.
-    pub(in crate::raft) fn may_have_forgotten(&self, applied: Index) -> bool {
+    pub(in crate::raft) fn may_predate_rejoin(&self, applied: Index) -> bool {
         self.is_lost() && self.barrier().is_none_or(|(_, barrier)| applied < barrier)
     }
 
     /// Handles a message to a quarantined replica, which only tracks the leader and collects removal notices.
-    pub(in crate::raft) fn on_message_while_lost(&mut self, sender: Sender, rpc: Rpc) {
-        let Some(lost) = self.lifecycle.lost_mut() else {
+    pub(in crate::raft) fn on_message_in_quarantine(&mut self, sender: Sender, rpc: Rpc) {
+        let Some(quarantine) = self.lifecycle.quarantine_mut() else {
             return;
         };
         let (from, term) = (sender.node, sender.term);
         match rpc {
             _ if rpc.scope() == Scope::Leader
-                && lost.leader.is_none_or(|known| known.0 <= term) =>
+                && quarantine.leader.is_none_or(|known| known.0 <= term) =>
             {
-                lost.leader = Some((term, from));
+                quarantine.leader = Some((term, from));
                 self.election.leaderless_ticks = 0;
             }
             Rpc::RemovalNotice(report)
@@ -119,8 +119,8 @@ impl Group {
 
     /// Sends the next requests towards this replica's removal: first for the barrier, then the proposal and membership requests.
     pub(in crate::raft) fn ask_for_removal(&mut self) {
-        let (Some(&Lost { leader, known, .. }), Some(&Barrier { question, .. })) =
-            (self.lifecycle.lost(), self.lifecycle.barrier())
+        let (Some(&Quarantine { leader, known, .. }), Some(&Barrier { nonce, .. })) =
+            (self.lifecycle.quarantine(), self.lifecycle.barrier())
         else {
             return;
         };
@@ -134,19 +134,24 @@ impl Group {
         let Some(to) = self.next_to_ask(leader, &others) else {
             return;
         };
-        let lost = self.lifecycle.lost_mut().expect("looked at above");
-        let asks = lost.asks;
-        lost.asks += 1;
-        let is_repeated = asks.is_multiple_of(ASKS_A_PROPOSAL);
-        if is_repeated || !self.lifecycle.farewell().is_some_and(Farewell::has_begun) {
+        let quarantine = self.lifecycle.quarantine_mut().expect("looked at above");
+        let request_rounds = quarantine.request_rounds;
+        quarantine.request_rounds += 1;
+        let is_repeated = request_rounds.is_multiple_of(ROUNDS_PER_PROPOSAL);
+        if is_repeated
+            || !self
+                .lifecycle
+                .removal_notices()
+                .is_some_and(RemovalNotices::has_begun)
+        {
             let remove = vec![Change::Remove(self.node)];
             let change = ConfChange {
                 expected: Some(known),
                 ..ConfChange::new(Transition::Auto, remove)
             };
-            self.forward_conf_change(to, question, change);
+            self.forward_conf_change(to, nonce, change);
         }
-        if (asks + 1).is_multiple_of(ASKS_A_PROPOSAL) {
+        if (request_rounds + 1).is_multiple_of(ROUNDS_PER_PROPOSAL) {
             self.ask_for_barrier(others.clone()); // The next proposal needs a newer index if the membership has changed.
         }
         for other in others {
@@ -155,9 +160,9 @@ impl Group {
     }
 }
 
-impl Lost {
+impl Quarantine {
     /// Records the committed index from a barrier response.
-    pub(in crate::raft) fn on_read_index(&mut self, index: Index) {
+    pub(in crate::raft) fn on_barrier_index(&mut self, index: Index) {
         self.known = self.known.max(index);
     }
 }

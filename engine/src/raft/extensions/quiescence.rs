@@ -22,10 +22,10 @@
 //!
 //! The follower then wakes, and does not wait for an election timeout. The remaining voters begin a pre-vote one after the other,
 //! in an order that the group id selects. The first begins at the next tick, and the rest follow a third of an election timeout
-//! apart, so that votes do not split (`Group::grace_after`). Each of them responds to candidates at once. A voter that has not lost
+//! apart, so that votes do not split (`Group::failover_delay_ticks`). Each of them responds to candidates at once. A voter that has not lost
 //! contact with the leader ignores the pre-vote, so one broken link deposes no leader.
 //!
-//! A node is **silent** when it has sent nothing for an election timeout, which the local node measures (`shard/silence.rs`).
+//! A node is **silent** when it has sent nothing for an election timeout, which the local node measures (`shard/peer_silence.rs`).
 //! Silence alone wakes no group, so a short pause causes elections only in groups that have requests. A follower that wakes under a
 //! silent leader campaigns at once if it is first in the order, and wakes the other voters if not.
 //!
@@ -59,7 +59,7 @@ use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId};
 
 /// The upper bound for a quiescence period, which limits what a leader can request.
-const MOST_TICKS: u32 = 1 << 20;
+const MAX_QUIESCENCE_TICKS: u32 = 1 << 20;
 
 /// The state of a replica's quiescence.
 #[derive(Debug, Default)]
@@ -78,7 +78,7 @@ impl Group {
     /// The caller may skip these ticks, and report them with [`Self::go_on_resting`]. The result is 0 if the replica needs each
     /// tick.
     pub fn rest(&self) -> u32 {
-        if self.has_own_business() {
+        if self.needs_ticks() {
             0
         } else {
             self.quiescence.remaining_ticks
@@ -114,12 +114,12 @@ impl Group {
     }
 
     /// Whether the replica needs ticks for work other than heartbeats and the election timer.
-    fn has_own_business(&self) -> bool {
+    fn needs_ticks(&self) -> bool {
         !self.writes.pending.is_empty()
             || self.election.promise_elapsed < self.limits.election_ticks
-            || self.lifecycle.pursuit().is_some()
-            || self.has_news_of_format()
-            || self.disowned_by().is_some()
+            || self.lifecycle.membership_goal().is_some()
+            || self.must_announce_format()
+            || self.uncounted_in().is_some()
             || self.history.is_busy()
             || self.log.applying() < self.log.commit()
     }
@@ -164,7 +164,7 @@ impl Group {
     /// Whether this leader considers the node absent.
     pub(crate) fn misses(&self, node: NodeId) -> bool {
         self.progress()
-            .any(|(id, peer)| id == node && peer.is_away())
+            .any(|(id, peer)| id == node && peer.is_disconnected())
     }
 
     /// Wakes the leader when the node of an absent peer connects. It sends heartbeats until that peer responds.
@@ -182,7 +182,7 @@ impl Group {
     /// Quiesced followers must then elect another leader, and a quiesced leader must stop counting on this node.
     pub fn last_call(&self) -> Vec<Envelope> {
         let mut others = self.configuration.all();
-        others.extend(self.unsent_calls().map(|call| call.to)); // These peers may just have been removed.
+        others.extend(self.unsent_wake_ups().map(|call| call.to)); // These peers may just have been removed.
         others.remove(&self.node);
         others
             .into_iter()
@@ -191,12 +191,12 @@ impl Group {
     }
 
     /// Returns the wake-up messages of a replica that is being deleted.
-    pub(crate) fn calls_at_deletion(&mut self) -> Vec<Envelope> {
+    pub(crate) fn wake_ups_at_deletion(&mut self) -> Vec<Envelope> {
         self.wake_peers(|_, _| true);
-        self.unsent_calls().cloned().collect()
+        self.unsent_wake_ups().cloned().collect()
     }
 
-    fn unsent_calls(&self) -> impl Iterator<Item = &Envelope> {
+    fn unsent_wake_ups(&self) -> impl Iterator<Item = &Envelope> {
         let unsent = self.effects.iter().flat_map(|effects| &effects.send);
         unsent.filter(|envelope| envelope.message.is_wake_up_call())
     }
@@ -208,18 +208,21 @@ impl Group {
 
     pub(in crate::raft) fn wake_peers(&mut self, is_meant: impl Fn(&Self, NodeId) -> bool) {
         let peers = self.progress().map(|(id, _)| id);
-        let may_sleep = |id: &NodeId| self.limits.rest_ticks > 0 && is_meant(self, *id);
-        for peer in peers.filter(may_sleep).collect::<Vec<_>>() {
+        let may_be_quiesced = |id: &NodeId| self.limits.rest_ticks > 0 && is_meant(self, *id);
+        for peer in peers.filter(may_be_quiesced).collect::<Vec<_>>() {
             self.send(peer, Rpc::WakeUp);
         }
     }
 
     /// Quiesces a leader whose heartbeats are due, if the group is idle. Returns whether it did.
-    pub(in crate::raft) fn maybe_rest(&mut self) -> bool {
-        if !self.may_rest() {
+    pub(in crate::raft) fn maybe_quiesce(&mut self) -> bool {
+        if !self.may_quiesce() {
             return false;
         }
-        let (commit, ticks) = (self.log.commit(), self.limits.rest_ticks.min(MOST_TICKS));
+        let (commit, ticks) = (
+            self.log.commit(),
+            self.limits.rest_ticks.min(MAX_QUIESCENCE_TICKS),
+        );
         let Role::Leader(leader) = &mut self.role else {
             return false;
         };
@@ -237,7 +240,7 @@ impl Group {
     }
 
     /// Whether this leader has no pending work, a quorum is up to date, and each other peer is an absent voter with data.
-    fn may_rest(&self) -> bool {
+    fn may_quiesce(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
@@ -245,33 +248,35 @@ impl Group {
         let is_settled = self.limits.rest_ticks > 0
             && self.limits.reads == ReadMode::Index
             && self.log.applied() == last
-            && !self.has_own_business()
+            && !self.needs_ticks()
             && !self.configuration.is_joint()
             && self.configuration.votes(self.node)
-            && self.has_met_all()
-            && !self.is_stateless();
+            && self.has_all_incarnations()
+            && !self.cannot_apply();
         let has_nothing_to_do =
             leader.transferee.is_none() && leader.survivors.is_none() && !leader.is_leaving;
         if !is_settled || !has_nothing_to_do {
             return false;
         }
-        let answers = |id: NodeId, peer: &Progress| {
+        let is_up_to_date = |id: NodeId, peer: &Progress| {
             peer.has_all(last) && leader.reads.is_settled_with(id) && !peer.is_cut_off()
         };
         // An absent voter wakes the group with a pre-vote when it returns. It may only have missed a message, however, so the
         // leader first sends it heartbeats for an election timeout.
-        let is_calm = self.quiescence.idle_ticks >= self.limits.election_ticks;
-        let is_away =
-            |id, peer: &Progress| is_calm && peer.is_away() && self.configuration.may_lead(id);
-        let rests = |(&id, peer)| answers(id, peer) || is_away(id, peer);
-        let speaks =
-            |id| Some(id == self.node || leader.peers.get(&id).is_some_and(|p| answers(id, p)));
-        leader.peers.iter().all(rests)
-            && joint_vote(self.configuration.halves(), speaks) == VoteResult::Won
+        let is_idle = self.quiescence.idle_ticks >= self.limits.election_ticks;
+        let is_disconnected = |id, peer: &Progress| {
+            is_idle && peer.is_disconnected() && self.configuration.may_lead(id)
+        };
+        let allows_quiescence = |(&id, peer)| is_up_to_date(id, peer) || is_disconnected(id, peer);
+        let is_in_quorum = |id| {
+            Some(id == self.node || leader.peers.get(&id).is_some_and(|p| is_up_to_date(id, p)))
+        };
+        leader.peers.iter().all(allows_quiescence)
+            && joint_vote(self.configuration.halves(), is_in_quorum) == VoteResult::Won
     }
 
     /// Handles the leader's `Quiesce`. A follower that cannot quiesce responds, which wakes the leader.
-    pub(in crate::raft) fn on_rest(&mut self, from: NodeId, commit: Index, ticks: u32) {
+    pub(in crate::raft) fn on_quiesce(&mut self, from: NodeId, commit: Index, ticks: u32) {
         // A follower does not quiesce under a new leader, or under one that was reported down. Otherwise:
         // 1. The leader's node dies.
         // 2. `PeerDown` overtakes its last `Quiesce`.
@@ -286,14 +291,15 @@ impl Group {
         let end = self.trusted_end();
         self.log.commit_to(commit.min(end));
         if self.log.is_state_missing() && !self.log.is_halted() {
-            self.ask_for_state(from);
+            self.request_snapshot(from);
         } else if commit > end {
             let last = self.log.commit();
             self.accept_up_to(from, last);
         } else if is_doubted || is_stale {
             self.send(from, Rpc::WakeUp);
         } else {
-            self.quiescence.remaining_ticks = ticks.max(self.limits.rest_ticks).min(MOST_TICKS);
+            self.quiescence.remaining_ticks =
+                ticks.max(self.limits.rest_ticks).min(MAX_QUIESCENCE_TICKS);
             self.quiescence.leader = Some(from);
         }
     }
@@ -322,7 +328,7 @@ impl Group {
     /// Begins the failover if the leader that has quiesced this follower is among the `silent` nodes.
     ///
     /// These nodes have sent nothing for an election timeout. The replica acts only if it is awake, or if `input` wakes it.
-    pub(crate) fn heed_silence(&mut self, silent: &[NodeId], input: &Input) {
+    pub(crate) fn check_leader_silence(&mut self, silent: &[NodeId], input: &Input) {
         let Some(leader) = self
             .quiescence
             .leader
@@ -343,7 +349,7 @@ impl Group {
         self.quiescence.leader = None;
         self.election.is_leader_down = self.leader.is_some();
         self.election.elapsed = 0;
-        self.election.timeout = self.grace_after(leader);
+        self.election.timeout = self.failover_delay_ticks(leader);
         if is_asked_to_vote {
             self.election.timeout += 1; // A campaign within this tick would split the votes.
         } else if self.election.timeout == 1 {

@@ -113,9 +113,9 @@ impl Group {
             return Err(RecoveryRefusal::HasLeader(leader));
         }
         let members = &self.membership.members;
-        let is_stranger = |id: &&NodeId| !members.contains_key(id);
-        if let Some(&stranger) = survivors.iter().find(is_stranger) {
-            return Err(RecoveryRefusal::NotAMember(stranger));
+        let is_non_member = |id: &&NodeId| !members.contains_key(id);
+        if let Some(&non_member) = survivors.iter().find(is_non_member) {
+            return Err(RecoveryRefusal::NotAMember(non_member));
         }
         if !survivors.contains(&self.node) {
             return Err(RecoveryRefusal::NotASurvivor);
@@ -135,7 +135,7 @@ impl Group {
         if role == Some(MemberRole::Witness) {
             return Err(RecoveryRefusal::NoData);
         }
-        if self.is_joining() || self.is_stateless() || self.is_amnesiac() {
+        if self.is_joining() || self.cannot_apply() || self.is_uncounted() {
             return Err(RecoveryRefusal::NoState);
         }
         let next = self.pending_configuration();
@@ -162,7 +162,7 @@ impl Group {
             return;
         }
         tracing::warn!(group = %self.id, ?survivors, "goes on without its quorum: an operator says so");
-        let mut candidate = Candidate::without_quorum(survivors);
+        let mut candidate = Candidate::for_recovery(survivors);
         candidate.is_own_vote_queued = true; // A pre-vote needs no write.
         self.role = Role::PreCandidate(candidate);
         self.reset_election_timer();
@@ -189,7 +189,7 @@ impl Group {
         term: Term,
         rpc: &Rpc,
     ) -> bool {
-        if !(self.begins_recovery() && matches!(self.role, Role::PreCandidate(_))) {
+        if !(self.is_recovery_candidate() && matches!(self.role, Role::PreCandidate(_))) {
             return false;
         }
         match *rpc {
@@ -208,10 +208,10 @@ impl Group {
     }
 
     /// Enters the recovery's term and requests the votes, after all survivors have granted the pre-vote.
-    fn leap(&mut self, survivors: BTreeSet<NodeId>) {
+    fn enter_recovery_term(&mut self, survivors: BTreeSet<NodeId>) {
         self.hard_state.term = self.recovery_term();
         self.hard_state.vote = Some(self.node);
-        self.role = Role::Candidate(Candidate::without_quorum(survivors));
+        self.role = Role::Candidate(Candidate::for_recovery(survivors));
         self.set_leader(None);
         self.reset_election_timer();
         self.ask_survivors();
@@ -269,7 +269,7 @@ impl Group {
             && self.missing_votes().is_empty()
         {
             match self.role {
-                Role::PreCandidate(_) => self.leap(survivors),
+                Role::PreCandidate(_) => self.enter_recovery_term(survivors),
                 _ => self.lead_survivors(survivors),
             }
         }
@@ -282,8 +282,8 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
-        let patience = u64::from(SILENT_TIMEOUTS * self.limits.election_ticks);
-        let since = leader.ticks.checked_sub(patience);
+        let timeout_ticks = u64::from(SILENT_TIMEOUTS * self.limits.election_ticks);
+        let since = leader.ticks.checked_sub(timeout_ticks);
         let is_silent = |peer: &Progress| since.is_some_and(|since| !peer.is_heard_since(since));
         let Some((node, _)) = self.progress().find(|(_, peer)| is_silent(peer)) else {
             return false;
@@ -313,7 +313,7 @@ impl Group {
 
     /// Becomes the recovery's leader. All survivors have voted, and this replica's own vote is durable.
     fn lead_survivors(&mut self, survivors: BTreeSet<NodeId>) {
-        self.take_office();
+        self.start_leading();
         if let Role::Leader(leader) = &mut self.role {
             leader.peers.retain(|id, _| survivors.contains(id));
             leader.survivors = Some(survivors);
@@ -341,7 +341,7 @@ impl Group {
     /// 1. The leader removes the last lost member, and is the only one to apply that change.
     /// 2. The leader crashes.
     /// 3. The other survivors elect a leader, which appends another entry at that index.
-    pub(in crate::raft) fn last_decided_alone(
+    pub(in crate::raft) fn recovery_commit_limit(
         &self,
         survivors: &BTreeSet<NodeId>,
     ) -> Option<Index> {
@@ -366,11 +366,11 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return;
         };
-        if leader.survivors.is_none() || !self.may_change() {
+        if leader.survivors.is_none() || !self.may_append_conf_change() {
             return;
         }
-        if let Some(change) = self.next_shrinking() {
-            self.log_change(&change);
+        if let Some(change) = self.next_recovery_change() {
+            self.try_append_conf_change(&change);
             return;
         }
         tracing::warn!(group = %self.id, membership = ?self.membership, "has recovered");
@@ -383,7 +383,7 @@ impl Group {
     /// Returns the recovery's next change, or `None` if none remains or this replica leads no recovery.
     ///
     /// The leader first leaves a joint configuration, then makes itself a voter if necessary, and then removes each lost member.
-    pub(in crate::raft) fn next_shrinking(&self) -> Option<ConfChange> {
+    pub(in crate::raft) fn next_recovery_change(&self) -> Option<ConfChange> {
         let Role::Leader(leader) = &self.role else {
             return None;
         };

@@ -34,7 +34,7 @@ use crate::traits::LogError;
 use crate::types::Index;
 
 /// Election timeouts without a leader after which a replica without a usable state campaigns.
-const STAND_IN: u32 = 5;
+const LAST_RESORT_TIMEOUTS: u32 = 5;
 
 /// Consecutive failed reads of the log after which the entries count as unreadable.
 const READ_ATTEMPTS: u32 = 20;
@@ -50,13 +50,13 @@ impl Group {
         if let Some(snapshot) = from.filter(is_usable) {
             self.replace_state(snapshot);
         }
-        self.give_way();
+        self.transfer_if_unable_to_apply();
     }
 
     /// Stops applying, because the state machine cannot apply the next entry.
     pub(in crate::raft) fn on_halt(&mut self) {
         self.log.halt();
-        self.give_way();
+        self.transfer_if_unable_to_apply();
     }
 
     /// Records that the entry at `index` cannot be read from the disk.
@@ -91,7 +91,7 @@ impl Group {
     }
 
     /// Whether this replica cannot apply committed entries, because it has halted or awaits a snapshot.
-    pub(in crate::raft) fn is_stateless(&self) -> bool {
+    pub(in crate::raft) fn cannot_apply(&self) -> bool {
         self.log.is_halted() || self.log.has_pending_snapshot()
     }
 
@@ -102,7 +102,7 @@ impl Group {
     /// 1. The replica has lost its state, or has just been a witness, which stores no data.
     /// 2. The last voter with the state is removed.
     /// 3. No leader can send the replica a snapshot.
-    pub(in crate::raft) fn would_lose_source(&self, last: Index) -> bool {
+    pub(in crate::raft) fn would_remove_last_state(&self, last: Index) -> bool {
         let lacks_data =
             self.log.is_state_missing() || self.configuration.witnesses.contains(&self.node);
         let is_alone = |next: &Configuration| {
@@ -116,8 +116,8 @@ impl Group {
     }
 
     /// Whether this replica may campaign without a usable state, because no other member has won in time.
-    pub(in crate::raft) fn may_stand_in(&self) -> bool {
-        self.election.leaderless_ticks >= STAND_IN * self.limits.election_ticks
+    pub(in crate::raft) fn may_campaign_without_state(&self) -> bool {
+        self.election.leaderless_ticks >= LAST_RESORT_TIMEOUTS * self.limits.election_ticks
             && self.log.applying() >= self.log.unreadable()
     }
 
@@ -134,11 +134,11 @@ impl Group {
     }
 
     /// Transfers the leadership of a leader that cannot apply, as soon as a follower can take over.
-    pub(in crate::raft) fn give_way(&mut self) {
+    pub(in crate::raft) fn transfer_if_unable_to_apply(&mut self) {
         let Role::Leader(leader) = &self.role else {
             return;
         };
-        if !self.is_stateless() || leader.transferee.is_some() {
+        if !self.cannot_apply() || leader.transferee.is_some() {
             return;
         }
         if leader.survivors.is_some() {
@@ -149,14 +149,16 @@ impl Group {
             return;
         }
         // A halted follower ignores the transfer, and the leader cannot detect that. Followers with equal logs are tried in turn.
-        let turn = leader.ticks / u64::from(STAND_IN * self.limits.election_ticks);
+        let turn = leader.ticks / u64::from(LAST_RESORT_TIMEOUTS * self.limits.election_ticks);
         let since = (leader.ticks).saturating_sub(self.limits.election_ticks.into());
-        let heir = self.heir(turn, |peer| {
+        let best_transferee = self.best_transferee(turn, |peer| {
             peer.is_heard_since(since) && peer.state_missing.is_none()
         });
         let is_whole = self.log.applying() >= self.log.unreadable();
-        match heir {
-            Some((heir, matched)) if matched >= self.log.unreadable() => self.on_transfer(heir),
+        match best_transferee {
+            Some((best_transferee, matched)) if matched >= self.log.unreadable() => {
+                self.on_transfer(best_transferee)
+            }
             _ if !is_whole => self.become_follower(self.hard_state.term, None),
             _ => {} // The replica keeps leading, and tries again later.
         }

@@ -40,7 +40,7 @@ use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
 /// Election timeouts without a leader after which a member asks whether it was removed.
-const PATIENCE: u32 = 3;
+const MEMBERSHIP_REQUEST_TIMEOUTS: u32 = 3;
 
 /// Whether a member has all entries that this replica knows to be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,18 +51,18 @@ pub(in crate::raft) enum Coverage {
 
 /// The removal notices that a replica has accepted.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct Farewell {
+pub(in crate::raft) struct RemovalNotices {
     /// The newest reported membership that lacks this replica.
     newest: Membership,
     /// The peers that have reported `newest`.
-    pub(in crate::raft) told: BTreeMap<NodeId, Coverage>,
+    pub(in crate::raft) reported: BTreeMap<NodeId, Coverage>,
     /// The highest term in the notices of those peers.
     pub(in crate::raft) term: Term,
     /// Whether a notice was ignored because the replica must first read its log, to find the configuration changes in it.
     needs_kinds: bool,
 }
 
-impl Farewell {
+impl RemovalNotices {
     /// Whether the replica must read its log to find the configuration changes in it.
     pub(in crate::raft) fn needs_kinds(&self) -> bool {
         self.needs_kinds
@@ -70,7 +70,7 @@ impl Farewell {
 
     /// Whether any peer has reported a configuration without this replica.
     pub(in crate::raft) fn has_begun(&self) -> bool {
-        !self.told.is_empty()
+        !self.reported.is_empty()
     }
 
     pub(in crate::raft) fn newest(&self) -> &Membership {
@@ -83,23 +83,23 @@ impl Farewell {
     }
 
     fn has_quorum_of(&self, counts: impl Fn(Coverage) -> bool) -> bool {
-        let is_told = |id| self.told.get(&id).copied().map(&counts);
-        joint_vote(self.newest.configuration().halves(), is_told) == VoteResult::Won
+        let has_reported = |id| self.reported.get(&id).copied().map(&counts);
+        joint_vote(self.newest.configuration().halves(), has_reported) == VoteResult::Won
     }
 }
 
 impl Group {
     /// Counts a tick, and asks the peers for the membership if this replica may have been removed.
-    pub(in crate::raft) fn maybe_ask(&mut self) {
+    pub(in crate::raft) fn maybe_request_membership(&mut self) {
         let election = self.limits.election_ticks;
-        let period = if self.is_stranger() {
+        let period = if self.is_non_member() {
             (election / 3).max(1)
         } else {
-            PATIENCE * election
+            MEMBERSHIP_REQUEST_TIMEOUTS * election
         };
         let is_due = self.election.leaderless_ticks > 0
             && self.election.leaderless_ticks.is_multiple_of(period);
-        if !(self.tick_doubt() || is_due) || self.wants_to_join() || self.is_lost() {
+        if !(self.tick_incarnation_check() || is_due) || self.wants_to_join() || self.is_lost() {
             return;
         }
         for to in self.known_others() {
@@ -110,8 +110,8 @@ impl Group {
     /// Returns all other nodes in the applied membership, in the newest reported one, and in the list given for a join.
     pub(in crate::raft) fn known_others(&self) -> BTreeSet<NodeId> {
         let mut all = self.configuration.all();
-        if let Some(farewell) = self.lifecycle.farewell() {
-            all.extend(farewell.newest.configuration().all());
+        if let Some(removal_notices) = self.lifecycle.removal_notices() {
+            all.extend(removal_notices.newest.configuration().all());
         }
         all.extend(self.lifecycle.named());
         all.remove(&self.node);
@@ -119,14 +119,14 @@ impl Group {
     }
 
     /// Whether this replica is joining or quarantined, or is missing from its own configuration.
-    fn is_stranger(&self) -> bool {
+    fn is_non_member(&self) -> bool {
         self.is_joining() || !self.configuration.contains(self.node)
     }
 
     /// Sends a removal notice to a non-member. A voter without a leader sends a member its commit index.
     pub(in crate::raft) fn on_membership_request(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
-            leader.reads.forget_echo(from); // The message may be the final `WakeUp` of a node that has failed.
+            leader.reads.clear_echo(from); // The message may be the final `WakeUp` of a node that has failed.
         }
         if !self.configuration.contains(from) {
             self.send_report(from, Rpc::RemovalNotice);
@@ -141,12 +141,14 @@ impl Group {
         if self.is_joining() {
             return;
         }
-        self.promise(to, kind(self.report(self.account())));
+        self.send_when_durable(to, kind(self.report(self.account())));
     }
 
     /// Passes the addresses in a peer's membership to the transport.
-    pub(in crate::raft) fn learn_addresses(&mut self, told: &Membership) {
-        let addresses = told.addresses().map(|(id, address)| (id, address.clone()));
+    pub(in crate::raft) fn learn_addresses(&mut self, reported: &Membership) {
+        let addresses = reported
+            .addresses()
+            .map(|(id, address)| (id, address.clone()));
         self.effects().learned.extend(addresses);
     }
 
@@ -165,35 +167,42 @@ impl Group {
             return; // An unknown sender could report a membership in which it alone is the quorum.
         }
         // A wiped replica has no data to lose, and its term may come from a quorum recovery that has failed.
-        let is_wiped =
-            self.log.last() == Index::ZERO && membership.disowns(self.node, self.incarnation);
+        let is_wiped = self.log.last() == Index::ZERO
+            && membership.has_other_incarnation(self.node, self.incarnation);
         if epoch(term) < epoch(self.term()) && !is_wiped {
             return; // A quorum recovery has excluded the sender, and may have undone its changes.
         }
         if self.joins_as_witness() && self.awaits_barrier() {
-            self.hear_of(membership.configuration().all());
+            self.add_contacts(membership.configuration().all());
             self.learn_addresses(membership);
         }
-        let is_old = if self.is_stranger() || self.is_amnesiac() {
+        let is_old = if self.is_non_member() || self.is_uncounted() {
             membership.index < self.membership.index
         } else {
             membership.index <= self.membership.index
         };
         let configuration = membership.configuration();
         let is_group = !configuration.voters.is_empty() && membership.index <= applied;
-        let is_disowned = membership.disowns(self.node, self.incarnation);
-        let is_without_us = is_group && (is_disowned || !configuration.contains(self.node));
+        let is_other_incarnation = membership.has_other_incarnation(self.node, self.incarnation);
+        let lacks_this_replica =
+            is_group && (is_other_incarnation || !configuration.contains(self.node));
         // The caller has asked to join, but the group still has an earlier incarnation of this node. The new replica has no data.
-        let is_return = is_disowned && self.is_joining() && !self.is_amnesiac();
+        let is_return = is_other_incarnation && self.is_joining() && !self.is_uncounted();
         let comes_back = self.wants_to_join() && !self.is_lost() && !is_return;
         // The sender may not have applied this replica's addition yet.
-        let is_behind = self.is_joining() && !is_return && Some(applied) < self.lifecycle.told();
-        if is_old || is_behind || !is_without_us || comes_back || self.may_have_forgotten(applied) {
+        let is_behind =
+            self.is_joining() && !is_return && Some(applied) < self.lifecycle.leader_commit();
+        if is_old
+            || is_behind
+            || !lacks_this_replica
+            || comes_back
+            || self.may_predate_rejoin(applied)
+        {
             return;
         }
         let is_readable = self.log.unreadable() <= self.log.applied();
         let needs_kinds = is_readable && self.log.has_unknown_kinds();
-        self.lifecycle.farewell_mut().needs_kinds = needs_kinds;
+        self.lifecycle.removal_notices_mut().needs_kinds = needs_kinds;
         let last_change = if is_readable {
             self.log.last_conf_change()
         } else {
@@ -203,28 +212,32 @@ impl Group {
             return; // The replica repeats its request later.
         }
         self.learn_addresses(membership);
-        let farewell = self.lifecycle.farewell_mut();
-        if farewell.told.is_empty() || membership.index > farewell.newest.index {
-            *farewell = Farewell {
+        let removal_notices = self.lifecycle.removal_notices_mut();
+        if removal_notices.reported.is_empty() || membership.index > removal_notices.newest.index {
+            *removal_notices = RemovalNotices {
                 newest: membership.clone(),
-                told: BTreeMap::from([(from, coverage)]),
+                reported: BTreeMap::from([(from, coverage)]),
                 term,
-                ..Farewell::default()
+                ..RemovalNotices::default()
             };
-        } else if membership.index == farewell.newest.index {
-            farewell.told.insert(from, coverage);
-            farewell.term = farewell.term.max(term);
+        } else if membership.index == removal_notices.newest.index {
+            removal_notices.reported.insert(from, coverage);
+            removal_notices.term = removal_notices.term.max(term);
         }
-        self.maybe_go();
+        self.maybe_finish_removal();
     }
 
     /// Whether this replica is an outcast: a [quorum recovery](super::recovery) separates its log from the senders of the notices.
     ///
     /// These members may lack some of its entries.
-    pub(crate) fn is_cast_out(&self) -> bool {
-        let differs = |told: &Farewell| epoch(told.term) != epoch(self.log.last_term());
-        let farewell = self.lifecycle.farewell().filter(|told| told.has_begun());
-        !self.is_joining() && !self.is_lost() && farewell.is_some_and(differs)
+    pub(crate) fn is_excluded_by_recovery(&self) -> bool {
+        let differs =
+            |reported: &RemovalNotices| epoch(reported.term) != epoch(self.log.last_term());
+        let removal_notices = self
+            .lifecycle
+            .removal_notices()
+            .filter(|reported| reported.has_begun());
+        !self.is_joining() && !self.is_lost() && removal_notices.is_some_and(differs)
     }
 
     /// Whether the quorum that continues without this replica may lack some of its data.
@@ -233,29 +246,33 @@ impl Group {
     /// whose [incarnation](super::incarnation) the group does not count, leaves on its own initiative and needs
     /// [`Coverage::Proven`].
     pub(crate) fn may_hold_last_copy(&self) -> bool {
-        let Some(told) = self.lifecycle.farewell() else {
+        let Some(reported) = self.lifecycle.removal_notices() else {
             return false;
         };
         if self.log.last() == Index::ZERO || self.log.last_term() > self.term() {
             // A quarantined replica still has its state.
             return self.is_lost()
                 && self.term() > Term::ZERO
-                && epoch(told.term) != epoch(self.term());
+                && epoch(reported.term) != epoch(self.term());
         }
-        let is_unasked = self.is_lost() || self.disowned_by().is_some();
-        epoch(told.term) != epoch(self.log.last_term())
-            || (is_unasked && !told.has_quorum_of(|it| it == Coverage::Proven))
+        let is_unasked = self.is_lost() || self.uncounted_in().is_some();
+        epoch(reported.term) != epoch(self.log.last_term())
+            || (is_unasked && !reported.has_quorum_of(|it| it == Coverage::Proven))
     }
 
     /// Requests the replica's deletion once a quorum has reported the removal. An uncounted incarnation only steps down here.
-    fn maybe_go(&mut self) {
-        if self.disowned_by().is_some() {
-            return self.on_disowned();
+    fn maybe_finish_removal(&mut self) {
+        if self.uncounted_in().is_some() {
+            return self.on_uncounted();
         }
-        let Some(farewell) = self.lifecycle.farewell().filter(|told| told.has_quorum()) else {
+        let Some(removal_notices) = self
+            .lifecycle
+            .removal_notices()
+            .filter(|reported| reported.has_quorum())
+        else {
             return;
         };
-        let newest = farewell.newest.clone();
+        let newest = removal_notices.newest.clone();
         if matches!(self.role, Role::Leader(_)) {
             self.become_follower(self.hard_state.term, None);
         }
@@ -265,7 +282,7 @@ impl Group {
 
 impl Group {
     /// Sends the commit index to a refused candidate, if this replica has no vote and has applied a change after index `known`.
-    pub(in crate::raft) fn tell_commit(&mut self, to: NodeId, known: Index) {
+    pub(in crate::raft) fn send_commit_notice(&mut self, to: NodeId, known: Index) {
         if known < self.membership.index && !self.configuration.votes(self.node) {
             self.send_report(to, Rpc::CommitNotice);
         }
@@ -281,7 +298,7 @@ impl Group {
     pub(in crate::raft) fn learn_commit(&mut self, from: NodeId, account: &Account) {
         let (index, term) = account.commit;
         let is_needed = self.log.commit() < index && self.log.may_hold_conf_change();
-        let is_open = !self.is_joining() && !self.begins_recovery();
+        let is_open = !self.is_joining() && !self.is_recovery_candidate();
         let is_trusted = self.configuration.votes(from) && !account.leads;
         if !(is_needed && is_open && is_trusted && self.log.term(index) == Some(term)) {
             return;

@@ -7,7 +7,7 @@
 //! the spare one responds first despite the delay.
 //!
 //! A needed follower with a waiting client is not replaced in this way. If it stalls, it delays up to five writes. It then lacks
-//! more than `MOST_LAG` committed entries, and no follower is spare.
+//! more than `MAX_LAG_ENTRIES` committed entries, and no follower is spare.
 //!
 //! No safety rule depends on this choice, because Raft tolerates any delay.
 //! `docs/internals/architecture.md#the-spare-follower` describes the effect on clients.
@@ -20,7 +20,7 @@ use crate::types::NodeId;
 /// One in this many entries is sent to both followers at once, to find the faster one.
 const RACE_ENTRIES: u64 = 32;
 /// The maximum number of committed entries that the needed follower may lack. No follower is spare beyond that.
-const MOST_LAG: u64 = 4;
+const MAX_LAG_ENTRIES: u64 = 4;
 
 impl Group {
     /// Returns the follower whose next messages may be delayed, if any.
@@ -55,7 +55,8 @@ impl Group {
         let streams = |peer: &Progress| {
             peer.state == ProgressState::Replicate && !peer.is_paused() && !peer.is_cut_off()
         };
-        (streams(needed) && streams(spare) && needed.is_near(commit, MOST_LAG)).then_some(*id)
+        (streams(needed) && streams(spare) && needed.is_near(commit, MAX_LAG_ENTRIES))
+            .then_some(*id)
     }
 
     /// Whether the transport may delay this message, which the replica has just produced.

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use crate::raft::extensions::barrier::Barrier;
-use crate::raft::extensions::joining::Pursuit;
-use crate::raft::extensions::quarantine::Lost;
-use crate::raft::extensions::removal::Farewell;
+use crate::raft::extensions::joining::MembershipGoal;
+use crate::raft::extensions::quarantine::Quarantine;
+use crate::raft::extensions::removal::RemovalNotices;
 use crate::raft::membership::{Member, Membership};
 use crate::types::{Index, NodeId};
 
@@ -19,9 +19,9 @@ struct Transit {
     /// Set while the replica is joining or quarantined.
     waiting: Option<Waiting>,
     /// The change of its own membership that this node requests.
-    pursuit: Option<Pursuit>,
+    membership_goal: Option<MembershipGoal>,
     /// The notices of configurations that exclude the replica.
-    farewell: Option<Farewell>,
+    removal_notices: Option<RemovalNotices>,
     /// The role and the address to which an uncounted or rolled-back replica returns.
     rejoins_as: Option<Member>,
     stop: Option<Stop>,
@@ -34,9 +34,9 @@ struct Transit {
 struct Waiting {
     barrier: Barrier,
     /// The highest index that a leader has reported to a joining replica, or `None` before the first message of a leader.
-    told: Option<Index>,
+    leader_commit: Option<Index>,
     /// Set for a quarantined replica. The group may still depend on promises that it has forgotten, so it has to leave first.
-    lost: Option<Lost>,
+    quarantine: Option<Quarantine>,
 }
 
 /// The reason for which a replica has stopped until its export.
@@ -51,18 +51,22 @@ impl Lifecycle {
     /// Whether the replica is a running member that neither requests a change nor knows of its removal.
     pub(in crate::raft) fn is_settled(&self) -> bool {
         self.is_member()
-            && self.pursuit().is_none()
-            && self.farewell().is_none()
+            && self.membership_goal().is_none()
+            && self.removal_notices().is_none()
             && self.stop().is_none()
     }
 
-    /// Makes the replica a joining one, or with `lost` a quarantined one. A return that is under way continues.
-    pub(in crate::raft) fn become_waiting(&mut self, barrier: Barrier, lost: Option<Lost>) {
+    /// Makes the replica a joining one, or with `quarantine` a quarantined one. A return that is under way continues.
+    pub(in crate::raft) fn become_waiting(
+        &mut self,
+        barrier: Barrier,
+        quarantine: Option<Quarantine>,
+    ) {
         assert!(self.stop().is_none(), "a stopped replica stays stopped");
         let waiting = Waiting {
             barrier,
-            told: None,
-            lost,
+            leader_commit: None,
+            quarantine,
         };
         self.change(|transit| {
             *transit = Transit {
@@ -75,7 +79,10 @@ impl Lifecycle {
 
     /// A joining replica has installed its first snapshot.
     pub(in crate::raft) fn become_member(&mut self) {
-        assert!(self.lost().is_none(), "a quarantined replica must leave");
+        assert!(
+            self.quarantine().is_none(),
+            "a quarantined replica must leave"
+        );
         self.change(|transit| {
             transit.waiting = None;
             transit.named.clear();
@@ -83,23 +90,23 @@ impl Lifecycle {
     }
 
     /// Records an index that a leader has reported to a joining replica.
-    pub(in crate::raft) fn on_told(&mut self, index: Index) {
+    pub(in crate::raft) fn on_leader_commit(&mut self, index: Index) {
         if let Some(waiting) = self.as_waiting_mut() {
-            waiting.told = Some(index).max(waiting.told);
+            waiting.leader_commit = Some(index).max(waiting.leader_commit);
         }
     }
 
-    pub(in crate::raft) fn set_pursuit(&mut self, pursuit: Option<Pursuit>) {
-        self.change(|transit| transit.pursuit = pursuit);
+    pub(in crate::raft) fn set_membership_goal(&mut self, membership_goal: Option<MembershipGoal>) {
+        self.change(|transit| transit.membership_goal = membership_goal);
     }
 
-    pub(in crate::raft) fn farewell_mut(&mut self) -> &mut Farewell {
+    pub(in crate::raft) fn removal_notices_mut(&mut self) -> &mut RemovalNotices {
         let transit = self.0.get_or_insert_default();
-        transit.farewell.get_or_insert_default()
+        transit.removal_notices.get_or_insert_default()
     }
 
-    pub(in crate::raft) fn forget_farewell(&mut self) {
-        self.change(|transit| transit.farewell = None);
+    pub(in crate::raft) fn clear_removal_notices(&mut self) {
+        self.change(|transit| transit.removal_notices = None);
     }
 
     pub(in crate::raft) fn rejoins_as(&self) -> Option<&Member> {
@@ -126,8 +133,8 @@ impl Lifecycle {
         self.as_waiting().is_none()
     }
 
-    pub(in crate::raft) fn told(&self) -> Option<Index> {
-        self.as_waiting()?.told
+    pub(in crate::raft) fn leader_commit(&self) -> Option<Index> {
+        self.as_waiting()?.leader_commit
     }
 
     pub(in crate::raft) fn barrier(&self) -> Option<&Barrier> {
@@ -138,24 +145,24 @@ impl Lifecycle {
         Some(&mut self.as_waiting_mut()?.barrier)
     }
 
-    pub(in crate::raft) fn lost(&self) -> Option<&Lost> {
-        self.as_waiting()?.lost.as_ref()
+    pub(in crate::raft) fn quarantine(&self) -> Option<&Quarantine> {
+        self.as_waiting()?.quarantine.as_ref()
     }
 
-    pub(in crate::raft) fn lost_mut(&mut self) -> Option<&mut Lost> {
-        self.as_waiting_mut()?.lost.as_mut()
+    pub(in crate::raft) fn quarantine_mut(&mut self) -> Option<&mut Quarantine> {
+        self.as_waiting_mut()?.quarantine.as_mut()
     }
 
-    pub(in crate::raft) fn pursuit(&self) -> Option<&Pursuit> {
-        self.0.as_ref()?.pursuit.as_ref()
+    pub(in crate::raft) fn membership_goal(&self) -> Option<&MembershipGoal> {
+        self.0.as_ref()?.membership_goal.as_ref()
     }
 
-    pub(in crate::raft) fn pursuit_mut(&mut self) -> Option<&mut Pursuit> {
-        self.0.as_mut()?.pursuit.as_mut()
+    pub(in crate::raft) fn membership_goal_mut(&mut self) -> Option<&mut MembershipGoal> {
+        self.0.as_mut()?.membership_goal.as_mut()
     }
 
-    pub(in crate::raft) fn farewell(&self) -> Option<&Farewell> {
-        self.0.as_ref()?.farewell.as_ref()
+    pub(in crate::raft) fn removal_notices(&self) -> Option<&RemovalNotices> {
+        self.0.as_ref()?.removal_notices.as_ref()
     }
 
     pub(in crate::raft) fn named(&self) -> impl Iterator<Item = &NodeId> {

@@ -30,11 +30,11 @@ impl RaftLog {
 
     /// Records that the entry at `index` cannot be read. Returns whether that raises [`Self::unreadable`].
     pub fn on_unreadable(&mut self, index: Index) -> bool {
-        let is_news = self.unreadable.max(self.compacted.0) < index && index <= self.last;
-        if is_news {
+        let has_changed = self.unreadable.max(self.compacted.0) < index && index <= self.last;
+        if has_changed {
             self.unreadable = index;
         }
-        is_news
+        has_changed
     }
 
     /// Returns the last entry that is known to be unreadable, or zero.
@@ -133,10 +133,10 @@ impl RaftLog {
         max_bytes: usize,
         source: &mut dyn Source,
     ) -> Result<Vec<Block>, LogError> {
-        let Some((end, room)) = self.appliable(max_bytes) else {
+        let Some((end, free_bytes)) = self.appliable(max_bytes) else {
             return Ok(Vec::new());
         };
-        let blocks = self.blocks(self.applying.next(), end, room, source)?;
+        let blocks = self.blocks(self.applying.next(), end, free_bytes, source)?;
         let Some(last) = blocks.last().map(Block::last) else {
             return Ok(Vec::new());
         };

@@ -8,7 +8,7 @@ use crate::types::{GroupId, HardState, NodeId};
 
 const GROUP: GroupId = GroupId(1);
 /// A limit that is never reached.
-const MUCH: usize = usize::MAX;
+const UNLIMITED: usize = usize::MAX;
 
 fn terms(runs: &[(u64, u64, u64)]) -> Vec<(Index, Index, Term)> {
     let run = |run: &(u64, u64, u64)| (Index(run.0), Index(run.1), Term(run.2));
@@ -31,7 +31,7 @@ fn stored(compacted: (u64, u64), runs: &[(u64, u64, u64)], commit: u64) -> Store
 /// Returns a stored log with entries 1 to 3 of term 1, and 4 to 5 of term 2. Entry 2 is committed and applied.
 fn restored() -> RaftLog {
     let stored = stored((0, 0), &[(1, 3, 1), (4, 5, 2)], 2);
-    RaftLog::restore(&stored, Index(2), MUCH, ApplyRule::Durable)
+    RaftLog::restore(&stored, Index(2), UNLIMITED, ApplyRule::Durable)
 }
 
 fn empty(cache_limit: usize, rule: ApplyRule) -> RaftLog {
@@ -113,7 +113,7 @@ fn a_restored_log_is_what_disk_and_machine_agree_on() {
         ((4, 2), &[][..], 0, 0, (5, 4, 2, 4, 4, true)),
     ] {
         let stored = stored(compacted, runs, commit);
-        let mut log = RaftLog::restore(&stored, Index(applied), MUCH, ApplyRule::Durable);
+        let mut log = RaftLog::restore(&stored, Index(applied), UNLIMITED, ApplyRule::Durable);
         let (first, last, last_term, commit, applied, is_missing) = want;
         let case = format!("{stored:?} applied={applied}");
         assert_eq!((log.first().0, log.last().0), (first, last), "{case}");
@@ -128,7 +128,7 @@ fn a_restored_log_is_what_disk_and_machine_agree_on() {
         assert_eq!(log.is_state_missing(), is_missing, "{case}");
         assert_eq!(log.has_pending_snapshot(), is_missing, "{case}");
         let can_apply = !is_missing && commit > applied;
-        assert_eq!(log.has_committed(MUCH), can_apply, "{case}");
+        assert_eq!(log.has_committed(UNLIMITED), can_apply, "{case}");
         assert!(!log.has_unwritten(), "{case}");
         assert!(written(&mut log).is_empty(), "{case}");
     }
@@ -141,7 +141,7 @@ fn a_machine_ahead_of_its_log_is_refused() {
     drop(RaftLog::restore(
         &stored,
         Index(6),
-        MUCH,
+        UNLIMITED,
         ApplyRule::Durable,
     ));
 }
@@ -149,7 +149,7 @@ fn a_machine_ahead_of_its_log_is_refused() {
 #[test]
 fn a_term_is_known_from_the_compacted_entry_to_the_last() {
     let stored = stored((4, 2), &[(5, 6, 2), (7, 7, 3), (8, 9, 7)], 9);
-    let log = RaftLog::restore(&stored, Index(9), MUCH, ApplyRule::Durable);
+    let log = RaftLog::restore(&stored, Index(9), UNLIMITED, ApplyRule::Durable);
     for (index, term) in [
         (0, None),
         (3, None),
@@ -168,7 +168,7 @@ fn a_term_is_known_from_the_compacted_entry_to_the_last() {
 #[test]
 fn a_conflict_skips_whole_terms() {
     let stored = stored((2, 2), &[(3, 4, 2), (5, 7, 3), (8, 9, 7)], 3);
-    let log = RaftLog::restore(&stored, Index(3), MUCH, ApplyRule::Durable);
+    let log = RaftLog::restore(&stored, Index(3), UNLIMITED, ApplyRule::Durable);
     // Columns: the index and term of a peer's entry, and the highest index that may match.
     for (index, term, at) in [
         (9, 7, 9),
@@ -289,7 +289,7 @@ fn an_append_against_a_committed_entry_changes_nothing() {
 #[test]
 fn what_is_compacted_agrees_with_every_leader() {
     let stored = stored((4, 2), &[(5, 5, 2)], 4);
-    let mut log = RaftLog::restore(&stored, Index(4), MUCH, ApplyRule::Durable);
+    let mut log = RaftLog::restore(&stored, Index(4), UNLIMITED, ApplyRule::Durable);
     // The block starts before the log does. Its compacted part is not checked.
     assert_eq!(log.accept(&[block(3, 6, 2)]), Ok(None));
     assert_eq!(terms_of(&log), [2, 2]);
@@ -312,9 +312,9 @@ fn a_cut_also_takes_what_was_not_written_yet() {
     assert_eq!(write.truncate_from, Some(Index(5)), "the deepest cut");
     assert_eq!(spans(&write.blocks), [(5, 5, 4), (6, 6, 5)]);
     assert_eq!(log.unapplied_conf_changes().next(), None, "it was cut");
-    let blocks = log.blocks(Index(5), Index(6), MUCH, &mut no_disk);
+    let blocks = log.blocks(Index(5), Index(6), UNLIMITED, &mut no_disk);
     assert_eq!(spans(&blocks.expect("cached")), [(5, 5, 4), (6, 6, 5)]);
-    let all = log.cache.read(Index(1), Index(6), MUCH);
+    let all = log.cache.read(Index(1), Index(6), UNLIMITED);
     let bytes: usize = all.iter().map(|b| b.bytes().len()).sum();
     assert_eq!(log.cache.bytes(), bytes);
 }
@@ -348,7 +348,7 @@ fn a_leader_s_entries_of_a_turn_are_one_block() {
     assert_eq!(log.durable(), Index(5));
     assert!(log.has_unwritten(), "staged counts");
     assert_eq!(terms_of(&log), [1, 1, 1, 2, 2, 3, 3]);
-    let blocks = log.blocks(Index(6), Index(7), MUCH, &mut no_disk);
+    let blocks = log.blocks(Index(6), Index(7), UNLIMITED, &mut no_disk);
     assert_eq!(spans(&blocks.expect("sealed now")), [(6, 7, 3)]);
     assert!(log.has_unwritten(), "sealed counts");
     stage(&mut log, EntryKind::Normal);
@@ -439,7 +439,7 @@ fn a_snapshot_takes_the_place_of_the_whole_log() {
     assert_eq!(log.applied(), Index(2), "the machine has not come to it");
     assert_eq!(log.durable(), Index(0), "nothing of it is on our disk");
     assert!(log.has_pending_snapshot() && !log.is_state_missing());
-    assert!(!log.has_committed(MUCH));
+    assert!(!log.has_committed(UNLIMITED));
     assert!(
         !log.may_hold_conf_change(),
         "the snapshot's membership has it"
@@ -465,10 +465,10 @@ fn a_snapshot_takes_the_place_of_the_whole_log() {
     assert_eq!(log.accept(&[block(13, 13, 5)]), Ok(None));
     log.commit_to(Index(13));
     log.on_durable(Index(13));
-    assert!(!log.has_committed(MUCH));
+    assert!(!log.has_committed(UNLIMITED));
     log.on_applied(Index(12));
     assert!(!log.has_pending_snapshot());
-    assert_eq!(committed(&mut log, MUCH), [(13, 13, 5)]);
+    assert_eq!(committed(&mut log, UNLIMITED), [(13, 13, 5)]);
 }
 
 #[test]
@@ -482,9 +482,9 @@ fn a_lost_state_is_replaced_and_the_log_stays() {
     let stored = stored((4, 2), &[(5, 9, 2)], 6);
     // Columns: the snapshot's index, and the resulting commit index.
     for (index, commit) in [(4, 6), (5, 6), (8, 8), (9, 9)] {
-        let mut log = RaftLog::restore(&stored, Index(1), MUCH, ApplyRule::Durable);
+        let mut log = RaftLog::restore(&stored, Index(1), UNLIMITED, ApplyRule::Durable);
         assert!(log.is_state_missing() && log.has_pending_snapshot());
-        assert!(!log.has_committed(MUCH), "nothing to apply it to");
+        assert!(!log.has_committed(UNLIMITED), "nothing to apply it to");
         log.replace_state(Index(index));
         assert!(!log.is_state_missing() && log.has_pending_snapshot());
         assert_eq!(log.commit(), Index(commit), "snapshot {index}");
@@ -493,7 +493,7 @@ fn a_lost_state_is_replaced_and_the_log_stays() {
         assert!(!log.has_unwritten(), "the log is as it should be");
         log.on_applied(Index(index));
         assert!(!log.has_pending_snapshot());
-        assert_eq!(log.has_committed(MUCH), commit > index);
+        assert_eq!(log.has_committed(UNLIMITED), commit > index);
     }
 }
 
@@ -505,7 +505,7 @@ fn a_state_is_replaced_only_where_one_is_missing() {
         ("before the log", 1, 3),
         ("beyond the log", 1, 10),
     ] {
-        let mut log = RaftLog::restore(&stored, Index(applied), MUCH, ApplyRule::Durable);
+        let mut log = RaftLog::restore(&stored, Index(applied), UNLIMITED, ApplyRule::Durable);
         let replace = std::panic::AssertUnwindSafe(|| log.replace_state(Index(index)));
         assert!(std::panic::catch_unwind(replace).is_err(), "{case}");
     }
@@ -534,7 +534,7 @@ fn a_damaged_snapshot_leaves_the_state_missing() {
 #[test]
 fn compaction_forgets_up_to_what_is_applied() {
     // Columns: the index to compact to, whether the log changes, its first index, its terms, and the compacted entry's term.
-    for (to, is_news, first, terms, term) in [
+    for (to, has_changed, first, terms, term) in [
         (0, false, 1, vec![1, 1, 1, 2, 2, 4], None),
         (1, true, 2, vec![1, 1, 2, 2, 4], Some(1)), // within a run
         (3, true, 4, vec![2, 2, 4], Some(1)),       // at its end
@@ -543,8 +543,8 @@ fn compaction_forgets_up_to_what_is_applied() {
         (6, true, 7, vec![], Some(4)), // all
     ] {
         let stored = stored((0, 0), &[(1, 3, 1), (4, 5, 2), (6, 6, 4)], 6);
-        let mut log = RaftLog::restore(&stored, Index(6), MUCH, ApplyRule::Durable);
-        assert_eq!(log.compact(Index(to)), is_news, "to {to}");
+        let mut log = RaftLog::restore(&stored, Index(6), UNLIMITED, ApplyRule::Durable);
+        assert_eq!(log.compact(Index(to)), has_changed, "to {to}");
         assert_eq!(log.first(), Index(first), "to {to}");
         assert_eq!(
             (log.last(), log.last_term()),
@@ -557,7 +557,7 @@ fn compaction_forgets_up_to_what_is_applied() {
         }
         assert!(!log.compact(Index(to)), "again");
         assert!(!log.compact(Index(to.saturating_sub(1))), "less");
-        let compact_to = is_news.then_some(Index(to));
+        let compact_to = has_changed.then_some(Index(to));
         assert_eq!(written(&mut log).compact_to, compact_to, "to {to}");
         // The log continues in the same term or in a newer one.
         assert_eq!(log.stage(Term(4), EntryKind::Noop, Bytes::new()), Index(7));

@@ -169,7 +169,7 @@ fn an_acceptance_moves_the_match_and_the_state() {
     /// The leader has compacted up to 14.
     const FAR: Index = Index(15);
     // Before: state, match, next. Then the acknowledgement. After: whether the progress has changed, state, match, next.
-    for (before, (last, first), is_news, after) in [
+    for (before, (last, first), has_changed, after) in [
         // An accepted probe finds the match index.
         ((PROBE, 0, 6), (5, NEAR), true, (REPLICATE, 5, 6)),
         ((PROBE, 0, 6), (3, NEAR), true, (REPLICATE, 3, 4)),
@@ -193,7 +193,7 @@ fn an_acceptance_moves_the_match_and_the_state() {
     ] {
         let case = format!("{before:?} accepts {last}, our first is {first}");
         let mut peer = peer(before.0, before.1, before.2);
-        assert_eq!(peer.on_accepted(Index(last), first), is_news, "{case}");
+        assert_eq!(peer.on_accepted(Index(last), first), has_changed, "{case}");
         let seen = (peer.state, peer.matched.0, peer.next.0);
         assert_eq!(seen, after, "{case}");
     }

@@ -12,26 +12,26 @@ const FAST_ROUND_TRIP: u64 = 40;
 /// A link counts as slow after this many consecutive slow round trips. A busy node causes occasional slow ones on any link.
 const SLOW_ROUND_TRIPS: u8 = 4;
 /// The maximum number of overlapping round trips. It bounds the messages to a peer that does not respond.
-const MOST_OPEN: usize = 32;
+const MAX_OPEN_ROUND_TRIPS: usize = 32;
 
 /// A replica's estimate of whether its link is slow.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Overlap {
     /// The slow round trips that remain until reads overlap.
-    patience: u8,
+    slow_trips_left: u8,
 }
 
 impl Overlap {
     pub fn on_round_trip(&mut self, began: Moment, ended: Moment) {
-        self.patience = if ended.0.saturating_sub(began.0) < FAST_ROUND_TRIP {
+        self.slow_trips_left = if ended.0.saturating_sub(began.0) < FAST_ROUND_TRIP {
             SLOW_ROUND_TRIPS
         } else {
-            self.patience.saturating_sub(1)
+            self.slow_trips_left.saturating_sub(1)
         };
     }
 
     /// Whether another round trip may start while `open` are in flight.
     pub fn admits(self, open: usize) -> bool {
-        open == 0 || (self.patience == 0 && open < MOST_OPEN)
+        open == 0 || (self.slow_trips_left == 0 && open < MAX_OPEN_ROUND_TRIPS)
     }
 }

@@ -27,7 +27,7 @@ fn membership(index: u64, incarnations: [u64; 3]) -> Membership {
 }
 
 /// Returns node 3 with 100 entries, after both peers have reported a membership with these incarnations.
-fn told_of(incarnations: [u64; 3]) -> Group {
+fn after_reports(incarnations: [u64; 3]) -> Group {
     let (group, last, term) = (GroupId(1), Index(100), Term(1));
     let stored = StoredGroup {
         group,
@@ -63,12 +63,12 @@ fn told_of(incarnations: [u64; 3]) -> Group {
 
 #[test]
 fn a_second_founding_does_not_displace_a_replica() {
-    let replica = told_of([11, 21, 31]);
-    assert_eq!(replica.place_to_rejoin(), None);
-    assert!(!replica.is_amnesiac(), "it still votes in its own history");
+    let replica = after_reports([11, 21, 31]);
+    assert_eq!(replica.rejoin_member(), None);
+    assert!(!replica.is_uncounted(), "it still votes in its own history");
 }
 
 #[test]
 fn a_former_disk_rejoins_its_own_history() {
-    assert!(told_of([10, 20, 31]).place_to_rejoin().is_some());
+    assert!(after_reports([10, 20, 31]).rejoin_member().is_some());
 }

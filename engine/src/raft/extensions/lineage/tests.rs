@@ -23,7 +23,7 @@ fn evidence<'a>(account: &'a Account, own: u32, recorded: &[u32]) -> Evidence<'a
     let volume = |it: u32| (NodeId::new(it / 10).expect("not zero"), u64::from(it));
     Evidence {
         account,
-        given_up: None,
+        quarantined_lineage: None,
         recorded: recorded.iter().copied().map(volume).collect(),
         volume: volume(own),
     }

@@ -49,22 +49,30 @@ fn entries_are_applied_when_committed_and_durable() {
         // The caller finishes the write before it applies.
         (ApplyRule::WithWrite, vec![(1, 2, 1)], vec![]),
     ] {
-        let mut log = empty(MUCH, rule);
+        let mut log = empty(UNLIMITED, rule);
         log.accept(&[block(1, 3, 1)]).expect("empty before");
-        assert_eq!(committed(&mut log, MUCH), [], "{rule:?}: not committed");
+        assert_eq!(
+            committed(&mut log, UNLIMITED),
+            [],
+            "{rule:?}: not committed"
+        );
         log.commit_to(Index(2));
-        assert_eq!(committed(&mut log, MUCH), committed_only, "{rule:?}");
+        assert_eq!(committed(&mut log, UNLIMITED), committed_only, "{rule:?}");
         log.on_durable(Index(3));
-        assert_eq!(committed(&mut log, MUCH), both, "{rule:?}");
+        assert_eq!(committed(&mut log, UNLIMITED), both, "{rule:?}");
         assert_eq!(log.applying(), Index(2), "{rule:?}");
-        assert_eq!(committed(&mut log, MUCH), [], "{rule:?}: each entry once");
+        assert_eq!(
+            committed(&mut log, UNLIMITED),
+            [],
+            "{rule:?}: each entry once"
+        );
     }
 }
 
 #[test]
 fn the_apply_stage_has_so_many_bytes_at_a_time() {
     let one = block(1, 1, 1).bytes().len();
-    let mut log = empty(MUCH, ApplyRule::WithWrite);
+    let mut log = empty(UNLIMITED, ApplyRule::WithWrite);
     let blocks: Vec<_> = (1..=6).map(|index| block(index, index, 1)).collect();
     log.accept(&blocks).expect("empty before");
     log.commit_to(Index(6));
@@ -99,10 +107,10 @@ fn entries_come_from_the_cache_and_older_ones_from_the_disk() {
         .expect("no conflict");
     let one = block(9, 9, 3).bytes().len();
     for (first, last, max_bytes, want) in [
-        (6, 9, MUCH, vec![(6, 8, 2), (9, 9, 3)]),
-        (7, 9, MUCH, vec![(7, 8, 2), (9, 9, 3)]), // cut at the first
-        (6, 7, MUCH, vec![(6, 7, 2)]),            // and at the last
-        (9, 9, MUCH, vec![(9, 9, 3)]),
+        (6, 9, UNLIMITED, vec![(6, 8, 2), (9, 9, 3)]),
+        (7, 9, UNLIMITED, vec![(7, 8, 2), (9, 9, 3)]), // cut at the first
+        (6, 7, UNLIMITED, vec![(6, 7, 2)]),            // and at the last
+        (9, 9, UNLIMITED, vec![(9, 9, 3)]),
         (6, 9, 0, vec![(6, 8, 2)]), // at least one
         (8, 9, 2 * one, vec![(8, 8, 2), (9, 9, 3)]),
         (8, 9, 2 * one - 1, vec![(8, 8, 2)]),
@@ -133,10 +141,10 @@ fn an_unreadable_entry_is_not_handed_out() {
     let mut log = restored();
     log.commit_to(Index(5));
     let mut disk = |_: Index, _: Index, _: usize| Err(damaged());
-    assert!(log.take_committed(MUCH, &mut disk).is_err());
+    assert!(log.take_committed(UNLIMITED, &mut disk).is_err());
     assert_eq!(log.applying(), Index(2));
     let mut nothing = |_: Index, _: Index, _: usize| Ok(Vec::new());
-    let found = log.take_committed(MUCH, &mut nothing);
+    let found = log.take_committed(UNLIMITED, &mut nothing);
     assert_eq!(spans(&found.expect("no error")), []);
     assert_eq!(log.applying(), Index(2), "tried again later");
 }
@@ -144,7 +152,7 @@ fn an_unreadable_entry_is_not_handed_out() {
 /// Returns the first index of each cached block.
 fn cached(log: &RaftLog) -> Vec<u64> {
     let first = log.cache.first().unwrap_or(log.last().next());
-    let blocks = log.cache.read(first, log.last(), MUCH);
+    let blocks = log.cache.read(first, log.last(), UNLIMITED);
     blocks.iter().map(|block| block.first().0).collect()
 }
 
@@ -186,7 +194,7 @@ fn what_everybody_has_leaves_the_memory_below_the_limit_too() {
         ("not acknowledged", 5, 5, 1, vec![2, 3, 4, 5]),
         ("done", 5, 5, 5, vec![]),
     ] {
-        let mut log = empty(MUCH, ApplyRule::Durable);
+        let mut log = empty(UNLIMITED, ApplyRule::Durable);
         for index in 1..=5 {
             log.accept(&[block(index, index, 1)]).expect("no conflict");
         }
@@ -203,7 +211,7 @@ fn what_everybody_has_leaves_the_memory_below_the_limit_too() {
 
 #[test]
 fn changes_are_known_from_the_append_to_the_apply() {
-    let mut log = empty(MUCH, ApplyRule::WithWrite);
+    let mut log = empty(UNLIMITED, ApplyRule::WithWrite);
     assert!(!log.may_hold_conf_change() && !log.has_waiting_conf_change(Index::ZERO));
     log.accept(&[block(1, 1, 1), change_block(2, 1), block(3, 3, 1)])
         .expect("empty before");
@@ -239,7 +247,7 @@ fn changes_are_known_from_the_append_to_the_apply() {
 
 #[test]
 fn a_change_that_does_not_decode_is_there_without_effect() {
-    let mut log = empty(MUCH, ApplyRule::WithWrite);
+    let mut log = empty(UNLIMITED, ApplyRule::WithWrite);
     let entries = [
         (EntryKind::Normal, Bytes::from_static(b"x")),
         (EntryKind::ConfChange, Bytes::from_static(b"garbage")),

@@ -15,7 +15,7 @@ use crate::raft::message::JoinRefusal;
 use crate::types::{Index, Term};
 
 /// The transitions in progress for one replica, and the callers that wait for them.
-pub(super) struct Changing<P> {
+pub(super) struct Transitions<P> {
     /// Committed configuration changes that the next turn passes to the core ([`super::membership`]).
     pub due: Vec<(Index, ConfChange)>,
     /// Apply tasks that are held back until the new membership is durable.
@@ -37,7 +37,7 @@ pub(super) struct Changing<P> {
     pub detached: Option<Vec<(Index, Term, P)>>,
 }
 
-impl<P> Default for Changing<P> {
+impl<P> Default for Transitions<P> {
     fn default() -> Self {
         Self {
             due: Vec::new(),
@@ -54,7 +54,7 @@ impl<P> Default for Changing<P> {
     }
 }
 
-impl<P> Changing<P> {
+impl<P> Transitions<P> {
     /// Whether a caller waits.
     pub fn is_awaited(&self) -> bool {
         !(self.changes.is_empty()
@@ -80,12 +80,12 @@ impl<P> Changing<P> {
 
 impl<P, R> Replica<P, R> {
     /// Returns the transition state, and allocates it if necessary. The end of the turn drops it if it is empty.
-    pub(super) fn changing(&mut self) -> &mut Changing<P> {
-        self.changing.get_or_insert_default()
+    pub(super) fn transitions(&mut self) -> &mut Transitions<P> {
+        self.transitions.get_or_insert_default()
     }
 
     /// Whether the replica has transition state that satisfies `holds`.
-    pub(super) fn is_changing(&self, holds: impl FnOnce(&Changing<P>) -> bool) -> bool {
-        self.changing.as_deref().is_some_and(holds)
+    pub(super) fn has_transition(&self, holds: impl FnOnce(&Transitions<P>) -> bool) -> bool {
+        self.transitions.as_deref().is_some_and(holds)
     }
 }

@@ -25,27 +25,27 @@ use crate::state_machine::Withdrawal;
 use crate::types::GroupId;
 
 impl<P, R> Replica<P, R> {
-    /// Handles a quorum's confirmation that the group continues without this replica, with the membership `told`.
-    pub(super) fn on_dismissed(&mut self, turn: &mut Turn<P, R>, told: Membership) {
+    /// Handles a quorum's confirmation that the group continues without this replica, with the membership `reported`.
+    pub(super) fn on_dismissed(&mut self, turn: &mut Turn<P, R>, reported: Membership) {
         if self.raft.may_hold_last_copy() && !self.is_witness {
-            self.set_aside(turn, told);
+            self.stop_for_export(turn, reported);
         } else {
-            self.end(turn, told);
+            self.end(turn, reported);
         }
     }
 
     /// Schedules the replica's deletion for the next turn.
-    pub(super) fn end(&mut self, turn: &mut Turn<P, R>, told: Membership) {
-        turn.leaving.insert(self.group, told);
+    pub(super) fn end(&mut self, turn: &mut Turn<P, R>, reported: Membership) {
+        turn.leaving.insert(self.group, reported);
         turn.out.wants_turn = true;
     }
 
-    fn set_aside(&mut self, turn: &mut Turn<P, R>, told: Membership) {
+    fn stop_for_export(&mut self, turn: &mut Turn<P, R>, reported: Membership) {
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
-        self.raft.become_exporting(told);
+        self.raft.become_exporting(reported);
         self.stop_serving(turn, Withdrawal::Kept);
         turn.supervision.unexported.lock().insert(self.group);
-        self.touch(turn);
+        self.mark_dirty(turn);
         turn.out.wants_turn = true;
     }
 
@@ -79,23 +79,23 @@ impl<P, R> Replica<P, R> {
     /// any other replica.
     pub(super) fn leaves_alone(&mut self, turn: &mut Turn<P, R>) -> bool {
         if self.phase() != Phase::Exporting {
-            let told = self.raft.rival_membership();
-            let Some(told) = told.filter(|_| self.raft.is_in_conflict()).cloned() else {
+            let reported = self.raft.rival_membership();
+            let Some(reported) = reported.filter(|_| self.raft.is_in_conflict()).cloned() else {
                 return false;
             };
             self.raft.set_rejoins_as(None);
             self.step(turn, Input::Wish(None));
-            self.set_aside(turn, told);
+            self.stop_for_export(turn, reported);
         }
         true
     }
 
     /// Handles the start or the end of a conflict. Also completes a `Leave` on a node without exports.
-    pub(super) fn tend_kept(&mut self, turn: &mut Turn<P, R>) {
-        if let Some(told) = self.raft.after_export() {
-            let is_leaving = self.is_changing(|changing| !changing.leavers.is_empty());
+    pub(super) fn check_conflict_and_leave(&mut self, turn: &mut Turn<P, R>) {
+        if let Some(reported) = self.raft.after_export() {
+            let is_leaving = self.has_transition(|transitions| !transitions.leavers.is_empty());
             if is_leaving && !turn.supervision.has_exports() {
-                self.end(turn, told.clone());
+                self.end(turn, reported.clone());
             }
         } else if self.raft.is_in_conflict() {
             self.on_conflict(turn);
@@ -117,12 +117,12 @@ impl<P, R> Replica<P, R> {
             self.stop_serving(turn, reason);
         }
         if turn.uncounted == Uncounted::Rejoins
-            && let Some(told) = self.raft.gives_way_to().cloned()
-            && let Some(place) = told.members.get(&self.raft.node())
+            && let Some(reported) = self.raft.rival_membership_to_join().cloned()
+            && let Some(place) = reported.members.get(&self.raft.node())
         {
             tracing::warn!(group = %self.group, "this replica has no client data, and joins the other history");
             self.raft.set_rejoins_as(Some(place.clone()));
-            self.end(turn, told);
+            self.end(turn, reported);
         }
     }
 }
@@ -144,9 +144,9 @@ impl<P, R> Shard<P, R> {
         self.with(group, |replica, turn| {
             if replica.raft.needs_export() {
                 replica.resume_after_export(turn);
-                replica.touch(turn);
-            } else if let Some(told) = replica.raft.after_export().cloned() {
-                replica.end(turn, told);
+                replica.mark_dirty(turn);
+            } else if let Some(reported) = replica.raft.after_export().cloned() {
+                replica.end(turn, reported);
             }
         });
     }

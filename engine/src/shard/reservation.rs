@@ -21,19 +21,19 @@ const STALLED_SWEEPS: u32 = 10;
 
 /// The reservations of one replica.
 #[derive(Debug, Default)]
-pub(super) struct Booking {
+pub(super) struct Reservation {
     slot: Option<Box<Slot>>,
     /// The reserved disk space, shared with the file's writer.
     claim: Option<Arc<Claim>>,
     /// The number of sweeps at which a peer needed the file, but no transfer was running.
     stalled_sweeps: u32,
     /// Whether the space account refused the last claim.
-    pub lacks_room: bool,
+    pub lacks_space: bool,
 }
 
-impl Booking {
+impl Reservation {
     pub fn is_open(&self) -> bool {
-        self.slot.is_some() || self.lacks_room
+        self.slot.is_some() || self.lacks_space
     }
 
     pub fn is_stalled(&self) -> bool {
@@ -60,8 +60,8 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Reserves a slot and disk space for a peer's snapshot. Returns whether the file may be written now.
-    pub(super) fn book_transfer(&mut self, turn: &Turn<P, R>) -> bool {
-        self.booking.slot = None;
+    pub(super) fn reserve_transfer(&mut self, turn: &Turn<P, R>) -> bool {
+        self.reservation.slot = None;
         let bytes = (turn.snapshot_bytes)(self.group);
         let waiting = self.receivers().filter(|(_, peer)| !is_being_sent(peer));
         let receiver = waiting.max_by_key(|(_, peer)| peer.recent_active);
@@ -70,45 +70,45 @@ impl<P, R> Replica<P, R> {
         let Some(slot) = turn.peer_budget.slots.take(receiver, bytes) else {
             return false;
         };
-        let is_booked = self.book(turn, Purpose::Transfer);
-        if is_booked {
-            self.booking.slot = Some(Box::new(slot));
-            self.booking.stalled_sweeps = 0;
+        let is_reserved = self.book(turn, Purpose::Transfer);
+        if is_reserved {
+            self.reservation.slot = Some(Box::new(slot));
+            self.reservation.stalled_sweeps = 0;
         }
-        is_booked
+        is_reserved
     }
 
     /// Claims disk space for a snapshot of this replica. Returns whether the claim was granted.
     pub(super) fn book(&mut self, turn: &Turn<P, R>, purpose: Purpose) -> bool {
         let bytes = (turn.snapshot_bytes)(self.group);
         let booked = turn.peer_budget.account.book(self.group, purpose, bytes);
-        self.booking.lacks_room = booked.is_err();
-        self.booking.claim = booked.ok();
-        !self.booking.lacks_room
+        self.reservation.lacks_space = booked.is_err();
+        self.reservation.claim = booked.ok();
+        !self.reservation.lacks_space
     }
 
     /// Releases a slot that no transfer uses, and retries a refused claim.
-    pub(super) fn sweep_booking(&mut self, turn: &mut Turn<P, R>) {
-        if self.snapshots.works() > 0 {
+    pub(super) fn sweep_reservation(&mut self, turn: &mut Turn<P, R>) {
+        if self.snapshots.running_tasks() > 0 {
             return;
         }
         let is_awaited = self.receivers().next().is_some();
         let is_sent = self.receivers().any(|(_, peer)| is_being_sent(peer));
-        let booking = &mut self.booking;
-        booking.stalled_sweeps = booking
+        let reservation = &mut self.reservation;
+        reservation.stalled_sweeps = reservation
             .stalled_sweeps
             .saturating_add(u32::from(is_awaited && !is_sent));
-        if !is_awaited || booking.is_stalled() {
-            booking.slot = None;
+        if !is_awaited || reservation.is_stalled() {
+            reservation.slot = None;
         }
-        if std::mem::take(&mut booking.lacks_room) {
+        if std::mem::take(&mut reservation.lacks_space) {
             self.maybe_save(turn);
         }
     }
 
     /// Whether the peer has refused the file for a long time, and no transfer is running.
     pub(super) fn has_stalled_transfer(&self) -> bool {
-        self.booking.is_stalled() && !self.receivers().any(|(_, peer)| is_being_sent(peer))
+        self.reservation.is_stalled() && !self.receivers().any(|(_, peer)| is_being_sent(peer))
     }
 
     /// Whether a peer that has responded within `elections` election timeouts needs a snapshot.

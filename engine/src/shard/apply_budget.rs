@@ -11,17 +11,17 @@ use super::replica::Replica;
 use crate::types::GroupId;
 
 /// The maximum number of waiting groups that resume in one turn.
-const ASKED_A_TURN: usize = 64;
+const MAX_RESUMED_PER_TURN: usize = 64;
 
 /// The bytes that all groups of a shard have in the apply stage, and their limit.
-pub(super) struct Applying {
+pub(super) struct ApplyBudget {
     limit: usize,
     bytes: usize,
     /// Groups that had more entries to apply when the budget was used up.
     waiting: BTreeSet<GroupId>,
 }
 
-impl Applying {
+impl ApplyBudget {
     pub(super) fn new(limit: usize) -> Self {
         Self {
             limit,
@@ -54,8 +54,8 @@ impl Applying {
 
 impl<P, R> Shard<P, R> {
     /// Resumes waiting groups, if the budget allows it.
-    pub(super) fn go_on_applying(&mut self) {
-        for _ in 0..ASKED_A_TURN {
+    pub(super) fn resume_applying(&mut self) {
+        for _ in 0..MAX_RESUMED_PER_TURN {
             let applying = &mut self.turn.applying;
             if !applying.has_room() {
                 return;
@@ -63,7 +63,7 @@ impl<P, R> Shard<P, R> {
             let Some(group) = applying.waiting.pop_first() else {
                 return;
             };
-            self.with(group, Replica::touch);
+            self.with(group, Replica::mark_dirty);
         }
     }
 

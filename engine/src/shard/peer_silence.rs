@@ -12,13 +12,13 @@ use crate::traits::PULSE_PERIOD;
 use crate::types::NodeId;
 
 /// The minimum number of pings that a peer must miss, however short the election timeout is.
-const LEAST_PULSES: u32 = 3;
+const MIN_MISSED_PINGS: u32 = 3;
 
 /// The recent activity of each connected peer, and the peers that are silent.
 #[derive(Debug, Default)]
-pub(super) struct Silence {
+pub(super) struct SilenceDetector {
     /// Each peer's frame counter, and the tick in which it last changed.
-    heard: BTreeMap<NodeId, (u64, u64)>,
+    last_activity: BTreeMap<NodeId, (u64, u64)>,
     pub silent: Vec<NodeId>,
 }
 
@@ -27,16 +27,19 @@ impl<P, R> Shard<P, R> {
     #[doc(hidden)]
     pub fn on_pulses(&mut self, pulses: &BTreeMap<NodeId, u64>) {
         let turn = &mut self.turn;
-        let least_ticks = (LEAST_PULSES * PULSE_PERIOD)
+        let min_ticks = (MIN_MISSED_PINGS * PULSE_PERIOD)
             .as_nanos()
             .div_ceil(turn.config.tick.as_nanos().max(1));
-        let patience = least_ticks.max(turn.limits.election_ticks.into());
-        let Silence { heard, silent } = &mut turn.silence;
-        heard.retain(|node, (pulse, _)| pulses.get(node) == Some(pulse));
+        let timeout_ticks = min_ticks.max(turn.limits.election_ticks.into());
+        let SilenceDetector {
+            last_activity,
+            silent,
+        } = &mut turn.silence;
+        last_activity.retain(|node, (counter, _)| pulses.get(node) == Some(counter));
         silent.clear();
-        for (&node, &pulse) in pulses {
-            let (_, since) = heard.entry(node).or_insert((pulse, turn.ticks));
-            if u128::from(turn.ticks - *since) >= patience {
+        for (&node, &counter) in pulses {
+            let (_, since) = last_activity.entry(node).or_insert((counter, turn.ticks));
+            if u128::from(turn.ticks - *since) >= timeout_ticks {
                 silent.push(node);
             }
         }

@@ -11,10 +11,10 @@ use crate::types::GroupId;
 
 /// The maximum number of eviction attempts in one turn that free nothing. Without this limit, each turn would visit all groups
 /// while the remaining entries are not durable yet.
-const VAIN_EVICTIONS: usize = 64;
+const MAX_FAILED_EVICTIONS: usize = 64;
 
 /// The bytes that all groups of a shard have cached, and their limit.
-pub(super) struct Cached {
+pub(super) struct CacheBudget {
     limit: usize,
     bytes: usize,
     /// The eviction queue: groups that have cached entries since their last eviction. Their caches may be empty by now.
@@ -23,13 +23,13 @@ pub(super) struct Cached {
 
 /// The cache usage of one group.
 #[derive(Debug, Default)]
-pub(super) struct Kept {
+pub(super) struct CacheUsage {
     bytes: usize,
     /// Whether the group is in the eviction queue.
     is_listed: bool,
 }
 
-impl Cached {
+impl CacheBudget {
     pub(super) fn new(limit: usize) -> Self {
         Self {
             limit,
@@ -39,7 +39,7 @@ impl Cached {
     }
 
     /// Records that the group now caches `bytes`.
-    pub(super) fn note(&mut self, group: GroupId, kept: &mut Kept, bytes: usize) {
+    pub(super) fn note(&mut self, group: GroupId, kept: &mut CacheUsage, bytes: usize) {
         self.bytes = self.bytes - std::mem::replace(&mut kept.bytes, bytes) + bytes;
         if bytes > 0 && !std::mem::replace(&mut kept.is_listed, true) {
             self.order.push_back(group);
@@ -57,8 +57,8 @@ impl<P, R> Shard<P, R> {
     /// Evicts durable entries while the budget is exceeded.
     pub(super) fn evict_entries(&mut self) {
         let Self { groups, turn, .. } = self;
-        let mut in_vain = 0;
-        while in_vain < VAIN_EVICTIONS
+        let mut failed_attempts = 0;
+        while failed_attempts < MAX_FAILED_EVICTIONS
             && let Some(group) = turn.cached.take_over_budget()
         {
             if let Some(replica) = groups.get_mut(&group) {
@@ -67,7 +67,7 @@ impl<P, R> Shard<P, R> {
                 let after = replica.raft.evict_entries();
                 replica.kept.is_listed = false;
                 turn.cached.note(group, &mut replica.kept, after); // at the back of the queue
-                in_vain += usize::from(after == before && before > 0); // an empty cache is not queued again
+                failed_attempts += usize::from(after == before && before > 0); // an empty cache is not queued again
             }
         }
     }
