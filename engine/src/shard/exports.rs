@@ -99,7 +99,9 @@ impl<P, R> Replica<P, R> {
             }
         } else if self.raft.is_in_conflict() {
             self.on_conflict(turn);
-        } else if self.withdrawal() == Some(Withdrawal::Conflict) && self.is_uncounted() {
+        } else if self.withdrawal() == Some(Withdrawal::Conflict)
+            && self.is_uncounted_or_rejoining()
+        {
             self.stop_serving(turn, self.rejoin_cause());
         }
     }

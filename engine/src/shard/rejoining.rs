@@ -42,7 +42,7 @@ pub(crate) enum Uncounted {
 }
 
 impl<P, R> Replica<P, R> {
-    pub(super) fn is_uncounted(&self) -> bool {
+    pub(super) fn is_uncounted_or_rejoining(&self) -> bool {
         self.raft.rejoins_as().is_some() || self.raft.uncounted_in().is_some()
     }
 

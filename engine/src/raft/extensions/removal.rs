@@ -265,14 +265,11 @@ impl Group {
         if self.uncounted_in().is_some() {
             return self.on_uncounted();
         }
-        let Some(removal_notices) = self
-            .lifecycle
-            .removal_notices()
-            .filter(|reported| reported.has_quorum())
-        else {
+        let notices = self.lifecycle.removal_notices();
+        let Some(notices) = notices.filter(|notices| notices.has_quorum()) else {
             return;
         };
-        let newest = removal_notices.newest.clone();
+        let newest = notices.newest.clone();
         if matches!(self.role, Role::Leader(_)) {
             self.become_follower(self.hard_state.term, None);
         }
