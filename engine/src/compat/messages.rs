@@ -242,10 +242,10 @@ fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
             applied,
         };
     };
-    let queues = queued
+    let outboxes = queued
         .into_iter()
         .flat_map(|it| [&it.send, &it.send_when_durable]);
-    let shared = queues
+    let shared = outboxes
         .filter_map(|queue| queue.last())
         .find_map(|last| match &last.message {
             Message::Removed {

@@ -101,6 +101,14 @@ impl Group {
 
     /// Starts an election in the next term (Raft §5.2). The replica votes for itself, and counts that vote once it is durable.
     pub(super) fn become_candidate(&mut self, transfer: bool) {
+        assert!(
+            !matches!(self.role, Role::Leader(_)),
+            "a leader steps down before it campaigns"
+        );
+        assert!(
+            !self.is_joining(),
+            "a replica without its log never campaigns"
+        );
         self.hard_state.term = self.hard_state.term.next();
         self.hard_state.vote = Some(self.node);
         self.role = Role::Candidate(Candidate::default());

@@ -180,6 +180,11 @@ impl Group {
     /// A leader commits entries of earlier terms only by committing one of its own term (Raft §5.4.2). The empty entry does that
     /// without waiting for a client (Raft §8).
     pub(super) fn start_leading(&mut self) {
+        assert!(
+            matches!(self.role, Role::Candidate(_)),
+            "only a candidate wins an election"
+        );
+        assert_eq!(self.vote(), Some(self.node), "a leader has its own vote");
         let last = self.log.last();
         let peers = self.configuration.all().into_iter();
         let peers = peers.filter(|&id| id != self.node);

@@ -376,6 +376,10 @@ impl Group {
 
     /// Like [`Self::take_effects`], but returns the allocation itself, if there is one.
     pub(crate) fn take_effects_buffer(&mut self, source: &mut dyn Source) -> Option<Box<Effects>> {
+        assert!(
+            self.log.applied() <= self.log.commit(),
+            "only committed entries are applied"
+        );
         self.learn_kinds(source);
         self.send_appends(source);
         self.hard_state.commit = self.log.commit();
@@ -498,6 +502,10 @@ impl Group {
 
     /// Becomes a follower in `term`. A newer term clears the vote (Raft §5.1).
     fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
+        assert!(
+            term >= self.hard_state.term,
+            "a replica follows no earlier term"
+        );
         self.end_leadership();
         if term > self.hard_state.term {
             self.hard_state.term = term;
@@ -533,6 +541,12 @@ impl Group {
     }
 
     fn set_leader(&mut self, leader: Option<NodeId>) {
+        let is_leader = matches!(self.role, Role::Leader(_));
+        assert_eq!(
+            leader == Some(self.node),
+            is_leader,
+            "only a leader names itself"
+        );
         self.election.is_leader_down = false;
         self.leader = leader;
         self.effects().leader = Some((self.hard_state.term, leader));

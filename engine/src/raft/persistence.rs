@@ -48,6 +48,9 @@ impl Group {
         let mut write = GroupWrite::new(self.id);
         self.log.take_unwritten(&mut write);
         if self.hard_state != self.writes.hard_state {
+            let (old, new) = (self.writes.hard_state, self.hard_state);
+            let keeps_vote = old.vote.is_none() || old.vote == new.vote;
+            assert!(old.term < new.term || keeps_vote, "one vote per term"); // Raft §5.2
             write.hard_state = Some(self.hard_state);
             self.writes.hard_state = self.hard_state;
         }

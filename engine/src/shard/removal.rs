@@ -325,7 +325,7 @@ impl<P, R> Shard<P, R> {
         self.turn.out.answers.extend(done);
         match (removing.rejoin, self.orphan_snapshots.get_mut(&group)) {
             (Some(rejoin), Some(orphan_snapshots)) => {
-                orphan_snapshots.rejoin = Some((rejoin, reported))
+                orphan_snapshots.rejoin = Some((rejoin, reported));
             }
             (Some(rejoin), None) => self.rejoin(group, rejoin, reported),
             (None, _) => {}

@@ -214,8 +214,7 @@ impl Node {
         let member = settings.mode.member().cloned().unwrap_or_default();
         let tls = certificates(config, member.tls.clone(), records.clone())?;
         let access = Access::load(config)?.map(|access| SharedAccess::new(access.into()));
-        let collector = config.otlp_endpoint.as_deref();
-        let collector = collector.and_then(otlp::connect_or_warn);
+        let collector = (config.otlp_endpoint.as_deref()).and_then(otlp::connect_or_warn);
         let clients = client_address(config, &api);
         let transport = bind_transport(config, &member, &log, &snapshots, clients.clone()).await?;
         records.admit_peers(&transport);

@@ -362,7 +362,7 @@ impl Group {
         let is_member = is_led && reported.counts(self.node, self.incarnation);
         match relation {
             Relation::Same if self.has_contradicted(sender, &theirs) => {
-                self.on_rival(sender, reported)
+                self.on_rival(sender, reported);
             }
             Relation::Same => {
                 self.forget_rival(sender.node);

@@ -154,7 +154,7 @@ impl Group {
         };
         match membership_goal.wish.clone() {
             Wish::Join(member) if self.has_place(&member) => {
-                self.lifecycle.set_membership_goal(None)
+                self.lifecycle.set_membership_goal(None);
             }
             Wish::Join(member) => self.ask_to_join(member),
             Wish::Leave => self.leave(),

@@ -157,7 +157,7 @@ impl Group {
         let is_whole = self.log.applying() >= self.log.unreadable();
         match best_transferee {
             Some((best_transferee, matched)) if matched >= self.log.unreadable() => {
-                self.on_transfer(best_transferee)
+                self.on_transfer(best_transferee);
             }
             _ if !is_whole => self.become_follower(self.hard_state.term, None),
             _ => {} // The replica keeps leading, and tries again later.

@@ -239,7 +239,7 @@ fn the_progress_of_a_move_follows_its_copy() {
         };
         match replica.lead(&directory, true) {
             Action::Publish(GroupUpdate::Seen(seen)) => {
-                assert_eq!(seen.percent, want, "{copied:?}")
+                assert_eq!(seen.percent, want, "{copied:?}");
             }
             action => panic!("{copied:?}: {action:?}"),
         }

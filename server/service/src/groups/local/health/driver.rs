@@ -55,7 +55,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
                 Action::Test(group) => drop(tasks.spawn_boxed(test(node.clone(), group))),
                 Action::Shift(shift) => host.shift(shift).await,
                 Action::Transfer(group, successor) => {
-                    node.host.transfer_leadership(group, successor)
+                    node.host.transfer_leadership(group, successor);
                 }
                 Action::Decline(groups) => node.host.decline_entries(&groups),
                 Action::Announce(groups) => node.events.announce(&groups),
