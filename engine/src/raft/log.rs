@@ -233,8 +233,7 @@ impl RaftLog {
         self.push(block);
     }
 
-    /// Appends a leader's blocks on a follower, after the consistency check has passed (Raft Figure 2, `AppendEntries`, steps 3 and
-    /// 4).
+    /// Appends a leader's blocks on a follower, after the consistency check has passed (Raft §5.3).
     ///
     /// Entries that are already present are skipped, and the log is truncated at the first conflict. Returns the first truncated
     /// index. A conflict with a committed entry means that the sender violates Raft. It returns an error, and changes nothing.
