@@ -138,7 +138,8 @@ impl<P, R> Replica<P, R> {
     /// Handles the apply stage's report that it has halted this group. If the state is already being replaced, the group just
     /// resumes. The failure cannot affect the new state, because no entry is submitted before that state is in place.
     pub(super) fn on_halted(&mut self, turn: &mut Turn<P, R>, index: Index, error: GroupError) {
-        if self.awaits_state() {
+        // A witness has no state, so the report is about the state that it had before.
+        if self.is_witness || self.awaits_state() {
             if self.raft.log().is_state_missing() {
                 // The core may consider the state missing only because of an unreadable entry, which a leader can still replace.
                 self.step(turn, Input::StateLost(None));

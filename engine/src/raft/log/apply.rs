@@ -81,9 +81,15 @@ impl RaftLog {
         }
     }
 
-    /// Records that the state machine has applied up to `index`. A delayed report from before a pending snapshot is ignored.
+    /// Records that the state machine has applied up to `index`.
+    ///
+    /// A report about a state that is being replaced is ignored. It can be ahead of the replacement, which may be an older snapshot.
     pub fn on_applied(&mut self, index: Index) {
-        if self.snapshot.is_some_and(|snapshot| index < snapshot) {
+        let is_superseded = match self.snapshot {
+            Some(snapshot) => index != snapshot,
+            None => self.state_missing && index > self.applying,
+        };
+        if is_superseded {
             return;
         }
         assert!(

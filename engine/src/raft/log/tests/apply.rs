@@ -358,3 +358,19 @@ fn changes_stay_unknown_while_the_disk_cannot_tell() {
     log.learn_kinds(&mut rest).expect("the disk is well again");
     assert!(!log.has_unknown_kinds());
 }
+
+#[test]
+fn the_end_of_a_superseded_restore_is_ignored() {
+    let mut log = restored();
+    let (early, late) = (log.state_floor(), log.last());
+    for index in [late, early] {
+        log.await_state();
+        log.replace_state(index);
+    }
+    log.on_applied(late);
+    assert!(log.has_pending_snapshot());
+
+    log.await_state();
+    log.on_applied(late);
+    assert_eq!(log.applied(), early);
+}
