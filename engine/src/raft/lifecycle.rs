@@ -18,7 +18,7 @@
 //!
 //! A phase is computed from the facts that the rules of Raft need anyway: [`Lifecycle`], the log and the history. It therefore
 //! cannot disagree with them. Several facts can hold at once, such as a conflict and a missing state. The first matching variant
-//! of [`Phase`] then applies.
+//! of [`Phase`] then applies, and the replica serves only if each of them allows it.
 //!
 //! Quiescence and a move to another shard are no phases, because they change none of a replica's rights.
 
@@ -71,7 +71,7 @@ pub(crate) enum Phase {
 pub(crate) struct Rights {
     pub votes: Votes,
     pub leads: Leads,
-    /// Whether the replica accepts clients and reports that it is ready.
+    /// Whether the replica may report that it is ready, or resume serving after a failure.
     pub serves: bool,
     pub deletion: Deletion,
 }
@@ -82,7 +82,7 @@ pub(crate) enum Votes {
     Never,
     /// Only a candidate that has applied the replica's barrier ([`super::extensions::barrier`]).
     FromBarrier,
-    /// Only a candidate with a newer configuration than the one that excludes this incarnation.
+    /// Only a candidate with a newer configuration than the one that excludes this incarnation ([`Group::has_vote_for`]).
     InNewerConfiguration,
     Yes,
 }
@@ -160,30 +160,27 @@ impl Phase {
 impl Group {
     /// The replica's phase.
     pub(crate) fn phase(&self) -> Phase {
-        let phase = self.witness_phase();
-        if self.log.has_pending_snapshot() {
-            phase.min(Phase::Refilling)
-        } else {
-            phase
-        }
+        self.phases().next().unwrap_or(Phase::Member)
     }
 
-    /// The phase of a witness, which has no state that a snapshot could replace.
-    pub(crate) fn witness_phase(&self) -> Phase {
+    /// All phases other than `Member` whose condition holds, in the order of their precedence.
+    pub(crate) fn phases(&self) -> impl Iterator<Item = Phase> {
+        let (stop, standing) = (self.lifecycle.stop(), self.standing());
         let rejoins = self.rejoins_as().is_some();
-        match (self.lifecycle.stop(), self.standing()) {
-            (Some(Stop::Exporting(_)), _) => Phase::Exporting,
-            (Some(Stop::Outcast), _) => Phase::Outcast,
-            (None, Standing::Lost) => Phase::Quarantined,
-            (None, Standing::Joining) if rejoins => Phase::Rejoining,
-            (None, Standing::Joining) => Phase::Joining,
-            _ if self.uncounted_in().is_some() => Phase::Uncounted,
-            _ if self.log.is_halted() => Phase::Halted,
-            _ if self.is_in_conflict() => Phase::InConflict,
-            _ if self.needs_export() => Phase::Unverified,
-            _ if rejoins => Phase::AwaitingRole,
-            _ => Phase::Member,
-        }
+        let conditions = [
+            (Phase::Exporting, matches!(stop, Some(Stop::Exporting(_)))),
+            (Phase::Outcast, matches!(stop, Some(Stop::Outcast))),
+            (Phase::Quarantined, standing == Standing::Lost),
+            (Phase::Rejoining, standing == Standing::Joining && rejoins),
+            (Phase::Joining, standing == Standing::Joining),
+            (Phase::Uncounted, self.uncounted_in().is_some()),
+            (Phase::Halted, self.log.is_halted()),
+            (Phase::Refilling, self.log.has_pending_snapshot()),
+            (Phase::InConflict, self.is_in_conflict()),
+            (Phase::Unverified, self.needs_export()),
+            (Phase::AwaitingRole, rejoins),
+        ];
+        (conditions.into_iter()).filter_map(|(phase, holds)| holds.then_some(phase))
     }
 
     /// The part of the phase that the log stores. A restart derives the other parts again.

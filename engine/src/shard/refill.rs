@@ -6,7 +6,7 @@
 //! 2. It gets a snapshot from a peer.
 //! 3. It waits, and then starts again at step 1. It also does so if no snapshot arrives. The wait doubles in each round.
 //!
-//! The replica serves no requests and does not lead during a refill. Other groups are unaffected.
+//! The replica serves no requests during a refill, and leads only while no other member can. Other groups are unaffected.
 //!
 //! An unreadable entry that is already applied is compacted once a snapshot covers it. If the entry is not applied yet, a snapshot
 //! that covers it replaces the state. That is the replica's own snapshot if possible, and a peer's otherwise.
@@ -264,7 +264,7 @@ impl<P, R> Replica<P, R> {
 
     /// Resumes serving if the replica had stopped and its state is usable again.
     pub(super) fn maybe_serve_again(&mut self, turn: &mut Turn<P, R>) {
-        if self.failure().is_none() || !self.phase().rights().serves {
+        if self.failure().is_none() || !self.may_serve() {
             return;
         }
         let failures = &mut self.transitions().failures;

@@ -146,14 +146,12 @@ impl<P, R> Shard<P, R> {
     /// Whether an earlier replica of the group is being deleted, or waits for that. The deletion would also destroy the files of
     /// a new replica.
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
-        match self.phase_of(group) {
-            Some(Phase::Deleting | Phase::Outcast) => true,
-            // A replica that rejoins after its export accepts a call to join.
-            Some(Phase::Exporting) => {
-                (self.groups.get(&group)).is_some_and(|replica| replica.raft.rejoins_as().is_none())
-            }
-            _ => false,
-        }
+        // A replica that rejoins after its export accepts a call to join.
+        let rejoins = (self.groups.get(&group)).is_some_and(|it| it.raft.rejoins_as().is_some());
+        let phase = self.phase_of(group);
+        phase == Some(Phase::Deleting)
+            || (phase == Some(Phase::Exporting) && !rejoins)
+            || self.turn.supervision.is_outcast(group)
     }
 
     /// The phase of this node's replica of a group, or `None` if the node has no trace of one.

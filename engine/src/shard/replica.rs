@@ -105,11 +105,18 @@ impl<P, R> Replica<P, R> {
 
     /// The replica's phase, which determines what it may do.
     pub(super) fn phase(&self) -> Phase {
-        if self.is_witness {
-            self.raft.witness_phase()
-        } else {
-            self.raft.phase()
-        }
+        self.phases().next().unwrap_or(Phase::Member)
+    }
+
+    /// All phases whose condition holds. A witness has no state, so it never waits for a refill.
+    fn phases(&self) -> impl Iterator<Item = Phase> {
+        let applies = |phase: &Phase| !(self.is_witness && *phase == Phase::Refilling);
+        self.raft.phases().filter(applies)
+    }
+
+    /// Whether the replica may be ready. An outcast whose state has failed, for example, may not.
+    pub(super) fn may_serve(&self) -> bool {
+        self.phases().all(|phase| phase.rights().serves)
     }
 
     /// Returns the members that have the group's data, if this replica is a witness. A witness refuses all client requests. A read
@@ -179,7 +186,7 @@ impl<P, R> Replica<P, R> {
 
     /// Announces that the replica can serve. The event is emitted once, and again after each repair.
     pub(super) fn on_ready(&mut self, turn: &mut Turn<P, R>) {
-        if self.phase().rights().serves && !std::mem::replace(&mut self.is_ready, true) {
+        if self.may_serve() && !std::mem::replace(&mut self.is_ready, true) {
             turn.emit(GroupEvent::MemberReady {
                 group: self.group,
                 membership: self.raft.shared_membership(),

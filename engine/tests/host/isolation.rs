@@ -81,6 +81,22 @@ async fn a_replica_whose_remedies_have_failed_tries_its_own_state_again() {
 }
 
 #[tokio::test]
+async fn a_halted_replica_stays_halted_as_an_outcast() {
+    let mut world = World::new();
+    let host = two_led(&mut world).await;
+    let newer = GroupError::NewerVersion("a command".to_owned());
+    world.machine.refusals.lock().insert(BAD, newer.clone());
+    assert!(host.propose(GROUP, BAD).await.is_err());
+    world.event(is_halted).await;
+    host.cast_out(GROUP);
+    while !host.supervision().is_outcast(GROUP) {
+        host.status(&[]).await;
+    }
+    host.status(&[]).await; // ends the turn that has stopped the replica
+    assert_eq!(host.status(&[GROUP]).await[0].failure, Some(newer));
+}
+
+#[tokio::test]
 async fn a_command_of_a_newer_version_waits_for_it_and_is_never_skipped() {
     let mut world = World::new();
     let host = two_led(&mut world).await;
