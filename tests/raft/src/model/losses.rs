@@ -140,8 +140,10 @@ impl World {
         // A vote names no incarnation. It ends with its connection, which has carried the later record of that incarnation.
         let is_vote =
             |it: &Letter| matches!(it.envelope.message, Message::RequestVoteResponse { .. });
+        // An empty disk knows of no recovery, so it would follow the history of the members that the recovery has excluded.
+        let outcasts = self.nodes_where(|it| it.is_dead);
         self.network
-            .retain(|letter| letter.to != node || !is_vote(letter));
+            .retain(|it| it.to != node || !(is_vote(it) || outcasts.contains(it.from)));
         self.judge.tally.count(Situation::Wiped);
         self.count_loss(node);
         self.damage(node, |it| {
