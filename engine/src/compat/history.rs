@@ -1,6 +1,6 @@
 //! The released form of a replica's history: a [note](super::notes) in a [`Membership`].
 //!
-//! The history is an [`Account`]: the replica's commit index and its lineage, which has a random mark for each recent term.
+//! The history is an [`HistorySummary`]: the replica's commit index and its lineage, which has a random mark for each recent term.
 //! [`crate::raft::extensions::lineage`] explains how replicas compare them.
 //!
 //! Both the `Removed` message and the description in the log were released with a membership and no spare field. A history
@@ -13,31 +13,31 @@ use std::hash::{Hash, Hasher};
 use bytes::Bytes;
 
 use super::notes::Note;
-use crate::raft::extensions::lineage::{Account, Lineage, MAX_MARKS, Mark, RETAINED_MARKS};
+use crate::raft::extensions::lineage::{HistorySummary, Lineage, MAX_MARKS, Mark, RETAINED_MARKS};
 use crate::raft::membership::Membership;
 use crate::types::{Index, Term};
 
 /// An account that is attached to a membership for storage or transmission. Comparisons of memberships ignore it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Attached(Option<Box<Account>>);
+pub(crate) struct AttachedSummary(Option<Box<HistorySummary>>);
 
-impl PartialEq for Attached {
+impl PartialEq for AttachedSummary {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Attached {}
+impl Eq for AttachedSummary {}
 
-impl Hash for Attached {
+impl Hash for AttachedSummary {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
-impl Attached {
+impl AttachedSummary {
     /// Adds the account to an encoded membership.
     pub(crate) fn write(&self, encoded: Bytes) -> Bytes {
         match &self.0 {
-            Some(account) => Note::History.add_text(encoded, account.encode()),
+            Some(summary) => Note::History.add_text(encoded, summary.encode()),
             None => encoded,
         }
     }
@@ -45,32 +45,39 @@ impl Attached {
     /// Reads what [`Self::write`] added.
     pub(crate) fn read(encoded: &[u8]) -> Self {
         let text = Note::History.find_text(encoded);
-        Self(text.and_then(|text| Account::decode(&text)).map(Box::new))
+        Self(
+            text.and_then(|text| HistorySummary::decode(&text))
+                .map(Box::new),
+        )
     }
 }
 
 impl Membership {
-    pub(crate) fn with_account(mut self, account: Account) -> Self {
-        self.formats.account = Attached(Some(Box::new(account)));
+    pub(crate) fn with_history_summary(mut self, summary: HistorySummary) -> Self {
+        self.formats.history_summary = AttachedSummary(Some(Box::new(summary)));
         self
     }
 
-    pub(crate) fn account(&self) -> Option<&Account> {
-        self.formats.account.0.as_deref()
+    pub(crate) fn history_summary(&self) -> Option<&HistorySummary> {
+        self.formats.history_summary.0.as_deref()
     }
 
-    pub(crate) fn take_account(&mut self) -> Option<Account> {
-        self.formats.account.0.take().map(|account| *account)
+    pub(crate) fn take_history_summary(&mut self) -> Option<HistorySummary> {
+        self.formats
+            .history_summary
+            .0
+            .take()
+            .map(|summary| *summary)
     }
 
     /// Replaces a stored membership by a newer one, and keeps the replica's lineage.
     pub(crate) fn renew(&mut self, mut newer: Self) {
-        newer.formats.account = std::mem::take(&mut self.formats.account);
+        newer.formats.history_summary = std::mem::take(&mut self.formats.history_summary);
         *self = newer;
     }
 }
 
-impl Account {
+impl HistorySummary {
     pub(crate) fn encode(&self) -> String {
         let head = [
             self.lineage.founding.map_or(u64::MAX, u64::from),

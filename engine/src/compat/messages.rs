@@ -214,14 +214,16 @@ fn history_request(nonce: u64) -> Message {
 }
 
 fn decode_report(mut membership: Arc<Membership>, applied: Index) -> Rpc {
-    if membership.account().is_none() {
+    if membership.history_summary().is_none() {
         return Rpc::RemovalNotice(Report {
             membership,
             applied,
             history: None,
         });
     }
-    let history = Arc::make_mut(&mut membership).take_account().map(Box::new);
+    let history = Arc::make_mut(&mut membership)
+        .take_history_summary()
+        .map(Box::new);
     Rpc::HistoryResponse(Report {
         membership,
         applied,
@@ -244,21 +246,22 @@ fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
     };
     let outboxes = queued
         .into_iter()
-        .flat_map(|it| [&it.send, &it.send_when_durable]);
+        .flat_map(|effects| [&effects.send, &effects.send_when_durable]);
     let shared = outboxes
         .filter_map(|queue| queue.last())
         .find_map(|last| match &last.message {
             Message::Removed {
                 membership: earlier,
                 ..
-            } if earlier.account() == Some(&history) && *earlier == membership => {
+            } if earlier.history_summary() == Some(&history) && *earlier == membership => {
                 Some(Arc::clone(earlier))
             }
             _ => None,
         });
-    let copy = || Arc::new(Arc::unwrap_or_clone(membership).with_account(*history));
+    let new_membership =
+        || Arc::new(Arc::unwrap_or_clone(membership).with_history_summary(*history));
     Message::Removed {
-        membership: shared.unwrap_or_else(copy),
+        membership: shared.unwrap_or_else(new_membership),
         applied,
     }
 }

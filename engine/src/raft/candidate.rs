@@ -96,7 +96,7 @@ impl Group {
         if self.leader.is_some() {
             self.set_leader(None);
         }
-        self.ask_for_votes(false);
+        self.request_votes(false);
     }
 
     /// Starts an election in the next term (Raft §5.2). The replica votes for itself, and counts that vote once it is durable.
@@ -114,7 +114,7 @@ impl Group {
         self.role = Role::Candidate(Candidate::default());
         self.set_leader(None);
         self.reset_election_timer();
-        self.ask_for_votes(transfer);
+        self.request_votes(transfer);
     }
 
     pub(super) fn vote_request(&self, transfer: bool) -> VoteRequest {
@@ -127,7 +127,7 @@ impl Group {
     }
 
     /// Sends a pre-vote or vote request to every other voter.
-    fn ask_for_votes(&mut self, transfer: bool) {
+    fn request_votes(&mut self, transfer: bool) {
         let request = self.vote_request(transfer);
         let is_pre_vote = matches!(self.role, Role::PreCandidate(_));
         for peer in self.configuration.all() {
@@ -145,8 +145,8 @@ impl Group {
 
     /// Responds whether this replica would vote for the candidate in `term`. A grant changes no state (thesis §9.6).
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Term, request: VoteRequest) {
-        let open = term > self.hard_state.term || self.may_vote_for(from);
-        let granted = open && self.accepts(from, request);
+        let is_vote_available = term > self.hard_state.term || self.is_term_vote_available_to(from);
+        let granted = is_vote_available && self.is_eligible_candidate(from, request);
         // A grant has the term of the planned election.
         let response_term = if granted { term } else { self.hard_state.term };
         self.send_in_term(from, response_term, Rpc::PreVoteResponse { granted });
@@ -163,8 +163,9 @@ impl Group {
 
     /// Grants at most one vote per term, and only to a log that is at least as up to date as this one (Raft §5.2, §5.4.1).
     pub(super) fn on_request_vote(&mut self, from: NodeId, request: VoteRequest) {
-        let granted = self.may_vote_for(from) && self.accepts(from, request);
-        let granted = granted && (request.transfer || !self.may_back_lease());
+        let granted =
+            self.is_term_vote_available_to(from) && self.is_eligible_candidate(from, request);
+        let granted = granted && (request.transfer || !self.has_lease_promise());
         if granted {
             self.hard_state.vote = Some(from);
             self.reset_election_timer();
@@ -184,8 +185,9 @@ impl Group {
             self.on_vote_refused(from, request);
         }
         // A candidate without pre-vote that cannot win would otherwise interrupt most of this replica's slower campaigns.
-        let is_hopeless = self.configuration.needs(self.node) && !self.is_log_up_to_date(request);
-        if is_hopeless
+        let candidate_cannot_win =
+            self.configuration.is_in_every_quorum(self.node) && !self.is_log_up_to_date(request);
+        if candidate_cannot_win
             && self.limits.pre_vote
             && self.leader.is_none()
             && !self.is_recovery_candidate()
@@ -196,9 +198,9 @@ impl Group {
     }
 
     /// Whether the candidate is eligible for this replica's vote, whatever the term.
-    fn accepts(&self, candidate: NodeId, request: VoteRequest) -> bool {
-        self.has_vote_for(request)
-            && self.votes_in(candidate, request.configuration)
+    fn is_eligible_candidate(&self, candidate: NodeId, request: VoteRequest) -> bool {
+        self.own_incarnation_may_vote(request)
+            && self.accepts_candidate_configuration(candidate, request.configuration)
             && self.is_log_up_to_date(request)
     }
 
@@ -215,13 +217,13 @@ impl Group {
     /// The candidate may be a joining replica's only contact with its group, or may lack a commit index.
     fn on_vote_refused(&mut self, candidate: NodeId, request: VoteRequest) {
         if self.is_joining() {
-            self.ask_for_barrier([candidate]);
+            self.request_barrier([candidate]);
         }
         self.send_commit_notice(candidate, request.configuration);
     }
 
     /// Whether this replica's vote in the current term is available to the candidate.
-    fn may_vote_for(&self, candidate: NodeId) -> bool {
+    fn is_term_vote_available_to(&self, candidate: NodeId) -> bool {
         match self.hard_state.vote {
             Some(vote) => vote == candidate,
             None => self.leader.is_none(),
@@ -260,8 +262,8 @@ impl Group {
     pub(super) fn on_own_vote_durable(&mut self, own: OwnVote) {
         let term = self.hard_state.term;
         let is_this_campaign = match (&self.role, own) {
-            (Role::PreCandidate(_), OwnVote::Pre(asked))
-            | (Role::Candidate(_), OwnVote::Real(asked)) => asked == term,
+            (Role::PreCandidate(_), OwnVote::Pre(vote_term))
+            | (Role::Candidate(_), OwnVote::Real(vote_term)) => vote_term == term,
             (Role::Follower | Role::Leader(_), _)
             | (Role::PreCandidate(_), OwnVote::Real(_))
             | (Role::Candidate(_), OwnVote::Pre(_)) => false, // that campaign has ended
@@ -285,7 +287,7 @@ impl Group {
 
     fn count_vote(&mut self, from: NodeId, granted: bool) {
         if self.is_recovery_candidate() {
-            return self.count_survivor(from, granted);
+            return self.count_survivor_vote(from, granted);
         }
         if let Role::PreCandidate(candidate) | Role::Candidate(candidate) = &mut self.role {
             candidate.votes.entry(from).or_insert(granted);
@@ -305,11 +307,11 @@ impl Group {
         // 1. It wins term 1 and appends entry 1, which one peer receives.
         // 2. It crashes, and restarts in term 0.
         // 3. It wins term 1 again, and appends a different entry 1. The logs differ, and no consistency check can detect that.
-        let has_own = candidate.votes.contains_key(&self.node);
+        let has_own_vote = candidate.votes.contains_key(&self.node);
         match (result, &self.role) {
             (VoteResult::Lost, _) => self.become_follower(self.hard_state.term, None),
             (VoteResult::Won, Role::PreCandidate(_)) => self.become_candidate(false),
-            (VoteResult::Won, _) if has_own => self.become_leader(),
+            (VoteResult::Won, _) if has_own_vote => self.become_leader(),
             (VoteResult::Won | VoteResult::Pending, _) => {} // counted again with the next vote
         }
     }

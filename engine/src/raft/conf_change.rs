@@ -11,7 +11,7 @@
 //!    single-server changes (Ongaro, raft-dev mailing list, 2015).
 //!
 //! A voter that is removed or demoted needs further rules, which `docs/internals/raft.md#configuration-changes` explains.
-//! Their code is in `Group::send_commit_notice`, `Group::votes_in`, `Group::pending_change_commit_limit` (scenario `commit_behind_removal`) and
+//! Their code is in `Group::send_commit_notice`, `Group::accepts_candidate_configuration`, `Group::pending_change_commit_limit` (scenario `commit_behind_removal`) and
 //! `Leader::is_leaving` (scenario `removed_leader_votes`).
 #![cfg_attr(
     not(test),
@@ -177,21 +177,21 @@ impl ConfChange {
     /// Reads what [`ConfChange::encode`] wrote.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, MembershipError> {
         let bytes = &mut bytes;
-        let bad = |_| MembershipError::Malformed;
-        let version = bytes.try_get_u8().map_err(bad)?;
-        let transition = match bytes.try_get_u8().map_err(bad)? {
+        let malformed = |_| MembershipError::Malformed;
+        let version = bytes.try_get_u8().map_err(malformed)?;
+        let transition = match bytes.try_get_u8().map_err(malformed)? {
             0 => Transition::Auto,
             1 => Transition::Implicit,
             2 => Transition::Explicit,
             _ => return Err(MembershipError::Malformed),
         };
-        let expected = bytes.try_get_u64_le().map_err(bad)?;
+        let expected = bytes.try_get_u64_le().map_err(malformed)?;
         let mut changes = Vec::new();
-        for _ in 0..bytes.try_get_u16_le().map_err(bad)? {
+        for _ in 0..bytes.try_get_u16_le().map_err(malformed)? {
             changes.push(take_change(bytes)?);
         }
         let mut addresses = BTreeMap::new();
-        for _ in 0..bytes.try_get_u16_le().map_err(bad)? {
+        for _ in 0..bytes.try_get_u16_le().map_err(malformed)? {
             let id = take_node(bytes)?;
             addresses.insert(id, take_address(bytes)?);
         }
@@ -252,27 +252,27 @@ impl Membership {
         next.index = index;
         self.carry_incarnations(change, &mut next);
         let outgoing = next.joint.iter().flat_map(|joint| &joint.outgoing);
-        let applies = |member: &Member| member.role != MemberRole::Witness;
-        let apply = next.members.iter().chain(outgoing);
-        let apply = apply
-            .filter(|(_, member)| applies(member))
+        let has_data = |member: &Member| member.role != MemberRole::Witness;
+        let data_members = next.members.iter().chain(outgoing);
+        let data_members = data_members
+            .filter(|(_, member)| has_data(member))
             .map(|(&id, _)| id);
-        next.formats = self.formats.changed(&change.formats, apply);
+        next.formats = self.formats.changed(&change.formats, data_members);
         Ok(next)
     }
 
     /// Sets the incarnations of `next`. A member keeps its recorded incarnation for as long as it belongs to either half.
     /// An outgoing voter still votes, so it must remain the incarnation that made the earlier promises.
     fn carry_incarnations(&self, change: &ConfChange, next: &mut Self) {
-        let was_voting = |id: &NodeId| {
+        let is_outgoing_voter = |id: &NodeId| {
             let outgoing = next.joint.as_ref().map(|joint| &joint.outgoing);
             outgoing.is_some_and(|half| half.contains_key(id))
         };
         let is_new = |id: &NodeId| {
             let has_left = change.changes.contains(&Change::Remove(*id));
-            (has_left || !self.members.contains_key(id)) && !was_voting(id)
+            (has_left || !self.members.contains_key(id)) && !is_outgoing_voter(id)
         };
-        let stays = |id: &NodeId| next.members.contains_key(id) || was_voting(id);
+        let stays = |id: &NodeId| next.members.contains_key(id) || is_outgoing_voter(id);
         let known = self.incarnations.iter();
         let mut incarnations: BTreeMap<NodeId, u64> = known
             .filter(|(id, _)| stays(id) && !is_new(id))

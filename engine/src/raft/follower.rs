@@ -48,16 +48,16 @@ impl Group {
         let blocks = if has_space { blocks } else { &[] };
         match self.log.accept(blocks) {
             Ok(None) => {}
-            Ok(Some(cut)) => self.on_truncate(cut),
+            Ok(Some(first_truncated)) => self.on_truncate(first_truncated),
             Err(conflict) => {
                 tracing::error!(group = %self.id, %from, ?conflict, "append ignored");
                 return;
             }
         }
         let last = blocks.last().map_or(prev_index, Block::last);
-        let agreed = std::mem::replace(&mut self.matched, (self.hard_state.term, last));
+        let previous_match = std::mem::replace(&mut self.matched, (self.hard_state.term, last));
         let has_changed = self.log.commit_to(commit.min(last));
-        if has_changed && has_space && blocks.is_empty() && agreed == self.matched {
+        if has_changed && has_space && blocks.is_empty() && previous_match == self.matched {
             return; // only the commit index is new, and a leader that lacks the acknowledgement probes again
         }
         if self.would_remove_last_state(last) {
@@ -88,13 +88,13 @@ impl Group {
     /// Whether the blocks follow `prev_index` without a gap, in terms that never decrease and do not exceed the current term.
     fn is_well_formed(&self, prev_index: Index, prev_term: Term, blocks: &[Block]) -> bool {
         let mut end = (prev_index, prev_term);
-        let ok = prev_index.0 < u64::MAX / 2
+        let is_contiguous = prev_index.0 < u64::MAX / 2
             && blocks.iter().all(|block| {
                 let follows = block.first() == end.0.next() && block.term() >= end.1;
                 end = (block.last(), block.term());
                 follows
             });
-        if !ok || end.1 > self.hard_state.term {
+        if !is_contiguous || end.1 > self.hard_state.term {
             tracing::warn!(group = %self.id, %prev_index, "append with a gap or a future term");
             return false;
         }
@@ -106,9 +106,9 @@ impl Group {
     /// A heartbeat's commit index never exceeds the receiver's match index, so the whole log is normally safe. That match index
     /// may belong to an earlier data directory of this node, unless the group has recorded the present one (its incarnation).
     /// Until then, only entries that this leader's appends have matched are safe.
-    pub(super) fn trusted_end(&self) -> Index {
+    pub(super) fn heartbeat_commit_limit(&self) -> Index {
         let (term, last) = self.matched;
-        if self.is_confirmed() {
+        if self.is_own_incarnation_recorded() {
             self.log.last()
         } else if term == self.hard_state.term {
             last.min(self.log.last())
@@ -123,18 +123,18 @@ impl Group {
             return;
         }
         self.lifecycle.on_leader_commit(Index::ZERO);
-        let end = self.trusted_end();
+        let end = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(end));
-        if commit > end && !self.is_confirmed() {
+        if commit > end && !self.is_own_incarnation_recorded() {
             let last = self.log.commit();
             self.accept_up_to(from, last); // this is below the leader's match index, so the leader sends an append
         }
         if commit > self.log.last() && !self.is_joining() {
-            self.ask_for_account(from); // a heartbeat may be delayed, so it does not prove that the disk was rolled back
+            self.request_history(from); // a heartbeat may be delayed, so it does not prove that the disk was rolled back
         }
         // The response states only that this replica knows no newer term, so it needs no write. A commit in a newer term needs
         // durable acknowledgements from a quorum, and the quorum of each read round overlaps that one.
-        self.echo(from, read_round);
+        self.respond_to_heartbeat(from, read_round);
         if self.log.is_state_missing() && !self.log.is_halted() {
             self.request_snapshot(from);
         }
@@ -144,18 +144,18 @@ impl Group {
     ///
     /// With leases, the response is also a promise not to vote. A restarted replica keeps that promise only if it has stored a
     /// term. The response of a replica without durable entries therefore waits for its writes.
-    fn echo(&mut self, leader: NodeId, read_round: u64) {
+    fn respond_to_heartbeat(&mut self, leader: NodeId, read_round: u64) {
         if self.awaits_barrier() {
             return;
         }
-        let echo = Rpc::HeartbeatResponse { read_round };
+        let response = Rpc::HeartbeatResponse { read_round };
         if self.limits.reads != ReadMode::Index {
             self.election.promise_elapsed = 0;
             if self.log.durable() == Index::ZERO {
-                return self.send_when_durable(leader, echo);
+                return self.send_when_durable(leader, response);
             }
         }
-        self.send(leader, echo);
+        self.send(leader, response);
     }
 
     /// Accepts `from` as the leader of the current term, and resets the election timer.

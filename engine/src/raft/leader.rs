@@ -38,11 +38,11 @@ pub struct Leader {
     /// The incarnations (data directory ids) that peers have presented, and that the membership has not recorded yet.
     pub(super) unrecorded_incarnations: LiteMap<NodeId, u64>,
     /// The log's last index at the two latest multiples of [`WITNESS_DELAY_TICKS`] ticks, the older one first.
-    pub(super) past_ends: [Index; 2],
+    pub(super) recent_last_indexes: [Index; 2],
     /// The catch-up rounds of the nodes that have asked to become voters (thesis §4.2.1).
-    pub(super) rounds: BTreeMap<NodeId, JoinRound>,
+    pub(super) join_rounds: BTreeMap<NodeId, JoinRound>,
     /// The request of a wiped node whose former incarnation is being removed.
-    pub(super) returning: Option<Box<JoinRequest>>,
+    pub(super) pending_rejoin: Option<Box<JoinRequest>>,
     /// An upper bound for the index of any unapplied configuration change in the log.
     pub(super) pending_conf_change: Index,
     /// The survivors of a quorum recovery, until all other members are removed.
@@ -52,7 +52,7 @@ pub struct Leader {
     /// The transferee, if it has requested the transfer as the group's preferred leader.
     pub(super) preferred_transferee: Option<NodeId>,
     /// The voter that was offered the leadership, and may ask for it.
-    pub(super) offered: Option<NodeId>,
+    pub(super) offered_to: Option<NodeId>,
     /// Whether the log has a change that removes this leader's vote. The leader then appends nothing more. Otherwise:
     ///
     /// 1. It commits and applies the change, and steps down with further entries in its log.
@@ -66,7 +66,7 @@ pub struct Leader {
     /// Whether a `TimeoutNow` was sent in this term, whatever its outcome.
     pub(super) timeout_now_sent: bool,
     /// The voter that was the first to acknowledge the last entry or read round.
-    pub(super) fastest: Option<NodeId>,
+    pub(super) fastest_voter: Option<NodeId>,
     /// The follower that the current quorum does not need. See [`super::extensions::spare_follower`].
     pub(super) spare: Option<NodeId>,
     heartbeat_elapsed: u32,
@@ -122,7 +122,7 @@ impl Leader {
     }
 
     /// Schedules any missing entries for these peers.
-    pub(super) fn want_entries(&mut self, peers: &BTreeSet<NodeId>) {
+    pub(super) fn schedule_entries(&mut self, peers: &BTreeSet<NodeId>) {
         for id in peers {
             if let Some(peer) = self.peers.get_mut(id) {
                 peer.want(Wanted::Entries);
@@ -140,7 +140,7 @@ impl Leader {
         let is_skipped = has_grown
             && ticks <= limits.election_ticks / 4
             && limits.reads == ReadMode::Index
-            && !self.reads.is_open()
+            && !self.reads.has_open_round()
             && self
                 .peers
                 .values()
@@ -161,7 +161,7 @@ impl Leader {
     }
 
     /// Schedules an append for every peer.
-    pub(super) fn want_all(&mut self, wanted: Wanted) {
+    pub(super) fn schedule_for_all(&mut self, wanted: Wanted) {
         for (_, peer) in &mut self.peers {
             peer.want(wanted);
         }
@@ -172,7 +172,7 @@ impl Group {
     /// Becomes the leader after a won election, and records the term in the replica's history ([`super::extensions::lineage`]).
     pub(super) fn become_leader(&mut self) {
         self.start_leading();
-        self.mark_term();
+        self.create_term_mark();
     }
 
     /// Initialises the leader's state, and appends an empty entry.
@@ -201,20 +201,20 @@ impl Group {
             reads: ReadRounds::default(),
             ticks: 0,
             unrecorded_incarnations: LiteMap::new(),
-            past_ends: [Index::ZERO; 2],
-            rounds: BTreeMap::new(),
-            returning: None,
+            recent_last_indexes: [Index::ZERO; 2],
+            join_rounds: BTreeMap::new(),
+            pending_rejoin: None,
             // Any entry may be a configuration change, so the next change waits until the whole log is applied. That includes
             // the empty entry of this term, without which an earlier leader's uncommitted change could still win.
             pending_conf_change: last.next(),
             survivors: None,
             transferee: None,
             preferred_transferee: None,
-            offered: None,
+            offered_to: None,
             is_leaving: false,
             timeout_now_due: false,
             timeout_now_sent: false,
-            fastest: None,
+            fastest_voter: None,
             spare: None,
             heartbeat_elapsed: 0,
             last_at_heartbeat: last,
@@ -223,7 +223,7 @@ impl Group {
             reserved_bytes: 0,
             unassigned_bytes: 0,
         };
-        leader.want_all(Wanted::Append);
+        leader.schedule_for_all(Wanted::Append);
         let term = self.hard_state.term;
         self.log.stage(term, EntryKind::Noop, Bytes::new());
         self.role = Role::Leader(Box::new(leader));
@@ -252,13 +252,15 @@ impl Group {
     /// - A voter without a leader that may have to name a committed index to a joining replica ([`super::extensions::barrier`]).
     pub(super) fn learn_kinds(&mut self, source: &mut dyn Source) {
         let is_leader = matches!(self.role, Role::Leader(_));
-        let may_be_asked = self.is_leaderless_voter() && self.configuration.needs(self.node);
+        let may_issue_barrier =
+            self.is_leaderless_voter() && self.configuration.is_in_every_quorum(self.node);
         let has_removal_notice = self
             .lifecycle
             .removal_notices()
-            .is_some_and(RemovalNotices::needs_kinds);
-        let stands_in = self.cannot_apply() && self.may_lead();
-        let is_needed = is_leader || has_removal_notice || stands_in || may_be_asked;
+            .is_some_and(RemovalNotices::needs_log_scan);
+        let may_lead_without_state = self.cannot_apply() && self.may_lead();
+        let is_needed =
+            is_leader || has_removal_notice || may_lead_without_state || may_issue_barrier;
         let is_readable = self.log.unreadable() <= self.log.applied();
         if !is_needed || !is_readable || !self.log.has_unknown_kinds() {
             return;
@@ -296,14 +298,14 @@ impl Group {
             self.become_follower(self.hard_state.term, None);
             return;
         }
-        let has_waited = self.awaits_lease_end();
+        let awaited_lease_end = self.awaits_lease_end();
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
         leader.ticks += 1;
         if leader.ticks.is_multiple_of(WITNESS_DELAY_TICKS) {
-            leader.past_ends = [leader.past_ends[1], self.log.last()];
-            leader.want_entries(&self.configuration.witnesses);
+            leader.recent_last_indexes = [leader.recent_last_indexes[1], self.log.last()];
+            leader.schedule_entries(&self.configuration.witnesses);
         }
         leader.heartbeat_elapsed += 1;
         if leader.heartbeat_elapsed >= self.limits.heartbeat_ticks {
@@ -316,13 +318,13 @@ impl Group {
                 self.send_heartbeats();
             }
         }
-        if has_waited {
+        if awaited_lease_end {
             self.maybe_commit(); // no further write or response may follow
         }
         self.prune_lineage();
         self.record_incarnations();
         self.maybe_leave_joint();
-        self.shrink();
+        self.advance_recovery();
         self.transfer_if_unable_to_apply();
     }
 
@@ -359,7 +361,7 @@ impl Group {
         let node = self.node;
         let active = |id| {
             let peer = leader.peers.get(&id);
-            let peer = peer.filter(|peer| !(peer.has_declined && is_leaving(id)));
+            let peer = peer.filter(|peer| !(peer.has_declined_snapshot && is_leaving(id)));
             Some(id == node || peer.is_some_and(|p| p.recent_active))
         };
         let live = joint_vote(self.configuration.halves(), active) == VoteResult::Won;
@@ -407,7 +409,7 @@ impl Group {
         peer.on_word(leader.ticks);
         peer.on_heartbeat_response(last);
         if leader.reads.awaits(read_round) && self.configuration.votes(from) {
-            leader.fastest = Some(from);
+            leader.fastest_voter = Some(from);
         }
         leader.reads.on_echo(from, read_round);
         self.advance_reads();

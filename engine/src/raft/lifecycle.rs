@@ -82,7 +82,7 @@ pub(crate) enum Votes {
     Never,
     /// Only a candidate that has applied the replica's barrier ([`super::extensions::barrier`]).
     FromBarrier,
-    /// Only a candidate with a newer configuration than the one that excludes this incarnation ([`Group::has_vote_for`]).
+    /// Only a candidate with a newer configuration than the one that excludes this incarnation ([`Group::own_incarnation_may_vote`]).
     InNewerConfiguration,
     Yes,
 }
@@ -180,7 +180,7 @@ impl Group {
             (Phase::Unverified, self.needs_export()),
             (Phase::AwaitingRole, rejoins),
         ];
-        (conditions.into_iter()).filter_map(|(phase, holds)| holds.then_some(phase))
+        (conditions.into_iter()).filter_map(|(phase, applies)| applies.then_some(phase))
     }
 
     /// The part of the phase that the log stores. A restart derives the other parts again.
@@ -216,7 +216,7 @@ impl Group {
     /// Adds nodes to which a joining or quarantined replica sends its requests. A member uses only its own membership.
     pub(crate) fn add_contacts(&mut self, members: impl IntoIterator<Item = NodeId>) {
         if self.is_joining() {
-            self.lifecycle.add_named(members);
+            self.lifecycle.add_contacts(members);
         }
     }
 

@@ -90,11 +90,11 @@ pub struct RaftLog {
     unreadable: Index,
     apply_rule: ApplyRule,
     /// The last index and the size of each batch at the apply stage.
-    at_apply: SmallQueue<(Index, usize)>,
-    /// The unapplied configuration changes, except for those in the `unknown` range.
+    apply_batches: SmallQueue<(Index, usize)>,
+    /// The unapplied configuration changes, except for those in the `unscanned` range.
     conf_changes: VecDeque<(Index, ConfChange)>,
     /// The entries from before the restart that were not scanned for configuration changes yet. The range excludes its first index.
-    unknown: (Index, Index),
+    unscanned: (Index, Index),
     /// The number of truncations and snapshot installations.
     rewrites: u64,
 }
@@ -142,9 +142,9 @@ impl RaftLog {
             is_halted: false,
             unreadable: Index::ZERO,
             apply_rule,
-            at_apply: SmallQueue::default(),
+            apply_batches: SmallQueue::default(),
             conf_changes: VecDeque::new(),
-            unknown: (Index::ZERO, last),
+            unscanned: (Index::ZERO, last),
             rewrites: 0,
         }
     }
@@ -212,7 +212,7 @@ impl RaftLog {
     /// Appends one entry on a leader, and returns its index.
     pub fn stage(&mut self, term: Term, kind: EntryKind, payload: Bytes) -> Index {
         self.last = self.last.next();
-        self.note_term(self.last, term);
+        self.record_term(self.last, term);
         self.staged_bytes += payload.len();
         self.staged.push((kind, payload));
         if self.staged_bytes >= SEAL_BYTES {
@@ -245,17 +245,17 @@ impl RaftLog {
         if from <= self.commit {
             return Err(CommittedConflict(from));
         }
-        let cut = (from <= self.last).then_some(from);
-        if cut.is_some() {
+        let first_truncated = (from <= self.last).then_some(from);
+        if first_truncated.is_some() {
             self.truncate(from);
         }
         for block in blocks.iter().filter(|b| b.last() >= from) {
             let new = block.slice(block.first().max(from), block.last());
-            self.note_term(new.first(), new.term());
+            self.record_term(new.first(), new.term());
             self.last = new.last();
             self.push(new);
         }
-        Ok(cut)
+        Ok(first_truncated)
     }
 
     /// Whether an append has another term at a committed entry.
@@ -299,11 +299,11 @@ impl RaftLog {
         if from <= self.unreadable {
             self.unreadable = Index::ZERO;
         }
-        self.unknown.1 = self.unknown.1.min(self.last);
+        self.unscanned.1 = self.unscanned.1.min(self.last);
         self.truncate_from = Some(self.truncate_from.map_or(from, |t| t.min(from)));
     }
 
-    fn note_term(&mut self, index: Index, term: Term) {
+    fn record_term(&mut self, index: Index, term: Term) {
         assert!(self.last_term() <= term, "terms in a log never fall"); // Raft §5.3
         if self.last_term() != term || self.terms.is_empty() {
             self.terms.push_back((index, term));
@@ -327,10 +327,10 @@ impl RaftLog {
 
     /// Whether [`RaftLog::take_unwritten`] has changes to return.
     pub fn has_unwritten(&self) -> bool {
-        let marks = [self.truncate_from, self.compact_to];
+        let boundaries = [self.truncate_from, self.compact_to];
         !self.staged.is_empty()
             || !self.unwritten.is_empty()
-            || marks.iter().any(Option::is_some)
+            || boundaries.iter().any(Option::is_some)
             || self.restart_after.is_some()
     }
 
@@ -339,13 +339,13 @@ impl RaftLog {
     /// `in_force` is the index of the last change that has. The state machine may be behind that index, or may have lost its state.
     pub fn has_waiting_conf_change(&self, in_force: Index) -> bool {
         let mut changes = self.conf_changes.iter();
-        self.applied.max(self.unknown.0).max(in_force) < self.commit.min(self.unknown.1)
+        self.applied.max(self.unscanned.0).max(in_force) < self.commit.min(self.unscanned.1)
             || changes.any(|change| in_force < change.0 && change.0 <= self.commit)
     }
 
     /// Whether any unapplied entries from before the restart still have to be scanned for configuration changes.
     pub fn has_unknown_kinds(&self) -> bool {
-        self.applied.max(self.unknown.0) < self.unknown.1.min(self.last)
+        self.applied.max(self.unscanned.0) < self.unscanned.1.min(self.last)
     }
 
     /// Scans the entries from before the restart for configuration changes, as far as they can be read without waiting.
@@ -353,10 +353,10 @@ impl RaftLog {
     /// # Errors
     /// Returns the source's error if a read fails.
     pub fn learn_kinds(&mut self, source: &mut dyn Source) -> Result<(), LogError> {
-        let end = self.unknown.1.min(self.last);
+        let end = self.unscanned.1.min(self.last);
         while self.has_unknown_kinds() {
-            let known = self.applied.max(self.compacted.0).max(self.unknown.0);
-            let blocks = self.blocks(known.next(), end, READ_BYTES, source)?;
+            let scanned = self.applied.max(self.compacted.0).max(self.unscanned.0);
+            let blocks = self.blocks(scanned.next(), end, READ_BYTES, source)?;
             let Some(last) = blocks.last().map(Block::last) else {
                 break; // a read is in progress, and the driver calls again when it completes
             };
@@ -364,7 +364,7 @@ impl RaftLog {
                 let at = self.conf_changes.partition_point(|c| c.0 < change.0);
                 self.conf_changes.insert(at, change);
             }
-            self.unknown.0 = last;
+            self.unscanned.0 = last;
         }
         Ok(())
     }
@@ -408,9 +408,9 @@ impl RaftLog {
         self.state_missing = false;
         self.is_halted = false;
         self.unreadable = Index::ZERO;
-        self.at_apply.clear();
+        self.apply_batches.clear();
         self.conf_changes.clear();
-        self.unknown = (Index::ZERO, Index::ZERO);
+        self.unscanned = (Index::ZERO, Index::ZERO);
     }
 
     /// Discards the entries up to `index`, which must be applied (Raft §7). Returns whether any entry was discarded.
@@ -454,9 +454,9 @@ impl RaftLog {
             "commit {index} beyond the end {}",
             self.last
         );
-        let rose = index > self.commit;
+        let has_risen = index > self.commit;
         self.commit = self.commit.max(index);
-        rose
+        has_risen
     }
 
     /// Returns entries from `first` up to at most `last`, from the cache or else from `source`.
@@ -504,7 +504,7 @@ impl RaftLog {
     /// Frees the memory of empty queues.
     pub(super) fn shrink_queues(&mut self) {
         self.cache.shrink_to_fit();
-        self.at_apply.shrink_to_fit();
+        self.apply_batches.shrink_to_fit();
         self.conf_changes.shrink_to_fit();
     }
 

@@ -17,7 +17,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use self::founders::Founders;
 use super::extensions::formats::Formats;
-use crate::compat::history::Attached;
+use crate::compat::history::AttachedSummary;
 use crate::interner::Interner;
 use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
@@ -48,9 +48,9 @@ pub(crate) fn put_member(out: &mut BytesMut, id: NodeId, member: &Member) {
 
 /// A record replaces an earlier one with the same id: see [`crate::compat::notes`].
 fn take_members(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, Member>, MembershipError> {
-    let bad = |_| MembershipError::Malformed;
+    let malformed = |_| MembershipError::Malformed;
     let mut members = BTreeMap::new();
-    for _ in 0..bytes.try_get_u16_le().map_err(bad)? {
+    for _ in 0..bytes.try_get_u16_le().map_err(malformed)? {
         let (id, member) = take_member(bytes)?;
         members.insert(id, member);
     }
@@ -58,10 +58,10 @@ fn take_members(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, Member>, Membershi
 }
 
 pub(crate) fn take_member(bytes: &mut &[u8]) -> Result<(NodeId, Member), MembershipError> {
-    let bad = |_| MembershipError::Malformed;
-    let id = bytes.try_get_u32_le().map_err(bad)?;
+    let malformed = |_| MembershipError::Malformed;
+    let id = bytes.try_get_u32_le().map_err(malformed)?;
     let id = NodeId::new(id).ok_or(MembershipError::Malformed)?;
-    let role = match bytes.try_get_u8().map_err(bad)? {
+    let role = match bytes.try_get_u8().map_err(malformed)? {
         1 => MemberRole::Voter,
         2 => MemberRole::Learner,
         3 => MemberRole::Witness,
@@ -84,12 +84,12 @@ pub(super) fn put_incarnations(out: &mut BytesMut, incarnations: &BTreeMap<NodeI
 pub(super) fn take_incarnations(
     bytes: &mut &[u8],
 ) -> Result<BTreeMap<NodeId, u64>, MembershipError> {
-    let bad = |_| MembershipError::Malformed;
+    let malformed = |_| MembershipError::Malformed;
     let mut incarnations = BTreeMap::new();
-    for _ in 0..bytes.try_get_u16_le().map_err(bad)? {
-        let id = bytes.try_get_u32_le().map_err(bad)?;
+    for _ in 0..bytes.try_get_u16_le().map_err(malformed)? {
+        let id = bytes.try_get_u32_le().map_err(malformed)?;
         let id = NodeId::new(id).ok_or(MembershipError::Malformed)?;
-        let incarnation = bytes.try_get_u64_le().map_err(bad)?;
+        let incarnation = bytes.try_get_u64_le().map_err(malformed)?;
         if incarnation == 0 {
             return Err(MembershipError::Malformed);
         }
@@ -109,12 +109,12 @@ pub(super) fn put_formats(out: &mut BytesMut, formats: &BTreeMap<NodeId, u32>) {
 
 /// Reads what [`put_formats`] wrote.
 pub(super) fn take_formats(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, u32>, MembershipError> {
-    let bad = |_| MembershipError::Malformed;
+    let malformed = |_| MembershipError::Malformed;
     let mut formats = BTreeMap::new();
-    for _ in 0..bytes.try_get_u16_le().map_err(bad)? {
-        let id = NodeId::new(bytes.try_get_u32_le().map_err(bad)?);
+    for _ in 0..bytes.try_get_u16_le().map_err(malformed)? {
+        let id = NodeId::new(bytes.try_get_u32_le().map_err(malformed)?);
         let id = id.ok_or(MembershipError::Malformed)?;
-        formats.insert(id, bytes.try_get_u32_le().map_err(bad)?);
+        formats.insert(id, bytes.try_get_u32_le().map_err(malformed)?);
     }
     Ok(formats)
 }
@@ -130,9 +130,9 @@ pub(super) fn put_address(out: &mut BytesMut, address: &PeerAddress) {
 
 /// Reads what [`put_address`] wrote.
 pub(super) fn take_address(bytes: &mut &[u8]) -> Result<PeerAddress, MembershipError> {
-    let bad = |_| MembershipError::Malformed;
-    let port = bytes.try_get_u16_le().map_err(bad)?;
-    let length = usize::from(bytes.try_get_u16_le().map_err(bad)?);
+    let malformed = |_| MembershipError::Malformed;
+    let port = bytes.try_get_u16_le().map_err(malformed)?;
+    let length = usize::from(bytes.try_get_u16_le().map_err(malformed)?);
     let (host, rest) = bytes
         .split_at_checked(length)
         .ok_or(MembershipError::Malformed)?;
@@ -263,24 +263,24 @@ impl Membership {
             put_formats(&mut out, &self.formats.known);
         }
         let encoded = self.formats.founders.write(out.freeze());
-        self.formats.account.write(encoded)
+        self.formats.history_summary.write(encoded)
     }
 
     /// Reads what [`Membership::encode`] wrote.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, MembershipError> {
-        let bad = |_| MembershipError::Malformed;
+        let malformed = |_| MembershipError::Malformed;
         let mut formats = Formats {
             founders: Founders::read(bytes),
-            account: Attached::read(bytes),
+            history_summary: AttachedSummary::read(bytes),
             ..Formats::default()
         };
-        let version = bytes.try_get_u8().map_err(bad)?;
+        let version = bytes.try_get_u8().map_err(malformed)?;
         if !matches!(version, ENCODING_VERSION | WITH_FORMATS) {
             return Err(MembershipError::Malformed);
         }
-        let index = Index(bytes.try_get_u64_le().map_err(bad)?);
+        let index = Index(bytes.try_get_u64_le().map_err(malformed)?);
         let members = take_members(&mut bytes)?;
-        let joint = match bytes.try_get_u8().map_err(bad)? {
+        let joint = match bytes.try_get_u8().map_err(malformed)? {
             0 => None,
             kind @ (1 | 2) => Some(Joint {
                 outgoing: take_members(&mut bytes)?,
@@ -290,7 +290,7 @@ impl Membership {
         };
         let incarnations = take_incarnations(&mut bytes)?;
         if version == WITH_FORMATS {
-            formats.group_format = bytes.try_get_u32_le().map_err(bad)?;
+            formats.group_format = bytes.try_get_u32_le().map_err(malformed)?;
             formats.known = take_formats(&mut bytes)?;
         }
         if bytes.is_empty() {
@@ -308,11 +308,14 @@ impl Membership {
 
     /// Returns the sets of ids that quorums are computed from.
     pub fn configuration(&self) -> Configuration {
-        let none = BTreeMap::new();
-        let outgoing = self.joint.as_ref().map_or(&none, |joint| &joint.outgoing);
-        let with = |role: MemberRole| self.members.iter().filter(move |(_, m)| m.role == role);
+        let no_members = BTreeMap::new();
+        let outgoing = self
+            .joint
+            .as_ref()
+            .map_or(&no_members, |joint| &joint.outgoing);
+        let with_role = |role: MemberRole| self.members.iter().filter(move |(_, m)| m.role == role);
         let is_leaving = |id: &NodeId| outgoing.contains_key(id);
-        let (learners_next, learners) = with(MemberRole::Learner)
+        let (learners_next, learners) = with_role(MemberRole::Learner)
             .map(|(&id, _)| id)
             .partition(is_leaving);
         let voters = self.members.iter().filter(|(_, m)| m.role.votes());

@@ -234,19 +234,20 @@ impl Message {
     pub fn payload_bytes(&self) -> usize {
         /// The memory that one member uses, excluding its host name.
         const MEMBER_BYTES: usize = 64;
-        let of_address = |address: &PeerAddress| MEMBER_BYTES + address.host.len();
-        let of_membership = |membership: &Membership| {
-            let known = membership.incarnations.len() + membership.formats.known.len();
-            let addresses = membership.addresses().map(|(_, at)| of_address(at));
-            known * MEMBER_BYTES + addresses.sum::<usize>()
+        let address_bytes = |address: &PeerAddress| MEMBER_BYTES + address.host.len();
+        let membership_bytes = |membership: &Membership| {
+            let records = membership.incarnations.len() + membership.formats.known.len();
+            let addresses = membership.addresses().map(|(_, at)| address_bytes(at));
+            records * MEMBER_BYTES + addresses.sum::<usize>()
         };
         match self {
-            Self::InstallSnapshot { snapshot } => of_membership(&snapshot.membership),
-            Self::Removed { membership, .. } => of_membership(membership),
-            Self::Join(request) => of_address(&request.member.address),
+            Self::InstallSnapshot { snapshot } => membership_bytes(&snapshot.membership),
+            Self::Removed { membership, .. } => membership_bytes(membership),
+            Self::Join(request) => address_bytes(&request.member.address),
             Self::ProposeConfChange { change, .. } => {
-                let named = change.changes.len() + change.incarnations.len() + change.formats.len();
-                named * MEMBER_BYTES + change.addresses.values().map(of_address).sum::<usize>()
+                let records =
+                    change.changes.len() + change.incarnations.len() + change.formats.len();
+                records * MEMBER_BYTES + change.addresses.values().map(address_bytes).sum::<usize>()
             }
             Self::AppendEntries { blocks, .. } => blocks_bytes(blocks),
             Self::Propose { payloads, .. } => payloads.iter().map(|p| p.len() + 4).sum(),

@@ -219,12 +219,12 @@ impl Group {
         let hard_state = hard_state.unwrap_or_default();
         let mut lifecycle = Lifecycle::default();
         if is_lost {
-            lifecycle.become_waiting(
+            lifecycle.await_membership(
                 Barrier::new(rng.random(), None),
                 Some(Quarantine::default()),
             );
         } else if standing == Standing::Joining {
-            lifecycle.become_waiting(Barrier::new(rng.random(), barrier), None);
+            lifecycle.await_membership(Barrier::new(rng.random(), barrier), None);
         }
         if lifecycle.is_member() {
             // A stored membership proves that its entry is committed, even if the stored commit index is older. Without this rule:
@@ -486,8 +486,8 @@ impl Group {
             self.maybe_commit(); // applied entries hide no pending change
         }
         self.maybe_leave_joint();
-        self.readmit();
-        self.shrink();
+        self.add_wiped_node_again();
+        self.advance_recovery();
     }
 
     /// Handles an append that the transport has dropped before sending it.
@@ -496,7 +496,7 @@ impl Group {
             && let Some(peer) = leader.peers.get_mut(&node)
         {
             peer.on_unsent(prev);
-            leader.want_entries(&self.configuration.witnesses);
+            leader.schedule_entries(&self.configuration.witnesses);
         }
     }
 

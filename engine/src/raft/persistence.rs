@@ -35,14 +35,15 @@ pub(super) struct PendingWrite {
 impl Group {
     /// Collects all unwritten changes into one write. A new commit index alone causes no write, because Raft can recover it.
     pub(super) fn queue_write(&mut self) {
-        let promise_state = HardState {
+        let with_written_commit = HardState {
             commit: self.writes.hard_state.commit,
             ..self.hard_state
         };
         let own_vote = self.take_own_vote();
         let has_install = (self.effects.as_ref()).is_some_and(|all| all.install.is_some());
         let is_needed = own_vote.is_some() || has_install;
-        if !self.log.has_unwritten() && promise_state == self.writes.hard_state && !is_needed {
+        if !self.log.has_unwritten() && with_written_commit == self.writes.hard_state && !is_needed
+        {
             return;
         }
         let mut write = GroupWrite::new(self.id);
@@ -79,7 +80,7 @@ impl Group {
             }
         }
         if let Role::Leader(leader) = &mut self.role {
-            leader.want_entries(&self.configuration.witnesses);
+            leader.schedule_entries(&self.configuration.witnesses);
         }
         self.maybe_commit();
     }
@@ -98,14 +99,14 @@ impl Group {
         })
     }
 
-    /// Removes the truncated entries, from `cut` on, from the pending writes. Otherwise:
+    /// Removes the truncated entries, from `first_truncated` on, from the pending writes. Otherwise:
     ///
     /// 1. Entry 5 of term 1 is being written.
     /// 2. Entry 5 of term 2 replaces it.
     /// 3. The completion of the first write marks the second entry as durable.
-    pub(super) fn on_truncate(&mut self, cut: Index) {
+    pub(super) fn on_truncate(&mut self, first_truncated: Index) {
         for write in self.writes.pending.iter_mut() {
-            write.last = write.last.min(cut.prev());
+            write.last = write.last.min(first_truncated.prev());
         }
     }
 

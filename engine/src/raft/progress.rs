@@ -39,9 +39,9 @@ pub enum Wanted {
 
 /// The reachability of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reach {
+enum Reachability {
     /// No failure is known.
-    Open,
+    Reachable,
     /// A message was dropped or may be lost, and the peer has not responded since.
     CutOff,
     /// Like `CutOff`, but the peer's node has reconnected since.
@@ -65,7 +65,7 @@ pub struct Progress {
     /// The leader's tick at the peer's last response.
     last_response_tick: Option<u64>,
     /// Whether messages are reaching the peer.
-    reach: Reach,
+    reachability: Reachability,
     /// The message that is scheduled for the peer.
     pub wanted: Wanted,
     /// The index that a requested snapshot must cover. The peer has lost its state, although its log may be intact.
@@ -73,7 +73,7 @@ pub struct Progress {
     /// Whether the peer's disk is full. An empty append probes it after each heartbeat.
     is_disk_full: bool,
     /// Whether the peer's last acknowledgement was for an empty log, as it is after an ignored snapshot.
-    pub(super) has_declined: bool,
+    pub(super) has_declined_snapshot: bool,
     /// Whether a snapshot transfer has just ended. It uses its own connection, so it may have overtaken a request for a snapshot.
     expects_stale_request: bool,
     /// The backoff after failed snapshot transfers.
@@ -81,7 +81,7 @@ pub struct Progress {
     /// The highest commit index that was sent to the peer.
     sent_commit: Index,
     /// The highest index whose commit a client of the peer waits for.
-    awaited: Index,
+    awaited_commit: Index,
     /// Whether appends wait for the peer's next response: a probe is in flight, the window is full, or an append was dropped.
     paused: bool,
     /// The last index and the size of each append in flight.
@@ -100,28 +100,28 @@ pub struct Progress {
 pub struct Retry {
     failures: u32,
     /// The leader's tick from which the next attempt is allowed.
-    at: u64,
+    next_attempt_tick: u64,
 }
 
 impl Retry {
     /// The most times that the interval doubles. It is low, so that a recovered peer does not wait long.
-    const DOUBLINGS: u32 = 2;
+    const MAX_DOUBLINGS: u32 = 2;
 
     /// Whether the next attempt is allowed at this tick.
     pub fn is_due(&self, tick: u64) -> bool {
-        tick >= self.at
+        tick >= self.next_attempt_tick
     }
 
-    /// Records a failure at `tick`. `first` is the initial interval in ticks, and `draw` picks a random number from a range.
+    /// Records a failure at `tick`. `initial_ticks` is the initial interval in ticks, and `draw` picks a random number from a range.
     pub fn on_failure(
         &mut self,
         tick: u64,
-        first: u32,
+        initial_ticks: u32,
         draw: impl FnOnce(RangeInclusive<u64>) -> u64,
     ) {
-        let pause = u64::from(first) << self.failures.min(Self::DOUBLINGS);
+        let interval = u64::from(initial_ticks) << self.failures.min(Self::MAX_DOUBLINGS);
         self.failures = self.failures.saturating_add(1);
-        self.at = tick + draw(pause.div_ceil(2)..=pause);
+        self.next_attempt_tick = tick + draw(interval.div_ceil(2)..=interval);
     }
 }
 
@@ -144,15 +144,15 @@ impl Progress {
             recent_active: false,
             added_by: Index::ZERO,
             last_response_tick: None,
-            reach: Reach::Open,
+            reachability: Reachability::Reachable,
             wanted: Wanted::Nothing,
             state_missing: None,
             is_disk_full: false,
-            has_declined: false,
+            has_declined_snapshot: false,
             expects_stale_request: false,
             snapshot_retry: Retry::default(),
             sent_commit: Index::ZERO,
-            awaited: Index::ZERO,
+            awaited_commit: Index::ZERO,
             paused: false,
             inflight: SmallQueue::default(),
             inflight_bytes: 0,
@@ -182,13 +182,13 @@ impl Progress {
     /// Records a response from the peer at the leader's `tick`.
     pub fn on_word(&mut self, tick: u64) {
         self.recent_active = true;
-        self.reach = Reach::Open;
+        self.reachability = Reachability::Reachable;
         self.last_response_tick = Some(tick);
     }
 
     /// Excludes `ticks` of quiescence, in which no response was due, from the time since the peer's last response.
     pub fn on_rested(&mut self, ticks: u32) {
-        if self.reach == Reach::Open {
+        if self.reachability == Reachability::Reachable {
             self.last_response_tick = self
                 .last_response_tick
                 .map(|last_response_tick| last_response_tick + u64::from(ticks));
@@ -203,21 +203,21 @@ impl Progress {
 
     /// Whether a message to the peer may be lost, and the peer has not responded since.
     pub fn is_cut_off(&self) -> bool {
-        self.reach != Reach::Open
+        self.reachability != Reachability::Reachable
     }
 
     /// Whether the peer is cut off, and its node has not reconnected since.
     pub(super) fn is_disconnected(&self) -> bool {
-        self.reach == Reach::CutOff
+        self.reachability == Reachability::CutOff
     }
 
     pub(super) fn on_reconnected(&mut self) {
-        self.reach = Reach::Reconnected;
+        self.reachability = Reachability::Reconnected;
     }
 
     /// Whether the peer is reachable, and holds the log up to `end`.
     pub fn keeps_up(&self, end: Index) -> bool {
-        self.reach == Reach::Open && self.matched >= end
+        self.reachability == Reachability::Reachable && self.matched >= end
     }
 
     /// Whether the peer has a usable state, and is at most `max_lag` entries behind `commit`.
@@ -287,17 +287,17 @@ impl Progress {
 
     /// Records that a client of the peer waits for the commit of `index`.
     pub(super) fn await_commit(&mut self, index: Index) {
-        self.awaited = self.awaited.max(index);
+        self.awaited_commit = self.awaited_commit.max(index);
     }
 
     /// Whether a client of the peer waits for an entry or a commit index.
-    pub(super) fn has_client(&self) -> bool {
-        self.awaited > self.matched.min(self.sent_commit)
+    pub(super) fn has_waiting_client(&self) -> bool {
+        self.awaited_commit > self.matched.min(self.sent_commit)
     }
 
-    /// Whether the peer waits for a newer commit index than it was sent. All peers wait for `urgent`.
-    pub(super) fn awaits_commit(&self, urgent: Index) -> bool {
-        self.sent_commit < self.awaited.max(urgent)
+    /// Whether the peer waits for a newer commit index than it was sent. All peers wait for `urgent_commit`.
+    pub(super) fn awaits_commit(&self, urgent_commit: Index) -> bool {
+        self.sent_commit < self.awaited_commit.max(urgent_commit)
     }
 
     /// Whether sending `commit` would let the peer commit more of the entries that it was sent.
@@ -309,7 +309,7 @@ impl Progress {
     pub fn on_accepted(&mut self, last: Index, first: Index) -> bool {
         let has_changed = last > self.matched;
         self.is_disk_full = false;
-        self.has_declined = false;
+        self.has_declined_snapshot = false;
         self.expects_stale_request = false;
         if has_changed {
             self.matched = last;
@@ -323,8 +323,8 @@ impl Progress {
                 self.become_replicate();
             }
             ProgressState::Replicate if has_changed => {
-                while self.inflight.front().is_some_and(|part| part.0 <= last) {
-                    self.free_first();
+                while self.inflight.front().is_some_and(|append| append.0 <= last) {
+                    self.pop_inflight();
                 }
             }
             ProgressState::Probe | ProgressState::Snapshot(_) | ProgressState::Replicate => {
@@ -376,7 +376,7 @@ impl Progress {
 
     /// Returns to probing, because the appends in flight may be lost.
     pub fn on_unreachable(&mut self) {
-        self.reach = Reach::CutOff;
+        self.reachability = Reachability::CutOff;
         if self.state == ProgressState::Replicate {
             self.become_probe();
         }
@@ -399,7 +399,7 @@ impl Progress {
             self.lower_sent_commit();
         }
         self.paused = true;
-        self.reach = Reach::CutOff;
+        self.reachability = Reachability::CutOff;
     }
 
     /// Handles a request for a snapshot that covers `from`. It is ignored during a transfer, and the peer repeats it if necessary.
@@ -471,7 +471,7 @@ impl Progress {
         self.sent_commit = self.sent_commit.min(self.next.prev());
     }
 
-    fn free_first(&mut self) {
+    fn pop_inflight(&mut self) {
         if let Some((_, bytes)) = self.inflight.pop_front() {
             self.inflight_bytes -= bytes;
         }

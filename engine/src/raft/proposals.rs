@@ -16,9 +16,9 @@ use crate::traits::Room;
 use crate::types::{Index, NodeId, Term};
 
 /// The most proposals that one response may cover. It is far above what one message forwards, and bounds the work for a bad count.
-const MAX_FORWARDED: u32 = 1 << 16;
+const MAX_PROPOSALS_PER_RESPONSE: u32 = 1 << 16;
 /// The overhead that is counted for each forwarded proposal, so that the size limit also splits a batch of tiny ones.
-const FORWARDED_BYTES: usize = 16;
+const FORWARDED_OVERHEAD_BYTES: usize = 16;
 impl Group {
     /// Appends a local client's command, or forwards it to the leader. Consecutive forwarded commands share a message.
     pub(super) fn on_propose(&mut self, request: u64, payload: Bytes) {
@@ -31,7 +31,7 @@ impl Group {
             self.refuse_proposal(request, Refusal::NoLeader);
             return;
         };
-        let bytes = payload.len() + FORWARDED_BYTES;
+        let bytes = payload.len() + FORWARDED_OVERHEAD_BYTES;
         let max_bytes = self.limits.append_bytes;
         let effects = self.effects.as_mut();
         if let Some(last) = effects.and_then(|all| all.send.last_mut())
@@ -190,7 +190,7 @@ impl Group {
         outcome: Result<Index, Refusal>,
         term: Term,
     ) {
-        if count > MAX_FORWARDED {
+        if count > MAX_PROPOSALS_PER_RESPONSE {
             tracing::warn!(group = %self.id, count, "an answer to more proposals than are ever sent");
             return;
         }
@@ -253,7 +253,7 @@ impl Group {
         )?;
         let index = self.log.stage(self.hard_state.term, kind, payload);
         leader.assign_reservation(index);
-        leader.want_all(Wanted::Append);
+        leader.schedule_for_all(Wanted::Append);
         Ok(index)
     }
 }

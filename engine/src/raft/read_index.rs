@@ -84,7 +84,7 @@ pub struct ReadRounds {
     /// The last round sent.
     sent: u64,
     /// The last round that was sent before the group's latest activity.
-    before_work: u64,
+    last_round_before_activity: u64,
     /// The send times of recent rounds, for leases.
     sent_at: VecDeque<(u64, Moment)>,
     /// The newest round that each peer echoed.
@@ -100,7 +100,7 @@ pub struct ReadRounds {
 struct OpenRound {
     /// This round or a later one must be echoed.
     round: u64,
-    began: Moment,
+    started_at: Moment,
     index: Index,
     readers: Vec<Reader>,
 }
@@ -130,16 +130,16 @@ impl ReadRounds {
     ///
     /// `commit` becomes the read index. It must cover an entry of the leader's term (thesis §6.4, step 1).
     pub fn start(&mut self, commit: Index) -> bool {
-        !self.is_open() && self.start_at(commit, Moment::UNKNOWN)
+        !self.has_open_round() && self.start_at(commit, Moment::UNKNOWN)
     }
 
     /// Like [`Self::start`], but on a slow link the new round may overlap open ones.
-    fn start_at(&mut self, commit: Index, began: Moment) -> bool {
+    fn start_at(&mut self, commit: Index, started_at: Moment) -> bool {
         if self.waiting.is_empty() || !self.overlap.admits(self.open.len()) {
             return false;
         }
         self.open.push_back(OpenRound {
-            began,
+            started_at,
             round: self.sent + 1,
             index: commit,
             readers: std::mem::take(&mut self.waiting),
@@ -156,7 +156,7 @@ impl ReadRounds {
     }
 
     /// Whether reads wait for an echo.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn has_open_round(&self) -> bool {
         !self.open.is_empty()
     }
 
@@ -175,16 +175,16 @@ impl ReadRounds {
     }
 
     /// Records activity in the group, which postpones its quiescence.
-    pub(super) fn on_work(&mut self) {
-        self.before_work = self.sent;
+    pub(super) fn on_activity(&mut self) {
+        self.last_round_before_activity = self.sent;
     }
 
     /// Whether no round is open, and the peer has echoed a round from after the latest activity, if one was sent.
     ///
     /// Any such round suffices. The echo of the very last one is always late if a round trip exceeds the heartbeat interval.
-    pub(super) fn is_settled_with(&self, id: NodeId) -> bool {
-        let needed = self.sent.min(self.before_work + 1);
-        !self.is_open() && self.echoed.get(&id).is_some_and(|&round| round >= needed)
+    pub(super) fn has_echo_after_activity(&self, id: NodeId) -> bool {
+        let needed = self.sent.min(self.last_round_before_activity + 1);
+        !self.has_open_round() && self.echoed.get(&id).is_some_and(|&round| round >= needed)
     }
 
     /// Returns the newest round that `id` has echoed, as an index for the quorum functions. The leader counts with its last round.
@@ -197,7 +197,7 @@ impl ReadRounds {
     fn take_confirmed(&mut self, confirmed: u64, now: Moment) -> Option<(Vec<Reader>, Index)> {
         self.open.front().filter(|open| open.round <= confirmed)?;
         let open = self.open.pop_front()?;
-        self.overlap.on_round_trip(open.began, now);
+        self.overlap.on_round_trip(open.started_at, now);
         Some((open.readers, open.index))
     }
 
@@ -218,8 +218,8 @@ impl Group {
             self.read_at_leader(Reader { from, request });
             return;
         }
-        let may_ask = !self.election.is_leader_down && !self.awaits_barrier();
-        if let Some(leader) = self.leader.filter(|_| may_ask) {
+        let may_forward = !self.election.is_leader_down && !self.awaits_barrier();
+        if let Some(leader) = self.leader.filter(|_| may_forward) {
             self.send(leader, Rpc::ReadIndex { request });
         } else {
             let index = Err(Refusal::NoLeader);
@@ -231,10 +231,10 @@ impl Group {
     pub(super) fn on_forwarded_read(&mut self, from: NodeId, request: u64, term: Term) {
         let reader = Reader { from, request };
         if matches!(self.role, Role::Leader(_)) {
-            let is_confirmed = self.hard_state.term == term
+            let is_leadership_confirmed = self.hard_state.term == term
                 && self.are_quorum_with(from)
                 && self.has_committed_in_term();
-            if is_confirmed {
+            if is_leadership_confirmed {
                 self.respond_to_read(reader, Ok(self.log.commit()));
             } else {
                 self.read_at_leader(reader);
@@ -246,7 +246,7 @@ impl Group {
     }
 
     /// Whether this read is already queued. A joining replica repeats its request at each heartbeat, even while no quorum responds.
-    pub(super) fn has_waiting(&self, reader: Reader) -> bool {
+    pub(super) fn is_read_queued(&self, reader: Reader) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.reads.waiting.contains(&reader))
     }
 
@@ -305,7 +305,7 @@ impl Group {
             };
             if leader.reads.start_at(commit, self.driver.now) {
                 self.send_heartbeats();
-            } else if !leader.reads.is_open() {
+            } else if !leader.reads.has_open_round() {
                 return; // no read is pending
             }
             let confirmed = self.confirmed_round();

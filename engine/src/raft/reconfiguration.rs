@@ -91,11 +91,11 @@ impl Group {
         // 1. The witness applies the change before the leader does.
         // 2. It receives further entries without their payloads, and treats them as complete.
         let was_witness = &self.configuration.witnesses;
-        let turns = |(id, member): (&NodeId, &Member)| {
+        let switches_witness_role = |(id, member): (&NodeId, &Member)| {
             let is_witness = member.role == MemberRole::Witness;
             self.configuration.contains(*id) && was_witness.contains(id) != is_witness
         };
-        if next.members.iter().any(turns) {
+        if next.members.iter().any(switches_witness_role) {
             return Some(
                 "a witness has to be out of the group before it comes back with data, and the other way round",
             );
@@ -134,7 +134,7 @@ impl Group {
         let since = (leader.ticks).saturating_sub(u64::from(self.limits.election_ticks));
         let peer = leader.peers.get(&id).filter(|_| is_learner);
         peer.is_some_and(|peer| {
-            !peer.is_near(self.log.commit(), PROMOTION_LAG) || !is_present(peer, since)
+            !peer.is_near(self.log.commit(), PROMOTION_LAG) || !is_responsive(peer, since)
         })
     }
 
@@ -147,12 +147,12 @@ impl Group {
             return true;
         };
         let since = (leader.ticks).saturating_sub(u64::from(self.limits.election_ticks));
-        let is_available = |id: NodeId| match (leader.peers.get(&id), leader.rounds.get(&id)) {
+        let is_available = |id: NodeId| match (leader.peers.get(&id), leader.join_rounds.get(&id)) {
             _ if id == self.node => true,
             (Some(peer), _) => {
                 let holds_log =
                     self.configuration.votes(id) || peer.is_near(self.log.commit(), PROMOTION_LAG);
-                is_present(peer, since) && holds_log
+                is_responsive(peer, since) && holds_log
             }
             (None, Some(round)) => round.tick >= since, // the node has asked to join
             (None, None) => false,
@@ -174,8 +174,8 @@ impl Group {
         let changes = self.log.unapplied_conf_changes();
         let changes = changes.filter(|change| change.0 > self.membership.index);
         changes.filter_map(move |(index, change)| {
-            let before = newest.as_ref().unwrap_or(&self.membership);
-            let next = before.changed(change, *index).ok()?;
+            let previous = newest.as_ref().unwrap_or(&self.membership);
+            let next = previous.changed(change, *index).ok()?;
             Some((*index, newest.insert(next).configuration()))
         })
     }
@@ -215,11 +215,12 @@ impl Group {
         leader
             .unrecorded_incarnations
             .retain(|id, _| all.contains(id));
-        leader.rounds.retain(|id, _| all.contains(id));
-        let is_lost =
-            |id: &NodeId| (leader.survivors.as_ref()).is_some_and(|left| !left.contains(id));
+        leader.join_rounds.retain(|id, _| all.contains(id));
+        let is_excluded = |id: &NodeId| {
+            (leader.survivors.as_ref()).is_some_and(|survivors| !survivors.contains(id))
+        };
         let peers = all.iter().filter(|&&id| id != self.node);
-        for id in peers.copied().filter(|id| !is_lost(id)) {
+        for id in peers.copied().filter(|id| !is_excluded(id)) {
             let joined = || Progress::joined(last).in_configuration(self.membership.index);
             leader.peers.entry(id).or_insert_with(joined);
         }
@@ -229,11 +230,12 @@ impl Group {
                 OnRemoval::LeadOn => {}
             }
         }
-        leader.want_all(Wanted::Entries);
+        leader.schedule_for_all(Wanted::Entries);
         let preferred = self.membership.first_candidate(self.id.0);
-        let is_claimed = leader.preferred_transferee.is_some();
-        (leader.transferee)
-            .take_if(|to| !self.configuration.votes(*to) || (is_claimed && preferred != Some(*to)));
+        let is_requested_transfer = leader.preferred_transferee.is_some();
+        (leader.transferee).take_if(|to| {
+            !self.configuration.votes(*to) || (is_requested_transfer && preferred != Some(*to))
+        });
         self.maybe_commit();
         self.advance_reads(); // the new quorum may already have confirmed an open round
     }
@@ -243,7 +245,7 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return;
         };
-        let is_in_reach = || {
+        let can_issue_barriers = || {
             let next = self
                 .membership
                 .changed(&ConfChange::default(), self.log.last());
@@ -251,7 +253,7 @@ impl Group {
         };
         if self.configuration.auto_leave
             && self.log.applied() >= leader.pending_conf_change
-            && (leader.survivors.is_some() || is_in_reach())
+            && (leader.survivors.is_some() || can_issue_barriers())
             && let Err(reason) = self.append_conf_change(&ConfChange::default())
         {
             // This leader or its successor retries at the next tick.
@@ -261,6 +263,6 @@ impl Group {
 }
 
 /// Whether a peer has responded since this tick, and is still reachable.
-fn is_present(peer: &Progress, since: u64) -> bool {
+fn is_responsive(peer: &Progress, since: u64) -> bool {
     peer.is_heard_since(since) && !peer.is_cut_off()
 }

@@ -37,7 +37,7 @@ impl Group {
                     peer.want(Wanted::Append); // an append makes the peer verify its log up to the match index
                 } else if last == Index::ZERO && peer.next > Index(1) {
                     // The response only carries a term. A probe from index 0 would need a snapshot, which a temporary leader lacks.
-                    peer.has_declined = true;
+                    peer.has_declined_snapshot = true;
                 } else if peer.on_accepted(last, first) {
                     self.on_progress(from);
                 }
@@ -83,7 +83,7 @@ impl Group {
             peer.want(Wanted::Append);
         }
         peer.want(Wanted::Entries);
-        leader.want_entries(&self.configuration.witnesses);
+        leader.schedule_entries(&self.configuration.witnesses);
         let Some(peer) = leader.peers.get(&from) else {
             return;
         };
@@ -91,7 +91,7 @@ impl Group {
             id == from || other.matched < peer.matched || !self.configuration.votes(id)
         };
         if self.configuration.votes(from) && leader.peers.iter().all(is_behind) {
-            leader.fastest = Some(from);
+            leader.fastest_voter = Some(from);
         }
         if leader.transferee == Some(from) && peer.matched == last {
             leader.timeout_now_due = true;
@@ -118,8 +118,8 @@ impl Group {
             }
         };
         let survivors = leader.survivors.as_ref();
-        let alone = survivors.and_then(|survivors| self.recovery_commit_limit(survivors));
-        let (held, commit_limit) = if let Some(last) = alone {
+        let recovery_limit = survivors.and_then(|survivors| self.recovery_commit_limit(survivors));
+        let (replicated, commit_limit) = if let Some(last) = recovery_limit {
             let peers = leader.peers.values().map(|peer| peer.matched);
             (peers.fold(last.min(durable), Index::min), last) // a quorum recovery needs all survivors
         } else if let Some(index) = joint_index(self.configuration.halves(), matched) {
@@ -128,9 +128,11 @@ impl Group {
             return false;
         };
         // An entry of this term on a quorum makes all earlier ones safe, even while a pending change delays its own commit.
-        let is_own = self.log.term(held) == Some(self.hard_state.term);
-        let is_decided = alone == Some(held); // all survivors have the entry, so its term does not matter
-        if !(is_own || is_decided) || !self.log.commit_to(held.min(commit_limit)) {
+        let is_current_term = self.log.term(replicated) == Some(self.hard_state.term);
+        let is_on_all_survivors = recovery_limit == Some(replicated); // all survivors have the entry, so its term does not matter
+        if !(is_current_term || is_on_all_survivors)
+            || !self.log.commit_to(replicated.min(commit_limit))
+        {
             return false;
         }
         let urgent = self.urgent_commit();
@@ -153,10 +155,10 @@ impl Group {
         }
     }
 
-    /// Records that a client of peer `at` waits for `index`, so that the peer learns of its commit without delay.
-    pub(super) fn await_commit(&mut self, at: NodeId, index: Index) {
+    /// Records that a client of peer `node` waits for `index`, so that the peer learns of its commit without delay.
+    pub(super) fn await_commit(&mut self, node: NodeId, index: Index) {
         if let Role::Leader(leader) = &mut self.role
-            && let Some(peer) = leader.peers.get_mut(&at)
+            && let Some(peer) = leader.peers.get_mut(&node)
         {
             peer.await_commit(index);
             if self.limits.commit_notice == CommitNotice::OnDemand
@@ -185,7 +187,7 @@ impl Group {
         let Some((index, next)) = self.pending_configuration() else {
             return end;
         };
-        if !self.leaves_a_leader(index, &next, matched) {
+        if !self.has_electable_voter_after(index, &next, matched) {
             return index.prev();
         }
         let halves = self.configuration.halves();
@@ -195,16 +197,21 @@ impl Group {
         {
             return end;
         }
-        let held = |half: &&BTreeSet<NodeId>| blocking_index(half, |id| next.votes(id), matched);
-        let held = halves.iter().map(held).max().unwrap_or_default();
+        let on_remaining_voters =
+            |half: &&BTreeSet<NodeId>| blocking_index(half, |id| next.votes(id), matched);
+        let on_remaining_voters = halves
+            .iter()
+            .map(on_remaining_voters)
+            .max()
+            .unwrap_or_default();
         // The rule of Figure 8 applies to the remaining voters too. Otherwise:
         // 1. An entry of this term reaches a quorum only with the removed voter.
         // 2. An older entry that follows the change is committed.
         // 3. The removed voter helps to elect a log with a later term, which has the change but not that entry.
-        if self.log.term(held) != Some(self.hard_state.term) {
+        if self.log.term(on_remaining_voters) != Some(self.hard_state.term) {
             return index;
         }
-        held.max(index)
+        on_remaining_voters.max(index)
     }
 
     /// Whether a voter with data of the `next` configuration has the change at `index`. The change commits only then. Otherwise:
@@ -212,17 +219,17 @@ impl Group {
     /// 1. A group has voters A and B with data, and a witness. A and the witness hold the change that removes A.
     /// 2. The change is committed and applied.
     /// 3. B lacks the change, so the witness refuses to vote for it. The group never elects a leader.
-    fn leaves_a_leader(
+    fn has_electable_voter_after(
         &self,
         index: Index,
         next: &Configuration,
         matched: &impl Fn(NodeId) -> Index,
     ) -> bool {
         let all = next.all();
-        let mut successors = all.iter().filter(|&&id| next.may_lead(id));
+        let mut data_voters = all.iter().filter(|&&id| next.may_lead(id));
         index <= self.log.commit()
             || self.configuration.witnesses.is_empty() // every quorum has data then
-            || successors.any(|&id| matched(id) >= index)
+            || data_voters.any(|&id| matched(id) >= index)
     }
 
     /// Whether an entry of the current term is committed. The commit index then covers all commits of earlier leaders (Raft §8).
@@ -288,10 +295,10 @@ impl Group {
         if self.log.has_unknown_kinds() {
             return self.log.commit(); // a change may be pending
         }
-        let held_by_successor = |configuration: &Configuration| {
+        let best_data_voter_match = |configuration: &Configuration| {
             let peers = leader.peers.iter();
-            let successors = peers.filter(|(id, _)| configuration.may_lead(**id));
-            let best = successors.map(|(_, peer)| peer.matched).max();
+            let data_voters = peers.filter(|(id, _)| configuration.may_lead(**id));
+            let best = data_voters.map(|(_, peer)| peer.matched).max();
             best.unwrap_or_default()
         };
         let next = self.pending_configuration();
@@ -299,13 +306,14 @@ impl Group {
         let configurations = configurations.chain([&*self.configuration]);
         let without_own_vote = configurations.filter(|it| !it.votes(self.node));
         let end = without_own_vote
-            .map(held_by_successor)
+            .map(best_data_voter_match)
             .min()
             .unwrap_or_else(|| {
-                let successors = leader.peers.iter().filter(|(id, peer)| {
-                    self.configuration.may_lead(**id) && peer.keeps_up(leader.past_ends[0])
+                let data_voters = leader.peers.iter().filter(|(id, peer)| {
+                    self.configuration.may_lead(**id)
+                        && peer.keeps_up(leader.recent_last_indexes[0])
                 });
-                let least = successors.map(|(_, peer)| peer.matched).min();
+                let least = data_voters.map(|(_, peer)| peer.matched).min();
                 least.unwrap_or(self.log.last())
             });
         end.min(self.log.durable())
@@ -325,9 +333,9 @@ impl Group {
             return false;
         }
         let prev_index = peer.next.prev();
-        let is_kept = peer.next > self.log.unreadable();
-        let needs_state = peer.state_missing.is_some() || !is_kept;
-        let Some(prev_term) = self.log.term(prev_index).filter(|_| !needs_state) else {
+        let is_readable = peer.next > self.log.unreadable();
+        let needs_snapshot = peer.state_missing.is_some() || !is_readable;
+        let Some(prev_term) = self.log.term(prev_index).filter(|_| !needs_snapshot) else {
             return self.send_snapshot(to, peer, source);
         };
         let mut blocks = Vec::new();
@@ -341,8 +349,8 @@ impl Group {
                 }
                 Err(error) => {
                     self.on_read_error(&error, peer.next);
-                    let is_lost = peer.next <= self.log.unreadable();
-                    return is_lost && self.send_snapshot(to, peer, source);
+                    let is_unreadable = peer.next <= self.log.unreadable();
+                    return is_unreadable && self.send_snapshot(to, peer, source);
                 }
             }
         }
@@ -384,16 +392,16 @@ impl Group {
         needed.min().unwrap_or(Index(u64::MAX))
     }
 
-    /// Returns the peers that have responded to this leader within the last `elections` election timeouts.
-    pub(crate) fn live_peers(&self, elections: u32) -> impl Iterator<Item = &Progress> {
+    /// Returns the peers that have responded to this leader within the last `timeouts` election timeouts.
+    pub(crate) fn live_peers(&self, timeouts: u32) -> impl Iterator<Item = &Progress> {
         let now = if let Role::Leader(leader) = &self.role {
             leader.ticks
         } else {
             0
         };
-        let silence = u64::from(elections) * u64::from(self.limits.election_ticks);
+        let max_silent_ticks = u64::from(timeouts) * u64::from(self.limits.election_ticks);
         let peers = self.progress().map(|(_, peer)| peer);
-        peers.filter(move |peer| peer.is_heard_since(now.saturating_sub(silence)))
+        peers.filter(move |peer| peer.is_heard_since(now.saturating_sub(max_silent_ticks)))
     }
 
     /// Drops all durable entries from the cache. Returns the bytes still cached.

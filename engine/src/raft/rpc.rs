@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::conf_change::ConfChange;
 use super::effects::{Refusal, Snapshot};
-use super::extensions::lineage::Account;
+use super::extensions::lineage::HistorySummary;
 use super::membership::Membership;
 use super::message::{AppendResponse, JoinRefusal, JoinRequest, Scope, VoteRequest};
 use crate::block::Block;
@@ -168,7 +168,7 @@ pub(crate) struct Report {
     pub membership: Arc<Membership>,
     pub applied: Index,
     /// The sender's history. A deleted replica and a peer of release 0.3.0 or earlier have none.
-    pub history: Option<Box<Account>>,
+    pub history: Option<Box<HistorySummary>>,
 }
 
 impl Rpc {

@@ -101,7 +101,7 @@ impl Group {
         let removal_notices = self
             .lifecycle
             .removal_notices()
-            .filter(|it| it.has_begun())?;
+            .filter(|it| it.has_reports())?;
         Some((
             removal_notices.newest().index,
             removal_notices.reported.len(),
@@ -122,10 +122,10 @@ impl Group {
         };
         let own = |id| (id == self.node).then(|| self.log.durable());
         let matched = |id| leader.peers.get(&id).map(|peer| peer.matched).or(own(id));
-        let held = joint_index(self.configuration.halves(), |id| {
+        let replicated = joint_index(self.configuration.halves(), |id| {
             matched(id).unwrap_or_default()
         });
-        if let Some(index) = held.filter(|&index| self.log.term(index) != Some(self.term())) {
+        if let Some(index) = replicated.filter(|&index| self.log.term(index) != Some(self.term())) {
             self.log.commit_to(index);
         }
     }
@@ -133,8 +133,9 @@ impl Group {
     /// Forgets the leader, so that the replica votes at once and forwards no proposals.
     /// It has no effect with leases, which rely on the follower's promise not to vote.
     fn on_forget_leader(&mut self) {
-        let keeps = matches!(self.role, Role::Leader(_)) || self.limits.reads != ReadMode::Index;
-        if self.leader.is_some() && !keeps {
+        let keeps_leader =
+            matches!(self.role, Role::Leader(_)) || self.limits.reads != ReadMode::Index;
+        if self.leader.is_some() && !keeps_leader {
             self.set_leader(None);
         }
     }
@@ -144,7 +145,7 @@ impl Group {
             && let Some(peer) = leader.peers.get_mut(&node)
         {
             peer.on_unreachable();
-            leader.want_entries(&self.configuration.witnesses);
+            leader.schedule_entries(&self.configuration.witnesses);
         }
     }
 }

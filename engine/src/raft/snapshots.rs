@@ -36,17 +36,18 @@ impl Group {
         if !peer.recent_active || !peer.snapshot_retry.is_due(leader.ticks) {
             return false;
         }
-        let begin = self.log.state_floor();
+        let floor = self.log.state_floor();
         // A joining peer needs a snapshot from after its addition. An older one may date from an earlier membership of that node.
-        let joined = self.membership.index;
+        let membership_index = self.membership.index;
         let from = peer
             .state_missing
-            .map_or(begin, |from| from.max(begin).max(joined));
+            .map_or(floor, |from| from.max(floor).max(membership_index));
         // The peer would refuse a snapshot that omits it, or that disagrees on whether it is a witness.
         let has_peer = |snapshot: &Snapshot| {
-            let named = snapshot.membership.configuration();
-            named.contains(to)
-                && named.witnesses.contains(&to) == self.configuration.witnesses.contains(&to)
+            let configuration = snapshot.membership.configuration();
+            configuration.contains(to)
+                && configuration.witnesses.contains(&to)
+                    == self.configuration.witnesses.contains(&to)
         };
         let found = source.snapshot(from).filter(has_peer);
         let found = found.or_else(|| source.snapshot(from.max(self.membership.index)));
@@ -96,17 +97,21 @@ impl Group {
     /// Requests a snapshot from the leader.
     /// A joining replica obtains its barrier first, and uses index zero to show that it has no log.
     pub(super) fn request_snapshot(&mut self, leader: NodeId) {
-        let missing = |from| Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from });
+        let snapshot_request =
+            |from| Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from });
         let Some(barrier) = self.lifecycle.barrier() else {
-            return self.send(leader, missing(self.log.state_floor().max(Index(1))));
+            return self.send(
+                leader,
+                snapshot_request(self.log.state_floor().max(Index(1))),
+            );
         };
         if barrier.entry.is_none() {
-            return self.ask_for_barrier([leader]);
+            return self.request_barrier([leader]);
         }
         // The leader would send a declined snapshot again.
         let declined = barrier.declined.filter(|(term, _)| *term == self.term());
         let from = declined.map_or(Index::ZERO, |(_, index)| index.next());
-        self.send(leader, missing(from));
+        self.send(leader, snapshot_request(from));
     }
 
     /// Handles a snapshot from the leader (Raft §7, Figure 13).
@@ -150,13 +155,14 @@ impl Group {
     /// acknowledged later ones.
     fn install(&mut self, snapshot: Snapshot) {
         let Snapshot { index, term, .. } = snapshot;
-        let is_sane = index.0 < u64::MAX / 2 && Term::ZERO < term && term <= self.hard_state.term;
-        let is_missed = self.log.is_state_missing() && index >= self.log.state_floor();
-        if (index <= self.log.commit() && !is_missed) || !is_sane {
+        let is_plausible =
+            index.0 < u64::MAX / 2 && Term::ZERO < term && term <= self.hard_state.term;
+        let restores_missing_state = self.log.is_state_missing() && index >= self.log.state_floor();
+        if (index <= self.log.commit() && !restores_missing_state) || !is_plausible {
             return;
         }
         if self.log.term(index) == Some(term) {
-            if is_missed {
+            if restores_missing_state {
                 self.replace_state(snapshot);
             } else {
                 self.log.commit_to(index);

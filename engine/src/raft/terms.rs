@@ -19,7 +19,7 @@
 
 use super::Group;
 use super::effects::{ReadOutcome, Refusal};
-use super::extensions::recovery::epoch;
+use super::extensions::recovery::recovery_count;
 use super::extensions::removal::Coverage;
 use super::message::{Envelope, Scope};
 use super::read_index::ReadMode;
@@ -41,7 +41,7 @@ impl Group {
             tracing::debug!(group = %self.id, from = %envelope.from, "misdirected message");
             return;
         }
-        if self.is_stopped() || self.leaves_out(envelope.from) {
+        if self.is_stopped() || self.own_recovery_excludes(envelope.from) {
             return;
         }
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
@@ -71,7 +71,7 @@ impl Group {
             tracing::debug!(group = %self.id, %from, "message from no member");
             return;
         }
-        if !self.is_admitted(sender, &rpc) {
+        if !self.accepts_sender_incarnation(sender, &rpc) {
             tracing::debug!(group = %self.id, %from, "message from another incarnation of a member");
             return;
         }
@@ -82,7 +82,7 @@ impl Group {
         if !self.configuration.contains(from) && self.refuses_non_member(from, term, &rpc) {
             return;
         }
-        if self.takes_recovery_pre_vote(from, term, &rpc) {
+        if self.intercept_in_recovery_pre_vote(from, term, &rpc) {
             return;
         }
         if rpc.scope() == Scope::AnyTerm || self.check_term(from, term, &rpc) {
@@ -129,10 +129,10 @@ impl Group {
             Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report)
             | Rpc::HistoryResponse(report) => {
-                if let Some(account) = &report.history {
-                    self.learn_commit(from, account);
+                if let Some(summary) = &report.history {
+                    self.adopt_peer_commit(from, summary);
                 }
-                self.on_removed(
+                self.on_membership_report(
                     from,
                     term,
                     &report.membership,
@@ -204,10 +204,10 @@ impl Group {
     /// 1. A heartbeat carries the second largest term, which the replica stores.
     /// 2. A `TimeoutNow` makes the replica campaign in the largest term, and no further election is possible.
     pub(super) fn follow_term(&mut self, term: Term, leader: Option<NodeId>) -> bool {
-        let farthest = Term(self.hard_state.term.0.saturating_add(MAX_TERM_STEP));
-        if term > farthest {
+        let max_term = Term(self.hard_state.term.0.saturating_add(MAX_TERM_STEP));
+        if term > max_term {
             tracing::warn!(group = %self.id, %term, "a term that no election has led to");
-            self.become_follower(farthest, None);
+            self.become_follower(max_term, None);
             return false;
         }
         self.become_follower(term, leader);
@@ -244,17 +244,17 @@ impl Group {
     /// 1. A follower responds to a heartbeat.
     /// 2. A delayed response moves it to a candidate's term, in which it knows no leader.
     /// 3. It votes, and the former leader serves stale reads under its lease.
-    pub(super) fn may_back_lease(&self) -> bool {
+    pub(super) fn has_lease_promise(&self) -> bool {
         self.limits.reads != ReadMode::Index
             && self.election.promise_elapsed < self.limits.election_ticks
     }
 
     /// Whether a leader may be alive that relies on this replica to ignore candidates (thesis §4.2.3, §6.2).
     fn leader_is_alive(&self) -> bool {
-        let is_heard = self.leader.is_some()
+        let has_recent_leader = self.leader.is_some()
             && !self.election.is_leader_down
             && self.election.elapsed < self.limits.election_ticks;
-        self.limits.check_quorum && (is_heard || self.may_back_lease())
+        self.limits.check_quorum && (has_recent_leader || self.has_lease_promise())
     }
 }
 
@@ -264,8 +264,8 @@ const LEADERLESS_TIMEOUTS: u32 = 2;
 impl Group {
     /// Filters a non-member's message, and returns whether it is dropped. A forwarded proposal gets a refusal.
     pub(super) fn refuses_non_member(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
-        let may_be_member = self.leader == Some(from) || self.may_lack_members();
-        let is_left_out = epoch(term) < epoch(self.term());
+        let may_be_member = self.leader == Some(from) || self.may_have_stale_configuration();
+        let predates_recovery = recovery_count(term) < recovery_count(self.term());
         match rpc {
             Rpc::Propose {
                 first_request,
@@ -281,7 +281,7 @@ impl Group {
             // A member that a quorum recovery has excluded must not learn the current term. Otherwise:
             // 1. Other excluded members elect it in a higher term.
             // 2. A survivor restarts and follows it, which mixes two histories.
-            _ if is_left_out && rpc.scope() != Scope::AnyTerm => {}
+            _ if predates_recovery && rpc.scope() != Scope::AnyTerm => {}
             // A message of an older term changes nothing, and its sender learns the current term.
             _ if may_be_member || rpc.scope() == Scope::AnyTerm || term < self.term() => {
                 return false;
@@ -295,7 +295,7 @@ impl Group {
     }
 
     /// Whether this replica's configuration may be out of date, so that a non-member could be a valid leader or candidate.
-    fn may_lack_members(&self) -> bool {
+    fn may_have_stale_configuration(&self) -> bool {
         self.is_joining()
             || self.log.may_hold_conf_change()
             || !self.limits.check_quorum

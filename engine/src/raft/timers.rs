@@ -35,7 +35,7 @@ impl Group {
         }
         self.election.promise_elapsed =
             (self.election.promise_elapsed + 1).min(self.limits.election_ticks);
-        self.tick_checks();
+        self.tick_history_checks();
         self.tick_conflict();
         self.tick_membership_goal();
         self.announce_format();
@@ -97,13 +97,13 @@ impl Group {
     /// A leader probes that peer again. A follower of that peer shortens its election timeout. The report may be wrong, but
     /// pre-vote keeps the early campaign from disrupting a working leader (thesis §9.6).
     pub(super) fn on_peer_down(&mut self, node: NodeId) {
-        self.forget_checks(node);
+        self.discard_history_checks(node);
         if let Role::Leader(leader) = &mut self.role {
             if let Some(peer) = leader.peers.get_mut(&node) {
                 peer.on_unreachable();
                 peer.want(Wanted::Append);
             }
-            leader.want_entries(&self.configuration.witnesses);
+            leader.schedule_entries(&self.configuration.witnesses);
         } else if self.leader == Some(node) && self.limits.reads == ReadMode::Index {
             self.election.is_leader_down = true;
             let delay = self.failover_delay_ticks(node);
@@ -120,16 +120,16 @@ impl Group {
     /// the vote, and would then wait for a whole election timeout.
     pub(super) fn failover_delay_ticks(&self, leader: NodeId) -> u32 {
         let voters = self.configuration.voters.iter().copied();
-        let mut successors: Vec<NodeId> = voters
+        let mut candidates: Vec<NodeId> = voters
             .filter(|&id| id != leader && self.configuration.may_lead(id))
             .collect();
         // The remainder of this division has chosen the preferred leader.
-        let turn = self.id.0 as usize / (successors.len() + 1);
-        let first = turn.checked_rem(successors.len()).unwrap_or(0);
-        successors.rotate_left(first);
-        let ahead = successors.iter().take_while(|&&id| id != self.node);
+        let rotation = self.id.0 as usize / (candidates.len() + 1);
+        let first = rotation.checked_rem(candidates.len()).unwrap_or(0);
+        candidates.rotate_left(first);
+        let earlier_candidates = candidates.iter().take_while(|&&id| id != self.node);
         let step = (self.limits.election_ticks / 3).max(1);
-        1 + ahead.map(|_| step).sum::<u32>()
+        1 + earlier_candidates.map(|_| step).sum::<u32>()
             + self.limits.election_priority * self.limits.election_ticks
     }
 
@@ -142,7 +142,7 @@ impl Group {
             && self.election.leaderless_ticks < ticks
             && self.election.elapsed.saturating_add(ticks) < self.election.timeout
             && self.lifecycle.is_settled()
-            && self.is_confirmed()
+            && self.is_own_incarnation_recorded()
             && !self.must_announce_format()
     }
 }

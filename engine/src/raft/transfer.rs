@@ -68,19 +68,21 @@ impl Group {
     }
 
     /// Returns the best successor and its match index: the most up-to-date peer that may lead and passes the filter.
-    /// `turn` breaks ties.
+    /// `rotation` breaks ties.
     pub(super) fn best_transferee(
         &self,
-        turn: u64,
+        rotation: u64,
         is_eligible: impl Fn(&super::Progress) -> bool,
     ) -> Option<(NodeId, Index)> {
-        let successors = self.progress();
-        let successors =
-            successors.filter(|(id, peer)| self.configuration.may_lead(*id) && is_eligible(peer));
-        let mut successors: Vec<_> = successors.map(|(id, peer)| (id, peer.matched)).collect();
-        let steps = usize::try_from(turn).ok()?.checked_rem(successors.len())?;
-        successors.rotate_right(steps);
-        successors
+        let candidates = self.progress();
+        let candidates =
+            candidates.filter(|(id, peer)| self.configuration.may_lead(*id) && is_eligible(peer));
+        let mut candidates: Vec<_> = candidates.map(|(id, peer)| (id, peer.matched)).collect();
+        let steps = usize::try_from(rotation)
+            .ok()?
+            .checked_rem(candidates.len())?;
+        candidates.rotate_right(steps);
+        candidates
             .into_iter()
             .max_by_key(|best_transferee| best_transferee.1)
     }

@@ -84,13 +84,13 @@ impl Barrier {
 impl Membership {
     /// Returns the barrier that a joining witness has stored with its membership.
     pub(in crate::raft) fn stored_barrier(&self) -> Option<(Term, Index)> {
-        let (index, term) = self.account()?.commit;
+        let (index, term) = self.history_summary()?.commit;
         (index > Index::ZERO).then_some((term, index))
     }
 
     /// Drops the history that another replica has attached. A new replica would take the commit index in it for its own barrier.
     pub(crate) fn forget_account(&mut self) {
-        self.take_account();
+        self.take_history_summary();
     }
 }
 
@@ -101,7 +101,7 @@ impl Configuration {
 
     /// Whether each quorum includes this node. Only the outgoing half of a joint configuration counts, because a candidate may
     /// still use the previous configuration.
-    pub(in crate::raft) fn needs(&self, node: NodeId) -> bool {
+    pub(in crate::raft) fn is_in_every_quorum(&self, node: NodeId) -> bool {
         let half = if self.is_joint() {
             &self.outgoing
         } else {
@@ -128,7 +128,7 @@ impl Group {
     }
 
     /// Requests the barrier from each of these nodes. A follower does not forward the request, so each possible leader needs one.
-    pub(in crate::raft) fn ask_for_barrier(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+    pub(in crate::raft) fn request_barrier(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         let Some(nonce) = self.lifecycle.barrier().map(|barrier| barrier.nonce) else {
             return;
         };
@@ -148,7 +148,7 @@ impl Group {
         };
         if !matches!(self.role, Role::Leader(_)) {
             self.send(from, Rpc::BarrierResponse { nonce, index: None });
-        } else if !self.has_waiting(reader) {
+        } else if !self.is_read_queued(reader) {
             self.read_at_leader(reader);
         }
     }
@@ -159,19 +159,19 @@ impl Group {
             return;
         };
         // Each response is a valid barrier. Only the lowest one lets the replica vote in the configuration that has added it.
-        let is_lowest = barrier.entry.is_none_or(|(_, known)| index < known);
+        let is_lowest = barrier.entry.is_none_or(|(_, current)| index < current);
         if is_lowest {
             barrier.entry = Some((term, index));
         }
         if let Some(quarantine) = self.lifecycle.quarantine_mut() {
             quarantine.on_barrier_index(index);
         } else if is_lowest {
-            self.on_barrier(term);
+            self.continue_join_with_barrier(term);
         }
     }
 
     /// Continues the join with a new barrier. The replica enters the barrier's term, so it rejects leaders of earlier terms.
-    fn on_barrier(&mut self, term: Term) {
+    fn continue_join_with_barrier(&mut self, term: Term) {
         self.history.is_unsaved |= self.barrier_to_store().is_some();
         if term > self.term() {
             self.follow_term(term, None);
@@ -183,22 +183,29 @@ impl Group {
         }
     }
 
-    /// Whether this replica may vote for a candidate that has applied the configuration changes up to index `known`.
+    /// Whether this replica may vote for a candidate that has applied the configuration changes up to index `candidate_configuration`.
     ///
-    /// A joining replica needs a barrier at or below `known`. A member refuses a candidate whose vote a later change has removed.
+    /// A joining replica needs a barrier at or below `candidate_configuration`. A member refuses a candidate whose vote a later change has removed.
     /// Otherwise:
     ///
     /// 1. A group of three removes K, which has that change in its log but has not applied it.
     /// 2. The other two commit more entries.
     /// 3. One of them returns as a new replica, with a barrier that the other has issued without a quorum.
     /// 4. The new replica elects K before it has received those entries again.
-    pub(in crate::raft) fn votes_in(&self, candidate: NodeId, known: Index) -> bool {
+    pub(in crate::raft) fn accepts_candidate_configuration(
+        &self,
+        candidate: NodeId,
+        candidate_configuration: Index,
+    ) -> bool {
         match self.phase().rights().votes {
             Votes::Never => false,
-            Votes::FromBarrier => self.barrier().is_some_and(|(_, barrier)| barrier <= known),
-            // `has_vote_for` compares the configuration of an uncounted replica.
+            Votes::FromBarrier => self
+                .barrier()
+                .is_some_and(|(_, barrier)| barrier <= candidate_configuration),
+            // `own_incarnation_may_vote` compares the configuration of an uncounted replica.
             Votes::InNewerConfiguration | Votes::Yes => {
-                self.membership.index <= known || self.configuration.votes(candidate)
+                self.membership.index <= candidate_configuration
+                    || self.configuration.votes(candidate)
             }
         }
     }
@@ -213,13 +220,15 @@ impl Group {
     fn issue_barrier_without_quorum(&mut self, to: NodeId, nonce: u64) -> bool {
         // The configuration at index 0 proves nothing: an initial member that was wiped and bootstrapped again has it too.
         let is_member = self.membership.index > Index::ZERO && !self.is_joining();
-        let is_needed = is_member
+        let may_issue = is_member
             && !self.is_uncounted()
             && self.configuration.votes(to)
-            && self.configuration.needs(self.node)
+            && self.configuration.is_in_every_quorum(self.node)
             && !self.log.has_unknown_kinds()
-            && self.logged_configurations().all(|it| it.1.needs(self.node));
-        let Some(term) = self.log.term(self.log.commit()).filter(|_| is_needed) else {
+            && self
+                .logged_configurations()
+                .all(|it| it.1.is_in_every_quorum(self.node));
+        let Some(term) = self.log.term(self.log.commit()).filter(|_| may_issue) else {
             return false;
         };
         let index = Some(self.membership.index);
@@ -231,7 +240,7 @@ impl Group {
     ///
     /// A witness asks to join only when it has its barrier. The request may be from an earlier replica, however, so it counts only
     /// for a change that adds no other voter. The former voters can then confirm another barrier.
-    fn can_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
+    fn needs_no_barrier(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
@@ -240,10 +249,10 @@ impl Group {
             return true;
         }
         let added = configuration.voters.difference(&self.configuration.voters);
-        let is_lone_witness = configuration.witnesses.contains(&voter) && added.eq([&voter]);
+        let is_only_added_voter = configuration.witnesses.contains(&voter) && added.eq([&voter]);
         voter == self.node
             || (leader.peers.get(&voter)).is_some_and(Progress::holds_own_addition)
-            || (is_lone_witness && leader.rounds.contains_key(&voter))
+            || (is_only_added_voter && leader.join_rounds.contains_key(&voter))
     }
 
     /// Whether each new voter can get its barrier, both while the change to `next` is pending and afterwards.
@@ -255,11 +264,14 @@ impl Group {
     ///   read.
     /// - A quorum of `next` needs no barrier, or else that voter is part of each quorum of `next`.
     pub(in crate::raft) fn can_issue_barriers_for(&self, next: &Configuration) -> bool {
-        let can_decide = |it: &Configuration| it.has_quorum_of(|id| self.can_vote(id, it));
-        let mut holders = next.all();
-        holders.retain(|&id| next.may_lead(id) && self.can_vote(id, next));
-        let is_in_reach = holders.iter().any(|&id| can_decide(next) || next.needs(id));
+        let has_quorum_without_barriers =
+            |it: &Configuration| it.has_quorum_of(|id| self.needs_no_barrier(id, it));
+        let mut voters_with_log = next.all();
+        voters_with_log.retain(|&id| next.may_lead(id) && self.needs_no_barrier(id, next));
+        let can_issue_afterwards = voters_with_log
+            .iter()
+            .any(|&id| has_quorum_without_barriers(next) || next.is_in_every_quorum(id));
         next.halves() == self.configuration.halves()
-            || (can_decide(&self.configuration) && is_in_reach)
+            || (has_quorum_without_barriers(&self.configuration) && can_issue_afterwards)
     }
 }

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::lineage::Account;
+use super::lineage::HistorySummary;
 use crate::block::{Block, EntryKind};
 use crate::raft::effects::Source;
 use crate::raft::membership::{MAX_MEMBERS, Membership};
@@ -42,9 +42,9 @@ const SEARCH_BYTES: usize = 16 << 10;
 pub(in crate::raft) struct Conflict {
     rivals: BTreeMap<NodeId, Rival>,
     /// Ticks until the replica requests the accounts again.
-    wait: u32,
+    ticks_until_request: u32,
     /// The log has no client command up to this entry.
-    searched: (Index, Term),
+    searched_up_to: (Index, Term),
     /// Whether the log has a client command, or may have one in compacted or unreadable entries.
     has_data: bool,
 }
@@ -54,7 +54,7 @@ struct Rival {
     incarnation: u64,
     membership: Membership,
     /// Ticks since its last account.
-    age: u32,
+    silent_ticks: u32,
     /// The term in which the rival's append has contradicted a committed entry.
     contradicted_in: Option<Term>,
 }
@@ -78,10 +78,12 @@ impl Group {
             return false;
         };
         let may_vote = |id| Some(!conflict.rivals.contains_key(&id));
-        let is_outvoted = joint_vote(self.configuration.halves(), may_vote) != VoteResult::Won;
-        let is_overdue =
+        let lacks_quorum_without_rivals =
+            joint_vote(self.configuration.halves(), may_vote) != VoteResult::Won;
+        let is_leaderless_too_long =
             self.election.leaderless_ticks >= LEADERLESS_TIMEOUTS * self.limits.election_ticks;
-        self.leader.is_none() && (is_outvoted || is_overdue || self.defers_to_rivals())
+        self.leader.is_none()
+            && (lacks_quorum_without_rivals || is_leaderless_too_long || self.defers_to_rivals())
     }
 
     /// Returns the node ids of the rivals.
@@ -98,10 +100,10 @@ impl Group {
     }
 
     /// Whether the log is known to have no client command.
-    fn is_blank(&self, conflict: &Conflict) -> bool {
+    fn has_no_client_data(&self, conflict: &Conflict) -> bool {
         let end = (self.log.last(), self.log.last_term());
         // A quarantined replica may have lost its log, and still have data in its state machine.
-        !conflict.has_data && conflict.searched == end && !self.is_lost()
+        !conflict.has_data && conflict.searched_up_to == end && !self.is_lost()
     }
 
     /// Whether the replica has no client data, and a rival has recorded another incarnation (data directory) of its node.
@@ -111,15 +113,16 @@ impl Group {
                 .has_other_incarnation(self.node, self.incarnation)
         };
         let conflict = self.history.conflict.as_ref();
-        conflict
-            .is_some_and(|it| self.is_blank(it) && it.rivals.values().any(has_other_incarnation))
+        conflict.is_some_and(|it| {
+            self.has_no_client_data(it) && it.rivals.values().any(has_other_incarnation)
+        })
     }
 
     /// Returns the membership of the other history, if this replica should be deleted and join that history.
     pub(crate) fn rival_membership_to_join(&self) -> Option<&Membership> {
         let conflict = self.history.conflict.as_ref()?;
         let reported = conflict.rival_quorum();
-        reported.filter(|_| self.is_blank(conflict) && self.is_in_conflict())
+        reported.filter(|_| self.has_no_client_data(conflict) && self.is_in_conflict())
     }
 
     /// Whether the replica must not lead, because the other history takes precedence. Otherwise:
@@ -133,19 +136,21 @@ impl Group {
         };
         let own = &*self.membership;
         // This history still has its initial members, and has never recorded the rival. The rival's history has recorded this node.
-        let is_ahead = |node: &NodeId, reported: &Membership| {
+        let rival_has_grown = |node: &NodeId, reported: &Membership| {
             reported.incarnations.contains_key(&self.node)
                 && !own.incarnations.contains_key(node)
-                && !own.was_founded_without(own)
+                && !own.founders_differ_from(own)
         };
-        let is_older = |reported: &Membership| {
+        let rival_predates_wipe = |reported: &Membership| {
             self.is_new_founder && reported.has_other_incarnation(self.node, self.incarnation)
         };
         let mut rivals = conflict.rivals.iter();
         conflict
             .rival_quorum()
             .is_some_and(|reported| reported.members.contains_key(&self.node))
-            || rivals.any(|(node, it)| is_ahead(node, &it.membership) || is_older(&it.membership))
+            || rivals.any(|(node, it)| {
+                rival_has_grown(node, &it.membership) || rival_predates_wipe(&it.membership)
+            })
     }
 
     pub(in crate::raft) fn is_rival(&self, sender: Sender) -> bool {
@@ -164,7 +169,11 @@ impl Group {
     /// 1. A leader finds a replica whose committed entries it lacks, and steps down.
     /// 2. Its log now looks like that of any deposed leader, so both replicas drop the conflict.
     /// 3. It is elected again.
-    pub(in crate::raft) fn is_leaderless_conflict(&self, sender: Sender, theirs: &Account) -> bool {
+    pub(in crate::raft) fn is_leaderless_conflict(
+        &self,
+        sender: Sender,
+        theirs: &HistorySummary,
+    ) -> bool {
         self.is_rival(sender) && self.leader.is_none() && !theirs.leads
     }
 
@@ -175,7 +184,11 @@ impl Group {
     /// 1. Two rivals lead in turn.
     /// 2. Each gives the other a later entry.
     /// 3. This replica keeps electing them.
-    pub(in crate::raft) fn has_contradicted(&self, sender: Sender, theirs: &Account) -> bool {
+    pub(in crate::raft) fn is_still_contradicting(
+        &self,
+        sender: Sender,
+        theirs: &HistorySummary,
+    ) -> bool {
         let Some(term) = self.rival(sender).and_then(|rival| rival.contradicted_in) else {
             return false;
         };
@@ -203,12 +216,12 @@ impl Group {
         let rival = Rival {
             incarnation: sender.incarnation,
             membership,
-            age: 0,
+            silent_ticks: 0,
             contradicted_in: self.rival(sender).and_then(|it| it.contradicted_in),
         };
         let conflict = self.history.conflict.get_or_insert_default();
         conflict.rivals.insert(sender.node, rival);
-        self.forget_checks(sender.node);
+        self.discard_history_checks(sender.node);
         let must_step_down = self.defers_to_rivals() && !matches!(self.role, Role::Follower);
         if must_step_down || self.leader == Some(sender.node) {
             self.become_follower(self.term(), None);
@@ -235,7 +248,7 @@ impl Group {
         }
     }
 
-    pub(in crate::raft) fn forget_rival(&mut self, node: NodeId) {
+    pub(in crate::raft) fn remove_rival(&mut self, node: NodeId) {
         self.history.conflict.take_if(|conflict| {
             conflict.rivals.remove(&node);
             conflict.rivals.is_empty()
@@ -248,15 +261,15 @@ impl Group {
             return;
         };
         conflict.rivals.retain(|_, rival| {
-            rival.age += 1;
-            rival.age < RIVAL_TIMEOUTS * election
+            rival.silent_ticks += 1;
+            rival.silent_ticks < RIVAL_TIMEOUTS * election
         });
         if conflict.rivals.is_empty() {
             self.history.conflict = None;
-        } else if conflict.wait > 0 {
-            conflict.wait -= 1;
+        } else if conflict.ticks_until_request > 0 {
+            conflict.ticks_until_request -= 1;
         } else {
-            conflict.wait = election;
+            conflict.ticks_until_request = election;
             let mut peers = self.configuration.all();
             for (&node, rival) in &conflict.rivals {
                 peers.insert(node);
@@ -264,7 +277,7 @@ impl Group {
             }
             peers.remove(&self.node);
             for peer in peers {
-                self.ask_for_account(peer);
+                self.request_history(peer);
             }
         }
     }
@@ -280,10 +293,10 @@ impl Group {
         let Some(conflict) = self.history.conflict.as_mut().filter(|it| !it.has_data) else {
             return;
         };
-        if self.log.term(conflict.searched.0) != Some(conflict.searched.1) {
-            conflict.searched = Default::default();
+        if self.log.term(conflict.searched_up_to.0) != Some(conflict.searched_up_to.1) {
+            conflict.searched_up_to = Default::default();
         }
-        let (next, last) = (conflict.searched.0.next(), self.log.last());
+        let (next, last) = (conflict.searched_up_to.0.next(), self.log.last());
         conflict.has_data = self.log.first() > Index(1);
         if conflict.has_data || next > last || self.leader.is_some() {
             return;
@@ -292,7 +305,7 @@ impl Group {
             Ok(blocks) => {
                 conflict.has_data = blocks.iter().any(|block| has_command(block, is_upkeep));
                 let end = blocks.last().map(|block| (block.last(), block.term()));
-                conflict.searched = end.unwrap_or(conflict.searched);
+                conflict.searched_up_to = end.unwrap_or(conflict.searched_up_to);
             }
             Err(_) => conflict.has_data = true,
         }

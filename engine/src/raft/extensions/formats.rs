@@ -17,7 +17,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::compat::history::Attached;
+use crate::compat::history::AttachedSummary;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::membership::founders::Founders;
 use crate::raft::membership::{MemberRole, Membership};
@@ -49,7 +49,7 @@ pub struct Formats {
     /// Identifies the bootstrap call. The field is here because the released [`Membership`] cannot gain a private field.
     pub(in crate::raft) founders: Founders,
     /// The history that is attached to a stored or sent membership. It is empty in a membership that is in use.
-    pub(crate) account: Attached,
+    pub(crate) history_summary: AttachedSummary,
 }
 
 impl Formats {
@@ -81,35 +81,36 @@ impl Formats {
         known.map_or(FIRST_FORMAT, |&number| unpack(number).0)
     }
 
-    /// Returns the formats after the announcements in `reported`. `apply` lists the members that apply commands.
+    /// Returns the formats after the announcements in `reported`. `data_members` lists the members that apply commands.
     pub(in crate::raft) fn changed(
         &self,
         reported: &BTreeMap<NodeId, u32>,
-        apply: impl Iterator<Item = NodeId>,
+        data_members: impl Iterator<Item = NodeId>,
     ) -> Self {
         let format_of = |id| {
             reported
                 .get(&id)
                 .map_or_else(|| self.of(id), |&n| unpack(n).0)
         };
-        let all: BTreeMap<NodeId, u32> = apply.map(|id| (id, format_of(id))).collect();
-        let least = all.values().min().copied().unwrap_or(FIRST_FORMAT);
+        let all: BTreeMap<NodeId, u32> = data_members.map(|id| (id, format_of(id))).collect();
+        let lowest = all.values().min().copied().unwrap_or(FIRST_FORMAT);
         let (mut group_format, founded_in) = unpack(self.group_format);
-        if least > FIRST_FORMAT {
-            group_format = group_format.max(least);
+        if lowest > FIRST_FORMAT {
+            group_format = group_format.max(lowest);
         }
         // A member that was downgraded to the first format does not know the format in which the group was created.
-        let claims = reported.values().map(|&number| unpack(number));
-        let claims = claims.filter(|(format, _)| *format > FIRST_FORMAT);
-        let founded_in = claims.fold(founded_in, |least, (_, claim)| least.min(claim));
+        let announcements = reported.values().map(|&number| unpack(number));
+        let announcements = announcements.filter(|(format, _)| *format > FIRST_FORMAT);
+        let founded_in =
+            announcements.fold(founded_in, |lowest, (_, announced)| lowest.min(announced));
         let group_format = pack(group_format, founded_in);
-        let is_newer = |known: &(NodeId, u32)| known.1 > FIRST_FORMAT;
-        let known = all.into_iter().filter(is_newer).collect();
+        let is_above_first_format = |known: &(NodeId, u32)| known.1 > FIRST_FORMAT;
+        let known = all.into_iter().filter(is_above_first_format).collect();
         Self {
             group_format,
             known,
             founders: self.founders,
-            account: Attached::default(),
+            history_summary: AttachedSummary::default(),
         }
     }
 }
@@ -144,7 +145,7 @@ impl Group {
         if self.membership.formats.of(self.node) == self.format.supported {
             return false;
         }
-        let applies = self.configuration.may_lead(self.node)
+        let applies_commands = self.configuration.may_lead(self.node)
             || self.configuration.learners.contains(&self.node);
         // Only one change can be pending at a time, and the change that records the node's incarnation is more urgent.
         let is_recorded =
@@ -152,7 +153,7 @@ impl Group {
         // A rejoining replica waits until it has its role. Its next incarnation can then tell it from a permanent learner.
         let is_rejoining = self.rejoins_as().is_some();
         // A replica that cannot apply would never see its announcement take effect, and would repeat it forever.
-        applies && is_recorded && !is_rejoining && !self.cannot_apply()
+        applies_commands && is_recorded && !is_rejoining && !self.cannot_apply()
     }
 
     /// Counts a tick, and announces this node's format if that is necessary.

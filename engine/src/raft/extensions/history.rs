@@ -20,8 +20,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::conflict::Conflict;
-use super::lineage::{Account, Evidence, Lineage, Mark, Relation};
-use super::recovery::epoch;
+use super::lineage::{Evidence, HistorySummary, Lineage, Mark, Relation};
+use super::recovery::recovery_count;
 use super::removal::Coverage;
 use crate::raft::membership::{MemberRole, Membership};
 use crate::raft::message::{Scope, blocks_bytes};
@@ -30,9 +30,9 @@ use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
 /// The maximum number of messages that wait for accounts. The oldest one is dropped, and its sender repeats it.
-const MAX_HELD_MESSAGES: usize = 8;
+const MAX_DEFERRED_MESSAGES: usize = 8;
 /// The maximum payload of a waiting message. The limit is low, because thousands of groups run a check at once after a restart.
-const MAX_HELD_BYTES: usize = 1 << 10;
+const MAX_DEFERRED_BYTES: usize = 1 << 10;
 
 /// A replica's lineage, and the state of its checks of peers.
 #[derive(Debug)]
@@ -43,8 +43,8 @@ pub(in crate::raft) struct History {
     /// A number that differs at each start of the replica. It is the nonce of its requests, and the seed of its marks.
     random: u64,
     /// The term and the incarnation in which the present leader was checked.
-    checked: Option<(Term, u64)>,
-    pending: Option<Box<Pending>>,
+    verified_term_and_incarnation: Option<(Term, u64)>,
+    pending: Option<Box<PendingChecks>>,
     pub(in crate::raft) conflict: Option<Box<Conflict>>,
     export: Export,
 }
@@ -61,31 +61,31 @@ enum Export {
     /// The code that drives the core writes no exports.
     Disabled,
     Unneeded,
-    Due,
+    Needed,
     /// The export is written. It stays valid until the replica has adopted a leader's lineage.
     Done,
 }
 
 /// The checks that are in progress.
 #[derive(Debug, Default)]
-struct Pending {
-    held: Vec<Incoming>,
+struct PendingChecks {
+    deferred: Vec<Incoming>,
     /// The peers that were asked in this tick, and have not responded.
-    asked: Vec<NodeId>,
+    requested_peers: Vec<NodeId>,
     /// A leader that has passed its check and is not followed yet, and its lineage. A leader of an earlier release has none.
-    passed: Option<(Sender, Option<Lineage>)>,
+    verified_leader: Option<(Sender, Option<Lineage>)>,
     /// Ticks since the last request or account.
-    age: u32,
+    idle_ticks: u32,
 }
 
 impl History {
     /// Takes the lineage out of a stored membership.
     pub(in crate::raft) fn restore(stored: &mut Membership, seed: u64, incarnation: u64) -> Self {
         Self {
-            lineage: stored.take_account().unwrap_or_default().lineage,
+            lineage: stored.take_history_summary().unwrap_or_default().lineage,
             is_unsaved: false,
             random: mix(mix(seed, incarnation), stored.index.0) | 1 << 63,
-            checked: None,
+            verified_term_and_incarnation: None,
             pending: None,
             conflict: None,
             export: Export::Disabled,
@@ -97,13 +97,13 @@ impl History {
     }
 
     /// Whether a check or a conflict needs ticks.
-    pub(in crate::raft) fn is_busy(&self) -> bool {
+    pub(in crate::raft) fn needs_ticks(&self) -> bool {
         self.pending.is_some() || self.conflict.is_some()
     }
 
-    fn pending(&mut self) -> &mut Pending {
+    fn pending(&mut self) -> &mut PendingChecks {
         let pending = self.pending.get_or_insert_default();
-        pending.age = 0;
+        pending.idle_ticks = 0;
         pending
     }
 
@@ -131,15 +131,15 @@ impl Group {
     pub(crate) fn stored_membership(&self) -> Membership {
         let membership = self.membership().clone();
         let (term, index) = self.barrier_to_store().unwrap_or_default();
-        let account = Account {
+        let summary = HistorySummary {
             lineage: self.history.lineage.clone(),
             commit: (index, term),
-            ..Account::default()
+            ..HistorySummary::default()
         };
-        if account == Account::default() {
+        if summary == HistorySummary::default() {
             return membership;
         }
-        membership.with_account(account)
+        membership.with_history_summary(summary)
     }
 
     /// Returns whether the replica's description must be stored with the next write, and clears that flag.
@@ -150,7 +150,7 @@ impl Group {
     /// Draws the mark of a new leader, which has just appended its first entry.
     ///
     /// The account is sent ahead of that entry, so the check adds no round trip to an election.
-    pub(in crate::raft) fn mark_term(&mut self) {
+    pub(in crate::raft) fn create_term_mark(&mut self) {
         if self.incarnation == 0 {
             return;
         }
@@ -160,9 +160,9 @@ impl Group {
             previous: self.log.term(self.log.last().prev()).unwrap_or(self.term()),
             random: (mix(self.history.random, self.term().0) >> 32) as u32,
         };
-        let held = self.history.lineage.within(&self.log);
+        let own_lineage = self.history.lineage.within(&self.log);
         self.history.pending = None;
-        self.announce_lineage(held.continued(mark, self.log.commit()));
+        self.announce_lineage(own_lineage.continued(mark, self.log.commit()));
     }
 
     /// Drops a leader's old marks once all members have an entry of its term. An absent member needs them to compare histories.
@@ -176,7 +176,7 @@ impl Group {
 
     fn announce_lineage(&mut self, lineage: Lineage) {
         self.history.set_lineage(lineage);
-        let rpc = Rpc::HistoryResponse(self.report(self.account()));
+        let rpc = Rpc::HistoryResponse(self.report(self.history_summary()));
         for peer in self.progress().map(|(id, _)| id).collect::<Vec<_>>() {
             self.send(peer, rpc.clone());
         }
@@ -189,7 +189,7 @@ impl Group {
 
     /// Whether the replica ignores a peer until its node has exported its state.
     pub(crate) fn needs_export(&self) -> bool {
-        self.history.export == Export::Due
+        self.history.export == Export::Needed
     }
 
     /// Records that the node has exported the state with all committed entries, or cannot export this replica at all.
@@ -204,9 +204,9 @@ impl Group {
             Rpc::HistoryUnsupported => self.on_history_unsupported(sender),
             Rpc::HistoryResponse(report)
             | Rpc::RemovalNotice(report)
-            | Rpc::CommitNotice(report) => self.on_account(sender, report),
+            | Rpc::CommitNotice(report) => self.on_history_summary(sender, report),
             _ if self.is_rival(sender) => {}
-            _ if self.needs_check(sender, &rpc) => self.hold(sender, rpc),
+            _ if self.needs_check(sender, &rpc) => self.defer_until_checked(sender, rpc),
             _ => self.on_checked_message(sender, rpc),
         }
     }
@@ -216,7 +216,7 @@ impl Group {
             return false; // A quarantined replica neither follows nor votes.
         }
         if is_from_leader(rpc) {
-            return !self.has_passed(sender);
+            return !self.is_verified_leader(sender);
         }
         let (Rpc::PreVote(request) | Rpc::RequestVote(request)) = rpc else {
             return false;
@@ -229,40 +229,45 @@ impl Group {
         // 3. The leader's empty entry wins it the next election too.
         let has_skipped_term =
             self.log.last_term() < request.last_term && request.last_term <= self.term();
-        (!is_recorded || has_skipped_term) && self.evidence(&self.account()).is_bound()
+        (!is_recorded || has_skipped_term)
+            && self
+                .evidence(&self.history_summary())
+                .has_established_history()
     }
 
-    fn has_passed(&self, leader: Sender) -> bool {
+    fn is_verified_leader(&self, leader: Sender) -> bool {
         let is_followed = self.leader == Some(leader.node)
-            && self.history.checked == Some((leader.term, leader.incarnation));
+            && self.history.verified_term_and_incarnation
+                == Some((leader.term, leader.incarnation));
         let pending = self.history.pending.as_ref();
-        let passed = pending.and_then(|pending| pending.passed.as_ref());
-        is_followed || passed.is_some_and(|(passed, _)| *passed == leader)
+        let verified_leader = pending.and_then(|pending| pending.verified_leader.as_ref());
+        is_followed
+            || verified_leader.is_some_and(|(verified_leader, _)| *verified_leader == leader)
     }
 
     /// Requests the sender's account, and keeps the message until it arrives. Snapshots and large appends are dropped.
-    fn hold(&mut self, sender: Sender, rpc: Rpc) {
-        self.ask_for_account(sender.node);
-        let may_wait = match &rpc {
+    fn defer_until_checked(&mut self, sender: Sender, rpc: Rpc) {
+        self.request_history(sender.node);
+        let may_defer = match &rpc {
             // The caller of the core acts on a snapshot's file when it arrives, so the message cannot be handled later.
             Rpc::InstallSnapshot { .. } => false,
-            Rpc::AppendEntries { blocks, .. } => blocks_bytes(blocks) <= MAX_HELD_BYTES,
+            Rpc::AppendEntries { blocks, .. } => blocks_bytes(blocks) <= MAX_DEFERRED_BYTES,
             _ => true,
         };
-        if may_wait {
-            let held = &mut self.history.pending().held;
-            if held.len() == MAX_HELD_MESSAGES {
-                held.remove(0);
+        if may_defer {
+            let deferred = &mut self.history.pending().deferred;
+            if deferred.len() == MAX_DEFERRED_MESSAGES {
+                deferred.remove(0);
             }
-            held.push(Incoming { sender, rpc });
+            deferred.push(Incoming { sender, rpc });
         }
     }
 
-    pub(in crate::raft) fn ask_for_account(&mut self, peer: NodeId) {
-        if self.incarnation == 0 || self.history.pending().asked.contains(&peer) {
+    pub(in crate::raft) fn request_history(&mut self, peer: NodeId) {
+        if self.incarnation == 0 || self.history.pending().requested_peers.contains(&peer) {
             return;
         }
-        self.history.pending().asked.push(peer);
+        self.history.pending().requested_peers.push(peer);
         let nonce = self.history.random;
         self.send(peer, Rpc::HistoryRequest { nonce });
     }
@@ -271,10 +276,10 @@ impl Group {
     fn on_history_request(&mut self, sender: Sender, nonce: u64) {
         let peer = self.progress().find(|(id, _)| *id == sender.node);
         let peer = peer.filter(|_| self.incarnation_of(sender.node) == Some(sender.incarnation));
-        let report = self.report(Account {
+        let report = self.report(HistorySummary {
             nonce,
             acknowledged: peer.map_or(Index::ZERO, |(_, peer)| peer.matched),
-            ..self.account()
+            ..self.history_summary()
         });
         if self.membership.counts(sender.node, sender.incarnation) {
             self.send(sender.node, Rpc::HistoryResponse(report));
@@ -283,18 +288,18 @@ impl Group {
         }
     }
 
-    pub(in crate::raft) fn account(&self) -> Account {
+    pub(in crate::raft) fn history_summary(&self) -> HistorySummary {
         let commit = self.log.commit();
-        Account {
+        HistorySummary {
             lineage: self.history.lineage.within(&self.log),
             commit: (commit, self.log.term(commit).unwrap_or_default()),
             leads: matches!(self.role, Role::Leader(_)),
-            ..Account::default()
+            ..HistorySummary::default()
         }
     }
 
     /// Returns this replica's view of its group, with this history.
-    pub(in crate::raft) fn report(&self, history: Account) -> Report {
+    pub(in crate::raft) fn report(&self, history: HistorySummary) -> Report {
         let mut membership = self.shared_membership();
         if self.is_joining() {
             // A joining replica has only its caller's membership. A copy without voters and incarnations cannot prove a removal.
@@ -311,7 +316,7 @@ impl Group {
         }
     }
 
-    fn evidence<'a>(&'a self, account: &'a Account) -> Evidence<'a> {
+    fn evidence<'a>(&'a self, summary: &'a HistorySummary) -> Evidence<'a> {
         // A removed replica also uses the incarnations in its removal notices, to recognize its group after further changes.
         let reported = self
             .lifecycle
@@ -319,35 +324,37 @@ impl Group {
             .map(|reported| &reported.newest().incarnations);
         let own = &self.membership.incarnations;
         let has_records = !own.is_empty() && (self.is_lost() || !self.is_joining());
-        let recorded = own.iter().chain(reported.into_iter().flatten());
-        let recorded = recorded.filter(|_| has_records);
+        let recorded_incarnations = own.iter().chain(reported.into_iter().flatten());
+        let recorded_incarnations = recorded_incarnations.filter(|_| has_records);
         Evidence {
-            account,
+            summary,
             quarantined_lineage: self.is_lost().then_some(&self.history.lineage),
-            recorded: recorded.map(|(&node, &it)| (node, it)).collect(),
-            volume: (self.node, self.incarnation),
+            recorded_incarnations: recorded_incarnations
+                .map(|(&node, &it)| (node, it))
+                .collect(),
+            node_incarnation: (self.node, self.incarnation),
         }
     }
 
     fn relation(
         &self,
-        own: &Account,
+        own: &HistorySummary,
         peer: Sender,
         reported: &Membership,
-        theirs: &Account,
+        theirs: &HistorySummary,
     ) -> Relation {
         self.evidence(own).relation_to(&Evidence {
-            account: theirs,
+            summary: theirs,
             quarantined_lineage: None,
-            recorded: reported.incarnations.clone().into_iter().collect(),
-            volume: (peer.node, peer.incarnation),
+            recorded_incarnations: reported.incarnations.clone().into_iter().collect(),
+            node_incarnation: (peer.node, peer.incarnation),
         })
     }
 
     /// Compares a peer's account with this replica's, and then handles or drops the messages that have waited for it.
-    fn on_account(&mut self, sender: Sender, report: Report) {
+    fn on_history_summary(&mut self, sender: Sender, report: Report) {
         let (reported, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
-        let (mut own, mut theirs) = (self.account(), *report.history.unwrap_or_default());
+        let (mut own, mut theirs) = (self.history_summary(), *report.history.unwrap_or_default());
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
         let relation = if self.is_leaderless_conflict(sender, &theirs) {
@@ -356,23 +363,25 @@ impl Group {
         } else {
             self.relation(&own, sender, &reported, &theirs)
         };
-        let mut held = self.take_held(sender);
+        let mut deferred = self.take_deferred(sender);
         // A replica that a quorum recovery has excluded stays in the membership until its removal, but the leader sends it nothing.
-        let is_led = self.is_rival(sender) || held.iter().any(|it| is_from_leader(&it.rpc));
-        let is_member = is_led && reported.counts(self.node, self.incarnation);
+        let is_from_rival_or_leader =
+            self.is_rival(sender) || deferred.iter().any(|it| is_from_leader(&it.rpc));
+        let is_member = is_from_rival_or_leader && reported.counts(self.node, self.incarnation);
         match relation {
-            Relation::Same if self.has_contradicted(sender, &theirs) => {
+            Relation::Same if self.is_still_contradicting(sender, &theirs) => {
                 self.on_rival(sender, reported);
             }
             Relation::Same => {
-                self.forget_rival(sender.node);
+                self.remove_rival(sender.node);
                 if self.lacks_acknowledged(sender.term, &theirs) {
                     self.history.is_unsaved = true;
                     return self.on_rollback(&reported);
                 }
-                let is_unexported = matches!(self.history.export, Export::Unneeded | Export::Due);
-                if is_unexported && !self.is_joining() && theirs.has_outgrown(&own) {
-                    self.history.export = Export::Due;
+                let is_unexported =
+                    matches!(self.history.export, Export::Unneeded | Export::Needed);
+                if is_unexported && !self.is_joining() && theirs.has_dropped_marks_to_check(&own) {
+                    self.history.export = Export::Needed;
                     return;
                 }
                 let coverage = if theirs.covers(&own) {
@@ -380,21 +389,21 @@ impl Group {
                 } else {
                     Coverage::Unknown
                 };
-                self.learn_commit(sender.node, &theirs);
-                self.on_removed(sender.node, sender.term, &reported, applied, coverage);
+                self.adopt_peer_commit(sender.node, &theirs);
+                self.on_membership_report(sender.node, sender.term, &reported, applied, coverage);
                 // A candidate that lacks a committed entry cannot win within one history (Raft §5.4.1).
-                held.retain(|it| {
+                deferred.retain(|it| {
                     !is_from_candidate(&it.rpc) || !theirs.as_candidate_of(&own).contradicts(&own)
                 });
                 if theirs.leads {
-                    self.history.pending().passed = Some((sender, Some(theirs.lineage)));
+                    self.history.pending().verified_leader = Some((sender, Some(theirs.lineage)));
                 }
-                self.release(held);
+                self.handle_deferred(deferred);
             }
-            Relation::Unproven => self.on_unproven(sender, held),
+            Relation::Unproven => self.on_unproven(sender, deferred),
             Relation::Branch if self.is_recovery_between(&theirs, is_member) => {
-                self.forget_rival(sender.node);
-                self.on_removed(
+                self.remove_rival(sender.node);
+                self.on_membership_report(
                     sender.node,
                     sender.term,
                     &reported,
@@ -410,8 +419,8 @@ impl Group {
     ///
     /// Only vote requests with a shorter log are handled, and refused. This replica would otherwise not learn that candidate's
     /// term, and each of its own campaigns could be a term behind.
-    fn on_unproven(&mut self, sender: Sender, mut held: Vec<Incoming>) {
-        self.forget_rival(sender.node);
+    fn on_unproven(&mut self, sender: Sender, mut deferred: Vec<Incoming>) {
+        self.remove_rival(sender.node);
         if self
             .membership
             .has_other_incarnation(sender.node, sender.incarnation)
@@ -419,16 +428,19 @@ impl Group {
             return self.send_report(sender.node, Rpc::RemovalNotice);
         }
         let own = (self.log.last_term(), self.log.last());
-        held.retain(|it| matches!(it.rpc, Rpc::RequestVote(asked) if (asked.last_term, asked.last_index) < own));
-        self.release(held);
+        deferred.retain(|it| matches!(it.rpc, Rpc::RequestVote(request) if (request.last_term, request.last_index) < own));
+        self.handle_deferred(deferred);
     }
 
     /// Whether the histories differ because a [quorum recovery](super::recovery) has excluded one of the two replicas.
     ///
     /// An operator has chosen between them then, so there is no conflict. The terms in the logs decide, because an excluded replica
     /// can learn the survivors' current term. `is_member` says whether the peer's history replicates to this node.
-    fn is_recovery_between(&self, peer: &Account, is_member: bool) -> bool {
-        let (own, theirs) = (epoch(self.log.last_term()), epoch(peer.last_term()));
+    fn is_recovery_between(&self, peer: &HistorySummary, is_member: bool) -> bool {
+        let (own, theirs) = (
+            recovery_count(self.log.last_term()),
+            recovery_count(peer.last_term()),
+        );
         own > theirs || (theirs > own && !is_member)
     }
 
@@ -436,18 +448,18 @@ impl Group {
     ///
     /// Only a response with the current nonce counts, and a log never shrinks within a term. A delayed or duplicated account
     /// therefore causes no false result.
-    fn lacks_acknowledged(&self, term: Term, leader: &Account) -> bool {
-        let is_fresh = leader.leads && leader.nonce == self.history.random;
+    fn lacks_acknowledged(&self, term: Term, leader: &HistorySummary) -> bool {
+        let has_current_nonce = leader.leads && leader.nonce == self.history.random;
         let mark = leader.lineage.mark_of(term);
-        let is_of_term = mark.is_some_and(|mark| mark.first <= leader.acknowledged);
-        let lacks =
-            self.log.last() < leader.acknowledged || (is_of_term && self.log.last_term() != term);
-        is_fresh && lacks && !self.is_joining()
+        let is_acknowledged_in_term = mark.is_some_and(|mark| mark.first <= leader.acknowledged);
+        let lacks_entry = self.log.last() < leader.acknowledged
+            || (is_acknowledged_in_term && self.log.last_term() != term);
+        has_current_nonce && lacks_entry && !self.is_joining()
     }
 
     /// Handles a peer of an earlier release, which has no account. It is trusted, unless it is a rival or an uncounted incarnation.
     fn on_history_unsupported(&mut self, sender: Sender) {
-        let held = self.take_held(sender);
+        let deferred = self.take_deferred(sender);
         let is_replaced = !self.is_joining()
             && self
                 .membership
@@ -457,8 +469,8 @@ impl Group {
             self.send(sender.node, Rpc::MembershipRequest);
             return;
         }
-        self.history.pending().passed = Some((sender, None));
-        self.release(held);
+        self.history.pending().verified_leader = Some((sender, None));
+        self.handle_deferred(deferred);
     }
 
     /// Takes the waiting messages of a peer that has responded. Its next message may cause another request at once. Otherwise:
@@ -466,23 +478,23 @@ impl Group {
     /// 1. A candidate's pre-vote causes this tick's only request.
     /// 2. Its vote request arrives in the same tick, and waits for an account that is never requested.
     /// 3. Each later campaign ends the same way, and the group has no leader.
-    fn take_held(&mut self, sender: Sender) -> Vec<Incoming> {
-        let is_from = |it: &mut Incoming| {
+    fn take_deferred(&mut self, sender: Sender) -> Vec<Incoming> {
+        let is_from_sender = |it: &mut Incoming| {
             (it.sender.node, it.sender.incarnation) == (sender.node, sender.incarnation)
         };
         match &mut self.history.pending {
             Some(pending) => {
-                pending.asked.retain(|&node| node != sender.node);
-                pending.held.extract_if(.., is_from).collect()
+                pending.requested_peers.retain(|&node| node != sender.node);
+                pending.deferred.extract_if(.., is_from_sender).collect()
             }
             None => Vec::new(),
         }
     }
 
-    fn release(&mut self, held: Vec<Incoming>) {
-        for Incoming { sender, rpc } in held {
+    fn handle_deferred(&mut self, deferred: Vec<Incoming>) {
+        for Incoming { sender, rpc } in deferred {
             let would_follow = is_from_leader(&rpc) && sender.term >= self.term();
-            if !would_follow || self.has_passed(sender) {
+            if !would_follow || self.is_verified_leader(sender) {
                 self.on_checked_message(sender, rpc);
             }
         }
@@ -491,14 +503,15 @@ impl Group {
     /// Adopts the lineage of the leader that the replica now follows, if that leader has just passed its check.
     pub(in crate::raft) fn adopt_history(&mut self, leader: NodeId) {
         let pending = self.history.pending.as_mut();
-        let Some((sender, lineage)) = pending.and_then(|pending| pending.passed.take()) else {
+        let Some((sender, lineage)) = pending.and_then(|pending| pending.verified_leader.take())
+        else {
             return;
         };
-        self.history.pending.take_if(|it| it.held.is_empty());
+        self.history.pending.take_if(|it| it.deferred.is_empty());
         if (sender.node, sender.term) != (leader, self.term()) {
             return;
         }
-        self.history.checked = Some((sender.term, sender.incarnation));
+        self.history.verified_term_and_incarnation = Some((sender.term, sender.incarnation));
         if self.history.export == Export::Done {
             self.history.export = Export::Unneeded;
         }
@@ -521,21 +534,25 @@ impl Group {
     }
 
     /// Discards the checks of a node whose connection has ended. Its next connection may come from another copy of its disk.
-    pub(in crate::raft) fn forget_checks(&mut self, node: NodeId) {
+    pub(in crate::raft) fn discard_history_checks(&mut self, node: NodeId) {
         if self.leader == Some(node) {
-            self.history.checked = None;
+            self.history.verified_term_and_incarnation = None;
         }
         if let Some(pending) = &mut self.history.pending {
-            pending.held.retain(|held| held.sender.node != node);
-            pending.passed.take_if(|(sender, _)| sender.node == node);
+            pending
+                .deferred
+                .retain(|message| message.sender.node != node);
+            pending
+                .verified_leader
+                .take_if(|(sender, _)| sender.node == node);
         }
     }
 
-    pub(in crate::raft) fn tick_checks(&mut self) {
+    pub(in crate::raft) fn tick_history_checks(&mut self) {
         self.history.pending.take_if(|pending| {
-            pending.asked.clear();
-            pending.age += 1;
-            pending.age > self.limits.election_ticks
+            pending.requested_peers.clear();
+            pending.idle_ticks += 1;
+            pending.idle_ticks > self.limits.election_ticks
         });
     }
 }

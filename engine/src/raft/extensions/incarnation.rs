@@ -22,7 +22,7 @@
 //!
 //! A heartbeat's commit index may be based on the acknowledgements of an earlier incarnation. Until a replica has applied the
 //! record of its own incarnation, it therefore commits only as far as an append of the current term has matched its log
-//! (`Group::trusted_end`).
+//! (`Group::heartbeat_commit_limit`).
 //!
 //! # Uncounted replicas
 //!
@@ -78,10 +78,14 @@ impl Group {
     /// Whether this message is accepted from the sender's incarnation. An uncounted sender may get a removal notice.
     ///
     /// A leader also notes the incarnations of responding peers, and enforces them before the log has recorded them.
-    pub(in crate::raft) fn is_admitted(&mut self, sender: Sender, rpc: &Rpc) -> bool {
+    pub(in crate::raft) fn accepts_sender_incarnation(
+        &mut self,
+        sender: Sender,
+        rpc: &Rpc,
+    ) -> bool {
         let (from, incarnation) = (sender.node, sender.incarnation);
         let is_other_incarnation = self.membership.has_other_incarnation(from, incarnation);
-        let is_trusted = match rpc {
+        let skips_incarnation_check = match rpc {
             // A join request must have the incarnation of its connection, and not 0 or an earlier one.
             Rpc::Join(request) if request.node == from => {
                 if is_other_incarnation {
@@ -136,10 +140,10 @@ impl Group {
             rpc,
             Rpc::MembershipRequest | Rpc::WakeUp | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. }
         );
-        if is_other_incarnation && (is_periodic || !is_trusted) {
+        if is_other_incarnation && (is_periodic || !skips_incarnation_check) {
             self.send_report(from, Rpc::RemovalNotice);
         }
-        if incarnation == 0 || is_trusted {
+        if incarnation == 0 || skips_incarnation_check {
             return true;
         }
         let known = self.incarnation_of(from);
@@ -170,13 +174,13 @@ impl Group {
     }
 
     /// Whether this incarnation may vote. An uncounted replica votes only for a candidate with a newer configuration than it knows.
-    pub(in crate::raft) fn has_vote_for(&self, request: VoteRequest) -> bool {
+    pub(in crate::raft) fn own_incarnation_may_vote(&self, request: VoteRequest) -> bool {
         let known = self.uncounted_in().unwrap_or(&self.membership);
         !self.is_uncounted() || request.configuration > known.index
     }
 
     /// Whether the applied membership has recorded this node's current incarnation. It is always true without incarnations.
-    pub(in crate::raft) fn is_confirmed(&self) -> bool {
+    pub(in crate::raft) fn is_own_incarnation_recorded(&self) -> bool {
         let known = self.membership.incarnations.get(&self.node);
         self.incarnation == 0 || known == Some(&self.incarnation)
     }
@@ -203,7 +207,7 @@ impl Group {
     pub(in crate::raft) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
         let is_new = |it: &Change| !self.configuration.contains(it.node());
         let mut change = change.clone();
-        if !self.is_confirmed() && change.changes.iter().any(is_new) {
+        if !self.is_own_incarnation_recorded() && change.changes.iter().any(is_new) {
             change.incarnations.insert(self.node, self.incarnation);
         }
         change
@@ -216,20 +220,20 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return;
         };
-        let is_open = self.incarnation != 0
+        let may_append_change = self.incarnation != 0
             && leader.pending_conf_change <= self.log.applied()
             && leader.transferee.is_none()
             && !leader.is_leaving
             && !self.configuration.is_joint()
             && self.configuration.contains(self.node)
             && self.has_committed_in_term();
-        if !is_open {
+        if !may_append_change {
             return;
         }
-        let known = &self.membership.incarnations;
-        let unknown = self.membership.members.keys();
-        let unknown: Vec<NodeId> = unknown
-            .filter(|id| !known.contains_key(id))
+        let recorded = &self.membership.incarnations;
+        let unrecorded_members = self.membership.members.keys();
+        let unrecorded_members: Vec<NodeId> = unrecorded_members
+            .filter(|id| !recorded.contains_key(id))
             .copied()
             .collect();
         let own = (self.node, self.incarnation);
@@ -239,13 +243,13 @@ impl Group {
             .map(|(&id, &incarnation)| (id, incarnation));
         let unrecorded_incarnations: BTreeMap<NodeId, u64> = unrecorded_incarnations
             .chain([own])
-            .filter(|(id, _)| unknown.contains(id))
+            .filter(|(id, _)| unrecorded_members.contains(id))
             .collect();
-        let is_time = unrecorded_incarnations.len() == unknown.len()
+        let should_record_now = unrecorded_incarnations.len() == unrecorded_members.len()
             || leader
                 .ticks
                 .is_multiple_of(u64::from(self.limits.election_ticks));
-        if unrecorded_incarnations.is_empty() || !is_time {
+        if unrecorded_incarnations.is_empty() || !should_record_now {
             return;
         }
         let change = ConfChange {
@@ -298,30 +302,30 @@ impl Group {
         if has_data && !self.lifecycle.removal_notices()?.has_quorum() {
             return None;
         }
-        if let Some(wished) = self.wished_place().filter(|_| self.is_joining()) {
-            return Some(wished);
+        if let Some(requested) = self.wished_place().filter(|_| self.is_joining()) {
+            return Some(requested);
         }
-        let mut place = reported.members.get(&self.node)?.clone();
-        let Some(named) = self.membership.members.get(&self.node) else {
-            return Some(place);
+        let mut member = reported.members.get(&self.node)?.clone();
+        let Some(own_record) = self.membership.members.get(&self.node) else {
+            return Some(member);
         };
         // A repeated original bootstrap call may have an old address. Any other call has the current one.
-        if self.membership.index == Index::ZERO && reported.was_founded_without(&self.membership) {
-            place.address = named.address.clone();
+        if self.membership.index == Index::ZERO && reported.founders_differ_from(&self.membership) {
+            member.address = own_record.address.clone();
         }
         // A learner that has not announced its format lost its disk before its promotion.
-        let is_unfinished = place.role == MemberRole::Learner
+        let missed_promotion = member.role == MemberRole::Learner
             && reported.formats.of(self.node) < self.format.supported;
-        if is_unfinished && named.role == MemberRole::Voter {
-            place.role = MemberRole::Voter;
+        if missed_promotion && own_record.role == MemberRole::Voter {
+            member.role = MemberRole::Voter;
         }
-        Some(place)
+        Some(member)
     }
 
     /// Whether a non-member's membership shows that an earlier incarnation of this node got the same bootstrap call.
     ///
     /// All other initial members may have been replaced since, so this replica may know no current member.
-    pub(in crate::raft) fn was_founded_before(&self, reported: &Membership) -> bool {
+    pub(in crate::raft) fn shows_bootstrap_before_wipe(&self, reported: &Membership) -> bool {
         self.log.last() == Index::ZERO
             && self.limits.joins == Joins::Open
             && reported.shares_founders_with(&self.membership)
@@ -342,7 +346,7 @@ impl Group {
         let election = self.limits.election_ticks;
         let period = if self.uncounted_in().is_some() {
             (election / 3).max(1)
-        } else if self.leader.is_some() && !self.is_confirmed() {
+        } else if self.leader.is_some() && !self.is_own_incarnation_recorded() {
             UNRECORDED_TIMEOUTS * election
         } else {
             return false;

@@ -59,9 +59,9 @@ pub enum Wish {
 pub(in crate::raft) struct MembershipGoal {
     wish: Wish,
     /// Ticks until the next request.
-    wait: u32,
+    ticks_until_request: u32,
     /// The recipient of the last request.
-    asked: Option<NodeId>,
+    last_recipient: Option<NodeId>,
     /// Whether this leader has already tried a leadership transfer in order to leave.
     has_tried_transfer: bool,
 }
@@ -80,15 +80,15 @@ impl Group {
     /// Sets the desired membership. `None` cancels it.
     pub(in crate::raft) fn on_desired_membership(&mut self, wish: Option<Wish>) {
         // The last recipient is kept, so that repeated calls still try the members in turn.
-        let asked = self
+        let last_recipient = self
             .lifecycle
             .membership_goal()
-            .and_then(|membership_goal| membership_goal.asked);
+            .and_then(|membership_goal| membership_goal.last_recipient);
         self.lifecycle
             .set_membership_goal(wish.map(|wish| MembershipGoal {
                 wish,
-                wait: 0,
-                asked,
+                ticks_until_request: 0,
+                last_recipient,
                 has_tried_transfer: false,
             }));
         self.tick_membership_goal();
@@ -98,8 +98,8 @@ impl Group {
     pub(crate) fn retry_membership_later(&mut self, wish: Wish) {
         self.lifecycle.set_membership_goal(Some(MembershipGoal {
             wish,
-            wait: self.limits.election_ticks,
-            asked: None,
+            ticks_until_request: self.limits.election_ticks,
+            last_recipient: None,
             has_tried_transfer: false,
         }));
     }
@@ -116,13 +116,13 @@ impl Group {
     ///
     /// The result is `false` in a joint configuration, and while a conflict with another history of the group stops the replica. It
     /// is also `false` until the group has recorded this node's current incarnation (the id of its data directory).
-    pub fn has_place(&self, place: &Member) -> bool {
+    pub fn has_place(&self, requested: &Member) -> bool {
         let member = self.membership.members.get(&self.node);
         !self.is_joining()
-            && self.is_confirmed()
+            && self.is_own_incarnation_recorded()
             && !self.is_in_conflict()
             && self.membership.joint.is_none()
-            && member == Some(place)
+            && member == Some(requested)
     }
 
     /// Whether this node has asked for a role and an address that it does not have yet.
@@ -136,17 +136,17 @@ impl Group {
 
     /// Counts a tick, and sends the next request for the desired membership if it is due. The interval is half an election timeout.
     pub(in crate::raft) fn tick_membership_goal(&mut self) {
-        let pause = (self.limits.election_ticks / 2).max(1);
+        let interval = (self.limits.election_ticks / 2).max(1);
         let Some(membership_goal) = self.lifecycle.membership_goal_mut() else {
             return;
         };
-        if membership_goal.wait > 0 {
-            membership_goal.wait -= 1;
+        if membership_goal.ticks_until_request > 0 {
+            membership_goal.ticks_until_request -= 1;
             return;
         }
-        membership_goal.wait = pause;
+        membership_goal.ticks_until_request = interval;
         if self.is_lost() {
-            self.ask_for_removal();
+            self.request_own_removal();
             return;
         }
         let Some(membership_goal) = self.lifecycle.membership_goal() else {
@@ -156,8 +156,8 @@ impl Group {
             Wish::Join(member) if self.has_place(&member) => {
                 self.lifecycle.set_membership_goal(None);
             }
-            Wish::Join(member) => self.ask_to_join(member),
-            Wish::Leave => self.leave(),
+            Wish::Join(member) => self.send_join_request(member),
+            Wish::Leave => self.request_to_leave(),
         }
     }
 
@@ -182,7 +182,7 @@ impl Group {
     /// Sends the next request for the desired membership at once.
     pub(in crate::raft) fn request_membership_now(&mut self) {
         if let Some(membership_goal) = self.lifecycle.membership_goal_mut() {
-            membership_goal.wait = 0;
+            membership_goal.ticks_until_request = 0;
             self.tick_membership_goal();
         }
     }
@@ -191,30 +191,30 @@ impl Group {
     ///
     /// A node whose earlier incarnation is still a member is excluded: it must first have that incarnation removed.
     pub(in crate::raft) fn joins_as_witness(&self) -> bool {
-        let role = self.wished_place().map(|place| place.role);
+        let role = self.wished_place().map(|requested| requested.role);
         role == Some(MemberRole::Witness) && self.is_joining() && !self.is_uncounted()
     }
 
     /// Sends a join request. A leader, which asks only to change its own address, handles the request itself.
-    fn ask_to_join(&mut self, member: Member) {
+    fn send_join_request(&mut self, member: Member) {
         let request = JoinRequest {
             node: self.node,
             incarnation: self.incarnation,
             member,
         };
         if matches!(self.role, Role::Leader(_)) {
-            if let Err(reason) = self.admit(&request) {
+            if let Err(reason) = self.append_join_change(&request) {
                 self.on_join_refused(reason);
             }
             return;
         }
         let mut others = self.configuration.all();
-        others.extend(self.lifecycle.named());
+        others.extend(self.lifecycle.contacts());
         others.remove(&self.node);
         if self.awaits_barrier() && !self.is_uncounted() {
-            self.ask_for_barrier(others.clone());
+            self.request_barrier(others.clone());
         }
-        let Some(to) = self.next_to_ask(self.leader, &others) else {
+        let Some(to) = self.next_recipient(self.leader, &others) else {
             return;
         };
         let request = Rpc::Join(Box::new(request));
@@ -228,7 +228,7 @@ impl Group {
     }
 
     /// Returns the recipient of the next request: the leader if it is known, or else each of `others` in turn.
-    pub(in crate::raft) fn next_to_ask(
+    pub(in crate::raft) fn next_recipient(
         &mut self,
         leader: Option<NodeId>,
         others: &BTreeSet<NodeId>,
@@ -236,23 +236,23 @@ impl Group {
         let membership_goal = self.lifecycle.membership_goal_mut()?;
         let others = || others.iter().copied().filter(|&id| id != self.node);
         let leader = leader.filter(|&id| id != self.node);
-        let next = || others().find(|&id| Some(id) > membership_goal.asked);
-        membership_goal.asked = leader.or_else(next).or_else(|| others().next());
-        membership_goal.asked
+        let next = || others().find(|&id| Some(id) > membership_goal.last_recipient);
+        membership_goal.last_recipient = leader.or_else(next).or_else(|| others().next());
+        membership_goal.last_recipient
     }
 
     /// Asks for this node's removal. A leader first tries one leadership transfer. The last member ends the group instead.
-    fn leave(&mut self) {
+    fn request_to_leave(&mut self) {
         if !self.configuration.contains(self.node) {
             return; // The removal is applied. The replica waits for the remaining members' removal notices.
         }
-        let known = if self.is_joining() {
+        let expected_index = if self.is_joining() {
             self.lifecycle.leader_commit().unwrap_or_default() // The stored membership may be that of an earlier replica.
         } else {
             self.membership.index
         };
         let change = ConfChange {
-            expected: Some(known),
+            expected: Some(expected_index),
             ..ConfChange::new(Transition::Auto, vec![Change::Remove(self.node)])
         };
         if !matches!(self.role, Role::Leader(_)) {
@@ -294,7 +294,7 @@ impl Group {
         if matches!(self.role, Role::Leader(_)) {
             // The transport needs the node's address before the change is applied.
             self.effects().learned.push((request.node, address));
-            if let Err(reason) = self.admit(&request) {
+            if let Err(reason) = self.append_join_change(&request) {
                 self.send(request.node, Rpc::JoinRefused(reason));
             }
         } else if from == request.node
@@ -306,11 +306,11 @@ impl Group {
     }
 
     /// Appends the next configuration change for a join request, if one is due and no other change is pending.
-    fn admit(&mut self, request: &JoinRequest) -> Result<(), JoinRefusal> {
+    fn append_join_change(&mut self, request: &JoinRequest) -> Result<(), JoinRefusal> {
         if !self.may_append_conf_change() || self.configuration.is_joint() {
             return Ok(());
         }
-        let Some(change) = self.next_step(request)? else {
+        let Some(change) = self.next_join_change(request)? else {
             return Ok(());
         };
         let mut change = ConfChange {
@@ -328,7 +328,7 @@ impl Group {
         next.map_err(JoinRefusal::from)?;
         self.try_append_conf_change(&change);
         if let (Role::Leader(leader), [Change::Remove(_)]) = (&mut self.role, &change.changes[..]) {
-            leader.returning = Some(Box::new(request.clone()));
+            leader.pending_rejoin = Some(Box::new(request.clone()));
         }
         Ok(())
     }
@@ -336,21 +336,21 @@ impl Group {
     /// Adds a wiped node as soon as its former incarnation is removed.
     ///
     /// A node that is wiped again between the two changes looks like a member that has left, and does not rejoin by itself.
-    pub(in crate::raft) fn readmit(&mut self) {
+    pub(in crate::raft) fn add_wiped_node_again(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
         let is_applied = leader.pending_conf_change <= self.log.applied();
-        if let Some(request) = leader.returning.take_if(|_| is_applied)
+        if let Some(request) = leader.pending_rejoin.take_if(|_| is_applied)
             && !self.configuration.contains(request.node)
-            && let Err(reason) = self.admit(&request)
+            && let Err(reason) = self.append_join_change(&request)
         {
             self.send(request.node, Rpc::JoinRefused(reason));
         }
     }
 
     /// Returns the next change for a join request, or `None` if no change is needed or due.
-    fn next_step(&mut self, request: &JoinRequest) -> Result<Option<Change>, JoinRefusal> {
+    fn next_join_change(&mut self, request: &JoinRequest) -> Result<Option<Change>, JoinRefusal> {
         let (node, member) = (request.node, &request.member);
         let others = self.membership.members.iter();
         let mut others = others.filter(|(id, _)| **id != node);
@@ -375,17 +375,18 @@ impl Group {
             // The member is another incarnation of this node. If that incarnation still responds, the request is a delayed one.
             // A first request only gets the membership in response. Its sender then checks the recorded address for a second
             // process with the same node id.
-            let is_due = self.is_repeated_request(request) && !self.has_responded_recently(node);
-            return Ok(is_due.then_some(Change::Remove(node)));
+            let may_remove =
+                self.is_repeated_request(request) && !self.has_responded_recently(node);
+            return Ok(may_remove.then_some(Change::Remove(node)));
         }
         if present.role == member.role {
             let has_moved = present.address != member.address;
             return Ok(has_moved.then_some(Change::Update(node)));
         }
         match (present.role, member.role) {
-            (MemberRole::Learner, MemberRole::Voter) => {
-                Ok(self.keeps_up(request).then_some(Change::Voter(node)))
-            }
+            (MemberRole::Learner, MemberRole::Voter) => Ok(self
+                .record_and_check_caught_up(request)
+                .then_some(Change::Voter(node))),
             _ => Err(JoinRefusal::OtherRole),
         }
     }
@@ -406,8 +407,8 @@ impl Group {
     ///
     /// The previous request must be at most two election timeouts old, and the learner must have all entries that were committed
     /// then. A voter that is far behind would slow down commits.
-    fn keeps_up(&mut self, request: &JoinRequest) -> bool {
-        let before = self.record_join_request(request);
+    fn record_and_check_caught_up(&mut self, request: &JoinRequest) -> bool {
+        let previous = self.record_join_request(request);
         let timeout_ticks = u64::from(2 * self.limits.election_ticks);
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -417,7 +418,7 @@ impl Group {
             .get(&request.node)
             .map_or(Index::ZERO, |p| p.matched);
         let is_recent = |round: &JoinRound| leader.ticks - round.tick <= timeout_ticks;
-        before.is_some_and(|round| matched >= round.target && is_recent(&round))
+        previous.is_some_and(|round| matched >= round.target && is_recent(&round))
     }
 
     /// Records a join request, and returns whether it repeats a recent one. A repetition shows that the sender still runs.
@@ -428,13 +429,13 @@ impl Group {
     /// 2. The caller cancels the join, and the replica is deleted.
     /// 3. The request arrives, and the group depends on a voter that does not exist.
     fn is_repeated_request(&mut self, request: &JoinRequest) -> bool {
-        let before = self.record_join_request(request);
+        let previous = self.record_join_request(request);
         let timeout_ticks = u64::from(4 * self.limits.election_ticks);
         let Role::Leader(leader) = &self.role else {
             return false;
         };
-        let pause = before.map(|round| leader.ticks - round.tick);
-        pause.is_some_and(|pause| (REPEAT_TICKS..=timeout_ticks).contains(&pause))
+        let interval = previous.map(|round| leader.ticks - round.tick);
+        interval.is_some_and(|interval| (REPEAT_TICKS..=timeout_ticks).contains(&interval))
     }
 
     /// Returns the node whose former incarnation this leader is removing, and that node's new incarnation.
@@ -442,7 +443,7 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return None;
         };
-        let request = leader.returning.as_ref()?;
+        let request = leader.pending_rejoin.as_ref()?;
         Some((request.node, request.incarnation))
     }
 
@@ -453,7 +454,7 @@ impl Group {
     pub(crate) fn skip_repeat_interval(&mut self, node: NodeId, incarnation: u64) {
         if self.membership.has_other_incarnation(node, incarnation)
             && let Role::Leader(leader) = &mut self.role
-            && let Some(round) = leader.rounds.get_mut(&node)
+            && let Some(round) = leader.join_rounds.get_mut(&node)
         {
             round.tick = round.tick.min(leader.ticks.saturating_sub(REPEAT_TICKS));
         }
@@ -470,8 +471,8 @@ impl Group {
             target,
             tick: leader.ticks,
         };
-        let before = leader.rounds.insert(request.node, round);
-        before.filter(|before| before.incarnation == round.incarnation)
+        let previous = leader.join_rounds.insert(request.node, round);
+        previous.filter(|previous| previous.incarnation == round.incarnation)
     }
 
     /// Ends the join, because the leader has refused the requested role or address.

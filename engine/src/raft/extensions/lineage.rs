@@ -7,7 +7,7 @@
 //! - A **branch**: a majority is restored from earlier copies of its disks, and accepts new writes.
 //!
 //! Each leader therefore draws a random **mark** for its term. A replica's **lineage** has the mark of the group's first entry, and
-//! those of the latest terms. Replicas exchange their lineages in an [`Account`] ([`super::history`]).
+//! those of the latest terms. Replicas exchange their lineages in an [`HistorySummary`] ([`super::history`]).
 //!
 //! ```text
 //!                  term 1: a7 ── term 2: 3c ── term 4: 91      the original history
@@ -63,13 +63,13 @@ impl Lineage {
     /// Returns the part that is known to describe `log`. A follower stores its leader's lineage before it has all the entries.
     pub(in crate::raft) fn within(&self, log: &RaftLog) -> Self {
         let committed = log.term(log.commit()).and_then(|term| self.mark_of(term));
-        let is_held = |mark: &&Mark| {
+        let is_in_log = |mark: &&Mark| {
             log.term(mark.first) == Some(mark.term)
                 || committed.is_some_and(|committed| mark.term <= committed.term)
         };
         Self {
             founding: self.founding,
-            marks: self.marks.iter().filter(is_held).copied().collect(),
+            marks: self.marks.iter().filter(is_in_log).copied().collect(),
         }
     }
 
@@ -102,9 +102,9 @@ impl Lineage {
     ///
     /// `replicated` is the highest index that all members have.
     pub(in crate::raft) fn pruned(&self, replicated: Index) -> Option<Self> {
-        let is_due =
+        let may_prune =
             self.marks.len() >= 2 * RETAINED_MARKS && self.marks.last()?.first <= replicated;
-        is_due.then(|| {
+        may_prune.then(|| {
             let (mut marks, pinned) = (self.marks.to_vec(), self.pinned_marks());
             marks.drain(pinned..pinned + self.marks.len() - RETAINED_MARKS);
             Self {
@@ -133,7 +133,7 @@ impl Lineage {
     }
 
     /// Whether one term had two leaders, which no single history allows (Raft §5.2).
-    fn clashes_with(&self, other: &Self) -> bool {
+    fn has_different_mark_for_a_term(&self, other: &Self) -> bool {
         let differs = |own: &Mark| other.mark_of(own.term).is_some_and(|mark| mark != *own);
         self.marks.iter().any(differs)
     }
@@ -143,7 +143,7 @@ impl Lineage {
 ///
 /// The log stores an account too. That one has only the lineage, and a joining witness's [barrier](super::barrier) in `commit`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Account {
+pub(crate) struct HistorySummary {
     pub lineage: Lineage,
     /// The last committed entry.
     pub commit: (Index, Term),
@@ -155,11 +155,11 @@ pub(crate) struct Account {
     pub acknowledged: Index,
 }
 
-impl Account {
+impl HistorySummary {
     /// Returns the newest term that the sender's log is known to have.
     pub(in crate::raft) fn last_term(&self) -> Term {
-        let marked = self.lineage.marks.last().map(|mark| mark.term);
-        marked.unwrap_or_default().max(self.commit.1)
+        let last_marked_term = self.lineage.marks.last().map(|mark| mark.term);
+        last_marked_term.unwrap_or_default().max(self.commit.1)
     }
 
     /// Whether this replica provably has all entries that `other` knows to be committed.
@@ -173,7 +173,7 @@ impl Account {
     ///
     /// The check needs the mark of that entry's term, and the next mark. A lineage with only a few later marks has dropped none: it
     /// was interrupted by a leader of an earlier release, which draws no marks.
-    pub(in crate::raft) fn has_outgrown(&self, other: &Self) -> bool {
+    pub(in crate::raft) fn has_dropped_marks_to_check(&self, other: &Self) -> bool {
         let (_, term) = other.commit;
         let marks = &self.lineage.marks;
         let later = &marks[marks.partition_point(|mark| mark.term <= term)..];
@@ -197,14 +197,14 @@ impl Account {
     /// Only this log's committed entries count, unless it is a current leader's. A leader has all committed entries (Raft §5.4).
     pub(in crate::raft) fn contradicts(&self, other: &Self) -> bool {
         let marks = other.lineage.marks.iter();
-        let firsts = marks.map(|mark| (mark.first, mark.term));
-        let committed = firsts.filter(|(first, _)| *first <= other.commit.0);
+        let first_entries = marks.map(|mark| (mark.first, mark.term));
+        let committed = first_entries.filter(|(first, _)| *first <= other.commit.0);
         let mut committed = committed.chain([other.commit]);
-        committed.any(|(index, term)| self.binding_marks().any(|it| it.rules_out(index, term)))
+        committed.any(|(index, term)| self.conclusive_marks().any(|it| it.rules_out(index, term)))
     }
 
     /// Returns the marks that count as evidence: the committed ones, or all of a leader's.
-    fn binding_marks(&self) -> impl Iterator<Item = Mark> {
+    fn conclusive_marks(&self) -> impl Iterator<Item = Mark> {
         let marks = self.lineage.marks.iter().copied();
         marks.filter(|mark| self.leads || mark.first <= self.commit.0)
     }
@@ -225,36 +225,37 @@ pub(in crate::raft) enum Relation {
 
 /// One side of a comparison.
 pub(in crate::raft) struct Evidence<'a> {
-    pub account: &'a Account,
+    pub summary: &'a HistorySummary,
     /// The stored lineage of a [quarantined](super::quarantine) replica. Its entries may be gone, but it still shows the founding.
     pub quarantined_lineage: Option<&'a Lineage>,
     /// The incarnations in the replica's membership.
-    pub recorded: BTreeSet<(NodeId, u64)>,
+    pub recorded_incarnations: BTreeSet<(NodeId, u64)>,
     /// The replica's own node and incarnation.
-    pub volume: (NodeId, u64),
+    pub node_incarnation: (NodeId, u64),
 }
 
 impl Evidence<'_> {
     /// Whether the replica belongs to a particular history. A new replica may still follow any leader.
-    pub(in crate::raft) fn is_bound(&self) -> bool {
-        let Account {
+    pub(in crate::raft) fn has_established_history(&self) -> bool {
+        let HistorySummary {
             lineage, commit, ..
-        } = self.account;
-        !self.recorded.is_empty() || (commit.0 > Index::ZERO && *lineage != Lineage::default())
+        } = self.summary;
+        !self.recorded_incarnations.is_empty()
+            || (commit.0 > Index::ZERO && *lineage != Lineage::default())
     }
 
     pub(in crate::raft) fn relation_to(&self, peer: &Self) -> Relation {
-        let (own, other) = (self.account, peer.account);
-        let clashes = own.lineage.clashes_with(&other.lineage);
-        if !clashes && !self.is_bound() {
+        let (own, other) = (self.summary, peer.summary);
+        let marks_differ = own.lineage.has_different_mark_for_a_term(&other.lineage);
+        if !marks_differ && !self.has_established_history() {
             Relation::Same
         } else if !self.shares_founding_with(peer) {
-            if clashes || peer.is_bound() || other.contradicts(own) {
+            if marks_differ || peer.has_established_history() || other.contradicts(own) {
                 Relation::Foreign
             } else {
                 Relation::Unproven
             }
-        } else if clashes || own.contradicts(other) || other.contradicts(own) {
+        } else if marks_differ || own.contradicts(other) || other.contradicts(own) {
             Relation::Branch
         } else {
             Relation::Same
@@ -262,36 +263,42 @@ impl Evidence<'_> {
     }
 
     fn shares_founding_with(&self, peer: &Self) -> bool {
-        let (own, other) = (&self.account.lineage, &peer.account.lineage);
+        let (own, other) = (&self.summary.lineage, &peer.summary.lineage);
         own.has_founding_of(other).unwrap_or_else(|| {
             let marks = &self.quarantined_lineage.unwrap_or(own).marks;
             let shares_mark = marks.iter().any(|mark| other.marks.contains(mark));
-            let shares_volume = !self.recorded.is_disjoint(&peer.recorded)
-                || self.recorded.contains(&peer.volume)
-                || peer.recorded.contains(&self.volume);
+            let shares_incarnation = !self
+                .recorded_incarnations
+                .is_disjoint(&peer.recorded_incarnations)
+                || self.recorded_incarnations.contains(&peer.node_incarnation)
+                || peer.recorded_incarnations.contains(&self.node_incarnation);
             // A node that has left, or runs an earlier release, reports only a membership. All common members may have been
             // replaced.
-            let is_open = *peer.account == Account::default()
+            let is_membership_only = *peer.summary == HistorySummary::default()
                 && !self.has_other_incarnation(peer)
                 && !peer.has_other_incarnation(self);
             shares_mark
-                || shares_volume
-                || is_open
-                || self.may_precede(peer)
-                || peer.may_precede(self)
+                || shares_incarnation
+                || is_membership_only
+                || self.may_be_lagging_initial_member(peer)
+                || peer.may_be_lagging_initial_member(self)
         })
     }
 
     /// Whether this side has recorded a different incarnation of the other side's node.
     fn has_other_incarnation(&self, other: &Self) -> bool {
-        let mut recorded = self.recorded.iter();
-        recorded.any(|known| known.0 == other.volume.0 && *known != other.volume)
+        let mut recorded_incarnations = self.recorded_incarnations.iter();
+        recorded_incarnations
+            .any(|known| known.0 == other.node_incarnation.0 && *known != other.node_incarnation)
     }
 
     /// Whether this side may be an initial member of the other side's history that has not applied any incarnation yet.
-    fn may_precede(&self, other: &Self) -> bool {
-        let is_younger = self.account.lineage.founding.is_some() && !other.recorded.is_empty();
-        self.recorded.is_empty() && !other.has_other_incarnation(self) && !is_younger
+    fn may_be_lagging_initial_member(&self, other: &Self) -> bool {
+        let may_be_newer_group =
+            self.summary.lineage.founding.is_some() && !other.recorded_incarnations.is_empty();
+        self.recorded_incarnations.is_empty()
+            && !other.has_other_incarnation(self)
+            && !may_be_newer_group
     }
 }
 

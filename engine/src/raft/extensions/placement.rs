@@ -58,8 +58,8 @@ impl Group {
         if voters.iter().any(|(_, peer)| peer.is_cut_off()) {
             return;
         }
-        leader.offered = voters.choose(&mut self.rng).map(|(id, _)| **id);
-        if let Some(to) = leader.offered {
+        leader.offered_to = voters.choose(&mut self.rng).map(|(id, _)| **id);
+        if let Some(to) = leader.offered_to {
             self.wake(None);
             self.send(to, Rpc::LeadershipOffer);
         }
@@ -87,18 +87,19 @@ impl Group {
             return;
         };
         let commit = self.log.commit();
-        let is_young = leader.ticks < 2 * WITNESS_DELAY_TICKS; // `past_ends` is not filled yet.
-        let keeps_up = |peer: &Progress| {
-            peer.is_near(commit, PROMOTION_LAG) || (!is_young && peer.keeps_up(leader.past_ends[0]))
+        let is_new_leader = leader.ticks < 2 * WITNESS_DELAY_TICKS; // `recent_last_indexes` is not filled yet.
+        let is_caught_up = |peer: &Progress| {
+            peer.is_near(commit, PROMOTION_LAG)
+                || (!is_new_leader && peer.keeps_up(leader.recent_last_indexes[0]))
         };
-        let is_there = leader.peers.get(&from).is_some_and(keeps_up);
-        let is_entitled = self.is_preferred(from) || leader.offered == Some(from);
-        if !is_there || !is_entitled || leader.transferee.is_some() {
+        let has_caught_up = leader.peers.get(&from).is_some_and(is_caught_up);
+        let is_preferred_or_offered = self.is_preferred(from) || leader.offered_to == Some(from);
+        if !has_caught_up || !is_preferred_or_offered || leader.transferee.is_some() {
             return; // The sender repeats its request.
         }
         self.on_transfer(from);
         if let Role::Leader(leader) = &mut self.role {
-            (leader.preferred_transferee, leader.offered) = (Some(from), None);
+            (leader.preferred_transferee, leader.offered_to) = (Some(from), None);
         }
     }
 }

@@ -53,11 +53,11 @@ pub(in crate::raft) struct Quarantine {
     /// The latest term in which a leader has sent a message, and that leader.
     leader: Option<(Term, NodeId)>,
     /// The highest index in a barrier response. A proposal for the removal is refused if the membership has changed after it.
-    known: Index,
+    highest_barrier_index: Index,
     /// The rounds of membership requests so far.
     request_rounds: u32,
     /// The role and address of a replica that has just detected its rollback, until [`Group::take_rollback`] takes them.
-    rolled_back: Option<Member>,
+    rejoin_member: Option<Member>,
 }
 
 impl Group {
@@ -68,20 +68,20 @@ impl Group {
         self.become_follower(self.term(), None);
         let outgoing = reported.joint.iter().flat_map(|joint| &joint.outgoing);
         let mut members = reported.members.iter().chain(outgoing);
-        let place = members.find(|(id, _)| **id == self.node);
+        let member = members.find(|(id, _)| **id == self.node);
         let quarantine = Quarantine {
-            rolled_back: place.map(|(_, place)| place.clone()),
+            rejoin_member: member.map(|(_, member)| member.clone()),
             ..Quarantine::default()
         };
         let barrier = Barrier::new(self.rng.random(), None);
-        self.lifecycle.become_waiting(barrier, Some(quarantine));
+        self.lifecycle.await_membership(barrier, Some(quarantine));
         self.add_contacts(reported.configuration().all());
         self.learn_addresses(reported);
     }
 
     /// Returns the role and address with which the replica must rejoin, if it has just detected its rollback.
     pub(crate) fn take_rollback(&mut self) -> Option<Member> {
-        self.lifecycle.quarantine_mut()?.rolled_back.take()
+        self.lifecycle.quarantine_mut()?.rejoin_member.take()
     }
 
     /// Whether this replica is quarantined, and a peer with this applied index may have missed its latest rejoin.
@@ -97,7 +97,7 @@ impl Group {
         let (from, term) = (sender.node, sender.term);
         match rpc {
             _ if rpc.scope() == Scope::Leader
-                && quarantine.leader.is_none_or(|known| known.0 <= term) =>
+                && quarantine.leader.is_none_or(|latest| latest.0 <= term) =>
             {
                 quarantine.leader = Some((term, from));
                 self.election.leaderless_ticks = 0;
@@ -105,7 +105,7 @@ impl Group {
             Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report)
             | Rpc::HistoryResponse(report) => {
-                self.on_removed(
+                self.on_membership_report(
                     from,
                     term,
                     &report.membership,
@@ -118,41 +118,49 @@ impl Group {
     }
 
     /// Sends the next requests towards this replica's removal: first for the barrier, then the proposal and membership requests.
-    pub(in crate::raft) fn ask_for_removal(&mut self) {
-        let (Some(&Quarantine { leader, known, .. }), Some(&Barrier { nonce, .. })) =
-            (self.lifecycle.quarantine(), self.lifecycle.barrier())
+    pub(in crate::raft) fn request_own_removal(&mut self) {
+        let (
+            Some(&Quarantine {
+                leader,
+                highest_barrier_index,
+                ..
+            }),
+            Some(&Barrier { nonce, .. }),
+        ) = (self.lifecycle.quarantine(), self.lifecycle.barrier())
         else {
             return;
         };
-        let others = self.known_others();
-        let is_heard = self.election.leaderless_ticks <= 2 * self.limits.election_ticks;
-        let leader = leader.filter(|_| is_heard).map(|(_, leader)| leader);
+        let others = self.known_peers();
+        let has_recent_leader = self.election.leaderless_ticks <= 2 * self.limits.election_ticks;
+        let leader = leader
+            .filter(|_| has_recent_leader)
+            .map(|(_, leader)| leader);
         if self.awaits_barrier() {
-            self.ask_for_barrier(others);
+            self.request_barrier(others);
             return;
         }
-        let Some(to) = self.next_to_ask(leader, &others) else {
+        let Some(to) = self.next_recipient(leader, &others) else {
             return;
         };
         let quarantine = self.lifecycle.quarantine_mut().expect("looked at above");
         let request_rounds = quarantine.request_rounds;
         quarantine.request_rounds += 1;
-        let is_repeated = request_rounds.is_multiple_of(ROUNDS_PER_PROPOSAL);
-        if is_repeated
+        let repeats_proposal = request_rounds.is_multiple_of(ROUNDS_PER_PROPOSAL);
+        if repeats_proposal
             || !self
                 .lifecycle
                 .removal_notices()
-                .is_some_and(RemovalNotices::has_begun)
+                .is_some_and(RemovalNotices::has_reports)
         {
             let remove = vec![Change::Remove(self.node)];
             let change = ConfChange {
-                expected: Some(known),
+                expected: Some(highest_barrier_index),
                 ..ConfChange::new(Transition::Auto, remove)
             };
             self.forward_conf_change(to, nonce, change);
         }
         if (request_rounds + 1).is_multiple_of(ROUNDS_PER_PROPOSAL) {
-            self.ask_for_barrier(others.clone()); // The next proposal needs a newer index if the membership has changed.
+            self.request_barrier(others.clone()); // The next proposal needs a newer index if the membership has changed.
         }
         for other in others {
             self.send(other, Rpc::MembershipRequest);
@@ -163,6 +171,6 @@ impl Group {
 impl Quarantine {
     /// Records the committed index from a barrier response.
     pub(in crate::raft) fn on_barrier_index(&mut self, index: Index) {
-        self.known = self.known.max(index);
+        self.highest_barrier_index = self.highest_barrier_index.max(index);
     }
 }

@@ -94,12 +94,12 @@ impl Group {
     ///
     /// A leader advances its tick count. The skipped ticks do not count as silence of a peer that was present when they began.
     pub fn go_on_resting(&mut self, left: u32) {
-        let passed = self.quiescence.remaining_ticks.saturating_sub(left);
-        self.quiescence.remaining_ticks -= passed;
+        let skipped = self.quiescence.remaining_ticks.saturating_sub(left);
+        self.quiescence.remaining_ticks -= skipped;
         if let Role::Leader(leader) = &mut self.role {
-            leader.ticks += u64::from(passed);
+            leader.ticks += u64::from(skipped);
             for (_, peer) in &mut leader.peers {
-                peer.on_rested(passed);
+                peer.on_rested(skipped);
             }
         }
     }
@@ -120,13 +120,13 @@ impl Group {
             || self.lifecycle.membership_goal().is_some()
             || self.must_announce_format()
             || self.uncounted_in().is_some()
-            || self.history.is_busy()
+            || self.history.needs_ticks()
             || self.log.applying() < self.log.commit()
     }
 
     /// Wakes the replica, unless the input is a tick, completes earlier work, or is part of quiescing.
     pub(in crate::raft) fn wake_for(&mut self, input: &Input) {
-        let is_quiet = match input {
+        let stays_quiesced = match input {
             Input::Tick
             | Input::Time(_)
             | Input::Durable(_)
@@ -142,20 +142,22 @@ impl Group {
             }
             _ => false,
         };
-        if !is_quiet {
-            let leader = self.leader.filter(|&leader| !is_from(leader, input));
+        if !stays_quiesced {
+            let leader = self
+                .leader
+                .filter(|&leader| !needs_no_wake_up(leader, input));
             self.wake(leader);
         }
     }
 
-    /// Ends the quiescence. `unaware` is a leader that has not seen the cause, and is woken too.
-    pub(in crate::raft) fn wake(&mut self, unaware: Option<NodeId>) {
+    /// Ends the quiescence. `leader_to_wake` is a leader that has not seen the cause, and is woken too.
+    pub(in crate::raft) fn wake(&mut self, leader_to_wake: Option<NodeId>) {
         self.quiescence.idle_ticks = 0;
         if let Role::Leader(leader) = &mut self.role {
-            leader.reads.on_work();
+            leader.reads.on_activity();
         }
         if std::mem::take(&mut self.quiescence.remaining_ticks) > 0
-            && let Some(leader) = unaware.filter(|&leader| leader != self.node)
+            && let Some(leader) = leader_to_wake.filter(|&leader| leader != self.node)
         {
             self.send(leader, Rpc::WakeUp); // The leader responds to a member only with its next heartbeat.
         }
@@ -182,7 +184,7 @@ impl Group {
     /// Quiesced followers must then elect another leader, and a quiesced leader must stop counting on this node.
     pub fn last_call(&self) -> Vec<Envelope> {
         let mut others = self.configuration.all();
-        others.extend(self.unsent_wake_ups().map(|call| call.to)); // These peers may just have been removed.
+        others.extend(self.unsent_wake_ups().map(|envelope| envelope.to)); // These peers may just have been removed.
         others.remove(&self.node);
         others
             .into_iter()
@@ -206,9 +208,9 @@ impl Group {
         self.wake_peers(|group, id| !group.configuration.contains(id));
     }
 
-    pub(in crate::raft) fn wake_peers(&mut self, is_meant: impl Fn(&Self, NodeId) -> bool) {
+    pub(in crate::raft) fn wake_peers(&mut self, is_selected: impl Fn(&Self, NodeId) -> bool) {
         let peers = self.progress().map(|(id, _)| id);
-        let may_be_quiesced = |id: &NodeId| self.limits.rest_ticks > 0 && is_meant(self, *id);
+        let may_be_quiesced = |id: &NodeId| self.limits.rest_ticks > 0 && is_selected(self, *id);
         for peer in peers.filter(may_be_quiesced).collect::<Vec<_>>() {
             self.send(peer, Rpc::WakeUp);
         }
@@ -245,7 +247,7 @@ impl Group {
             return false;
         };
         let last = self.log.last();
-        let is_settled = self.limits.rest_ticks > 0
+        let has_no_pending_work = self.limits.rest_ticks > 0
             && self.limits.reads == ReadMode::Index
             && self.log.applied() == last
             && !self.needs_ticks()
@@ -253,13 +255,15 @@ impl Group {
             && self.configuration.votes(self.node)
             && self.has_all_incarnations()
             && !self.cannot_apply();
-        let has_nothing_to_do =
+        let keeps_leadership =
             leader.transferee.is_none() && leader.survivors.is_none() && !leader.is_leaving;
-        if !is_settled || !has_nothing_to_do {
+        if !has_no_pending_work || !keeps_leadership {
             return false;
         }
         let is_up_to_date = |id: NodeId, peer: &Progress| {
-            peer.has_all(last) && leader.reads.is_settled_with(id) && !peer.is_cut_off()
+            peer.is_caught_up(last)
+                && leader.reads.has_echo_after_activity(id)
+                && !peer.is_cut_off()
         };
         // An absent voter wakes the group with a pre-vote when it returns. It may only have missed a message, however, so the
         // leader first sends it heartbeats for an election timeout.
@@ -281,21 +285,21 @@ impl Group {
         // 1. The leader's node dies.
         // 2. `PeerDown` overtakes its last `Quiesce`.
         // 3. The follower quiesces, and gets no second `PeerDown`.
-        let is_doubted = self.leader != Some(from) || self.election.is_leader_down;
+        let is_leader_unconfirmed = self.leader != Some(from) || self.election.is_leader_down;
         // Newer entries have overtaken the message. One may have removed this replica, which no leader would wake again.
         let is_stale = commit < self.log.last();
         self.quiescence.remaining_ticks = 0;
         if !self.follow(from) {
             return;
         }
-        let end = self.trusted_end();
+        let end = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(end));
         if self.log.is_state_missing() && !self.log.is_halted() {
             self.request_snapshot(from);
         } else if commit > end {
             let last = self.log.commit();
             self.accept_up_to(from, last);
-        } else if is_doubted || is_stale {
+        } else if is_leader_unconfirmed || is_stale {
             self.send(from, Rpc::WakeUp);
         } else {
             self.quiescence.remaining_ticks =
@@ -306,7 +310,7 @@ impl Group {
 }
 
 /// Whether the input makes a `WakeUp` to the leader needless: it is another kind of message from that leader, or a `PeerDown`.
-fn is_from(leader: NodeId, input: &Input) -> bool {
+fn needs_no_wake_up(leader: NodeId, input: &Input) -> bool {
     match input {
         Input::Message(envelope) => envelope.from == leader && !envelope.message.is_wake_up_call(),
         Input::PeerDown(_) => true,
@@ -316,7 +320,7 @@ fn is_from(leader: NodeId, input: &Input) -> bool {
 
 impl Progress {
     /// Whether the peer has the log up to `last`, has responded recently, and needs no snapshot.
-    fn has_all(&self, last: Index) -> bool {
+    fn is_caught_up(&self, last: Index) -> bool {
         self.state == ProgressState::Replicate
             && self.matched == last
             && self.recent_active

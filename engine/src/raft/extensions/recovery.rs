@@ -43,10 +43,10 @@ use crate::types::{Index, NodeId, Term};
 pub const TERM_LEAP: u64 = 1 << 20;
 
 /// Election timeouts for which a recovery waits for a survivor's response.
-const SILENT_TIMEOUTS: u32 = 10;
+const SURVIVOR_TIMEOUTS: u32 = 10;
 
 /// Returns the number of quorum recoveries before a term.
-pub(in crate::raft) fn epoch(term: Term) -> u64 {
+pub(in crate::raft) fn recovery_count(term: Term) -> u64 {
     term.0 / TERM_LEAP
 }
 
@@ -70,7 +70,7 @@ pub enum RecoveryRefusal {
     #[error("node {0} is no member of the group, so it cannot be a survivor")]
     NotAMember(NodeId),
     #[error(
-        "the survivors are a quorum: they elect a leader by themselves, which can remove the others; if they cannot, leave out witnesses and \
+        "the survivors are a quorum: they others_can_elect a leader by themselves, which can remove the others; if they cannot, leave out witnesses and \
          nodes that wait for the group's state"
     )]
     HasQuorum,
@@ -126,9 +126,9 @@ impl Group {
         let halves = self.configuration.halves();
         let is_other = |id: NodeId| id != self.node && survivors.contains(&id);
         let may_lead = |&id: &NodeId| is_other(id) && self.configuration.may_lead(id);
-        let elect = joint_vote(halves, |id| Some(is_other(id))) == VoteResult::Won
+        let others_can_elect = joint_vote(halves, |id| Some(is_other(id))) == VoteResult::Won
             && survivors.iter().any(may_lead);
-        if elect || halves.into_iter().all(|half| half.is_subset(survivors)) {
+        if others_can_elect || halves.into_iter().all(|half| half.is_subset(survivors)) {
             return Err(RecoveryRefusal::HasQuorum);
         }
         let role = members.get(&self.node).map(|member| member.role);
@@ -166,8 +166,8 @@ impl Group {
         candidate.is_own_vote_queued = true; // A pre-vote needs no write.
         self.role = Role::PreCandidate(candidate);
         self.reset_election_timer();
-        self.ask_survivors();
-        self.count_survivor(self.node, true);
+        self.request_survivor_votes();
+        self.count_survivor_vote(self.node, true);
     }
 
     fn recovery_term(&self) -> Term {
@@ -183,7 +183,7 @@ impl Group {
     /// 2. A second recovery excludes that replica.
     /// 3. The replica returns, and other excluded members elect it.
     /// 4. The terms of both sides show one recovery. Neither side takes precedence, and both stop.
-    pub(in crate::raft) fn takes_recovery_pre_vote(
+    pub(in crate::raft) fn intercept_in_recovery_pre_vote(
         &mut self,
         from: NodeId,
         term: Term,
@@ -194,10 +194,10 @@ impl Group {
         }
         match *rpc {
             Rpc::PreVoteResponse { granted: true } if term == self.recovery_term() => {
-                self.count_survivor(from, true);
+                self.count_survivor_vote(from, true);
             }
             Rpc::PreVoteResponse { granted: false } => {
-                self.count_survivor(from, false);
+                self.count_survivor_vote(from, false);
                 if term > self.term() {
                     self.follow_term(term, None); // The next attempt starts from this term.
                 }
@@ -214,14 +214,14 @@ impl Group {
         self.role = Role::Candidate(Candidate::for_recovery(survivors));
         self.set_leader(None);
         self.reset_election_timer();
-        self.ask_survivors();
+        self.request_survivor_votes();
     }
 
     /// Sends the pre-vote or the vote request to all survivors.
     ///
     /// The request is flagged as a leadership transfer, so a survivor responds even if it has a leader. A granted vote resets the
     /// survivor's election timer, so the request is repeated to those that have already voted too.
-    fn ask_survivors(&mut self) {
+    fn request_survivor_votes(&mut self) {
         let request = self.vote_request(true);
         let (term, rpc) = match self.role {
             Role::PreCandidate(_) => (self.recovery_term(), Rpc::PreVote(request)),
@@ -237,8 +237,8 @@ impl Group {
     /// Repeats the requests for the survivors' votes, or ends the recovery after its timeout.
     pub(in crate::raft) fn tick_recovery(&mut self) {
         self.election.elapsed += 1;
-        if self.election.elapsed < SILENT_TIMEOUTS * self.limits.election_ticks {
-            return self.ask_survivors();
+        if self.election.elapsed < SURVIVOR_TIMEOUTS * self.limits.election_ticks {
+            return self.request_survivor_votes();
         }
         let nodes = self.missing_votes();
         tracing::error!(group = %self.id, ?nodes, "the recovery ends, because these survivors do not respond");
@@ -257,7 +257,7 @@ impl Group {
     /// Counts a survivor's vote. Any refusal ends the recovery.
     ///
     /// That includes a witness, which stores no data: it may have committed an entry that this replica would replace.
-    pub(in crate::raft) fn count_survivor(&mut self, from: NodeId, granted: bool) {
+    pub(in crate::raft) fn count_survivor_vote(&mut self, from: NodeId, granted: bool) {
         if !granted {
             tracing::error!(group = %self.id, node = %from, "the recovery ends, because a survivor refuses its vote: it has a more complete log, or waits for the group's state");
             return self.become_follower(self.term(), None);
@@ -282,7 +282,7 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
-        let timeout_ticks = u64::from(SILENT_TIMEOUTS * self.limits.election_ticks);
+        let timeout_ticks = u64::from(SURVIVOR_TIMEOUTS * self.limits.election_ticks);
         let since = leader.ticks.checked_sub(timeout_ticks);
         let is_silent = |peer: &Progress| since.is_some_and(|since| !peer.is_heard_since(since));
         let Some((node, _)) = self.progress().find(|(_, peer)| is_silent(peer)) else {
@@ -306,7 +306,7 @@ impl Group {
     /// 1. A refusal reveals the new term to members that were considered lost.
     /// 2. These members elect a leader in a higher term.
     /// 3. That leader deposes the survivors' leader.
-    pub(in crate::raft) fn leaves_out(&self, node: NodeId) -> bool {
+    pub(in crate::raft) fn own_recovery_excludes(&self, node: NodeId) -> bool {
         let survivors = self.survivors();
         survivors.is_some_and(|survivors| !survivors.contains(&node))
     }
@@ -319,7 +319,7 @@ impl Group {
             leader.survivors = Some(survivors);
         }
         // The history is announced only now, so that only survivors get it. An excluded member would mistake it for a conflict.
-        self.mark_term();
+        self.create_term_mark();
     }
 
     /// Whether this recovery's leader waits for a former leader's read lease to end. It neither commits nor transfers meanwhile.
@@ -330,8 +330,10 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
-        let is_early = leader.ticks <= u64::from(self.limits.election_ticks);
-        leader.survivors.is_some() && self.limits.reads != ReadMode::Index && is_early
+        let is_within_first_timeout = leader.ticks <= u64::from(self.limits.election_ticks);
+        leader.survivors.is_some()
+            && self.limits.reads != ReadMode::Index
+            && is_within_first_timeout
     }
 
     /// Returns the last index that the survivors may commit without a quorum, or `None` if they are a quorum already.
@@ -362,7 +364,7 @@ impl Group {
     }
 
     /// Appends the recovery's next configuration change once the previous one is applied, or completes the recovery.
-    pub(in crate::raft) fn shrink(&mut self) {
+    pub(in crate::raft) fn advance_recovery(&mut self) {
         let Role::Leader(leader) = &self.role else {
             return;
         };
@@ -376,7 +378,7 @@ impl Group {
         tracing::warn!(group = %self.id, membership = ?self.membership, "has recovered");
         if let Role::Leader(leader) = &mut self.role {
             leader.survivors = None;
-            leader.want_all(crate::raft::progress::Wanted::Append);
+            leader.schedule_for_all(crate::raft::progress::Wanted::Append);
         }
     }
 

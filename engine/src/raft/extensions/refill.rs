@@ -105,14 +105,15 @@ impl Group {
     pub(in crate::raft) fn would_remove_last_state(&self, last: Index) -> bool {
         let lacks_data =
             self.log.is_state_missing() || self.configuration.witnesses.contains(&self.node);
-        let is_alone = |next: &Configuration| {
+        let is_only_data_voter = |next: &Configuration| {
             let mut members = next.all().into_iter();
             members.all(|id| id == self.node || !next.may_lead(id))
         };
         lacks_data
-            && !is_alone(&self.configuration)
-            && (self.logged_configurations())
-                .any(|(index, next)| self.log.commit() < index && index <= last && is_alone(&next))
+            && !is_only_data_voter(&self.configuration)
+            && (self.logged_configurations()).any(|(index, next)| {
+                self.log.commit() < index && index <= last && is_only_data_voter(&next)
+            })
     }
 
     /// Whether this replica may campaign without a usable state, because no other member has won in time.
@@ -129,8 +130,11 @@ impl Group {
             return Vec::new(); // A skipped change would never be applied.
         }
         let changes = self.log.unapplied_conf_changes();
-        let waits = |index| self.applied_change < index && index <= self.log.commit();
-        changes.filter(|change| waits(change.0)).cloned().collect()
+        let is_waiting = |index| self.applied_change < index && index <= self.log.commit();
+        changes
+            .filter(|change| is_waiting(change.0))
+            .cloned()
+            .collect()
     }
 
     /// Transfers the leadership of a leader that cannot apply, as soon as a follower can take over.
@@ -149,17 +153,17 @@ impl Group {
             return;
         }
         // A halted follower ignores the transfer, and the leader cannot detect that. Followers with equal logs are tried in turn.
-        let turn = leader.ticks / u64::from(LAST_RESORT_TIMEOUTS * self.limits.election_ticks);
+        let rotation = leader.ticks / u64::from(LAST_RESORT_TIMEOUTS * self.limits.election_ticks);
         let since = (leader.ticks).saturating_sub(self.limits.election_ticks.into());
-        let best_transferee = self.best_transferee(turn, |peer| {
+        let best_transferee = self.best_transferee(rotation, |peer| {
             peer.is_heard_since(since) && peer.state_missing.is_none()
         });
-        let is_whole = self.log.applying() >= self.log.unreadable();
+        let has_readable_log = self.log.applying() >= self.log.unreadable();
         match best_transferee {
             Some((best_transferee, matched)) if matched >= self.log.unreadable() => {
                 self.on_transfer(best_transferee);
             }
-            _ if !is_whole => self.become_follower(self.hard_state.term, None),
+            _ if !has_readable_log => self.become_follower(self.hard_state.term, None),
             _ => {} // The replica keeps leading, and tries again later.
         }
     }

@@ -29,10 +29,10 @@
 //! A remaining voter may also know the commit index and be unable to win, because it has a shorter log or is a witness (a voter
 //! without data). A voter without a leader therefore responds to a member's `MembershipRequest` with a `CommitNotice`.
 
-use super::lineage::Account;
+use super::lineage::HistorySummary;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::recovery::epoch;
+use super::recovery::recovery_count;
 use crate::raft::membership::Membership;
 use crate::raft::quorum::{VoteResult, joint_vote};
 use crate::raft::rpc::{Report, Rpc};
@@ -59,17 +59,17 @@ pub(in crate::raft) struct RemovalNotices {
     /// The highest term in the notices of those peers.
     pub(in crate::raft) term: Term,
     /// Whether a notice was ignored because the replica must first read its log, to find the configuration changes in it.
-    needs_kinds: bool,
+    needs_log_scan: bool,
 }
 
 impl RemovalNotices {
     /// Whether the replica must read its log to find the configuration changes in it.
-    pub(in crate::raft) fn needs_kinds(&self) -> bool {
-        self.needs_kinds
+    pub(in crate::raft) fn needs_log_scan(&self) -> bool {
+        self.needs_log_scan
     }
 
     /// Whether any peer has reported a configuration without this replica.
-    pub(in crate::raft) fn has_begun(&self) -> bool {
+    pub(in crate::raft) fn has_reports(&self) -> bool {
         !self.reported.is_empty()
     }
 
@@ -97,23 +97,26 @@ impl Group {
         } else {
             MEMBERSHIP_REQUEST_TIMEOUTS * election
         };
-        let is_due = self.election.leaderless_ticks > 0
+        let is_period_over = self.election.leaderless_ticks > 0
             && self.election.leaderless_ticks.is_multiple_of(period);
-        if !(self.tick_incarnation_check() || is_due) || self.wants_to_join() || self.is_lost() {
+        if !(self.tick_incarnation_check() || is_period_over)
+            || self.wants_to_join()
+            || self.is_lost()
+        {
             return;
         }
-        for to in self.known_others() {
+        for to in self.known_peers() {
             self.send(to, Rpc::MembershipRequest);
         }
     }
 
     /// Returns all other nodes in the applied membership, in the newest reported one, and in the list given for a join.
-    pub(in crate::raft) fn known_others(&self) -> BTreeSet<NodeId> {
+    pub(in crate::raft) fn known_peers(&self) -> BTreeSet<NodeId> {
         let mut all = self.configuration.all();
         if let Some(removal_notices) = self.lifecycle.removal_notices() {
             all.extend(removal_notices.newest.configuration().all());
         }
-        all.extend(self.lifecycle.named());
+        all.extend(self.lifecycle.contacts());
         all.remove(&self.node);
         all
     }
@@ -141,7 +144,7 @@ impl Group {
         if self.is_joining() {
             return;
         }
-        self.send_when_durable(to, kind(self.report(self.account())));
+        self.send_when_durable(to, kind(self.report(self.history_summary())));
     }
 
     /// Passes the addresses in a peer's membership to the transport.
@@ -154,7 +157,7 @@ impl Group {
 
     /// Handles a peer's membership at its `applied` index. The report counts as a removal notice if it is current and lacks this
     /// replica.
-    pub(in crate::raft) fn on_removed(
+    pub(in crate::raft) fn on_membership_report(
         &mut self,
         from: NodeId,
         term: Term,
@@ -162,53 +165,55 @@ impl Group {
         applied: Index,
         coverage: Coverage,
     ) {
-        let is_known = self.leader == Some(from) || self.known_others().contains(&from);
-        if !is_known && !self.was_founded_before(membership) {
+        let is_known = self.leader == Some(from) || self.known_peers().contains(&from);
+        if !is_known && !self.shows_bootstrap_before_wipe(membership) {
             return; // An unknown sender could report a membership in which it alone is the quorum.
         }
         // A wiped replica has no data to lose, and its term may come from a quorum recovery that has failed.
         let is_wiped = self.log.last() == Index::ZERO
             && membership.has_other_incarnation(self.node, self.incarnation);
-        if epoch(term) < epoch(self.term()) && !is_wiped {
+        if recovery_count(term) < recovery_count(self.term()) && !is_wiped {
             return; // A quorum recovery has excluded the sender, and may have undone its changes.
         }
         if self.joins_as_witness() && self.awaits_barrier() {
             self.add_contacts(membership.configuration().all());
             self.learn_addresses(membership);
         }
-        let is_old = if self.is_non_member() || self.is_uncounted() {
+        let is_outdated = if self.is_non_member() || self.is_uncounted() {
             membership.index < self.membership.index
         } else {
             membership.index <= self.membership.index
         };
         let configuration = membership.configuration();
-        let is_group = !configuration.voters.is_empty() && membership.index <= applied;
+        let is_valid = !configuration.voters.is_empty() && membership.index <= applied;
         let is_other_incarnation = membership.has_other_incarnation(self.node, self.incarnation);
         let lacks_this_replica =
-            is_group && (is_other_incarnation || !configuration.contains(self.node));
+            is_valid && (is_other_incarnation || !configuration.contains(self.node));
         // The caller has asked to join, but the group still has an earlier incarnation of this node. The new replica has no data.
-        let is_return = is_other_incarnation && self.is_joining() && !self.is_uncounted();
-        let comes_back = self.wants_to_join() && !self.is_lost() && !is_return;
+        let replaces_old_incarnation =
+            is_other_incarnation && self.is_joining() && !self.is_uncounted();
+        let is_joining_again = self.wants_to_join() && !self.is_lost() && !replaces_old_incarnation;
         // The sender may not have applied this replica's addition yet.
-        let is_behind =
-            self.is_joining() && !is_return && Some(applied) < self.lifecycle.leader_commit();
-        if is_old
-            || is_behind
+        let sender_is_behind = self.is_joining()
+            && !replaces_old_incarnation
+            && Some(applied) < self.lifecycle.leader_commit();
+        if is_outdated
+            || sender_is_behind
             || !lacks_this_replica
-            || comes_back
+            || is_joining_again
             || self.may_predate_rejoin(applied)
         {
             return;
         }
         let is_readable = self.log.unreadable() <= self.log.applied();
-        let needs_kinds = is_readable && self.log.has_unknown_kinds();
-        self.lifecycle.removal_notices_mut().needs_kinds = needs_kinds;
+        let needs_log_scan = is_readable && self.log.has_unknown_kinds();
+        self.lifecycle.removal_notices_mut().needs_log_scan = needs_log_scan;
         let last_change = if is_readable {
             self.log.last_conf_change()
         } else {
             self.log.last() // Any unreadable entry may be a change.
         };
-        if needs_kinds || last_change > applied {
+        if needs_log_scan || last_change > applied {
             return; // The replica repeats its request later.
         }
         self.learn_addresses(membership);
@@ -231,12 +236,13 @@ impl Group {
     ///
     /// These members may lack some of its entries.
     pub(crate) fn is_excluded_by_recovery(&self) -> bool {
-        let differs =
-            |reported: &RemovalNotices| epoch(reported.term) != epoch(self.log.last_term());
+        let differs = |reported: &RemovalNotices| {
+            recovery_count(reported.term) != recovery_count(self.log.last_term())
+        };
         let removal_notices = self
             .lifecycle
             .removal_notices()
-            .filter(|reported| reported.has_begun());
+            .filter(|reported| reported.has_reports());
         !self.is_joining() && !self.is_lost() && removal_notices.is_some_and(differs)
     }
 
@@ -253,11 +259,11 @@ impl Group {
             // A quarantined replica still has its state.
             return self.is_lost()
                 && self.term() > Term::ZERO
-                && epoch(reported.term) != epoch(self.term());
+                && recovery_count(reported.term) != recovery_count(self.term());
         }
-        let is_unasked = self.is_lost() || self.uncounted_in().is_some();
-        epoch(reported.term) != epoch(self.log.last_term())
-            || (is_unasked && !reported.has_quorum_of(|it| it == Coverage::Proven))
+        let leaves_on_own_initiative = self.is_lost() || self.uncounted_in().is_some();
+        recovery_count(reported.term) != recovery_count(self.log.last_term())
+            || (leaves_on_own_initiative && !reported.has_quorum_of(|it| it == Coverage::Proven))
     }
 
     /// Requests the replica's deletion once a quorum has reported the removal. An uncounted incarnation only steps down here.
@@ -278,9 +284,13 @@ impl Group {
 }
 
 impl Group {
-    /// Sends the commit index to a refused candidate, if this replica has no vote and has applied a change after index `known`.
-    pub(in crate::raft) fn send_commit_notice(&mut self, to: NodeId, known: Index) {
-        if known < self.membership.index && !self.configuration.votes(self.node) {
+    /// Sends the commit index to a refused candidate, if this replica has no vote and has applied a change after index `candidate_configuration`.
+    pub(in crate::raft) fn send_commit_notice(
+        &mut self,
+        to: NodeId,
+        candidate_configuration: Index,
+    ) {
+        if candidate_configuration < self.membership.index && !self.configuration.votes(self.node) {
             self.send_report(to, Rpc::CommitNotice);
         }
     }
@@ -292,12 +302,12 @@ impl Group {
     }
 
     /// Adopts a voter's commit index, if this log has the same entry there and may hold an unapplied configuration change.
-    pub(in crate::raft) fn learn_commit(&mut self, from: NodeId, account: &Account) {
-        let (index, term) = account.commit;
+    pub(in crate::raft) fn adopt_peer_commit(&mut self, from: NodeId, summary: &HistorySummary) {
+        let (index, term) = summary.commit;
         let is_needed = self.log.commit() < index && self.log.may_hold_conf_change();
-        let is_open = !self.is_joining() && !self.is_recovery_candidate();
-        let is_trusted = self.configuration.votes(from) && !account.leads;
-        if !(is_needed && is_open && is_trusted && self.log.term(index) == Some(term)) {
+        let may_adopt = !self.is_joining() && !self.is_recovery_candidate();
+        let is_trusted = self.configuration.votes(from) && !summary.leads;
+        if !(is_needed && may_adopt && is_trusted && self.log.term(index) == Some(term)) {
             return;
         }
         if matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_)) {

@@ -18,7 +18,7 @@ use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
 /// One in this many entries is sent to both followers at once, to find the faster one.
-const RACE_ENTRIES: u64 = 32;
+const COMPARISON_INTERVAL_ENTRIES: u64 = 32;
 /// The maximum number of committed entries that the needed follower may lack. No follower is spare beyond that.
 const MAX_LAG_ENTRIES: u64 = 4;
 
@@ -29,13 +29,13 @@ impl Group {
             return None;
         };
         let (configuration, commit) = (&self.configuration, self.log.commit());
-        let is_steady = configuration.voters.len() == 3
+        let may_have_spare = configuration.voters.len() == 3
             && configuration.outgoing.is_empty()
             && configuration.witnesses.is_empty()
             && leader.transferee.is_none()
             && leader.pending_conf_change < commit
             && self.log.durable() >= commit;
-        if !is_steady {
+        if !may_have_spare {
             return None;
         }
         let mut voters = leader
@@ -45,17 +45,26 @@ impl Group {
         let (Some(one), Some(other), None) = (voters.next(), voters.next(), voters.next()) else {
             return None;
         };
-        let ((_, needed), (id, spare)) = match (one.1.has_client(), other.1.has_client()) {
-            (true, true) => return None,
-            (true, false) => (one, other),
-            (false, false) if self.log.last().0.is_multiple_of(RACE_ENTRIES) => return None,
-            (false, false) if leader.fastest? == *one.0 => (one, other),
-            (false, _) => (other, one),
-        };
-        let streams = |peer: &Progress| {
+        let ((_, needed), (id, spare)) =
+            match (one.1.has_waiting_client(), other.1.has_waiting_client()) {
+                (true, true) => return None,
+                (true, false) => (one, other),
+                (false, false)
+                    if self
+                        .log
+                        .last()
+                        .0
+                        .is_multiple_of(COMPARISON_INTERVAL_ENTRIES) =>
+                {
+                    return None;
+                }
+                (false, false) if leader.fastest_voter? == *one.0 => (one, other),
+                (false, _) => (other, one),
+            };
+        let is_replicating = |peer: &Progress| {
             peer.state == ProgressState::Replicate && !peer.is_paused() && !peer.is_cut_off()
         };
-        (streams(needed) && streams(spare) && needed.is_near(commit, MAX_LAG_ENTRIES))
+        (is_replicating(needed) && is_replicating(spare) && needed.is_near(commit, MAX_LAG_ENTRIES))
             .then_some(*id)
     }
 
@@ -64,7 +73,7 @@ impl Group {
         match (&self.role, message) {
             (Role::Leader(leader), Message::AppendEntries { .. }) => leader.spare == Some(to),
             (Role::Leader(leader), Message::Heartbeat { .. }) => {
-                leader.spare == Some(to) && leader.reads.is_open()
+                leader.spare == Some(to) && leader.reads.has_open_round()
             }
             (_, Message::AppendEntriesResponse(AppendResponse::Accepted { last })) => {
                 *last <= self.log.commit()

@@ -11,13 +11,13 @@ use crate::types::{Index, NodeId};
 
 /// The lifecycle state of one replica. Most replicas are members without a pending change, and allocate nothing here.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct Lifecycle(Option<Box<Transit>>);
+pub(in crate::raft) struct Lifecycle(Option<Box<PendingChange>>);
 
 /// The state of a replica that is entering or leaving its group.
 #[derive(Debug, Default)]
-struct Transit {
+struct PendingChange {
     /// Set while the replica is joining or quarantined.
-    waiting: Option<Waiting>,
+    awaiting: Option<AwaitingMembership>,
     /// The change of its own membership that this node requests.
     membership_goal: Option<MembershipGoal>,
     /// The notices of configurations that exclude the replica.
@@ -26,12 +26,12 @@ struct Transit {
     rejoins_as: Option<Member>,
     stop: Option<Stop>,
     /// The members that a call to join, or a leader, has named. The stored membership of a waiting replica can be outdated.
-    named: BTreeSet<NodeId>,
+    contacts: BTreeSet<NodeId>,
 }
 
 /// A joining or quarantined replica. It counts for no quorum until the group has named its barrier.
 #[derive(Debug)]
-struct Waiting {
+struct AwaitingMembership {
     barrier: Barrier,
     /// The highest index that a leader has reported to a joining replica, or `None` before the first message of a leader.
     leader_commit: Option<Index>,
@@ -57,22 +57,22 @@ impl Lifecycle {
     }
 
     /// Makes the replica a joining one, or with `quarantine` a quarantined one. A return that is under way continues.
-    pub(in crate::raft) fn become_waiting(
+    pub(in crate::raft) fn await_membership(
         &mut self,
         barrier: Barrier,
         quarantine: Option<Quarantine>,
     ) {
         assert!(self.stop().is_none(), "a stopped replica stays stopped");
-        let waiting = Waiting {
+        let awaiting = AwaitingMembership {
             barrier,
             leader_commit: None,
             quarantine,
         };
-        self.change(|transit| {
-            *transit = Transit {
-                waiting: Some(waiting),
-                rejoins_as: transit.rejoins_as.take(),
-                ..Transit::default()
+        self.change(|pending| {
+            *pending = PendingChange {
+                awaiting: Some(awaiting),
+                rejoins_as: pending.rejoins_as.take(),
+                ..PendingChange::default()
             };
         });
     }
@@ -83,30 +83,30 @@ impl Lifecycle {
             self.quarantine().is_none(),
             "a quarantined replica must leave"
         );
-        self.change(|transit| {
-            transit.waiting = None;
-            transit.named.clear();
+        self.change(|pending| {
+            pending.awaiting = None;
+            pending.contacts.clear();
         });
     }
 
     /// Records an index that a leader has reported to a joining replica.
     pub(in crate::raft) fn on_leader_commit(&mut self, index: Index) {
-        if let Some(waiting) = self.as_waiting_mut() {
-            waiting.leader_commit = Some(index).max(waiting.leader_commit);
+        if let Some(awaiting) = self.awaiting_mut() {
+            awaiting.leader_commit = Some(index).max(awaiting.leader_commit);
         }
     }
 
     pub(in crate::raft) fn set_membership_goal(&mut self, membership_goal: Option<MembershipGoal>) {
-        self.change(|transit| transit.membership_goal = membership_goal);
+        self.change(|pending| pending.membership_goal = membership_goal);
     }
 
     pub(in crate::raft) fn removal_notices_mut(&mut self) -> &mut RemovalNotices {
-        let transit = self.0.get_or_insert_default();
-        transit.removal_notices.get_or_insert_default()
+        let pending = self.0.get_or_insert_default();
+        pending.removal_notices.get_or_insert_default()
     }
 
     pub(in crate::raft) fn clear_removal_notices(&mut self) {
-        self.change(|transit| transit.removal_notices = None);
+        self.change(|pending| pending.removal_notices = None);
     }
 
     pub(in crate::raft) fn rejoins_as(&self) -> Option<&Member> {
@@ -114,7 +114,7 @@ impl Lifecycle {
     }
 
     pub(in crate::raft) fn set_rejoins_as(&mut self, member: Option<Member>) {
-        self.change(|transit| transit.rejoins_as = member);
+        self.change(|pending| pending.rejoins_as = member);
     }
 
     pub(super) fn stop(&self) -> Option<&Stop> {
@@ -122,35 +122,35 @@ impl Lifecycle {
     }
 
     pub(super) fn set_stop(&mut self, stop: Option<Stop>) {
-        self.change(|transit| transit.stop = stop);
+        self.change(|pending| pending.stop = stop);
     }
 
-    pub(in crate::raft) fn add_named(&mut self, members: impl IntoIterator<Item = NodeId>) {
-        self.change(|transit| transit.named.extend(members));
+    pub(in crate::raft) fn add_contacts(&mut self, members: impl IntoIterator<Item = NodeId>) {
+        self.change(|pending| pending.contacts.extend(members));
     }
 
     pub(in crate::raft) fn is_member(&self) -> bool {
-        self.as_waiting().is_none()
+        self.awaiting().is_none()
     }
 
     pub(in crate::raft) fn leader_commit(&self) -> Option<Index> {
-        self.as_waiting()?.leader_commit
+        self.awaiting()?.leader_commit
     }
 
     pub(in crate::raft) fn barrier(&self) -> Option<&Barrier> {
-        Some(&self.as_waiting()?.barrier)
+        Some(&self.awaiting()?.barrier)
     }
 
     pub(in crate::raft) fn barrier_mut(&mut self) -> Option<&mut Barrier> {
-        Some(&mut self.as_waiting_mut()?.barrier)
+        Some(&mut self.awaiting_mut()?.barrier)
     }
 
     pub(in crate::raft) fn quarantine(&self) -> Option<&Quarantine> {
-        self.as_waiting()?.quarantine.as_ref()
+        self.awaiting()?.quarantine.as_ref()
     }
 
     pub(in crate::raft) fn quarantine_mut(&mut self) -> Option<&mut Quarantine> {
-        self.as_waiting_mut()?.quarantine.as_mut()
+        self.awaiting_mut()?.quarantine.as_mut()
     }
 
     pub(in crate::raft) fn membership_goal(&self) -> Option<&MembershipGoal> {
@@ -165,20 +165,20 @@ impl Lifecycle {
         self.0.as_ref()?.removal_notices.as_ref()
     }
 
-    pub(in crate::raft) fn named(&self) -> impl Iterator<Item = &NodeId> {
-        self.0.iter().flat_map(|transit| &transit.named)
+    pub(in crate::raft) fn contacts(&self) -> impl Iterator<Item = &NodeId> {
+        self.0.iter().flat_map(|pending| &pending.contacts)
     }
 
-    fn as_waiting(&self) -> Option<&Waiting> {
-        self.0.as_ref()?.waiting.as_ref()
+    fn awaiting(&self) -> Option<&AwaitingMembership> {
+        self.0.as_ref()?.awaiting.as_ref()
     }
 
-    fn as_waiting_mut(&mut self) -> Option<&mut Waiting> {
-        self.0.as_mut()?.waiting.as_mut()
+    fn awaiting_mut(&mut self) -> Option<&mut AwaitingMembership> {
+        self.0.as_mut()?.awaiting.as_mut()
     }
 
     /// Applies a change, and frees the allocation if nothing is left in it.
-    fn change(&mut self, change: impl FnOnce(&mut Transit)) {
+    fn change(&mut self, change: impl FnOnce(&mut PendingChange)) {
         change(self.0.get_or_insert_default());
         if self.is_settled() && self.rejoins_as().is_none() {
             self.0 = None;

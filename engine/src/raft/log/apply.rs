@@ -15,7 +15,7 @@ impl RaftLog {
         self.snapshot = None;
         self.state_missing = true;
         self.is_halted = false;
-        self.at_apply.clear();
+        self.apply_batches.clear();
     }
 
     /// Stops applying entries until the process restarts with a newer version, or the state is replaced.
@@ -100,8 +100,12 @@ impl RaftLog {
         );
         self.applied = index;
         self.snapshot = None;
-        while self.at_apply.front().is_some_and(|part| part.0 <= index) {
-            self.at_apply.pop_front();
+        while self
+            .apply_batches
+            .front()
+            .is_some_and(|batch| batch.0 <= index)
+        {
+            self.apply_batches.pop_front();
         }
         while self.conf_changes.front().is_some_and(|c| c.0 <= index) {
             self.conf_changes.pop_front();
@@ -111,7 +115,7 @@ impl RaftLog {
 
     /// Whether [`RaftLog::take_committed`] has entries to return.
     pub fn has_committed(&self, max_bytes: usize) -> bool {
-        self.appliable(max_bytes).is_some()
+        self.apply_limits(max_bytes).is_some()
     }
 
     /// Returns the size of the entries at the apply stage. It is zero for a halted replica, which will not apply them.
@@ -119,18 +123,19 @@ impl RaftLog {
         if self.is_halted {
             return 0;
         }
-        self.at_apply.iter().map(|part| part.1).sum()
+        self.apply_batches.iter().map(|batch| batch.1).sum()
     }
 
     /// Returns the last index that may be applied now, and the bytes that the apply stage still accepts.
-    fn appliable(&self, max_bytes: usize) -> Option<(Index, usize)> {
+    fn apply_limits(&self, max_bytes: usize) -> Option<(Index, usize)> {
         let end = match self.apply_rule {
             ApplyRule::Durable => self.commit.min(self.durable),
             ApplyRule::WithWrite => self.commit,
         };
-        let busy = self.at_apply_bytes();
-        let is_open = busy < max_bytes && !self.is_halted && !self.has_pending_snapshot();
-        (is_open && self.applying < end).then(|| (end, max_bytes - busy))
+        let queued_bytes = self.at_apply_bytes();
+        let accepts_more =
+            queued_bytes < max_bytes && !self.is_halted && !self.has_pending_snapshot();
+        (accepts_more && self.applying < end).then(|| (end, max_bytes - queued_bytes))
     }
 
     /// Returns the next committed blocks that the [`ApplyRule`] permits, if the apply stage holds less than `max_bytes`.
@@ -139,7 +144,7 @@ impl RaftLog {
         max_bytes: usize,
         source: &mut dyn Source,
     ) -> Result<Vec<Block>, LogError> {
-        let Some((end, free_bytes)) = self.appliable(max_bytes) else {
+        let Some((end, free_bytes)) = self.apply_limits(max_bytes) else {
             return Ok(Vec::new());
         };
         let blocks = self.blocks(self.applying.next(), end, free_bytes, source)?;
@@ -148,7 +153,7 @@ impl RaftLog {
         };
         self.applying = last;
         let bytes = blocks.iter().map(|b| b.bytes().len()).sum();
-        self.at_apply.push_back((last, bytes));
+        self.apply_batches.push_back((last, bytes));
         Ok(blocks)
     }
 }

@@ -429,7 +429,7 @@ fn a_snapshot_takes_the_place_of_the_whole_log() {
     log.stage(Term(3), EntryKind::Noop, Bytes::new());
     log.on_applied_to(2);
     log.compact(Index(1));
-    log.at_apply.push_back((Index(2), 40));
+    log.apply_batches.push_back((Index(2), 40));
     log.restart_after(Index(12), Term(5));
     assert_eq!((log.first(), log.last()), (Index(13), Index(12)));
     assert_eq!(log.last_term(), Term(5));
@@ -454,7 +454,7 @@ fn a_snapshot_takes_the_place_of_the_whole_log() {
         (log.cache.first(), log.cache.bytes(), log.staged_bytes),
         (None, 0, 0)
     );
-    assert!(log.at_apply.is_empty());
+    assert!(log.apply_batches.is_empty());
 
     // A report for entries from before the snapshot is ignored.
     log.on_applied(Index(7));

@@ -27,7 +27,7 @@ pub(in crate::raft) struct Digests {
     /// Ids and roles.
     roles: u32,
     /// Ids, roles and addresses.
-    whole: u32,
+    with_addresses: u32,
 }
 
 impl PartialEq for Founders {
@@ -45,19 +45,23 @@ impl Hash for Founders {
 impl Founders {
     /// Adds the digests to an encoded membership.
     pub(super) fn write(self, encoded: Bytes) -> Bytes {
-        let Some(Digests { roles, whole }) = self.0 else {
+        let Some(Digests {
+            roles,
+            with_addresses,
+        }) = self.0
+        else {
             return encoded;
         };
-        Note::Founders.add_text(encoded, format!("{roles:x} {whole:x}"))
+        Note::Founders.add_text(encoded, format!("{roles:x} {with_addresses:x}"))
     }
 
     /// Reads what [`Self::write`] added.
     pub(super) fn read(encoded: &[u8]) -> Self {
         Self(Note::Founders.find_text(encoded).and_then(|text| {
-            let (roles, whole) = text.split_once(' ')?;
+            let (roles, with_addresses) = text.split_once(' ')?;
             Some(Digests {
                 roles: u32::from_str_radix(roles, 16).ok()?,
-                whole: u32::from_str_radix(whole, 16).ok()?,
+                with_addresses: u32::from_str_radix(with_addresses, 16).ok()?,
             })
         }))
     }
@@ -65,19 +69,23 @@ impl Founders {
 
 impl Digests {
     fn of(members: &BTreeMap<NodeId, Member>) -> Self {
-        let (mut roles, mut whole) = (BytesMut::new(), BytesMut::new());
+        let (mut roles, mut with_addresses) = (BytesMut::new(), BytesMut::new());
         for (&id, member) in members {
-            put_member(&mut roles, id, &record(member.role, String::new()));
-            put_member(&mut whole, id, member);
+            put_member(
+                &mut roles,
+                id,
+                &member_without_port(member.role, String::new()),
+            );
+            put_member(&mut with_addresses, id, member);
         }
         Self {
             roles: crc32fast::hash(&roles),
-            whole: crc32fast::hash(&whole),
+            with_addresses: crc32fast::hash(&with_addresses),
         }
     }
 }
 
-fn record(role: MemberRole, host: String) -> Member {
+fn member_without_port(role: MemberRole, host: String) -> Member {
     let address = PeerAddress { host, port: 0 };
     Member { role, address }
 }
@@ -94,7 +102,7 @@ impl Membership {
     }
 
     /// Whether `call` is known to differ from the founding call.
-    pub(in crate::raft) fn was_founded_without(&self, call: &Self) -> bool {
+    pub(in crate::raft) fn founders_differ_from(&self, call: &Self) -> bool {
         let founders = self.formats.founders.0;
         founders.is_some_and(|founders| founders != Digests::of(&call.members))
     }
@@ -109,18 +117,18 @@ impl Membership {
         if self.members == call.members {
             return true;
         }
-        let asked = Digests::of(&call.members);
+        let requested = Digests::of(&call.members);
         let pairs = call.members.iter();
-        let mut common = pairs.filter_map(|(id, named)| Some((named, self.members.get(id)?)));
+        let mut common = pairs.filter_map(|(id, in_call)| Some((in_call, self.members.get(id)?)));
         match self.formats.founders.0 {
-            Some(founders) if founders == asked => true,
+            Some(founders) if founders == requested => true,
             // A caller that has corrected an address repeats the corrected call.
             Some(founders) => {
-                founders.roles == asked.roles
-                    && common.all(|(named, present)| named.address == present.address)
+                founders.roles == requested.roles
+                    && common.all(|(in_call, present)| in_call.address == present.address)
             }
             // The present ids and roles with other addresses ask for a correction.
-            None if Digests::of(&self.members).roles == asked.roles => false,
+            None if Digests::of(&self.members).roles == requested.roles => false,
             None => common.count() >= call.members.len().min(2),
         }
     }

@@ -22,8 +22,8 @@ pub(crate) struct Overlap {
 }
 
 impl Overlap {
-    pub fn on_round_trip(&mut self, began: Moment, ended: Moment) {
-        self.slow_trips_left = if ended.0.saturating_sub(began.0) < FAST_ROUND_TRIP {
+    pub fn on_round_trip(&mut self, started_at: Moment, ended_at: Moment) {
+        self.slow_trips_left = if ended_at.0.saturating_sub(started_at.0) < FAST_ROUND_TRIP {
             SLOW_ROUND_TRIPS
         } else {
             self.slow_trips_left.saturating_sub(1)

@@ -4,7 +4,7 @@ use super::*;
 use crate::description::Description;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::effects::Input;
-use crate::raft::extensions::lineage::{Account, Lineage, Mark};
+use crate::raft::extensions::lineage::{HistorySummary, Lineage, Mark};
 use crate::raft::membership::{Member, MemberRole};
 use crate::raft::message::{Envelope, Message};
 use crate::raft::{Identity, Limits, RoleName};
@@ -20,12 +20,12 @@ fn id(node: u32) -> NodeId {
 
 /// The volume of one of three voters. Each node's incarnation is its id.
 #[derive(Clone)]
-struct Volume {
+struct Disk {
     stored: StoredGroup,
     membership: Membership,
 }
 
-impl Volume {
+impl Disk {
     /// A volume from before the group's first election.
     fn blank() -> Self {
         let voter = |node| {
@@ -46,21 +46,21 @@ impl Volume {
 
     /// A volume with the entries of term 1 up to `last`, all committed.
     fn committed(last: u64) -> Self {
-        let mut volume = Self::blank().with_entries(1, last, 1);
-        volume.stored.hard_state.commit = Index(last);
-        volume.membership.index = Index(2);
-        volume.membership.incarnations = (1..=3).map(|node| (id(node), node.into())).collect();
+        let mut disk = Self::blank().with_entries(1, last, 1);
+        disk.stored.hard_state.commit = Index(last);
+        disk.membership.index = Index(2);
+        disk.membership.incarnations = (1..=3).map(|node| (id(node), node.into())).collect();
         let founding = Mark {
             term: Term(1),
             first: Index(1),
             previous: Term::ZERO,
             random: 7,
         };
-        volume.membership = volume.membership.with_account(Account {
+        disk.membership = disk.membership.with_history_summary(HistorySummary {
             lineage: Lineage::default().continued(founding, Index::ZERO),
-            ..Account::default()
+            ..HistorySummary::default()
         });
-        volume
+        disk
     }
 
     /// Adds entries from a leader that drew no mark, so the lineage does not identify their term.
@@ -107,7 +107,7 @@ impl Volume {
 
 /// The running nodes. Their disks and their network have no latency.
 struct Cluster {
-    nodes: BTreeMap<NodeId, (Group, Volume)>,
+    nodes: BTreeMap<NodeId, (Group, Disk)>,
     limits: Limits,
     /// The number of history requests so far.
     questions: usize,
@@ -126,7 +126,7 @@ impl Cluster {
     }
 
     /// Node 3 elects node 1, and fails before it gets an entry. Node 2 then starts on the original volume.
-    fn after_rollback(pre_vote: bool, copy: &Volume, original: Volume) -> Self {
+    fn after_rollback(pre_vote: bool, copy: &Disk, original: Disk) -> Self {
         let mut cluster = Self::new(pre_vote);
         cluster.start(1, copy.clone());
         cluster.start(3, copy.clone());
@@ -137,25 +137,25 @@ impl Cluster {
         cluster
     }
 
-    fn start(&mut self, node: u32, volume: Volume) {
+    fn start(&mut self, node: u32, disk: Disk) {
         let own = Identity {
             incarnation: node.into(),
             ..Identity::new(id(node))
         };
-        let description = Description::member(volume.membership.clone(), id(node));
-        let (stored, limits) = (&volume.stored, self.limits);
+        let description = Description::member(disk.membership.clone(), id(node));
+        let (stored, limits) = (&disk.stored, self.limits);
         let (applied, seed) = (stored.hard_state.commit, node.into());
         let replica = Group::restore(own, stored, description, applied, limits, false, seed);
-        self.nodes.insert(id(node), (replica, volume));
+        self.nodes.insert(id(node), (replica, disk));
     }
 
-    fn stop(&mut self, node: u32) -> Volume {
-        let (replica, mut volume) = self.nodes.remove(&id(node)).expect("it runs");
-        volume.membership = replica.stored_membership();
+    fn stop(&mut self, node: u32) -> Disk {
+        let (replica, mut disk) = self.nodes.remove(&id(node)).expect("it runs");
+        disk.membership = replica.stored_membership();
         for (peer, _) in self.nodes.values_mut() {
             peer.step(Input::PeerDown(id(node)));
         }
-        volume
+        disk
     }
 
     fn replica(&mut self, node: u32) -> &mut Group {
@@ -179,9 +179,9 @@ impl Cluster {
         for round in 0..count {
             for node in [1, 3] {
                 let commit = self.replica(node).log.commit();
-                let mut volume = self.stop(node);
-                volume.stored.hard_state.commit = commit;
-                self.start(node, volume);
+                let mut disk = self.stop(node);
+                disk.stored.hard_state.commit = commit;
+                self.start(node, disk);
             }
             self.elect(1 + round % 2 * 2, |_| true);
             self.pass(15);
@@ -201,11 +201,11 @@ impl Cluster {
         let mut is_busy = true;
         while std::mem::take(&mut is_busy) {
             let mut sent = Vec::new();
-            for (replica, volume) in self.nodes.values_mut() {
-                let effects = replica.take_effects(&mut |first, _, _| Ok(volume.read(first)));
+            for (replica, disk) in self.nodes.values_mut() {
+                let effects = replica.take_effects(&mut |first, _, _| Ok(disk.read(first)));
                 is_busy |= !effects.is_empty();
                 if let Some((number, write)) = effects.write {
-                    volume.write(&write);
+                    disk.write(&write);
                     replica.step(Input::Durable(number));
                 }
                 sent.extend(effects.send.into_iter().chain(effects.send_when_durable));
@@ -230,15 +230,15 @@ impl Cluster {
 
 #[test]
 fn a_replica_that_lacks_committed_entries_is_not_elected_again() {
-    let unmarked = Volume::committed(10).with_entries(11, 30, 2);
+    let unmarked = Disk::committed(10).with_entries(11, 30, 2);
     for (case, copy) in [
-        ("a branch", Volume::committed(10)),
-        ("a second founding", Volume::blank()),
+        ("a branch", Disk::committed(10)),
+        ("a second founding", Disk::blank()),
         ("a branch that only an append shows", unmarked),
     ] {
         for pre_vote in [true, false] {
             let case = format!("{case}, pre_vote={pre_vote}");
-            let mut cluster = Cluster::after_rollback(pre_vote, &copy, Volume::committed(20));
+            let mut cluster = Cluster::after_rollback(pre_vote, &copy, Disk::committed(20));
             cluster.assert_no_election(&case);
             for _ in 0..LONG_TICKS {
                 assert!(cluster.replica(2).is_in_conflict(), "{case}");
@@ -250,12 +250,12 @@ fn a_replica_that_lacks_committed_entries_is_not_elected_again() {
 
 #[test]
 fn a_voter_that_has_forgotten_its_rival_does_not_elect_it_again() {
-    let (copy, original) = (Volume::committed(10), Volume::committed(20));
+    let (copy, original) = (Disk::committed(10), Disk::committed(20));
     let mut cluster = Cluster::after_rollback(true, &copy, original);
     let restart = |cluster: &mut Cluster| {
         for node in [1, 2] {
-            let volume = cluster.stop(node);
-            cluster.start(node, volume);
+            let disk = cluster.stop(node);
+            cluster.start(node, disk);
         }
     };
     restart(&mut cluster);
@@ -266,21 +266,21 @@ fn a_voter_that_has_forgotten_its_rival_does_not_elect_it_again() {
 
 #[test]
 fn a_later_entry_does_not_end_a_conflict_that_only_an_append_shows() {
-    let copy = Volume::committed(10).with_entries(11, 30, 2);
-    let mut cluster = Cluster::after_rollback(true, &copy, Volume::committed(20));
+    let copy = Disk::committed(10).with_entries(11, 30, 2);
+    let mut cluster = Cluster::after_rollback(true, &copy, Disk::committed(20));
     cluster.start(3, copy);
     cluster.elect(1, |it| {
         it.to != id(2) && !matches!(it.message, Message::AppendEntries { .. })
     });
     cluster.stop(3);
-    let volume = cluster.stop(1);
-    cluster.start(1, volume);
+    let disk = cluster.stop(1);
+    cluster.start(1, disk);
     cluster.assert_no_election("after another term");
 }
 
 #[test]
 fn both_sides_of_an_uncommitted_branch_stay_rivals_until_the_original_history_leads() {
-    let (copy, original) = (Volume::committed(10), Volume::committed(20));
+    let (copy, original) = (Disk::committed(10), Disk::committed(20));
     let mut cluster = Cluster::after_rollback(true, &copy, original.clone().in_term(2));
     for _ in 0..LONG_TICKS {
         assert_eq!(cluster.replica(1).rivals(), [id(2)]);
@@ -300,15 +300,12 @@ fn both_sides_of_an_uncommitted_branch_stay_rivals_until_the_original_history_le
 }
 
 #[test]
-fn an_ordinary_election_asks_for_no_account() {
-    let ahead = Volume::committed(10).with_entries(11, 12, 2);
+fn an_ordinary_election_requests_no_history() {
+    let ahead = Disk::committed(10).with_entries(11, 12, 2);
     for (case, voter) in [
         ("an equal log", ahead.clone()),
-        (
-            "a shorter log",
-            Volume::committed(10).with_entries(11, 11, 2),
-        ),
-        ("an absence during the last term", Volume::committed(10)),
+        ("a shorter log", Disk::committed(10).with_entries(11, 11, 2)),
+        ("an absence during the last term", Disk::committed(10)),
     ] {
         let mut cluster = Cluster::new(true);
         cluster.start(1, ahead.clone());
@@ -321,8 +318,8 @@ fn an_ordinary_election_asks_for_no_account() {
 #[test]
 fn a_voter_that_has_missed_the_entries_of_its_term_elects_their_holder() {
     let mut cluster = Cluster::new(true);
-    cluster.start(1, Volume::committed(10).with_entries(11, 12, 2));
-    cluster.start(2, Volume::committed(10).in_term(2));
+    cluster.start(1, Disk::committed(10).with_entries(11, 12, 2));
+    cluster.start(2, Disk::committed(10).in_term(2));
     cluster.elect(1, |_| true);
     assert_eq!(cluster.replica(2).log.commit(), Index(13));
 }
@@ -330,14 +327,14 @@ fn a_voter_that_has_missed_the_entries_of_its_term_elects_their_holder() {
 /// A restored copy of the initial member's volume defers only to a history that has recorded that member's incarnation.
 #[test]
 fn a_sole_founder_is_recorded_with_its_first_change() {
-    let (mut cluster, mut volume) = (Cluster::new(true), Volume::blank());
-    volume.membership.members.retain(|node, _| *node == id(1));
-    cluster.start(1, volume);
+    let (mut cluster, mut disk) = (Cluster::new(true), Disk::blank());
+    disk.membership.members.retain(|node, _| *node == id(1));
+    cluster.start(1, disk);
     cluster.elect(1, |_| true);
     let founder = cluster.replica(1);
     founder.step(Input::Applied(Index(1)));
     let mut change = ConfChange::new(Transition::Auto, vec![Change::Learner(id(2))]);
-    let address = Volume::blank().membership.members[&id(2)].address.clone();
+    let address = Disk::blank().membership.members[&id(2)].address.clone();
     change.addresses.insert(id(2), address);
     let change = Box::new(change);
     founder.step(Input::ProposeConfChange { request: 1, change });
@@ -353,10 +350,10 @@ fn a_sole_founder_is_recorded_with_its_first_change() {
 #[test]
 fn a_branch_keeps_the_marks_that_an_absent_member_needs() {
     let mut cluster = Cluster::new(true);
-    cluster.start(1, Volume::committed(5));
-    cluster.start(3, Volume::committed(5));
+    cluster.start(1, Disk::committed(5));
+    cluster.start(3, Disk::committed(5));
     cluster.change_leaders(100);
-    cluster.start(2, Volume::committed(6));
+    cluster.start(2, Disk::committed(6));
     cluster.pass(LONG_TICKS);
     assert_eq!(cluster.replica(2).rivals(), [id(1), id(3)]);
     assert_eq!(cluster.replica(2).log.last(), Index(6));
@@ -365,10 +362,10 @@ fn a_branch_keeps_the_marks_that_an_absent_member_needs() {
 #[test]
 fn a_long_absence_needs_no_export_and_its_marks_go_at_its_end() {
     let mut cluster = Cluster::new(true);
-    cluster.start(1, Volume::committed(5));
-    cluster.start(3, Volume::committed(5));
+    cluster.start(1, Disk::committed(5));
+    cluster.start(3, Disk::committed(5));
     cluster.change_leaders(100);
-    cluster.start(2, Volume::committed(5));
+    cluster.start(2, Disk::committed(5));
     cluster.replica(2).enable_exports();
     cluster.pass(LONG_TICKS);
     let last = cluster.replica(1).log.last();
@@ -385,14 +382,14 @@ fn a_replica_before_the_oldest_mark_follows_only_after_its_export() {
     {
         let mut cluster = Cluster::new(true);
         for node in (1..=3).filter(|node| *node != 2 || has_copy) {
-            cluster.start(node, Volume::committed(5));
+            cluster.start(node, Disk::committed(5));
         }
         cluster.change_leaders(leaders);
         if has_copy {
             cluster.stop(2);
             cluster.change_leaders(1);
         }
-        cluster.start(2, Volume::committed(5));
+        cluster.start(2, Disk::committed(5));
         cluster.replica(2).enable_exports();
         cluster.pass(LONG_TICKS);
         assert!(cluster.replica(2).needs_export(), "{case}");

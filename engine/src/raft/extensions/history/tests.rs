@@ -34,9 +34,9 @@ fn imported(recorded: u32, random: u32, leaders: u64) -> Membership {
     };
     let mut membership = Membership::new([(id(1), voter.clone()), (id(2), voter)].into());
     membership.incarnations = [(id(recorded), recorded.into())].into();
-    membership.with_account(Account {
+    membership.with_history_summary(HistorySummary {
         lineage: (2..2 + leaders).fold(Lineage::default(), add),
-        ..Account::default()
+        ..HistorySummary::default()
     })
 }
 

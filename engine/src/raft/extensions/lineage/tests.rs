@@ -1,7 +1,7 @@
 use super::*;
 
 /// Builds an account. Each mark is given as its term, its first index and its random number.
-fn account(marks: &[(u64, u64, u32)], commit: (u64, u64)) -> Account {
+fn summary(marks: &[(u64, u64, u32)], commit: (u64, u64)) -> HistorySummary {
     let add = |lineage: Lineage, &(term, first, random): &(u64, u64, u32)| {
         let mark = Mark {
             term: Term(term),
@@ -11,28 +11,36 @@ fn account(marks: &[(u64, u64, u32)], commit: (u64, u64)) -> Account {
         };
         lineage.continued(mark, Index(commit.0))
     };
-    Account {
+    HistorySummary {
         lineage: marks.iter().fold(Lineage::default(), add),
         commit: (Index(commit.0), Term(commit.1)),
-        ..Account::default()
+        ..HistorySummary::default()
     }
 }
 
 /// Builds one side of a comparison. An incarnation's tens digit is its node id, so 21 belongs to node 2.
-fn evidence<'a>(account: &'a Account, own: u32, recorded: &[u32]) -> Evidence<'a> {
-    let volume = |it: u32| (NodeId::new(it / 10).expect("not zero"), u64::from(it));
+fn evidence<'a>(
+    summary: &'a HistorySummary,
+    own: u32,
+    recorded_incarnations: &[u32],
+) -> Evidence<'a> {
+    let node_incarnation = |it: u32| (NodeId::new(it / 10).expect("not zero"), u64::from(it));
     Evidence {
-        account,
+        summary,
         quarantined_lineage: None,
-        recorded: recorded.iter().copied().map(volume).collect(),
-        volume: volume(own),
+        recorded_incarnations: recorded_incarnations
+            .iter()
+            .copied()
+            .map(node_incarnation)
+            .collect(),
+        node_incarnation: node_incarnation(own),
     }
 }
 
 #[test]
-fn marks_tell_histories_on_the_same_volumes_apart() {
+fn marks_tell_histories_on_the_same_disks_apart() {
     let (first, second) = ((1, 1, 7), (3, 10, 8));
-    let own = account(&[first, second], (20, 3));
+    let own = summary(&[first, second], (20, 3));
     for (marks, commit, want) in [
         (vec![first], (9, 1), Relation::Same),
         (vec![first, second, (4, 21, 9)], (30, 4), Relation::Same),
@@ -44,7 +52,7 @@ fn marks_tell_histories_on_the_same_volumes_apart() {
         (vec![first, (4, 25, 9)], (30, 4), Relation::Branch), // term 1 has more entries here
         (vec![(2, 1, 9)], (30, 2), Relation::Foreign),
     ] {
-        let other = account(&marks, commit);
+        let other = summary(&marks, commit);
         let (one, other) = (
             evidence(&own, 10, &[10, 20]),
             evidence(&other, 20, &[10, 20]),
@@ -57,14 +65,14 @@ fn marks_tell_histories_on_the_same_volumes_apart() {
 #[test]
 fn leaders_that_commit_nothing_do_not_hide_a_branch() {
     let marks: Vec<_> = (1..600).map(|term| (term, term, 7)).collect();
-    let own = account(&marks, (200, 200));
+    let own = summary(&marks, (200, 200));
     assert_eq!(own.last_term(), Term(599));
     assert_eq!(own.lineage.marks.len(), MAX_MARKS);
     // The branch begins in one of the last 128 committed terms, or of the 127 after them.
     for term in [73, 200, 201, 327] {
         let common = marks.iter().copied().filter(|mark| mark.0 < term);
         let branch: Vec<_> = common.chain([(term, term, 8)]).collect();
-        let rival = account(&branch, (term, term));
+        let rival = summary(&branch, (term, term));
         let found = evidence(&rival, 10, &[10, 20]).relation_to(&evidence(&own, 20, &[10, 20]));
         assert_eq!(found, Relation::Branch, "{term}");
     }
@@ -72,10 +80,10 @@ fn leaders_that_commit_nothing_do_not_hide_a_branch() {
 
 #[test]
 fn incarnations_protect_a_group_of_an_earlier_release() {
-    let (old, new) = (account(&[], (100, 1)), account(&[(1, 1, 7)], (5, 1)));
-    let uncommitted = account(&[(1, 1, 7)], (0, 0));
+    let (old, new) = (summary(&[], (100, 1)), summary(&[(1, 1, 7)], (5, 1)));
+    let uncommitted = summary(&[(1, 1, 7)], (0, 0));
     let own = evidence(&old, 30, &[10, 20, 30]);
-    for (other, volume, recorded, want) in [
+    for (other, node_incarnation, recorded_incarnations, want) in [
         (&old, 11, &[11, 21, 30][..], Relation::Same),
         (&old, 10, &[], Relation::Same),
         (&old, 11, &[11, 21, 31], Relation::Foreign),
@@ -84,16 +92,19 @@ fn incarnations_protect_a_group_of_an_earlier_release() {
         (&new, 40, &[], Relation::Foreign),
         (&uncommitted, 11, &[], Relation::Unproven),
     ] {
-        let found = own.relation_to(&evidence(other, volume, recorded));
-        assert_eq!(found, want, "{volume} with {recorded:?}");
+        let found = own.relation_to(&evidence(other, node_incarnation, recorded_incarnations));
+        assert_eq!(
+            found, want,
+            "{node_incarnation} with {recorded_incarnations:?}"
+        );
     }
 }
 
 #[test]
 fn a_long_lineage_keeps_its_founding_and_proves_only_its_latest_terms() {
     let marks: Vec<_> = (1..=40).map(|term| (term, term, 7)).collect();
-    let mut long = account(&marks, (40, 40));
-    assert_eq!(Account::decode(&long.encode()).as_ref(), Some(&long));
+    let mut long = summary(&marks, (40, 40));
+    assert_eq!(HistorySummary::decode(&long.encode()).as_ref(), Some(&long));
     assert_eq!(long.lineage.pruned(Index(39)), None);
     let unpruned = long.encode();
     long.lineage = long
@@ -105,18 +116,19 @@ fn a_long_lineage_keeps_its_founding_and_proves_only_its_latest_terms() {
         "release 0.4.0 reads 16 marks"
     );
     assert_eq!(long.lineage.founding, Some(7));
-    assert!(!long.has_outgrown(&account(&marks[..25], (25, 25))));
-    assert!(long.has_outgrown(&account(&marks[..24], (24, 24))));
-    assert!(long.covers(&account(&marks[..25], (25, 25))));
-    assert!(!long.covers(&account(&marks[..24], (24, 24))));
-    assert!(!long.covers(&account(&marks, (41, 40))));
+    assert!(!long.has_dropped_marks_to_check(&summary(&marks[..25], (25, 25))));
+    assert!(long.has_dropped_marks_to_check(&summary(&marks[..24], (24, 24))));
+    assert!(long.covers(&summary(&marks[..25], (25, 25))));
+    assert!(!long.covers(&summary(&marks[..24], (24, 24))));
+    assert!(!long.covers(&summary(&marks, (41, 40))));
 }
 
 #[test]
 fn a_node_that_has_left_is_no_rival_for_lack_of_common_members() {
-    let (own, none) = (account(&[(1, 1, 7)], (2, 1)), Account::default());
-    for recorded in [&[][..], &[20, 30]] {
-        let found = evidence(&own, 20, recorded).relation_to(&evidence(&none, 10, &[10]));
-        assert_eq!(found, Relation::Same, "{recorded:?}");
+    let (own, none) = (summary(&[(1, 1, 7)], (2, 1)), HistorySummary::default());
+    for recorded_incarnations in [&[][..], &[20, 30]] {
+        let found =
+            evidence(&own, 20, recorded_incarnations).relation_to(&evidence(&none, 10, &[10]));
+        assert_eq!(found, Relation::Same, "{recorded_incarnations:?}");
     }
 }

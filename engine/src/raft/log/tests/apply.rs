@@ -96,7 +96,7 @@ fn the_apply_stage_has_so_many_bytes_at_a_time() {
         "one is there still"
     );
     log.on_applied(Index(4));
-    assert!(log.at_apply.is_empty());
+    assert!(log.apply_batches.is_empty());
     assert_eq!(committed(&mut log, 2 * one), [(5, 5, 1), (6, 6, 1)]);
 }
 
