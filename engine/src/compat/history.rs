@@ -1,12 +1,12 @@
 //! The released form of a replica's history: a [note](super::notes) in a [`Membership`].
 //!
-//! The history is an [`HistorySummary`]: the replica's commit index and its lineage, which has a random mark for each recent term.
+//! A [`HistorySummary`] has the replica's commit index and its lineage: a random number (a **mark**) for each recent term.
 //! [`crate::raft::extensions::lineage`] explains how replicas compare them.
 //!
 //! Both the `Removed` message and the description in the log were released with a membership and no spare field. A history
 //! therefore travels inside that membership, and is taken out on arrival. A membership in use has none.
 //!
-//! The note's text is hexadecimal numbers, separated by spaces: six for the head, then four for each mark.
+//! The note's text is hexadecimal numbers, separated by spaces: six for the summary's single values, then four for each mark.
 
 use std::hash::{Hash, Hasher};
 
@@ -17,7 +17,7 @@ use crate::raft::extensions::lineage::{HistorySummary, Lineage, MAX_MARKS, Mark,
 use crate::raft::membership::Membership;
 use crate::types::{Index, Term};
 
-/// An account that is attached to a membership for storage or transmission. Comparisons of memberships ignore it.
+/// A summary that is attached to a membership for storage or transmission. Comparisons of memberships ignore it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AttachedSummary(Option<Box<HistorySummary>>);
 
@@ -34,7 +34,7 @@ impl Hash for AttachedSummary {
 }
 
 impl AttachedSummary {
-    /// Adds the account to an encoded membership.
+    /// Adds the summary to an encoded membership.
     pub(crate) fn write(&self, encoded: Bytes) -> Bytes {
         match &self.0 {
             Some(summary) => Note::History.add_text(encoded, summary.encode()),
@@ -53,6 +53,7 @@ impl AttachedSummary {
 }
 
 impl Membership {
+    /// Attaches a summary. It is kept in `formats`, because the released `Membership` cannot gain a private field.
     pub(crate) fn with_history_summary(mut self, summary: HistorySummary) -> Self {
         self.formats.history_summary = AttachedSummary(Some(Box::new(summary)));
         self
@@ -78,7 +79,9 @@ impl Membership {
 }
 
 impl HistorySummary {
+    /// Returns the text of the note.
     pub(crate) fn encode(&self) -> String {
+        // `founding` identifies the log's first entry. `u64::MAX` stands for `None`.
         let head = [
             self.lineage.founding.map_or(u64::MAX, u64::from),
             self.commit.0.0,
@@ -103,6 +106,7 @@ impl HistorySummary {
         words.join(" ")
     }
 
+    /// Reads what [`Self::encode`] wrote.
     pub(crate) fn decode(text: &str) -> Option<Self> {
         let words = text.split(' ');
         let mut numbers = words.map(|word| u64::from_str_radix(word, 16).ok());

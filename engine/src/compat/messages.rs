@@ -1,7 +1,7 @@
 //! Converts between the core's [`Rpc`] and the released [`Message`].
 //!
 //! `Message` was released as an exhaustive enum, and a peer closes a connection on an unknown kind. Later messages therefore
-//! use released forms that an earlier release ignores or refuses:
+//! reuse released variants, in ways that an earlier release ignores or refuses:
 //!
 //! | `Rpc` | Released form | Effect on an earlier release |
 //! |---|---|---|
@@ -28,9 +28,11 @@ use crate::types::{Index, Term};
 /// The nonces by which a replica recognises the responses to its own requests.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Nonces {
-    /// The nonce of history requests. It is `None` if either node has no incarnation, because such nodes compare no histories.
+    /// The nonce of history requests, with which replicas check that their logs have the same origin. It is `None` if either node
+    /// has no incarnation (data directory id), because such nodes compare no histories.
     pub history: Option<u64>,
-    /// The nonce of barrier requests. It is `None` unless the replica is joining or quarantined.
+    /// The nonce of barrier requests, which ask for a committed index. It is `None` unless the replica is joining or quarantined
+    /// (it may have lost votes or entries).
     pub barrier: Option<u64>,
 }
 
@@ -203,6 +205,7 @@ pub(crate) fn encode(rpc: Rpc, term: Term, queued: Option<&Effects>) -> (Message
     (message, term)
 }
 
+/// Encodes a `HistoryRequest` as a vote request that no replica grants.
 fn history_request(nonce: u64) -> Message {
     Message::RequestVote(VoteRequest {
         last_index: Index(nonce),
@@ -213,6 +216,7 @@ fn history_request(nonce: u64) -> Message {
     })
 }
 
+/// Decodes `Removed`. It is a history response if a summary is attached to its membership, and otherwise a removal notice.
 fn decode_report(mut membership: Arc<Membership>, applied: Index) -> Rpc {
     if membership.history_summary().is_none() {
         return Rpc::RemovalNotice(Report {
@@ -231,7 +235,8 @@ fn decode_report(mut membership: Arc<Membership>, applied: Index) -> Rpc {
     })
 }
 
-/// Encodes a report as `Removed`. Any node can request reports repeatedly, so consecutive equal ones share their membership.
+/// Encodes a report as `Removed`. Any node can request reports repeatedly. To save memory, a report therefore shares the membership
+/// of the last queued message if the two are equal.
 fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
     let Report {
         membership,

@@ -1,15 +1,16 @@
 //! Optional facts in an encoded membership, which earlier releases skip.
 //!
-//! Every release rejects trailing bytes, but lets a member record replace an earlier one with the same id. A note is such a
-//! replaced record: it has the id of the first member, and its host begins with its kind. Notes therefore need no new format
-//! version, and permit a rollback. An earlier release drops them when it writes the membership again.
+//! Every release rejects trailing bytes, but lets a member record replace an earlier one with the same id. A **note** is an extra
+//! record at the front, with the id of the first member. That member's real record therefore replaces it. The note's host name
+//! holds a prefix for its kind, followed by its content. Notes therefore need no new format version, and permit a rollback. An
+//! earlier release drops them when it writes the membership again.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::raft::membership::{Member, MemberRole, put_member, take_member};
 use crate::traits::PeerAddress;
 
-/// The version and the index, which precede the number of member records.
+/// The size of the version and the index, which precede the number of member records.
 const HEAD_BYTES: usize = 9;
 
 /// The kind of a note.
@@ -43,6 +44,7 @@ impl Note {
         let count = records.try_get_u16_le().ok()?;
         let mut records = (0..count).map_while(|_| take_member(&mut records).ok());
         let (first, mut content) = records.next()?;
+        // A record is a note only if another record with the same id follows it.
         for (_, next) in records.take_while(|(id, _)| *id == first) {
             if content.address.host.starts_with(self.prefix()) {
                 content.address.host.drain(..self.prefix().len());
@@ -65,10 +67,12 @@ impl Note {
         self.add(&encoded, content).unwrap_or(encoded)
     }
 
+    /// [`Self::find`] for a note that is only text.
     pub(crate) fn find_text(self, encoded: &[u8]) -> Option<String> {
         self.find(encoded).map(|content| content.address.host)
     }
 
+    /// Returns the start of the host name that identifies this kind of note.
     fn prefix(self) -> &'static str {
         match self {
             Self::Founders => "founders ",

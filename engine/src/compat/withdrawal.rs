@@ -1,25 +1,25 @@
-//! The reasons for which a replica with an undamaged state serves nothing.
+//! The reasons for which a replica stops serving although its state is undamaged. Such a stop is a **withdrawal**.
 //!
 //! [`GroupError`] was released without a variant for them, so each travels as a fixed text in [`GroupError::Damaged`].
 
 use crate::state_machine::GroupError;
 
-/// The reason that needs an operator most comes first.
+/// The reason for a withdrawal. The variants are ordered by how urgently they need an operator, the most urgent first.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Withdrawal {
-    /// The replica has met another history of its group.
+    /// The replica has found a peer whose log has diverged, because the group was bootstrapped twice or restored from old disks.
     Conflict,
-    /// It waits for its export.
+    /// The group continues without the replica, which is kept until its data has been exported to a file.
     Kept,
-    /// Its disk went back in time.
+    /// The replica's data directory was replaced by an earlier copy.
     RolledBack,
-    /// Its group has recorded another incarnation of its node.
+    /// The group has recorded another incarnation (data directory id) of this node, and does not count this replica as a member.
     Uncounted,
 }
 
 impl Withdrawal {
-    /// The reason that this error stands for.
+    /// Returns the withdrawal that this error encodes, if any.
     pub fn of(error: &GroupError) -> Option<Self> {
         match error {
             GroupError::Damaged(text) => Self::named_in(text),
@@ -27,7 +27,7 @@ impl Withdrawal {
         }
     }
 
-    /// The same for an error that another node has reported as text.
+    /// Like [`Self::of`], for an error that another node has reported as text.
     pub fn named_in(text: &str) -> Option<Self> {
         let all = [
             Self::Conflict,
@@ -38,12 +38,12 @@ impl Withdrawal {
         all.into_iter().find(|it| text.ends_with(it.cause()))
     }
 
-    /// The error of such a replica.
+    /// Returns the error that encodes this withdrawal.
     pub fn error(self) -> GroupError {
         GroupError::Damaged(self.cause().to_owned())
     }
 
-    /// What has happened. Nodes of different releases compare these texts, so they never change.
+    /// Returns a description of the cause. Nodes of different releases compare these texts, so they never change.
     pub fn cause(self) -> &'static str {
         match self {
             Self::Conflict => {
@@ -63,7 +63,7 @@ impl Withdrawal {
         }
     }
 
-    /// What an operator can do.
+    /// Returns advice for the operator.
     pub fn remedy(self) -> &'static str {
         match self {
             Self::Conflict => {
@@ -89,7 +89,7 @@ impl Withdrawal {
     }
 }
 
-/// The words before the text of a [`GroupError::Damaged`]. An operator must not take a good copy for a damaged one.
+/// Returns the prefix for displaying a [`GroupError::Damaged`]. It is empty for a withdrawal, whose data is not damaged.
 pub(crate) fn prefix(text: &str) -> &'static str {
     Withdrawal::named_in(text).map_or("its state is damaged: ", |_| "")
 }

@@ -22,6 +22,7 @@ use crate::types::{Index, NodeId, Term};
 /// The state of an election or a pre-vote.
 #[derive(Debug, Default)]
 pub struct Candidate {
+    /// Whether each voter that has responded has granted its vote.
     pub(super) votes: BTreeMap<NodeId, bool>,
     /// Whether the candidate's own vote is attached to a write. Like any vote, it counts when it is durable. In a pre-vote, it
     /// counts when all earlier writes are durable.
@@ -69,8 +70,8 @@ impl Group {
     pub(super) fn may_campaign(&self) -> bool {
         self.may_lead()
             && !matches!(self.role, Role::Leader(_))
-            && !self.is_uncounted()
-            && !self.defers_to_rivals()
+            && !self.is_uncounted() // the group has recorded another data directory of this node
+            && !self.defers_to_rivals() // a diverged copy of the group takes precedence
             && !self.has_stuck_disk()
             && !self.log.has_waiting_conf_change(self.applied_change)
             && self.hard_state.term < Term(u64::MAX)
@@ -117,6 +118,7 @@ impl Group {
         self.request_votes(transfer);
     }
 
+    /// Returns the body of a vote request. `transfer` says that the leader has asked for this election.
     pub(super) fn vote_request(&self, transfer: bool) -> VoteRequest {
         VoteRequest {
             last_index: self.log.last(),
@@ -153,11 +155,12 @@ impl Group {
         if !granted {
             self.on_vote_refused(from, request);
         }
+        // With at most three voters and a failed leader, the sender is the only other candidate.
         if self.election.is_leader_down
             && self.configuration.voters.len() <= 3
             && !self.is_log_up_to_date(request)
         {
-            self.campaign(); // the only other candidate lacks entries
+            self.campaign(); // the sender lacks entries, so it cannot win
         }
     }
 
@@ -184,7 +187,8 @@ impl Group {
         if !granted {
             self.on_vote_refused(from, request);
         }
-        // A candidate without pre-vote that cannot win would otherwise interrupt most of this replica's slower campaigns.
+        // A candidate cannot win if it needs this replica's vote and lacks entries. If it uses no pre-vote, its new terms would
+        // interrupt most of this replica's campaigns. This replica therefore campaigns at once.
         let candidate_cannot_win =
             self.configuration.is_in_every_quorum(self.node) && !self.is_log_up_to_date(request);
         if candidate_cannot_win
@@ -206,7 +210,7 @@ impl Group {
 
     /// Whether a candidate's log is at least as up to date as this replica's: by last term, then by length (Raft §5.4.1).
     ///
-    /// A joining replica compares with its barrier instead, which is a committed entry that the group has named to it. The
+    /// A joining replica compares with its barrier instead, which is a committed entry that the group has reported to it. The
     /// barrier's term matters too, because a quorum recovery may have reused its index.
     fn is_log_up_to_date(&self, request: VoteRequest) -> bool {
         let own = (self.log.last_term(), self.log.last());

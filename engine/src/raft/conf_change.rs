@@ -11,8 +11,8 @@
 //!    single-server changes (Ongaro, raft-dev mailing list, 2015).
 //!
 //! A voter that is removed or demoted needs further rules, which `docs/internals/raft.md#configuration-changes` explains.
-//! Their code is in `Group::send_commit_notice`, `Group::accepts_candidate_configuration`, `Group::pending_change_commit_limit` (scenario `commit_behind_removal`) and
-//! `Leader::is_leaving` (scenario `removed_leader_votes`).
+//! Their code is in `Group::send_commit_notice`, `Group::accepts_candidate_configuration`, `Group::pending_change_commit_limit`
+//! (scenario `commit_behind_removal`) and `Leader::is_leaving` (scenario `removed_leader_votes`).
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -251,6 +251,7 @@ impl Membership {
         };
         next.index = index;
         self.carry_incarnations(change, &mut next);
+        // The group's command format depends on the members that apply commands, which are all but the witnesses.
         let outgoing = next.joint.iter().flat_map(|joint| &joint.outgoing);
         let has_data = |member: &Member| member.role != MemberRole::Witness;
         let data_members = next.members.iter().chain(outgoing);
@@ -328,6 +329,7 @@ impl Membership {
         })
     }
 
+    /// Applies the changes to `members` in order, and checks the result.
     fn apply_changes(&mut self, change: &ConfChange) -> Result<(), ChangeError> {
         for &step in &change.changes {
             let role = match step {

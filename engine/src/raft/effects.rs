@@ -108,7 +108,8 @@ pub enum Input {
     Applied(Index),
     /// The log may discard the entries up to this index. The core limits it to the applied index.
     Compact(Index),
-    /// Sets the desired membership: the replica keeps asking to join or leave until it succeeds. `None` stops the requests.
+    /// Sets the desired membership (a [`Wish`]): the replica keeps asking to join or leave until it succeeds. `None` stops the
+    /// requests.
     Wish(Option<Wish>),
     /// Starts the replica from another group's snapshot. It must be the first input of a new group.
     Import(Snapshot),

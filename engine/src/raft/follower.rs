@@ -26,12 +26,13 @@ impl Group {
             return;
         }
         if self.is_joining() {
+            // A joining replica has no log yet, and starts from a snapshot.
             self.lifecycle.on_leader_commit(commit);
             self.request_snapshot(from);
             return;
         }
         if self.log.is_contradicted((prev_index, prev_term), blocks) {
-            self.on_contradiction(from);
+            self.on_contradiction(from); // the sender's log belongs to a diverged copy of the group
             return;
         }
         if prev_index < self.log.commit() {
@@ -43,11 +44,12 @@ impl Group {
             self.reject_append(from, prev_index, prev_term);
             return;
         }
-        // Only a full log refuses entries. A busy log accepts them, because the leader would only send its window again.
+        // `Room` is the free space of the node's log. Only a full log refuses entries. An overloaded one accepts them, because the
+        // leader would only send them again.
         let has_space = self.driver.log_space != Room::Full || is_without_data(blocks);
         let blocks = if has_space { blocks } else { &[] };
         match self.log.accept(blocks) {
-            Ok(None) => {}
+            Ok(None) => {} // no entry was truncated
             Ok(Some(first_truncated)) => self.on_truncate(first_truncated),
             Err(conflict) => {
                 tracing::error!(group = %self.id, %from, ?conflict, "append ignored");
@@ -122,7 +124,7 @@ impl Group {
         if !self.follow(from) {
             return;
         }
-        self.lifecycle.on_leader_commit(Index::ZERO);
+        self.lifecycle.on_leader_commit(Index::ZERO); // a joining replica records that a leader knows it
         let end = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(end));
         if commit > end && !self.is_own_incarnation_recorded() {
@@ -183,7 +185,7 @@ impl Group {
 /// Whether the blocks have entries, but no client commands. A full disk still accepts such entries. Otherwise:
 ///
 /// 1. Two of three disks are full, and the leader fails.
-/// 2. Its successor cannot commit the first entry of its term.
+/// 2. The next leader cannot commit the first entry of its term.
 /// 3. The group cannot serve reads, although they need no disk space.
 fn is_without_data(blocks: &[Block]) -> bool {
     let mut entries = blocks.iter().flat_map(Block::entries);

@@ -7,6 +7,8 @@ impl Group {
     /// Returns the first invariant that does not hold.
     #[doc(hidden)]
     pub fn check_invariants(&self) -> Result<(), &'static str> {
+        // `is_lost` means quarantined: the replica may have lost its term. An uncounted replica is one whose group has recorded
+        // another data directory of its node.
         let (log, term) = (&self.log, self.hard_state.term);
         let leads = matches!(self.role, Role::Leader(_));
         let has_campaigned = leads || matches!(self.role, Role::Candidate(_));

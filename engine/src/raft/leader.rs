@@ -32,12 +32,14 @@ pub(super) const WITNESS_DELAY_TICKS: u64 = 2;
 pub struct Leader {
     /// The replication progress of every other member, including learners and witnesses.
     pub(super) peers: LiteMap<NodeId, Progress>,
+    /// The heartbeat rounds, and the reads that wait for them.
     pub(super) reads: ReadRounds,
     /// Ticks since the election.
     pub(super) ticks: u64,
     /// The incarnations (data directory ids) that peers have presented, and that the membership has not recorded yet.
     pub(super) unrecorded_incarnations: LiteMap<NodeId, u64>,
-    /// The log's last index at the two latest multiples of [`WITNESS_DELAY_TICKS`] ticks, the older one first.
+    /// The log's last index at the two latest multiples of [`WITNESS_DELAY_TICKS`] ticks, the older one first. A peer that has the
+    /// older index counts as up to date.
     pub(super) recent_last_indexes: [Index; 2],
     /// The catch-up rounds of the nodes that have asked to become voters (thesis §4.2.1).
     pub(super) join_rounds: BTreeMap<NodeId, JoinRound>,
@@ -67,8 +69,10 @@ pub struct Leader {
     pub(super) timeout_now_sent: bool,
     /// The voter that was the first to acknowledge the last entry or read round.
     pub(super) fastest_voter: Option<NodeId>,
-    /// The follower that the current quorum does not need. See [`super::extensions::spare_follower`].
+    /// The follower that the current quorum does not need, and whose messages may therefore be delayed. See
+    /// [`super::extensions::spare_follower`].
     pub(super) spare: Option<NodeId>,
+    /// Ticks since heartbeats were last due.
     heartbeat_elapsed: u32,
     /// The log's last index when heartbeats were last due.
     last_at_heartbeat: Index,
@@ -249,7 +253,7 @@ impl Group {
     ///
     /// - A replica that has received a removal notice.
     /// - A replica that may lead temporarily without its state, and thus applies nothing ([`super::extensions::refill`]).
-    /// - A voter without a leader that may have to name a committed index to a joining replica ([`super::extensions::barrier`]).
+    /// - A voter without a leader that may have to report a committed index to a joining replica ([`super::extensions::barrier`]).
     pub(super) fn learn_kinds(&mut self, source: &mut dyn Source) {
         let is_leader = matches!(self.role, Role::Leader(_));
         let may_issue_barrier =
@@ -321,6 +325,7 @@ impl Group {
         if awaited_lease_end {
             self.maybe_commit(); // no further write or response may follow
         }
+        // The periodic work of the extensions.
         self.prune_lineage();
         self.record_incarnations();
         self.maybe_leave_joint();

@@ -16,11 +16,20 @@
 //!                                 AwaitingRole ◀─── Rejoining ◀─── after a wiped or rolled-back disk ──┘
 //! ```
 //!
+//! The phases use these terms:
+//!
+//! - An **incarnation** is the random id of a node's data directory. It changes when the disk is wiped.
+//! - A **barrier** is a committed index that the group reports to a new replica. The replica's first snapshot must cover it.
+//! - A **history** is a group's sequence of entries. A second one arises from a second bootstrap, or from restored old disks.
+//! - A **quorum recovery** is an operator's way to shrink a group that has lost its quorum.
+//! - An **export** saves a replica's data to a file before it is deleted or overwritten.
+//! - The **shard** is the event loop that drives the replica.
+//!
 //! A phase is computed from the facts that the rules of Raft need anyway: [`Lifecycle`], the log and the history. It therefore
 //! cannot disagree with them. Several facts can hold at once, such as a conflict and a missing state. The first matching variant
 //! of [`Phase`] then applies, and the replica serves only if each of them allows it.
 //!
-//! Quiescence and a move to another shard are no phases, because they change none of a replica's rights.
+//! Quiescence and a move to another shard are not phases, because they change none of a replica's rights.
 
 mod state;
 #[cfg(test)]
@@ -44,9 +53,9 @@ pub(crate) enum Phase {
     Exporting,
     /// A quorum recovery has excluded the replica. It has stopped until its export ends, or until another recovery includes it.
     Outcast,
-    /// The replica may have forgotten a vote or an acknowledged entry, so it has to leave its group and join again.
+    /// The replica may have lost a vote or an acknowledged entry, so it has to leave its group and join again.
     Quarantined,
-    /// The replica joins in place of an uncounted or rolled-back one. No caller has to wait for that.
+    /// The replica joins automatically, in place of an uncounted or rolled-back one.
     Rejoining,
     /// The replica is new, and waits for its barrier and its first snapshot.
     Joining,
@@ -82,7 +91,8 @@ pub(crate) enum Votes {
     Never,
     /// Only a candidate that has applied the replica's barrier ([`super::extensions::barrier`]).
     FromBarrier,
-    /// Only a candidate with a newer configuration than the one that excludes this incarnation ([`Group::own_incarnation_may_vote`]).
+    /// Only a candidate with a newer configuration than the one that excludes this incarnation
+    /// ([`Group::own_incarnation_may_vote`]).
     InNewerConfiguration,
     Yes,
 }
@@ -136,13 +146,14 @@ impl Phase {
     pub(crate) fn may_become(self, next: Self) -> bool {
         let is_new = matches!(next, Self::Joining | Self::Rejoining);
         let has_stopped = matches!(next, Self::Outcast | Self::Exporting | Self::Deleting);
+        // `Uncounted` and all later variants are phases of a running replica with a log.
         let has_log = next >= Self::Uncounted;
         let is_allowed = match self {
             Self::Left => is_new,
             Self::Deleting => is_new || next == Self::Left,
             Self::Exporting => next == Self::Deleting,
             Self::Outcast => has_stopped || has_log,
-            // No snapshot can restore a forgotten promise.
+            // No snapshot can restore a lost vote or acknowledgement.
             Self::Quarantined => has_stopped,
             Self::Joining | Self::Rejoining => next != Self::Left,
             Self::Uncounted
@@ -199,7 +210,7 @@ impl Group {
         !self.lifecycle.is_member()
     }
 
-    /// Whether the replica is quarantined: it may have forgotten a vote or an acknowledged entry.
+    /// Whether the replica is quarantined: it may have lost a vote or an acknowledged entry.
     pub fn is_lost(&self) -> bool {
         self.lifecycle.quarantine().is_some()
     }
@@ -220,7 +231,7 @@ impl Group {
         }
     }
 
-    /// The role and the address to which an uncounted or rolled-back replica returns without a caller.
+    /// The role and the address with which an uncounted or rolled-back replica rejoins automatically.
     pub(crate) fn rejoins_as(&self) -> Option<&Member> {
         self.lifecycle.rejoins_as()
     }
@@ -258,7 +269,7 @@ impl Group {
         self.become_follower(self.hard_state.term, None);
         self.log.commit_to(self.log.last());
         self.lifecycle.set_stop(Some(stop));
-        // Two outcasts that committed their whole logs before a restart can have been in conflict since.
+        // Two outcasts may be in conflict after a restart, because each has committed its whole log. The conflict ends here.
         self.history.conflict = None;
     }
 

@@ -36,7 +36,7 @@ pub struct Limits {
     pub apply_bytes: usize,
     /// When a follower learns of a new commit index.
     pub commit_notice: CommitNotice,
-    /// When committed entries may be applied. A host and a shard always use [`ApplyRule::Durable`].
+    /// When committed entries may be applied. The engine's own drivers always use [`ApplyRule::Durable`].
     pub apply_rule: ApplyRule,
     /// The way in which a leader confirms its leadership before it serves a read.
     pub reads: ReadMode,

@@ -8,6 +8,9 @@
 //! A leader **stages** new entries one by one, and then **seals** them into a block. A [`Block`] is a run of entries of one term,
 //! encoded once for both the disk and the peers. Entries that have left the cache are read through a [`Source`].
 //!
+//! The **apply stage** runs the state machine on committed entries. After a restart, the kinds of the stored entries (command or
+//! configuration change) are unknown until the log has scanned them.
+//!
 //! # Invariants
 //!
 //! - `applied <= applying <= commit <= last`.
@@ -71,7 +74,9 @@ pub struct RaftLog {
     /// The last index that the apply stage has reported as applied.
     applied: Index,
     cache: Cache,
+    /// The size in bytes above which the cache is trimmed.
     cache_limit: usize,
+    /// The entries that are not sealed into a block yet.
     staged: SmallVec<[(EntryKind, Bytes); 1]>,
     staged_bytes: usize,
     /// The sealed blocks for the next write. The next three fields belong to that write too.
@@ -303,6 +308,7 @@ impl RaftLog {
         self.truncate_from = Some(self.truncate_from.map_or(from, |t| t.min(from)));
     }
 
+    /// Starts a new run in `terms` if the entry at `index` begins a term.
     fn record_term(&mut self, index: Index, term: Term) {
         assert!(self.last_term() <= term, "terms in a log never fall"); // Raft §5.3
         if self.last_term() != term || self.terms.is_empty() {
@@ -310,6 +316,7 @@ impl RaftLog {
         }
     }
 
+    /// Adds a sealed block to the cache and to the next write, and records its configuration changes.
     fn push(&mut self, block: Block) {
         self.conf_changes.extend(changes_in(&block));
         self.cache.push(block.clone());

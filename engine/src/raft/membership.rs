@@ -262,6 +262,7 @@ impl Membership {
             out.put_u32_le(self.formats.group_format);
             put_formats(&mut out, &self.formats.known);
         }
+        // The digests of the initial members and the history summary are optional additions (see `compat/notes.rs`).
         let encoded = self.formats.founders.write(out.freeze());
         self.formats.history_summary.write(encoded)
     }
@@ -446,7 +447,8 @@ impl Configuration {
     }
 }
 
-/// The distinct memberships of a shard's groups. Thousands of groups often have the same one, so sharing saves memory.
+/// The distinct memberships of the groups that one thread (a shard) runs. Thousands of groups often have the same one, so sharing
+/// saves memory.
 #[derive(Debug, Default)]
 pub(crate) struct SharedMemberships {
     memberships: Interner<Membership>,
@@ -458,6 +460,7 @@ impl SharedMemberships {
     pub(crate) fn share(&mut self, replica: &mut super::Group) {
         let mut shared = Arc::clone(&replica.membership);
         self.memberships.intern(&mut shared);
+        // Equality ignores the digests of the initial members, so an equal membership may still have other digests.
         if shared.formats.founders.0 == replica.membership.formats.founders.0 {
             replica.membership = shared;
         }

@@ -14,6 +14,9 @@ use crate::block::Block;
 use crate::traits::PeerAddress;
 use crate::types::{GroupId, Index, NodeId, Term};
 
+/// The size of the length field that precedes each block or command in a frame.
+const LENGTH_BYTES: usize = 4;
+
 /// A message with its group, sender, receiver and term (Raft §5.1).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
@@ -146,7 +149,8 @@ pub enum Message {
     AmIMember,
     /// The negative response to [`Message::AmIMember`]. Its content is durable before it is sent.
     ///
-    /// The message also carries a replica's history to its peers. The membership may then contain the receiver.
+    /// The message also carries a summary of a replica's log, with which peers detect diverged copies of the group. The membership
+    /// may then contain the receiver.
     Removed {
         /// The sender's membership. It is shared, because any node can request it repeatedly.
         membership: Arc<Membership>,
@@ -250,7 +254,7 @@ impl Message {
                 records * MEMBER_BYTES + change.addresses.values().map(address_bytes).sum::<usize>()
             }
             Self::AppendEntries { blocks, .. } => blocks_bytes(blocks),
-            Self::Propose { payloads, .. } => payloads.iter().map(|p| p.len() + 4).sum(),
+            Self::Propose { payloads, .. } => payloads.iter().map(|p| p.len() + LENGTH_BYTES).sum(),
             Self::PreVote(_)
             | Self::PreVoteResponse { .. }
             | Self::RequestVote(_)
@@ -301,7 +305,10 @@ impl Message {
 
 /// Returns the size of these blocks in a frame.
 pub(super) fn blocks_bytes(blocks: &[Block]) -> usize {
-    blocks.iter().map(|block| block.bytes().len() + 4).sum()
+    blocks
+        .iter()
+        .map(|block| block.bytes().len() + LENGTH_BYTES)
+        .sum()
 }
 
 /// The body of a pre-vote or vote request.

@@ -164,9 +164,13 @@ pub struct Group {
     effects: Option<Box<Effects>>,
 
     // Extensions
+    /// The state of joining, leaving and quarantine. A quarantined replica may have lost votes or entries.
     lifecycle: Lifecycle,
+    /// The data that detects a diverged copy of the group, such as one that was bootstrapped twice.
     history: History,
+    /// The state of the suspended timers in an idle group.
     quiescence: Quiescence,
+    /// The version of the state machine's commands that this node supports.
     format: NodeFormat,
     /// The term in which this replica has transferred its leadership away, or zero.
     transferred_in: Term,
@@ -211,6 +215,7 @@ impl Group {
             mut membership,
             ..
         } = description;
+        // A barrier is the committed index that a joining replica must reach. `Standing::Lost` means quarantined.
         let barrier = membership.stored_barrier();
         let history = History::restore(&mut membership, seed, own.incarnation);
         let mut rng = SmallRng::seed_from_u64(seed);
@@ -305,7 +310,7 @@ impl Group {
     /// Advances the replica by one input. The resulting work accumulates until [`Group::take_effects`] is called.
     pub fn step(&mut self, input: Input) {
         let (term, commit) = (self.hard_state.term, self.log.commit());
-        self.wake_for(&input);
+        self.wake_for(&input); // most inputs end the quiescence of an idle group
         match input {
             Input::Tick => self.on_tick(),
             Input::Time(now) => self.set_time(now),

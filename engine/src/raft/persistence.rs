@@ -35,6 +35,7 @@ pub(super) struct PendingWrite {
 impl Group {
     /// Collects all unwritten changes into one write. A new commit index alone causes no write, because Raft can recover it.
     pub(super) fn queue_write(&mut self) {
+        // This copy differs from the written hard state only if the term or the vote has changed.
         let with_written_commit = HardState {
             commit: self.writes.hard_state.commit,
             ..self.hard_state
@@ -90,7 +91,7 @@ impl Group {
         !self.writes.pending.is_empty()
     }
 
-    /// Returns the written hard state with a commit index that covers all applied entries, unless the stored one does already.
+    /// Returns a hard state whose commit index covers all applied entries, or `None` if the written one covers them already.
     pub(crate) fn unwritten_commit(&self) -> Option<HardState> {
         let commit = self.log.applying().min(self.log.durable());
         (commit > self.writes.hard_state.commit).then_some(HardState {
@@ -128,6 +129,8 @@ impl Group {
             || match &self.role {
                 Role::Follower => false,
                 Role::Leader(leader) => {
+                    // The leader's own write matters in four cases: it is the only voter, witnesses (voters without data) wait for
+                    // it, a quorum recovery needs all members, or a peer is ahead of it.
                     configuration.voters.len() < 2
                         || !configuration.witnesses.is_empty()
                         || leader.survivors.is_some()

@@ -74,7 +74,8 @@ pub struct Progress {
     is_disk_full: bool,
     /// Whether the peer's last acknowledgement was for an empty log, as it is after an ignored snapshot.
     pub(super) has_declined_snapshot: bool,
-    /// Whether a snapshot transfer has just ended. It uses its own connection, so it may have overtaken a request for a snapshot.
+    /// Whether a snapshot transfer has just ended. The transfer uses its own connection, so an older request for a snapshot may
+    /// still arrive.
     expects_stale_request: bool,
     /// The backoff after failed snapshot transfers.
     pub snapshot_retry: Retry,
@@ -112,7 +113,8 @@ impl Retry {
         tick >= self.next_attempt_tick
     }
 
-    /// Records a failure at `tick`. `initial_ticks` is the initial interval in ticks, and `draw` picks a random number from a range.
+    /// Records a failure at `tick`. `initial_ticks` is the initial interval in ticks, and `draw` picks a random number from a
+    /// range.
     pub fn on_failure(
         &mut self,
         tick: u64,
@@ -201,7 +203,7 @@ impl Progress {
             .is_some_and(|last_response_tick| last_response_tick >= tick)
     }
 
-    /// Whether a message to the peer may be lost, and the peer has not responded since.
+    /// Whether the peer is cut off: a message to it may be lost, and the peer has not responded since.
     pub fn is_cut_off(&self) -> bool {
         self.reachability != Reachability::Reachable
     }
@@ -276,7 +278,7 @@ impl Progress {
                 }
                 self.paused = self.is_full(window);
             }
-            ProgressState::Snapshot(_) => {}
+            ProgressState::Snapshot(_) => {} // no appends are tracked during a transfer
         }
     }
 
@@ -295,7 +297,7 @@ impl Progress {
         self.awaited_commit > self.matched.min(self.sent_commit)
     }
 
-    /// Whether the peer waits for a newer commit index than it was sent. All peers wait for `urgent_commit`.
+    /// Whether the peer waits for a newer commit index than it was sent. All peers wait for the commits up to `urgent_commit`.
     pub(super) fn awaits_commit(&self, urgent_commit: Index) -> bool {
         self.sent_commit < self.awaited_commit.max(urgent_commit)
     }

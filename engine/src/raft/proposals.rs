@@ -145,8 +145,8 @@ impl Group {
 
     /// Appends a configuration change that a peer has forwarded.
     ///
-    /// For a peer's own removal, `expected` is an upper bound for the configuration's index. A quarantined replica knows a
-    /// committed index, but not the index of the last change ([`super::extensions::quarantine`]).
+    /// For a peer's own removal, `expected` is an upper bound for the configuration's index. A quarantined replica, which may have
+    /// lost its log, knows a committed index, but not the index of the last change ([`super::extensions::quarantine`]).
     pub(super) fn on_forwarded_conf_change(
         &mut self,
         from: NodeId,
@@ -238,8 +238,9 @@ impl Group {
             return Err(Refusal::NoLeader); // a quorum recovery must finish first
         }
         if leader.transferee.is_some() || leader.is_leaving {
-            return Err(Refusal::Transferring); // the successor must have the whole log (thesis §3.10)
+            return Err(Refusal::Transferring); // the next leader must have the whole log (thesis §3.10)
         }
+        // `Room::Free` means that the node's log is neither full nor overloaded.
         if self.driver.log_space != Room::Free && kind == EntryKind::Normal && !payload.is_empty() {
             return Err(Refusal::Busy); // configuration changes still pass: they are small, and may help
         }

@@ -50,7 +50,7 @@ pub fn joint_index(
     }
 }
 
-/// Returns the highest index that every majority of `voters` holds on at least one voter that `stays`.
+/// Returns the highest index such that every majority of `voters` includes a voter that `stays` and holds that index.
 /// The result is zero if too few voters stay.
 pub fn blocking_index(
     voters: &BTreeSet<NodeId>,
@@ -60,7 +60,7 @@ pub fn blocking_index(
     let remaining = voters.iter().copied().filter(|&id| stays(id));
     let mut indexes: Vec<Index> = remaining.map(matched).collect();
     indexes.sort_unstable();
-    let count = voters.len().div_ceil(2);
+    let count = voters.len().div_ceil(2); // any set of this many voters overlaps every majority
     let at = indexes.len().checked_sub(count);
     at.and_then(|at| indexes.get(at))
         .copied()

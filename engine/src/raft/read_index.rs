@@ -33,6 +33,7 @@
 //!
 //! The core only confirms an index, and its callers do the rest:
 //!
+//! - The driver repeats a follower's unanswered request under a new number, after a leader change or a timeout
 //!   (`shard/requests.rs`).
 //! - The state that serves the read must have applied the confirmed index. A replica that was removed meanwhile therefore
 //!   returns an error, and not an empty result. A replica that awaits a snapshot serves no reads.
@@ -91,16 +92,19 @@ pub struct ReadRounds {
     echoed: LiteMap<NodeId, u64>,
     /// The rounds that reads wait for, oldest first.
     open: SmallQueue<OpenRound>,
+    /// Decides whether a round may start while others are open.
     overlap: Overlap,
     /// The reads that have no round yet.
     waiting: Vec<Reader>,
 }
 
+/// A round that a quorum has not echoed yet, with its reads.
 #[derive(Debug)]
 struct OpenRound {
     /// This round or a later one must be echoed.
     round: u64,
     started_at: Moment,
+    /// The read index of these reads.
     index: Index,
     readers: Vec<Reader>,
 }

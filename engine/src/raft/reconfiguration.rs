@@ -69,13 +69,14 @@ impl Group {
         if leader.pending_conf_change > self.log.applied() {
             return Some("an earlier change may not be applied yet");
         }
+        // A quorum recovery shrinks the group to the members that an operator has named, its survivors. It allows no other change.
         if leader.survivors.is_some() && self.next_recovery_change().as_ref() != Some(change) {
             return Some("the group is being shrunk to its survivors");
         }
         match (self.configuration.is_joint(), change.changes.is_empty()) {
             (true, false) => return Some("the joint configuration must be left first"),
             (false, true) => return Some("there is no joint configuration to leave"),
-            (true, true) | (false, false) => {}
+            (true, true) | (false, false) => {} // the change suits the configuration
         }
         if let [Change::Voter(id)] = change.changes[..]
             && self.lags_too_much(id)
@@ -111,6 +112,7 @@ impl Group {
             return None;
         }
         let next = next.configuration();
+        // A new voter can vote only after the group has confirmed a committed index for it, which is its barrier.
         if !self.can_issue_barriers_for(&next) {
             return Some("a quorum would need voters that may lack both the log and a barrier");
         }
@@ -199,6 +201,7 @@ impl Group {
 
     /// Adopts a new membership. A leader also updates its peers, and by default steps down if it has lost its vote (thesis §4.2.2).
     pub(super) fn set_membership(&mut self, mut membership: Membership) {
+        // The new membership may lack the digests of the group's initial members.
         membership.keep_founders_of(&self.membership);
         self.configuration = Arc::new(membership.configuration());
         // A returning replica can get a snapshot from before its removal, and must then follow all changes after that.
@@ -227,10 +230,11 @@ impl Group {
         if !self.configuration.votes(self.node) {
             match self.limits.on_removal {
                 OnRemoval::StepDown => return self.become_follower(self.hard_state.term, None),
-                OnRemoval::LeadOn => {}
+                OnRemoval::LeadOn => {} // the leader continues without a vote
             }
         }
         leader.schedule_for_all(Wanted::Entries);
+        // A transfer ends if its target has lost its vote, or has requested it as the preferred leader and no longer is that.
         let preferred = self.membership.first_candidate(self.id.0);
         let is_requested_transfer = leader.preferred_transferee.is_some();
         (leader.transferee).take_if(|to| {

@@ -36,7 +36,8 @@ impl Group {
                 } else if last < peer.matched {
                     peer.want(Wanted::Append); // an append makes the peer verify its log up to the match index
                 } else if last == Index::ZERO && peer.next > Index(1) {
-                    // The response only carries a term. A probe from index 0 would need a snapshot, which a temporary leader lacks.
+                    // The response only carries a term. A probe from index 0 would need a snapshot, which a leader without its
+                    // state cannot send.
                     peer.has_declined_snapshot = true;
                 } else if peer.on_accepted(last, first) {
                     self.on_progress(from);
@@ -87,6 +88,7 @@ impl Group {
         let Some(peer) = leader.peers.get(&from) else {
             return;
         };
+        // The fastest voter is the one that is ahead of all others. Messages to a slower one may be delayed.
         let is_behind = |(&id, other): (&NodeId, &Progress)| {
             id == from || other.matched < peer.matched || !self.configuration.votes(id)
         };
@@ -117,6 +119,7 @@ impl Group {
                 leader.peers.get(&id).map_or(Index::ZERO, |p| p.matched)
             }
         };
+        // A quorum recovery commits with the members that an operator has named, its survivors, in place of a quorum.
         let survivors = leader.survivors.as_ref();
         let recovery_limit = survivors.and_then(|survivors| self.recovery_commit_limit(survivors));
         let (replicated, commit_limit) = if let Some(last) = recovery_limit {
@@ -293,7 +296,7 @@ impl Group {
             return self.log.durable(); // each commit waits for all survivors
         }
         if self.log.has_unknown_kinds() {
-            return self.log.commit(); // a change may be pending
+            return self.log.commit(); // an entry that was not scanned since the restart may be a change
         }
         let best_data_voter_match = |configuration: &Configuration| {
             let peers = leader.peers.iter();

@@ -125,7 +125,7 @@ pub(crate) enum Rpc {
         commit: Index,
         ticks: u32,
     },
-    /// Ends the receiver's quiescence.
+    /// Ends the receiver's quiescence, which restarts its timers.
     WakeUp,
 
     // Joining and removal
@@ -137,7 +137,7 @@ pub(crate) enum Rpc {
     BarrierRequest {
         nonce: u64,
     },
-    /// The index is `None` if the sender cannot name one.
+    /// The index is `None` if the sender cannot confirm one.
     BarrierResponse {
         nonce: u64,
         index: Option<Index>,
@@ -155,7 +155,8 @@ pub(crate) enum Rpc {
     HistoryRequest {
         nonce: u64,
     },
-    /// The sender's history. A leader also sends it unasked, ahead of its first append, and so does a replica in conflict.
+    /// A summary of the sender's history. A leader also sends it without a request, ahead of its first append, and so does a
+    /// replica that has found a conflicting history.
     HistoryResponse(Report),
     /// The response of a peer whose release keeps no history.
     HistoryUnsupported,

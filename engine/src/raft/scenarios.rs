@@ -59,7 +59,7 @@ impl Group {
         self.election.timeout = ticks;
     }
 
-    /// Declares that new voters start as members with an empty membership, and skip the joining protocol and its barrier.
+    /// Declares that new voters start as members with an empty membership, and skip the joining protocol.
     #[doc(hidden)]
     pub fn expect_blank_voters(&mut self) {
         self.has_blank_voters = true;
@@ -108,7 +108,7 @@ impl Group {
         ))
     }
 
-    /// Whether the shard has stopped the replica for its export. Its whole log then counts as committed.
+    /// Whether the replica has been stopped so that its data can be exported to a file. Its whole log then counts as committed.
     #[doc(hidden)]
     pub fn is_set_aside(&self) -> bool {
         self.is_stopped()

@@ -3,7 +3,7 @@
 //! The core handles only a snapshot's metadata. Its driver, the shard, writes, sends and restores the file.
 //!
 //! A joining replica also starts from a snapshot. That snapshot must cover its barrier, which is a committed entry that the group
-//! has named to it ([`super::extensions::barrier`]).
+//! has reported to it ([`super::extensions::barrier`]).
 
 use rand::Rng;
 
@@ -129,6 +129,7 @@ impl Group {
         if let Some(barrier) = self.lifecycle.barrier_mut()
             && !barrier.is_covered_by(&snapshot)
         {
+            // The declined snapshot is recorded, so that the next request asks for a newer one.
             barrier.declined = barrier
                 .declined
                 .max(barrier.entry.map(|_| (term, snapshot.index)));
@@ -155,6 +156,7 @@ impl Group {
     /// acknowledged later ones.
     fn install(&mut self, snapshot: Snapshot) {
         let Snapshot { index, term, .. } = snapshot;
+        // An index in the upper half of the range can only come from a faulty peer, and could overflow later.
         let is_plausible =
             index.0 < u64::MAX / 2 && Term::ZERO < term && term <= self.hard_state.term;
         let restores_missing_state = self.log.is_state_missing() && index >= self.log.state_floor();

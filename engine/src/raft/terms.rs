@@ -3,6 +3,13 @@
 //! Terms are Raft's logical clock (Raft §5.1, Figure 2). A replica that sees a newer term adopts it and becomes a follower.
 //! A message of an older term is rejected, and its sender learns the current term.
 //!
+//! The checks also use three ideas from [`super::extensions`]:
+//!
+//! - An **incarnation** is the random id of a node's data directory. A wiped node returns with another one.
+//! - A **quarantined** replica (`is_lost`) may have lost votes or entries, and takes no part in Raft.
+//! - In a **quorum recovery**, an operator shrinks a group to its surviving members and excludes the rest. Each recovery advances
+//!   the term by a large fixed step, so a term shows how many have preceded it.
+//!
 //! # Messages from non-members
 //!
 //! A non-member is a node outside this replica's configuration. It cannot propose or transfer the leadership, and it can ask to
@@ -60,6 +67,7 @@ impl Group {
     /// Checks the sender's membership, incarnation and term, and then calls the message's handler.
     pub(super) fn on_checked_message(&mut self, sender: Sender, rpc: Rpc) {
         let (from, term) = (sender.node, sender.term);
+        // A joining or quarantined replica needs this committed index from any sender, because it may not know the members.
         if let Rpc::BarrierResponse { index, .. } = rpc {
             return self.on_barrier_response(term, index);
         }
@@ -216,8 +224,8 @@ impl Group {
 
     /// Responds to a message of an older term, so that its sender learns the current one (Raft Figure 2).
     ///
-    /// A replica with a higher term than the leader's ignores that leader, and could otherwise stay cut off forever. A campaign
-    /// would not spread its term: with pre-vote and check-quorum its peers ignore the campaign, and a joining replica has none.
+    /// Without the response, a replica with a higher term than the leader's could ignore that leader forever. A campaign would not
+    /// spread its term: peers with pre-vote and check-quorum ignore it, and a joining replica never campaigns.
     fn on_old_term(&mut self, from: NodeId, rpc: &Rpc) {
         match rpc {
             Rpc::AppendEntries { .. } | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => {
@@ -274,21 +282,21 @@ impl Group {
             Rpc::ProposeConfChange { request, .. } => {
                 self.refuse_forwarded(from, *request, 1, Refusal::NoLeader);
             }
-            Rpc::TransferLeadership { .. } => {}
-            Rpc::TimeoutNow if self.leader != Some(from) => {}
-            Rpc::Join(request) if request.node != from => {}
-            Rpc::JoinRefused(_) if !may_be_member => {}
-            // A member that a quorum recovery has excluded must not learn the current term. Otherwise:
+            Rpc::TransferLeadership { .. } => {} // dropped: only a member may request a transfer
+            Rpc::TimeoutNow if self.leader != Some(from) => {} // dropped: only the leader may start a transfer
+            Rpc::Join(request) if request.node != from => {} // dropped: only a member may forward a request
+            Rpc::JoinRefused(_) if !may_be_member => {} // dropped: the sender cannot be the leader
+            // A member that a quorum recovery has excluded must not learn the current term, so its message is dropped. Otherwise:
             // 1. Other excluded members elect it in a higher term.
             // 2. A survivor restarts and follows it, which mixes two histories.
             _ if predates_recovery && rpc.scope() != Scope::AnyTerm => {}
-            // A message of an older term changes nothing, and its sender learns the current term.
+            // These messages pass. One of an older term changes nothing, and its sender learns the current term.
             _ if may_be_member || rpc.scope() == Scope::AnyTerm || term < self.term() => {
                 return false;
             }
-            // The wake-up call keeps a valid leader from quiescing before this replica follows it.
+            // The message is dropped. The `WakeUp` keeps a valid leader sending heartbeats until this replica follows it.
             Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => self.send(from, Rpc::WakeUp),
-            _ => {}
+            _ => {} // dropped: a non-member may not lead or campaign while the configuration is current
         }
         tracing::debug!(group = %self.id, %from, "refused a message from a node that is no member");
         true

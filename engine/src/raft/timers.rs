@@ -35,6 +35,7 @@ impl Group {
         }
         self.election.promise_elapsed =
             (self.election.promise_elapsed + 1).min(self.limits.election_ticks);
+        // The timers of the extensions also run while the replica is quiesced.
         self.tick_history_checks();
         self.tick_conflict();
         self.tick_membership_goal();
@@ -86,7 +87,7 @@ impl Group {
         let base = self.limits.election_ticks;
         self.election.timeout =
             if self.election.is_first_candidate && self.hard_state.term == Term::ZERO {
-                1 + self.rng.random_range(0..2)
+                1 + self.rng.random_range(0..2) // the preferred leader of a new group campaigns after one or two ticks
             } else {
                 self.rng.random_range(base..2 * base) + self.limits.election_priority * base
             };
@@ -123,11 +124,12 @@ impl Group {
         let mut candidates: Vec<NodeId> = voters
             .filter(|&id| id != leader && self.configuration.may_lead(id))
             .collect();
-        // The remainder of this division has chosen the preferred leader.
+        // The group id modulo the number of voters selects the preferred leader. The quotient is independent of that choice.
         let rotation = self.id.0 as usize / (candidates.len() + 1);
         let first = rotation.checked_rem(candidates.len()).unwrap_or(0);
         candidates.rotate_left(first);
         let earlier_candidates = candidates.iter().take_while(|&&id| id != self.node);
+        // The candidates start a third of an election timeout apart, the first at the next tick.
         let step = (self.limits.election_ticks / 3).max(1);
         1 + earlier_candidates.map(|_| step).sum::<u32>()
             + self.limits.election_priority * self.limits.election_ticks

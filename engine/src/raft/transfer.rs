@@ -15,6 +15,7 @@ impl Group {
     /// Starts a transfer to `to`, which must be a voter with data. A transfer to the leader itself cancels the current one.
     /// A follower forwards the request to its leader.
     pub(super) fn on_transfer(&mut self, to: NodeId) {
+        // After a quorum recovery, a former leader's read lease must end first.
         if self.awaits_lease_end() {
             return;
         }
@@ -67,8 +68,8 @@ impl Group {
         }
     }
 
-    /// Returns the best successor and its match index: the most up-to-date peer that may lead and passes the filter.
-    /// `rotation` breaks ties.
+    /// Returns the best transferee and its match index: the most up-to-date peer that may lead and passes the filter.
+    /// `rotation` selects among peers with equal logs.
     pub(super) fn best_transferee(
         &self,
         rotation: u64,

@@ -88,13 +88,15 @@ impl Membership {
         (index > Index::ZERO).then_some((term, index))
     }
 
-    /// Drops the history that another replica has attached. A new replica would take the commit index in it for its own barrier.
+    /// Drops a history summary that another replica has attached. A new replica would mistake its commit index for a stored
+    /// barrier.
     pub(crate) fn forget_account(&mut self) {
         self.take_history_summary();
     }
 }
 
 impl Configuration {
+    /// Whether the voters for which `counts` holds form a quorum.
     fn has_quorum_of(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         joint_vote(self.halves(), |id| Some(counts(id))) == VoteResult::Won
     }
@@ -123,6 +125,7 @@ impl Group {
         self.barrier().filter(|_| is_witness)
     }
 
+    /// Whether the replica is joining or quarantined, and has no barrier yet.
     pub(in crate::raft) fn awaits_barrier(&self) -> bool {
         self.is_joining() && self.barrier().is_none()
     }
@@ -179,14 +182,15 @@ impl Group {
         match self.leader {
             Some(leader) => self.request_snapshot(leader),
             None if self.joins_as_witness() => self.request_membership_now(),
-            None => {}
+            None => {} // The next append of a leader continues the join.
         }
     }
 
-    /// Whether this replica may vote for a candidate that has applied the configuration changes up to index `candidate_configuration`.
+    /// Whether this replica may vote for a candidate that has applied the configuration changes up to index
+    /// `candidate_configuration`.
     ///
-    /// A joining replica needs a barrier at or below `candidate_configuration`. A member refuses a candidate whose vote a later change has removed.
-    /// Otherwise:
+    /// A joining replica needs a barrier at or below `candidate_configuration`. A member refuses a candidate whose vote a later
+    /// change has removed. Otherwise:
     ///
     /// 1. A group of three removes K, which has that change in its log but has not applied it.
     /// 2. The other two commit more entries.
@@ -202,7 +206,7 @@ impl Group {
             Votes::FromBarrier => self
                 .barrier()
                 .is_some_and(|(_, barrier)| barrier <= candidate_configuration),
-            // `own_incarnation_may_vote` compares the configuration of an uncounted replica.
+            // `InNewerConfiguration` is enforced separately, by `own_incarnation_may_vote`.
             Votes::InNewerConfiguration | Votes::Yes => {
                 self.membership.index <= candidate_configuration
                     || self.configuration.votes(candidate)
@@ -212,7 +216,7 @@ impl Group {
 
     /// Sends a voter its barrier without a quorum's confirmation, if this replica is part of each quorum. Returns whether it did.
     ///
-    /// The condition must also hold after each unapplied change in the log. Otherwise:
+    /// The replica must also be part of each quorum after each unapplied change in the log. Otherwise:
     ///
     /// 1. This replica appends the addition of a third voter, and fails.
     /// 2. The other two commit that change and further entries.
@@ -260,8 +264,8 @@ impl Group {
     /// A change of the voters must meet three conditions:
     ///
     /// - A quorum of the present voters needs no barrier, because a pending change can prevent barriers without a quorum.
-    /// - A voter of `next` with data has the log. A leader would otherwise send the witnesses no entries, and could confirm no
-    ///   read.
+    /// - At least one voter of `next` with data has the log. A leader would otherwise send the witnesses no entries, and could
+    ///   confirm no read.
     /// - A quorum of `next` needs no barrier, or else that voter is part of each quorum of `next`.
     pub(in crate::raft) fn can_issue_barriers_for(&self, next: &Configuration) -> bool {
         let has_quorum_without_barriers =

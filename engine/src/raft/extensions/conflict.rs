@@ -1,9 +1,9 @@
 //! A replica that has found another history of its group.
 //!
 //! A second history arises when a group is bootstrapped twice, or restored from old disks. Replicas detect it by comparing
-//! **accounts**, which summarize their logs ([`super::lineage`]).
+//! **summaries** of their histories ([`super::lineage`]).
 //!
-//! A peer with another history is a **rival**. The replica ignores a rival's messages, and requests its account again in each
+//! A peer with another history is a **rival**. The replica ignores a rival's messages, and requests its summary again in each
 //! election timeout. The conflict is not stored, and the replica still votes within its own history. That history therefore serves
 //! again as soon as a quorum of its disks is back.
 //!
@@ -30,7 +30,7 @@ use crate::raft::rpc::{Rpc, Sender};
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
-/// Election timeouts without an account after which a rival is dropped.
+/// Election timeouts without a summary after which a rival is dropped.
 const RIVAL_TIMEOUTS: u32 = 5;
 /// Election timeouts without a leader after which a replica with rivals stops serving.
 const LEADERLESS_TIMEOUTS: u32 = 3;
@@ -41,19 +41,22 @@ const SEARCH_BYTES: usize = 16 << 10;
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Conflict {
     rivals: BTreeMap<NodeId, Rival>,
-    /// Ticks until the replica requests the accounts again.
+    /// Ticks until the replica requests the summaries again.
     ticks_until_request: u32,
-    /// The log has no client command up to this entry.
+    /// The last entry that was searched. The log has no client command up to it.
     searched_up_to: (Index, Term),
     /// Whether the log has a client command, or may have one in compacted or unreadable entries.
     has_data: bool,
 }
 
+/// A peer with another history.
 #[derive(Debug)]
 struct Rival {
+    /// The id of the rival's data directory.
     incarnation: u64,
+    /// The membership that the rival has reported.
     membership: Membership,
-    /// Ticks since its last account.
+    /// Ticks since its last summary.
     silent_ticks: u32,
     /// The term in which the rival's append has contradicted a committed entry.
     contradicted_in: Option<Term>,
@@ -102,7 +105,7 @@ impl Group {
     /// Whether the log is known to have no client command.
     fn has_no_client_data(&self, conflict: &Conflict) -> bool {
         let end = (self.log.last(), self.log.last_term());
-        // A quarantined replica may have lost its log, and still have data in its state machine.
+        // A quarantined replica (`is_lost`) may have lost its log, and still have data in its state machine.
         !conflict.has_data && conflict.searched_up_to == end && !self.is_lost()
     }
 
@@ -141,6 +144,7 @@ impl Group {
                 && !own.incarnations.contains_key(node)
                 && !own.founders_differ_from(own)
         };
+        // This replica was bootstrapped on an empty disk, and the rival's history has recorded an earlier disk of this node.
         let rival_predates_wipe = |reported: &Membership| {
             self.is_new_founder && reported.has_other_incarnation(self.node, self.incarnation)
         };
@@ -153,6 +157,7 @@ impl Group {
             })
     }
 
+    /// Whether this incarnation of the sender is a known rival.
     pub(in crate::raft) fn is_rival(&self, sender: Sender) -> bool {
         self.rival(sender).is_some()
     }
@@ -177,9 +182,12 @@ impl Group {
         self.is_rival(sender) && self.leader.is_none() && !theirs.leads
     }
 
-    /// Whether the sender is still in the term of its contradicting append, or would win this replica's vote with that log.
+    /// Whether a rival whose append has contradicted a committed entry remains a rival, although the summaries show no conflict.
     ///
-    /// Later entries do not end the conflict, unless the sender has committed as much as this replica. Otherwise:
+    /// It does while it is in the term of that append, or while its log would win this replica's vote.
+    ///
+    /// Later entries in the rival's log do not end the conflict, unless the sender has committed as much as this replica.
+    /// Otherwise:
     ///
     /// 1. Two rivals lead in turn.
     /// 2. Each gives the other a later entry.
@@ -228,7 +236,7 @@ impl Group {
         }
     }
 
-    /// Records a leader as a rival because its append contradicts a committed entry. The accounts did not show that conflict.
+    /// Records a leader as a rival because its append contradicts a committed entry. The summaries did not show that conflict.
     pub(in crate::raft) fn on_contradiction(&mut self, node: NodeId) {
         let Some(incarnation) = self.incarnation_of(node) else {
             tracing::error!(group = %self.id, %node, "an append against a committed entry: ignored");
@@ -248,6 +256,7 @@ impl Group {
         }
     }
 
+    /// Removes a rival. The conflict ends with the last one.
     pub(in crate::raft) fn remove_rival(&mut self, node: NodeId) {
         self.history.conflict.take_if(|conflict| {
             conflict.rivals.remove(&node);
@@ -255,6 +264,7 @@ impl Group {
         });
     }
 
+    /// Counts a tick: drops silent rivals, and requests the summaries of all known peers once per election timeout.
     pub(in crate::raft) fn tick_conflict(&mut self) {
         let election = self.limits.election_ticks;
         let Some(conflict) = &mut self.history.conflict else {
@@ -284,7 +294,7 @@ impl Group {
 
     /// Continues the search for a client command in the log of a replica with rivals. A compacted entry counts as one.
     ///
-    /// `is_upkeep` identifies the commands that hold no client data.
+    /// `is_upkeep` identifies maintenance commands, which hold no client data.
     pub(crate) fn search_for_data(
         &mut self,
         source: &mut dyn Source,

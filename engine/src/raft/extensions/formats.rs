@@ -35,6 +35,7 @@ fn pack(format: u32, founded_in: u32) -> u32 {
     format | founded_in << FORMAT_BITS
 }
 
+/// Reverses [`pack`].
 fn unpack(number: u32) -> (u32, u32) {
     (number % (1 << FORMAT_BITS), number >> FORMAT_BITS)
 }
@@ -46,9 +47,9 @@ pub struct Formats {
     pub(in crate::raft) group_format: u32,
     /// The newest format that each member supports. Members with only [`FIRST_FORMAT`] are omitted.
     pub(in crate::raft) known: BTreeMap<NodeId, u32>,
-    /// Identifies the bootstrap call. The field is here because the released [`Membership`] cannot gain a private field.
+    /// The digests of the initial members. The field is here because the released [`Membership`] cannot gain a private field.
     pub(in crate::raft) founders: Founders,
-    /// The history that is attached to a stored or sent membership. It is empty in a membership that is in use.
+    /// The history summary that is attached to a stored or sent membership. It is empty in a membership that is in use.
     pub(crate) history_summary: AttachedSummary,
 }
 
@@ -147,10 +148,11 @@ impl Group {
         }
         let applies_commands = self.configuration.may_lead(self.node)
             || self.configuration.learners.contains(&self.node);
-        // Only one change can be pending at a time, and the change that records the node's incarnation is more urgent.
+        // Only one change can be pending at a time. The one that records the node's incarnation (data directory id) is more urgent.
         let is_recorded =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
-        // A rejoining replica waits until it has its role. Its next incarnation can then tell it from a permanent learner.
+        // A rejoining replica announces only once it has its final role. If it is wiped again before that, the missing announcement
+        // shows that it was not meant to stay a learner.
         let is_rejoining = self.rejoins_as().is_some();
         // A replica that cannot apply would never see its announcement take effect, and would repeat it forever.
         applies_commands && is_recorded && !is_rejoining && !self.cannot_apply()
@@ -158,8 +160,8 @@ impl Group {
 
     /// Counts a tick, and announces this node's format if that is necessary.
     ///
-    /// A follower repeats the announcement after an election timeout, because the request or its entry may be lost. It repeats it
-    /// sooner if another change overtakes it.
+    /// A follower repeats the announcement after an election timeout, because the request or its entry may be lost. It does so
+    /// sooner if another change is applied first.
     pub(in crate::raft) fn announce_format(&mut self) {
         if !self.must_announce_format() || self.is_joining() || self.configuration.is_joint() {
             self.format.retry_ticks = 0;

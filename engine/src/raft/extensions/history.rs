@@ -2,13 +2,13 @@
 //!
 //! A group that was bootstrapped twice, or restored from old disks, has two histories that reuse indexes and terms. Raft's log
 //! matching cannot distinguish them. Each leader therefore draws a random **mark** for its term, and a log's marks are its
-//! **lineage**. Replicas compare **accounts**: summaries with the lineage and the last committed entry ([`super::lineage`]).
+//! **lineage**. Replicas compare **summaries**, which have the lineage and the last committed entry ([`super::lineage`]).
 //!
-//! - A new leader sends its account ahead of its first append. The follower compares it, follows, and stores the lineage.
-//! - A follower holds back the messages of an unchecked leader, and sends `HistoryRequest`. It handles them if the check passes.
+//! - A new leader sends its summary ahead of its first append. The follower compares it, follows, and stores the lineage.
+//! - A follower defers the messages of an unchecked leader, and sends `HistoryRequest`. It handles them if the check passes.
 //!   The response also has the last index that the follower has acknowledged, which reveals a rollback of the follower's disk.
 //! - A voter checks a candidate whose [incarnation](super::incarnation) (the id of its data directory) is not recorded. It also
-//!   checks one whose log ends in a term that the voter has reached without getting an entry.
+//!   checks a candidate whose last entry is from a term that the voter has reached, but from which the voter has no entry.
 //! - Responses need no check, because their senders have checked this replica.
 //!
 //! A check is valid for one term and one connection. A peer with another history is a **rival**, and is ignored
@@ -29,29 +29,32 @@ use crate::raft::rpc::{Incoming, Report, Rpc, Sender};
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
-/// The maximum number of messages that wait for accounts. The oldest one is dropped, and its sender repeats it.
+/// The maximum number of messages that wait for summaries. The oldest one is dropped, and its sender repeats it.
 const MAX_DEFERRED_MESSAGES: usize = 8;
-/// The maximum payload of a waiting message. The limit is low, because thousands of groups run a check at once after a restart.
+/// The maximum payload of a deferred message. The limit is low, because thousands of groups run a check at once after a restart.
 const MAX_DEFERRED_BYTES: usize = 1 << 10;
 
 /// A replica's lineage, and the state of its checks of peers.
 #[derive(Debug)]
 pub(in crate::raft) struct History {
     pub(in crate::raft) lineage: Lineage,
-    /// Whether the replica's stored description is out of date.
+    /// Whether the stored lineage or barrier is out of date.
     pub(in crate::raft) is_unsaved: bool,
     /// A number that differs at each start of the replica. It is the nonce of its requests, and the seed of its marks.
     random: u64,
     /// The term and the incarnation in which the present leader was checked.
     verified_term_and_incarnation: Option<(Term, u64)>,
+    /// The checks in progress, if any.
     pending: Option<Box<PendingChecks>>,
+    /// The rivals, if any.
     pub(in crate::raft) conflict: Option<Box<Conflict>>,
     export: Export,
 }
 
 /// The state of the export, which saves the replica's state to a file when a peer's history can no longer be checked.
 ///
-/// The replica ignores a peer that has [dropped the necessary marks](Account::has_outgrown) until the export is done. Otherwise:
+/// The replica ignores a peer that has [dropped the necessary marks](HistorySummary::has_dropped_marks_to_check) until the export
+/// is done. Otherwise:
 ///
 /// 1. All nodes run on earlier copies of their disks, under many successive leaders.
 /// 2. The original disks return one at a time.
@@ -60,7 +63,9 @@ pub(in crate::raft) struct History {
 enum Export {
     /// The code that drives the core writes no exports.
     Disabled,
+    /// No peer requires an export.
     Unneeded,
+    /// The replica ignores a peer until the export is written.
     Needed,
     /// The export is written. It stays valid until the replica has adopted a leader's lineage.
     Done,
@@ -69,12 +74,13 @@ enum Export {
 /// The checks that are in progress.
 #[derive(Debug, Default)]
 struct PendingChecks {
+    /// The messages that wait for their sender's summary.
     deferred: Vec<Incoming>,
-    /// The peers that were asked in this tick, and have not responded.
+    /// The peers whose summaries were requested in this tick, and have not responded.
     requested_peers: Vec<NodeId>,
     /// A leader that has passed its check and is not followed yet, and its lineage. A leader of an earlier release has none.
     verified_leader: Option<(Sender, Option<Lineage>)>,
-    /// Ticks since the last request or account.
+    /// Ticks since the last request or summary.
     idle_ticks: u32,
 }
 
@@ -84,6 +90,7 @@ impl History {
         Self {
             lineage: stored.take_history_summary().unwrap_or_default().lineage,
             is_unsaved: false,
+            // The top bit is set, so that the nonce cannot equal a real log index. A released message carries it in that field.
             random: mix(mix(seed, incarnation), stored.index.0) | 1 << 63,
             verified_term_and_incarnation: None,
             pending: None,
@@ -101,6 +108,7 @@ impl History {
         self.pending.is_some() || self.conflict.is_some()
     }
 
+    /// Returns the checks in progress, and restarts their timeout.
     fn pending(&mut self) -> &mut PendingChecks {
         let pending = self.pending.get_or_insert_default();
         pending.idle_ticks = 0;
@@ -113,6 +121,7 @@ impl History {
     }
 }
 
+/// Combines two numbers into a pseudo-random one.
 fn mix(seed: u64, number: u64) -> u64 {
     let draw = |seed| SmallRng::seed_from_u64(seed).random::<u64>();
     draw(draw(seed) ^ number)
@@ -147,9 +156,9 @@ impl Group {
         std::mem::take(&mut self.history.is_unsaved)
     }
 
-    /// Draws the mark of a new leader, which has just appended its first entry.
+    /// Creates the mark of a new leader, which has just appended its first entry.
     ///
-    /// The account is sent ahead of that entry, so the check adds no round trip to an election.
+    /// The summary is sent ahead of that entry, so the check adds no round trip to an election.
     pub(in crate::raft) fn create_term_mark(&mut self) {
         if self.incarnation == 0 {
             return;
@@ -174,6 +183,7 @@ impl Group {
         }
     }
 
+    /// Sets a leader's lineage, and sends its summary to all peers.
     fn announce_lineage(&mut self, lineage: Lineage) {
         self.history.set_lineage(lineage);
         let rpc = Rpc::HistoryResponse(self.report(self.history_summary()));
@@ -205,12 +215,13 @@ impl Group {
             Rpc::HistoryResponse(report)
             | Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report) => self.on_history_summary(sender, report),
-            _ if self.is_rival(sender) => {}
+            _ if self.is_rival(sender) => {} // A rival's messages are ignored.
             _ if self.needs_check(sender, &rpc) => self.defer_until_checked(sender, rpc),
             _ => self.on_checked_message(sender, rpc),
         }
     }
 
+    /// Whether the message must wait until the sender's history has been checked.
     fn needs_check(&self, sender: Sender, rpc: &Rpc) -> bool {
         if self.is_lost() {
             return false; // A quarantined replica neither follows nor votes.
@@ -235,6 +246,7 @@ impl Group {
                 .has_established_history()
     }
 
+    /// Whether this leader has passed its check, in this term and incarnation.
     fn is_verified_leader(&self, leader: Sender) -> bool {
         let is_followed = self.leader == Some(leader.node)
             && self.history.verified_term_and_incarnation
@@ -245,7 +257,7 @@ impl Group {
             || verified_leader.is_some_and(|(verified_leader, _)| *verified_leader == leader)
     }
 
-    /// Requests the sender's account, and keeps the message until it arrives. Snapshots and large appends are dropped.
+    /// Requests the sender's summary, and defers the message until the summary arrives. Snapshots and large appends are dropped.
     fn defer_until_checked(&mut self, sender: Sender, rpc: Rpc) {
         self.request_history(sender.node);
         let may_defer = match &rpc {
@@ -263,6 +275,7 @@ impl Group {
         }
     }
 
+    /// Requests a peer's summary, unless a request of this tick is still unanswered.
     pub(in crate::raft) fn request_history(&mut self, peer: NodeId) {
         if self.incarnation == 0 || self.history.pending().requested_peers.contains(&peer) {
             return;
@@ -272,7 +285,7 @@ impl Group {
         self.send(peer, Rpc::HistoryRequest { nonce });
     }
 
-    /// Responds to a `HistoryRequest`. A sender that the group does not count gets the account in a removal notice.
+    /// Responds to a `HistoryRequest`. A sender that the group does not count gets the summary in a removal notice.
     fn on_history_request(&mut self, sender: Sender, nonce: u64) {
         let peer = self.progress().find(|(id, _)| *id == sender.node);
         let peer = peer.filter(|_| self.incarnation_of(sender.node) == Some(sender.incarnation));
@@ -288,6 +301,7 @@ impl Group {
         }
     }
 
+    /// Returns the summary of this replica's history.
     pub(in crate::raft) fn history_summary(&self) -> HistorySummary {
         let commit = self.log.commit();
         HistorySummary {
@@ -316,6 +330,7 @@ impl Group {
         }
     }
 
+    /// Returns this replica's side of a comparison.
     fn evidence<'a>(&'a self, summary: &'a HistorySummary) -> Evidence<'a> {
         // A removed replica also uses the incarnations in its removal notices, to recognize its group after further changes.
         let reported = self
@@ -336,6 +351,7 @@ impl Group {
         }
     }
 
+    /// Compares this replica's history with a peer's. `reported` is the peer's membership.
     fn relation(
         &self,
         own: &HistorySummary,
@@ -351,10 +367,11 @@ impl Group {
         })
     }
 
-    /// Compares a peer's account with this replica's, and then handles or drops the messages that have waited for it.
+    /// Compares a peer's summary with this replica's, and then handles or drops the messages that have waited for it.
     fn on_history_summary(&mut self, sender: Sender, report: Report) {
         let (reported, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
         let (mut own, mut theirs) = (self.history_summary(), *report.history.unwrap_or_default());
+        // A leader of an older term has been deposed, so its uncommitted entries are no evidence.
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
         let relation = if self.is_leaderless_conflict(sender, &theirs) {
@@ -446,7 +463,7 @@ impl Group {
 
     /// Whether the leader of `term` has proved that this replica's disk was rolled back: the log lacks an acknowledged entry.
     ///
-    /// Only a response with the current nonce counts, and a log never shrinks within a term. A delayed or duplicated account
+    /// Only a response with the current nonce counts, and a log never shrinks within a term. A delayed or duplicated summary
     /// therefore causes no false result.
     fn lacks_acknowledged(&self, term: Term, leader: &HistorySummary) -> bool {
         let has_current_nonce = leader.leads && leader.nonce == self.history.random;
@@ -457,7 +474,7 @@ impl Group {
         has_current_nonce && lacks_entry && !self.is_joining()
     }
 
-    /// Handles a peer of an earlier release, which has no account. It is trusted, unless it is a rival or an uncounted incarnation.
+    /// Handles a peer of an earlier release, which has no summary. It is trusted, unless it is a rival or an uncounted incarnation.
     fn on_history_unsupported(&mut self, sender: Sender) {
         let deferred = self.take_deferred(sender);
         let is_replaced = !self.is_joining()
@@ -473,10 +490,10 @@ impl Group {
         self.handle_deferred(deferred);
     }
 
-    /// Takes the waiting messages of a peer that has responded. Its next message may cause another request at once. Otherwise:
+    /// Takes the deferred messages of a peer that has responded. Its next message may cause another request at once. Otherwise:
     ///
     /// 1. A candidate's pre-vote causes this tick's only request.
-    /// 2. Its vote request arrives in the same tick, and waits for an account that is never requested.
+    /// 2. Its vote request arrives in the same tick, and waits for a summary that is never requested.
     /// 3. Each later campaign ends the same way, and the group has no leader.
     fn take_deferred(&mut self, sender: Sender) -> Vec<Incoming> {
         let is_from_sender = |it: &mut Incoming| {
@@ -491,6 +508,7 @@ impl Group {
         }
     }
 
+    /// Handles deferred messages. Those of a current leader are dropped unless that leader has passed its check.
     fn handle_deferred(&mut self, deferred: Vec<Incoming>) {
         for Incoming { sender, rpc } in deferred {
             let would_follow = is_from_leader(&rpc) && sender.term >= self.term();
@@ -548,6 +566,7 @@ impl Group {
         }
     }
 
+    /// Counts a tick, and abandons the pending checks after an election timeout without a request or a summary.
     pub(in crate::raft) fn tick_history_checks(&mut self) {
         self.history.pending.take_if(|pending| {
             pending.requested_peers.clear();

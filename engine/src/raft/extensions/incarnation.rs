@@ -12,8 +12,8 @@
 //!
 //! A lagging replica may still have a node's old incarnation on record after the new one has joined. Two exceptions cover that:
 //!
-//! - A replica follows another incarnation that leads in a later term than the record's, if it has the same
-//!   [history](super::history).
+//! - A replica follows the new incarnation if it leads in a later term than the one in which the old one was recorded, and has the
+//!   same [history](super::history).
 //! - A candidate's configuration overrides the voter's if it is newer. Configurations are committed in one order, so the candidate
 //!   has the more recent record of both nodes.
 //!
@@ -86,15 +86,15 @@ impl Group {
         let (from, incarnation) = (sender.node, sender.incarnation);
         let is_other_incarnation = self.membership.has_other_incarnation(from, incarnation);
         let skips_incarnation_check = match rpc {
-            // A join request must have the incarnation of its connection, and not 0 or an earlier one.
+            // A join request must name the incarnation of its connection.
             Rpc::Join(request) if request.node == from => {
                 if is_other_incarnation {
                     self.send_report(from, Rpc::RemovalNotice);
                 }
                 return incarnation == 0 || request.incarnation == incarnation;
             }
-            // A barrier request counts towards no quorum. A quarantined replica accepts no removal notice before it has its
-            // barrier.
+            // A barrier request only asks for a committed index, and counts towards no quorum. It must pass, because a quarantined
+            // sender accepts no removal notice before it has that index.
             Rpc::BarrierRequest { .. } => {
                 if is_other_incarnation {
                     self.send_report(from, Rpc::RemovalNotice);
@@ -109,6 +109,7 @@ impl Group {
             | Rpc::TimeoutNow => {
                 !is_other_incarnation || Some(sender.term) > self.log.term(self.membership.index)
             }
+            // These messages count towards no quorum, so any incarnation may send them.
             Rpc::MembershipRequest
             | Rpc::WakeUp
             | Rpc::RemovalNotice(_)
@@ -119,9 +120,11 @@ impl Group {
             | Rpc::BarrierResponse { .. }
             | Rpc::Join(_)
             | Rpc::JoinRefused(_) => true,
+            // A candidate with a newer configuration has the more recent record of the incarnations.
             Rpc::PreVote(request) | Rpc::RequestVote(request) => {
                 request.configuration > self.membership.index
             }
+            // Only the recorded incarnation may send these.
             Rpc::PreVoteResponse { .. }
             | Rpc::RequestVoteResponse { .. }
             | Rpc::AppendEntriesResponse(_)
@@ -173,7 +176,8 @@ impl Group {
             .copied()
     }
 
-    /// Whether this incarnation may vote. An uncounted replica votes only for a candidate with a newer configuration than it knows.
+    /// Whether this replica's incarnation may vote. An uncounted replica may do so only if the candidate has applied a newer
+    /// configuration than the one that excludes the replica.
     pub(in crate::raft) fn own_incarnation_may_vote(&self, request: VoteRequest) -> bool {
         let known = self.uncounted_in().unwrap_or(&self.membership);
         !self.is_uncounted() || request.configuration > known.index
@@ -309,11 +313,12 @@ impl Group {
         let Some(own_record) = self.membership.members.get(&self.node) else {
             return Some(member);
         };
-        // A repeated original bootstrap call may have an old address. Any other call has the current one.
+        // The replica was bootstrapped again. A repetition of the original call may have an old address. A different call has the
+        // current one.
         if self.membership.index == Index::ZERO && reported.founders_differ_from(&self.membership) {
             member.address = own_record.address.clone();
         }
-        // A learner that has not announced its format lost its disk before its promotion.
+        // A learner announces its command format before its promotion. One that has not done so has lost its disk while joining.
         let missed_promotion = member.role == MemberRole::Learner
             && reported.formats.of(self.node) < self.format.supported;
         if missed_promotion && own_record.role == MemberRole::Voter {

@@ -66,9 +66,10 @@ pub(in crate::raft) struct MembershipGoal {
     has_tried_transfer: bool,
 }
 
-/// A leader's record of a node's latest join request. It begins a round of catching up (thesis §4.2.1).
+/// A leader's record of a node's latest join request. Each request begins a round in which a learner catches up (thesis §4.2.1).
 #[derive(Debug, Clone, Copy)]
 pub(in crate::raft) struct JoinRound {
+    /// The incarnation that has sent the request.
     incarnation: u64,
     /// The leader's commit index at the request. A learner must reach it before it is promoted.
     target: Index,
@@ -145,6 +146,7 @@ impl Group {
             return;
         }
         membership_goal.ticks_until_request = interval;
+        // A quarantined replica, which may have lost votes or entries, must leave before it can join.
         if self.is_lost() {
             self.request_own_removal();
             return;

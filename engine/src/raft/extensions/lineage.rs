@@ -3,20 +3,27 @@
 //! Raft assumes that an index and a term identify one entry (Raft §5.3). Two mistakes break that assumption, because they reuse
 //! indexes and terms:
 //!
-//! - A second **founding**: the group is bootstrapped again on empty disks.
+//! - A **second founding**: the group is bootstrapped again on empty disks.
 //! - A **branch**: a majority is restored from earlier copies of its disks, and accepts new writes.
 //!
-//! Each leader therefore draws a random **mark** for its term. A replica's **lineage** has the mark of the group's first entry, and
-//! those of the latest terms. Replicas exchange their lineages in an [`HistorySummary`] ([`super::history`]).
+//! Replicas detect both by comparing random numbers ([`super::history`]). This module uses these terms:
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | **Mark** | A random number that a leader draws for its term, with the position of that term in the log. |
+//! | **Founding** | The bootstrap of a group. The mark of the leader that wrote entry 1 identifies it. |
+//! | **Lineage** | The marks that a replica knows: that of the founding, and those of the latest terms. |
+//! | **Summary** | A lineage with the replica's last committed entry, as replicas exchange it ([`HistorySummary`]). |
+//! | **Incarnation** | The random id of a node's data directory ([`super::incarnation`]). |
 //!
 //! ```text
 //!                  term 1: a7 ── term 2: 3c ── term 4: 91      the original history
 //!                            └── term 2: e0                    a branch: the same founding, another leader of term 2
 //!                  term 1: 55                                  a second founding
 //! ```
+//!
 //! A missing mark proves nothing, because earlier releases neither draw nor store marks. Replicas without a common mark compare
-//! their recorded [incarnations](super::incarnation), the ids of the members' data directories. Two foundings on different disks
-//! share none.
+//! the incarnations that their memberships have recorded. Two foundings on different disks share none.
 
 use std::collections::BTreeSet;
 
@@ -34,8 +41,9 @@ pub(crate) struct Mark {
     pub term: Term,
     /// The index of the leader's first entry.
     pub first: Index,
-    /// The term of the entry before `first`. The log has no term in between, even if the lineage lacks marks.
+    /// The term of the entry before `first`. The log has no entry of a term between `previous` and `term`.
     pub previous: Term,
+    /// The number that the leader has drawn.
     pub random: u32,
 }
 
@@ -75,7 +83,8 @@ impl Lineage {
 
     /// Returns this lineage with the mark of a new leader, whose commit index is `commit`.
     ///
-    /// A full lineage drops its oldest mark, or its newest one if its newer half is uncommitted. Otherwise:
+    /// A full lineage normally drops its oldest mark. If the newer half of its marks is uncommitted, it drops the newest instead.
+    /// Otherwise:
     ///
     /// 1. A replica that conflicts with another history wins many elections, and steps down each time.
     /// 2. The marks of these terms displace those that show the conflict.
@@ -141,15 +150,18 @@ impl Lineage {
 
 /// A summary of a replica's history, which it sends to a peer for comparison.
 ///
-/// The log stores an account too. That one has only the lineage, and a joining witness's [barrier](super::barrier) in `commit`.
+/// A replica also stores a summary with its membership. A stored summary uses only `lineage` and `commit`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct HistorySummary {
     pub lineage: Lineage,
-    /// The last committed entry.
+    /// In a sent summary, the sender's last committed entry.
+    ///
+    /// In a stored summary, this is zero except on a joining witness (a voter without data). There it holds the
+    /// [barrier](super::barrier): the committed entry that a candidate must have to get the witness's vote.
     pub commit: (Index, Term),
     /// Whether the sender leads in the term of the message.
     pub leads: bool,
-    /// The nonce of the request that this account responds to, or 0.
+    /// The nonce of the request that this summary responds to, or 0.
     pub nonce: u64,
     /// The last entry that the receiver has acknowledged to this leader.
     pub acknowledged: Index,
@@ -171,8 +183,8 @@ impl HistorySummary {
 
     /// Whether this lineage has dropped a mark that is needed to check the last committed entry of `other`.
     ///
-    /// The check needs the mark of that entry's term, and the next mark. A lineage with only a few later marks has dropped none: it
-    /// was interrupted by a leader of an earlier release, which draws no marks.
+    /// The check needs the mark of that entry's term, and the next mark. A lineage with only a few later marks is too short to have
+    /// dropped any. A gap in it comes from a leader of an earlier release, which draws no marks.
     pub(in crate::raft) fn has_dropped_marks_to_check(&self, other: &Self) -> bool {
         let (_, term) = other.commit;
         let marks = &self.lineage.marks;
@@ -182,7 +194,7 @@ impl HistorySummary {
             && (self.lineage.mark_of(term).is_none() || later[0].previous != term)
     }
 
-    /// Returns this account as if it were a leader's, if its log would win the vote of `other` (Raft §5.4.1).
+    /// Returns this summary as if it were a leader's, if its log would win the vote of `other` (Raft §5.4.1).
     ///
     /// Its uncommitted entries then count in [`Self::contradicts`].
     pub(in crate::raft) fn as_candidate_of(&self, other: &Self) -> Self {
@@ -226,7 +238,7 @@ pub(in crate::raft) enum Relation {
 /// One side of a comparison.
 pub(in crate::raft) struct Evidence<'a> {
     pub summary: &'a HistorySummary,
-    /// The stored lineage of a [quarantined](super::quarantine) replica. Its entries may be gone, but it still shows the founding.
+    /// The stored lineage of a [quarantined](super::quarantine) replica, which may have lost its log. It still shows the founding.
     pub quarantined_lineage: Option<&'a Lineage>,
     /// The incarnations in the replica's membership.
     pub recorded_incarnations: BTreeSet<(NodeId, u64)>,
@@ -244,6 +256,7 @@ impl Evidence<'_> {
             || (commit.0 > Index::ZERO && *lineage != Lineage::default())
     }
 
+    /// Compares the two histories.
     pub(in crate::raft) fn relation_to(&self, peer: &Self) -> Relation {
         let (own, other) = (self.summary, peer.summary);
         let marks_differ = own.lineage.has_different_mark_for_a_term(&other.lineage);
@@ -262,6 +275,7 @@ impl Evidence<'_> {
         }
     }
 
+    /// Whether both sides may stem from the same bootstrap. Without both founding marks, it relies on weaker evidence.
     fn shares_founding_with(&self, peer: &Self) -> bool {
         let (own, other) = (&self.summary.lineage, &peer.summary.lineage);
         own.has_founding_of(other).unwrap_or_else(|| {
@@ -272,8 +286,8 @@ impl Evidence<'_> {
                 .is_disjoint(&peer.recorded_incarnations)
                 || self.recorded_incarnations.contains(&peer.node_incarnation)
                 || peer.recorded_incarnations.contains(&self.node_incarnation);
-            // A node that has left, or runs an earlier release, reports only a membership. All common members may have been
-            // replaced.
+            // A node that has left, or runs an earlier release, reports only a membership. That may share no member with this
+            // side's, so it is accepted unless an incarnation contradicts it.
             let is_membership_only = *peer.summary == HistorySummary::default()
                 && !self.has_other_incarnation(peer)
                 && !peer.has_other_incarnation(self);
@@ -292,8 +306,9 @@ impl Evidence<'_> {
             .any(|known| known.0 == other.node_incarnation.0 && *known != other.node_incarnation)
     }
 
-    /// Whether this side may be an initial member of the other side's history that has not applied any incarnation yet.
+    /// Whether this side may be an initial member of the other side's group, and too far behind to have recorded any incarnation.
     fn may_be_lagging_initial_member(&self, other: &Self) -> bool {
+        // Only this side knows its founding mark, so its group may have been created after the other side's.
         let may_be_newer_group =
             self.summary.lineage.founding.is_some() && !other.recorded_incarnations.is_empty();
         self.recorded_incarnations.is_empty()

@@ -32,11 +32,12 @@ impl Group {
             && self.transferred_in == Term::ZERO
     }
 
+    /// Whether the node is this group's preferred leader.
     pub(crate) fn is_preferred(&self, node: NodeId) -> bool {
         self.membership.first_candidate(self.id.0) == Some(node)
     }
 
-    /// Clears the record of a leadership transfer, so that this replica may request the leadership again.
+    /// Clears the record of a leadership transfer (a hand-over), so that this replica may request the leadership again.
     pub fn forget_hand_over(&mut self) {
         self.transferred_in = Term::ZERO;
     }
@@ -46,7 +47,7 @@ impl Group {
         self.transferred_in != Term::ZERO
     }
 
-    /// Offers the leadership to a random voter, unless a voter is unreachable. The remaining nodes must carry that voter's share.
+    /// Offers the leadership to a random voter, unless a voter is unreachable. An uneven spread is expected while a node is down.
     pub(crate) fn offer_leadership(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -65,6 +66,7 @@ impl Group {
         }
     }
 
+    /// Requests the leadership, if this replica is the preferred leader and should lead.
     pub(in crate::raft) fn want_leadership(&mut self) {
         if self.misses_leadership() {
             self.request_leadership();
@@ -87,7 +89,8 @@ impl Group {
             return;
         };
         let commit = self.log.commit();
-        let is_new_leader = leader.ticks < 2 * WITNESS_DELAY_TICKS; // `recent_last_indexes` is not filled yet.
+        // A busy peer has also caught up if it holds the log as it was a few ticks ago. A new leader has no such record yet.
+        let is_new_leader = leader.ticks < 2 * WITNESS_DELAY_TICKS;
         let is_caught_up = |peer: &Progress| {
             peer.is_near(commit, PROMOTION_LAG)
                 || (!is_new_leader && peer.keeps_up(leader.recent_last_indexes[0]))

@@ -5,7 +5,7 @@
 //! peers therefore cannot detect the loss, and the replica must exclude itself. It grants no vote or pre-vote, does not campaign,
 //! and acknowledges no entries. It does not respond to heartbeats either, because a response asserts that it knows no newer term.
 //!
-//! The replica leaves the group, and joins again:
+//! `Group::is_lost` reports this state. The replica leaves the group, and joins again:
 //!
 //! 1. It requests a [barrier](super::barrier): a current commit index, which a quorum confirms.
 //! 2. It proposes its own removal, on the condition that the membership has not changed after that index.
@@ -131,6 +131,7 @@ impl Group {
             return;
         };
         let others = self.known_peers();
+        // The request goes to the leader only if it was heard within two election timeouts. Otherwise the peers are tried in turn.
         let has_recent_leader = self.election.leaderless_ticks <= 2 * self.limits.election_ticks;
         let leader = leader
             .filter(|_| has_recent_leader)

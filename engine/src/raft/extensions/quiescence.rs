@@ -1,5 +1,7 @@
 //! Quiescence: an idle group stops its heartbeats and its election timers.
 //!
+//! Released names call this state "rest" (`Message::Rest`, `Limits::rest_ticks`, `Group::is_resting`).
+//!
 //! Thousands of idle groups would otherwise send ten heartbeats a second each, which would take most of a node's time.
 //!
 //! 1. A heartbeat is due, no work is pending, and all peers have the whole log. The leader sends `Quiesce` and stops its
@@ -22,8 +24,8 @@
 //!
 //! The follower then wakes, and does not wait for an election timeout. The remaining voters begin a pre-vote one after the other,
 //! in an order that the group id selects. The first begins at the next tick, and the rest follow a third of an election timeout
-//! apart, so that votes do not split (`Group::failover_delay_ticks`). Each of them responds to candidates at once. A voter that has not lost
-//! contact with the leader ignores the pre-vote, so one broken link deposes no leader.
+//! apart, so that votes do not split (`Group::failover_delay_ticks`). Each of them responds to candidates at once. A voter that has
+//! not lost contact with the leader ignores the pre-vote, so one broken link deposes no leader.
 //!
 //! A node is **silent** when it has sent nothing for an election timeout, which the local node measures (`shard/peer_silence.rs`).
 //! Silence alone wakes no group, so a short pause causes elections only in groups that have requests. A follower that wakes under a
@@ -61,6 +63,9 @@ use crate::types::{Index, NodeId};
 /// The upper bound for a quiescence period, which limits what a leader can request.
 const MAX_QUIESCENCE_TICKS: u32 = 1 << 20;
 
+/// The election timeout that expires at the next tick. It is the failover delay of the voter that is first in the order.
+const NEXT_TICK: u32 = 1;
+
 /// The state of a replica's quiescence.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Quiescence {
@@ -90,7 +95,7 @@ impl Group {
         self.quiescence.remaining_ticks > 0
     }
 
-    /// Accounts for skipped ticks. `left` is the remainder of the quiescence period that [`Self::rest`] has returned.
+    /// Records skipped ticks. `left` is the remainder of the quiescence period that [`Self::rest`] has returned.
     ///
     /// A leader advances its tick count. The skipped ticks do not count as silence of a peer that was present when they began.
     pub fn go_on_resting(&mut self, left: u32) {
@@ -150,7 +155,7 @@ impl Group {
         }
     }
 
-    /// Ends the quiescence. `leader_to_wake` is a leader that has not seen the cause, and is woken too.
+    /// Ends the quiescence. A replica that was quiesced also sends a `WakeUp` to `leader_to_wake`.
     pub(in crate::raft) fn wake(&mut self, leader_to_wake: Option<NodeId>) {
         self.quiescence.idle_ticks = 0;
         if let Role::Leader(leader) = &mut self.role {
@@ -208,6 +213,7 @@ impl Group {
         self.wake_peers(|group, id| !group.configuration.contains(id));
     }
 
+    /// Sends a `WakeUp` to each of a leader's peers for which `is_selected` holds, if quiescence is enabled.
     pub(in crate::raft) fn wake_peers(&mut self, is_selected: impl Fn(&Self, NodeId) -> bool) {
         let peers = self.progress().map(|(id, _)| id);
         let may_be_quiesced = |id: &NodeId| self.limits.rest_ticks > 0 && is_selected(self, *id);
@@ -294,6 +300,7 @@ impl Group {
         }
         let end = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(end));
+        // The follower quiesces only if it has its state and the whole committed log.
         if self.log.is_state_missing() && !self.log.is_halted() {
             self.request_snapshot(from);
         } else if commit > end {
@@ -356,9 +363,10 @@ impl Group {
         self.election.timeout = self.failover_delay_ticks(leader);
         if is_asked_to_vote {
             self.election.timeout += 1; // A campaign within this tick would split the votes.
-        } else if self.election.timeout == 1 {
+        } else if self.election.timeout == NEXT_TICK {
+            // This replica is first in the order, so it campaigns now.
             self.on_election_timeout();
-            self.election.timeout = 1; // Retry at the next tick: the leader may not count as silent on the other nodes yet.
+            self.election.timeout = NEXT_TICK; // A retry, because the other nodes may not regard the leader as silent yet.
         } else {
             self.wake_voters(leader);
         }

@@ -7,8 +7,8 @@
 //! 1. The replica campaigns in a term that no lost member can have reached ([`TERM_LEAP`]), and needs the votes of all survivors.
 //!    No survivor then has a more complete log, or helps to commit in an earlier term. A pre-vote comes first, so that a recovery
 //!    that cannot succeed changes no term.
-//! 2. The replica leads without a quorum. An entry is committed when all survivors have it, so a leader that some of them elect
-//!    under another membership has it too. The replica sends only to survivors, accepts no proposals, and can confirm no reads.
+//! 2. The replica leads without a quorum. An entry is committed when all survivors have it. Any survivor that leads later therefore
+//!    has it too. The replica sends only to survivors, accepts no proposals, and can confirm no reads.
 //! 3. It removes the lost members one at a time, with ordinary configuration changes. Each survivor thus reaches the same
 //!    membership through the log, and a lagging one catches up as usual.
 //! 4. The normal rules apply again as soon as the survivors are a quorum. That quorum commits the remaining removals.
@@ -45,7 +45,7 @@ pub const TERM_LEAP: u64 = 1 << 20;
 /// Election timeouts for which a recovery waits for a survivor's response.
 const SURVIVOR_TIMEOUTS: u32 = 10;
 
-/// Returns the number of quorum recoveries before a term.
+/// Returns the number of quorum recoveries before a term. Each one advances the term by [`TERM_LEAP`].
 pub(in crate::raft) fn recovery_count(term: Term) -> u64 {
     term.0 / TERM_LEAP
 }
@@ -120,7 +120,7 @@ impl Group {
         if !survivors.contains(&self.node) {
             return Err(RecoveryRefusal::NotASurvivor);
         }
-        // Survivors that can elect a leader need no recovery, and a leader without a quorum could lose what it commits beside them.
+        // Survivors that can elect a leader need no recovery, and their leader could overwrite the entries that a recovery commits.
         // The other survivors may be electing one right now, without this node's knowledge. The case also arises when a crash
         // interrupts a recovery just before its end.
         let halves = self.configuration.halves();
@@ -170,6 +170,7 @@ impl Group {
         self.count_survivor_vote(self.node, true);
     }
 
+    /// Returns the term in which this replica would lead a recovery.
     fn recovery_term(&self) -> Term {
         Term(self.hard_state.term.0 + TERM_LEAP)
     }
@@ -245,6 +246,7 @@ impl Group {
         self.become_follower(self.term(), None);
     }
 
+    /// Returns the ids of the survivors that have not voted yet.
     fn missing_votes(&self) -> Vec<u32> {
         let (Role::PreCandidate(candidate) | Role::Candidate(candidate)) = &self.role else {
             return Vec::new();
@@ -318,7 +320,8 @@ impl Group {
             leader.peers.retain(|id, _| survivors.contains(id));
             leader.survivors = Some(survivors);
         }
-        // The history is announced only now, so that only survivors get it. An excluded member would mistake it for a conflict.
+        // The term's mark (see `history.rs`) is announced only now, so that only survivors get it. An excluded member would mistake
+        // it for a conflict.
         self.create_term_mark();
     }
 

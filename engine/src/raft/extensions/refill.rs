@@ -17,7 +17,7 @@
 //! 2. It refuses to vote for the other member.
 //! 3. The group has no leader, so the replica never gets a snapshot.
 //!
-//! A leader that loses its state leads on until it can transfer the leadership. Otherwise:
+//! A leader that loses its state keeps leading until it can transfer the leadership. Otherwise:
 //!
 //! 1. One of three members is down, and the leader has entries that the remaining follower lacks.
 //! 2. The leader steps down, and refuses to vote for the shorter log.

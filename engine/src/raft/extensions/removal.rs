@@ -42,10 +42,12 @@ use crate::types::{Index, NodeId, Term};
 /// Election timeouts without a leader after which a member asks whether it was removed.
 const MEMBERSHIP_REQUEST_TIMEOUTS: u32 = 3;
 
-/// Whether a member has all entries that this replica knows to be committed.
+/// Whether a reporting member has all entries that this replica knows to be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) enum Coverage {
+    /// The member's history summary shows that it has them.
     Proven,
+    /// The member may lack some of them.
     Unknown,
 }
 
@@ -92,6 +94,7 @@ impl Group {
     /// Counts a tick, and asks the peers for the membership if this replica may have been removed.
     pub(in crate::raft) fn maybe_request_membership(&mut self) {
         let election = self.limits.election_ticks;
+        // A non-member asks three times per election timeout, so that it is deleted soon.
         let period = if self.is_non_member() {
             (election / 3).max(1)
         } else {
@@ -121,7 +124,7 @@ impl Group {
         all
     }
 
-    /// Whether this replica is joining or quarantined, or is missing from its own configuration.
+    /// Whether this replica is joining or [quarantined](super::quarantine) (`is_lost`), or is missing from its own configuration.
     fn is_non_member(&self) -> bool {
         self.is_joining() || !self.configuration.contains(self.node)
     }
@@ -157,6 +160,8 @@ impl Group {
 
     /// Handles a peer's membership at its `applied` index. The report counts as a removal notice if it is current and lacks this
     /// replica.
+    ///
+    /// `coverage` says whether the peer is known to have this replica's committed entries.
     pub(in crate::raft) fn on_membership_report(
         &mut self,
         from: NodeId,
@@ -232,9 +237,9 @@ impl Group {
         self.maybe_finish_removal();
     }
 
-    /// Whether this replica is an outcast: a [quorum recovery](super::recovery) separates its log from the senders of the notices.
+    /// Whether a [quorum recovery](super::recovery) lies between this replica's last entry and the term of the removal notices.
     ///
-    /// These members may lack some of its entries.
+    /// The senders of the notices may then lack some of its entries.
     pub(crate) fn is_excluded_by_recovery(&self) -> bool {
         let differs = |reported: &RemovalNotices| {
             recovery_count(reported.term) != recovery_count(self.log.last_term())
@@ -284,7 +289,8 @@ impl Group {
 }
 
 impl Group {
-    /// Sends the commit index to a refused candidate, if this replica has no vote and has applied a change after index `candidate_configuration`.
+    /// Sends the commit index to a refused candidate, if this replica has no vote and has applied a change after index
+    /// `candidate_configuration`.
     pub(in crate::raft) fn send_commit_notice(
         &mut self,
         to: NodeId,

@@ -3,8 +3,8 @@
 //! The transport may delay such a message by some milliseconds, so that several share a network frame and an fsync.
 //!
 //! A leader of three voters needs one follower for a quorum, and the other follower is **spare**. The needed follower is the one at
-//! which a client waits, or else the one that last responded first. The two swap roles if the needed follower becomes so slow that
-//! the spare one responds first despite the delay.
+//! which a client waits, or else the one that was the faster to respond most recently. The two swap roles if the needed follower
+//! becomes so slow that the spare one responds first despite the delay.
 //!
 //! A needed follower with a waiting client is not replaced in this way. If it stalls, it delays up to five writes. It then lacks
 //! more than `MAX_LAG_ENTRIES` committed entries, and no follower is spare.
@@ -45,6 +45,7 @@ impl Group {
         let (Some(one), Some(other), None) = (voters.next(), voters.next(), voters.next()) else {
             return None;
         };
+        // Each arm yields the needed follower and then the spare one.
         let ((_, needed), (id, spare)) =
             match (one.1.has_waiting_client(), other.1.has_waiting_client()) {
                 (true, true) => return None,
@@ -72,9 +73,11 @@ impl Group {
     pub(crate) fn may_defer(&self, to: NodeId, message: &Message) -> bool {
         match (&self.role, message) {
             (Role::Leader(leader), Message::AppendEntries { .. }) => leader.spare == Some(to),
+            // A heartbeat is delayed only during a read round, which the needed follower's response confirms.
             (Role::Leader(leader), Message::Heartbeat { .. }) => {
                 leader.spare == Some(to) && leader.reads.has_open_round()
             }
+            // No commit waits for the acknowledgement of entries that are committed already.
             (_, Message::AppendEntriesResponse(AppendResponse::Accepted { last })) => {
                 *last <= self.log.commit()
             }

@@ -1,4 +1,8 @@
-//! The facts behind a replica's phase that neither its log nor its history holds.
+//! The state of a replica that is joining or leaving its group. [`super`] derives the replica's phase from it, and defines the
+//! terms.
+//!
+//! A **quarantined** replica may have lost votes or entries, and must leave and join again. Like a joining replica, it first
+//! obtains a **barrier**: a committed index that a quorum has confirmed.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +17,7 @@ use crate::types::{Index, NodeId};
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Lifecycle(Option<Box<PendingChange>>);
 
-/// The state of a replica that is entering or leaving its group.
+/// The state of a pending change to the replica's own membership.
 #[derive(Debug, Default)]
 struct PendingChange {
     /// Set while the replica is joining or quarantined.
@@ -22,28 +26,31 @@ struct PendingChange {
     membership_goal: Option<MembershipGoal>,
     /// The notices of configurations that exclude the replica.
     removal_notices: Option<RemovalNotices>,
-    /// The role and the address to which an uncounted or rolled-back replica returns.
+    /// The role and the address with which the replica rejoins automatically, after its disk was wiped or rolled back.
     rejoins_as: Option<Member>,
+    /// Set once the replica has stopped for the export of its data.
     stop: Option<Stop>,
-    /// The members that a call to join, or a leader, has named. The stored membership of a waiting replica can be outdated.
+    /// Further nodes to which requests are sent, because the stored membership can be outdated. They come from the call to join, or
+    /// from a leader.
     contacts: BTreeSet<NodeId>,
 }
 
-/// A joining or quarantined replica. It counts for no quorum until the group has named its barrier.
+/// The state of a joining or quarantined replica. It counts for no quorum until it has received its barrier.
 #[derive(Debug)]
 struct AwaitingMembership {
     barrier: Barrier,
     /// The highest index that a leader has reported to a joining replica, or `None` before the first message of a leader.
     leader_commit: Option<Index>,
-    /// Set for a quarantined replica. The group may still depend on promises that it has forgotten, so it has to leave first.
+    /// Set for a quarantined replica. The group may still depend on votes or entries that it has lost, so it has to leave first.
     quarantine: Option<Quarantine>,
 }
 
 /// The reason for which a replica has stopped until its export.
 #[derive(Debug)]
 pub(super) enum Stop {
+    /// A quorum recovery has excluded the replica.
     Outcast,
-    /// The deletion after the export records this membership.
+    /// The export is in progress. The node stores this membership when it deletes the replica afterwards.
     Exporting(Box<Membership>),
 }
 
@@ -56,7 +63,7 @@ impl Lifecycle {
             && self.stop().is_none()
     }
 
-    /// Makes the replica a joining one, or with `quarantine` a quarantined one. A return that is under way continues.
+    /// Makes the replica a joining one, or with `quarantine` a quarantined one. Only `rejoins_as` is kept.
     pub(in crate::raft) fn await_membership(
         &mut self,
         barrier: Barrier,
@@ -77,7 +84,7 @@ impl Lifecycle {
         });
     }
 
-    /// A joining replica has installed its first snapshot.
+    /// Makes a joining replica a member, when it installs its first snapshot.
     pub(in crate::raft) fn become_member(&mut self) {
         assert!(
             self.quarantine().is_none(),
@@ -129,6 +136,7 @@ impl Lifecycle {
         self.change(|pending| pending.contacts.extend(members));
     }
 
+    /// Whether the replica is neither joining nor quarantined.
     pub(in crate::raft) fn is_member(&self) -> bool {
         self.awaiting().is_none()
     }

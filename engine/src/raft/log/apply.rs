@@ -52,7 +52,7 @@ impl RaftLog {
         self.state_missing || self.applying < self.unreadable
     }
 
-    /// Returns the lowest snapshot index from which this log can continue.
+    /// Returns the lowest snapshot index from which this log can continue: all later entries are present and readable.
     pub fn state_floor(&self) -> Index {
         self.compacted.0.max(self.unreadable)
     }
@@ -83,7 +83,8 @@ impl RaftLog {
 
     /// Records that the state machine has applied up to `index`.
     ///
-    /// A report about a state that is being replaced is ignored. It can be ahead of the replacement, which may be an older snapshot.
+    /// A report about a state that is being replaced is ignored. It can be ahead of the replacement, which may be an older
+    /// snapshot.
     pub fn on_applied(&mut self, index: Index) {
         let is_superseded = match self.snapshot {
             Some(snapshot) => index != snapshot,

@@ -22,6 +22,7 @@ impl Cache {
         self.bytes
     }
 
+    /// Loads the headers of the first block into the CPU cache.
     pub fn prefetch(&self) {
         if let Some(start) = self
             .blocks

@@ -1,10 +1,13 @@
-//! Digests of a group's initial members (its **founders**), which distinguish a repeated `Bootstrap` from that of another group.
+//! Digests of a group's initial members (its **founders**), which show whether a `Bootstrap` call repeats the one that created the
+//! group.
 //!
-//! A controller may repeat its `Bootstrap` after the members have changed. A membership therefore keeps two digests of the
-//! founding call: one of its ids and roles, and one that also covers its addresses. Snapshots pass them to new members.
+//! A controller may repeat its `Bootstrap` after the members have changed. A membership therefore keeps two digests of the original
+//! call: one of its ids and roles, and one that also covers its addresses. Snapshots pass them to new members.
 //! `docs/node-api.md#repeated-bootstrap` lists the calls that a member accepts.
 //!
-//! The digests are encoded as a [note](crate::compat::notes), so a release that does not know them still reads the membership.
+//! The digests are encoded as a [note](crate::compat::notes), so a release that does not know them still reads the membership. In
+//! memory they are kept in `Membership::formats`, although they are unrelated to command formats: the released `Membership` cannot
+//! gain a private field.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -16,12 +19,19 @@ use crate::compat::notes::Note;
 use crate::traits::PeerAddress;
 use crate::types::NodeId;
 
-/// The digests of the founding call, unless an earlier release founded the group or has dropped them.
+/// If the founders are unknown, a call is a repetition when this many of its members, or all of them, are still members.
 ///
-/// Replicas can differ in this value, and no rule of Raft reads it. It therefore has no part in the equality of memberships.
+/// One is too few, because the called node is itself a member of any group that it is asked to create.
+const MIN_COMMON_MEMBERS: usize = 2;
+
+/// The digests of the founders. They are `None` if an earlier release has created the group or rewritten its membership.
+///
+/// One replica may have the digests while another lacks them, and their memberships must still be equal. All values of this type
+/// therefore compare as equal.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::raft) struct Founders(pub Option<Digests>);
 
+/// Two checksums of a list of members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) struct Digests {
     /// Ids and roles.
@@ -101,18 +111,18 @@ impl Membership {
         self.formats.founders.0 = other.formats.founders.0.or(self.formats.founders.0);
     }
 
-    /// Whether `call` is known to differ from the founding call.
+    /// Whether the founders are known, and differ from the members of `call`.
     pub(in crate::raft) fn founders_differ_from(&self, call: &Self) -> bool {
         let founders = self.formats.founders.0;
         founders.is_some_and(|founders| founders != Digests::of(&call.members))
     }
 
-    /// Whether both are known to have the same founding call.
+    /// Whether both memberships know their founders, and have the same ones.
     pub(in crate::raft) fn shares_founders_with(&self, other: &Self) -> bool {
         self.formats.founders.0.is_some() && self.formats.founders.0 == other.formats.founders.0
     }
 
-    /// Whether a bootstrap with the members of `call` names this group, and asks for no change.
+    /// Whether a bootstrap with the members of `call` is a repetition for this group, and needs no change.
     pub(crate) fn is_repeated_by(&self, call: &Self) -> bool {
         if self.members == call.members {
             return true;
@@ -127,9 +137,10 @@ impl Membership {
                 founders.roles == requested.roles
                     && common.all(|(in_call, present)| in_call.address == present.address)
             }
-            // The present ids and roles with other addresses ask for a correction.
+            // The founders are unknown. A call with the present ids and roles, but other addresses, asks to correct those
+            // addresses.
             None if Digests::of(&self.members).roles == requested.roles => false,
-            None => common.count() >= call.members.len().min(2),
+            None => common.count() >= call.members.len().min(MIN_COMMON_MEMBERS),
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use crate::types::Moment;
 
-/// A shorter round trip shows a fast link. The unit is a thousandth of a tick, so this is 4 ms by default.
+/// The round-trip time below which a link counts as fast. The unit is a thousandth of a tick, so this is 4 ms by default.
 const FAST_ROUND_TRIP: u64 = 40;
 /// A link counts as slow after this many consecutive slow round trips. A busy node causes occasional slow ones on any link.
 const SLOW_ROUND_TRIPS: u8 = 4;
@@ -22,6 +22,7 @@ pub(crate) struct Overlap {
 }
 
 impl Overlap {
+    /// Updates the estimate with a completed round trip.
     pub fn on_round_trip(&mut self, started_at: Moment, ended_at: Moment) {
         self.slow_trips_left = if ended_at.0.saturating_sub(started_at.0) < FAST_ROUND_TRIP {
             SLOW_ROUND_TRIPS

@@ -18,7 +18,7 @@ fn id(node: u32) -> NodeId {
     NodeId::new(node).expect("not zero")
 }
 
-/// The volume of one of three voters. Each node's incarnation is its id.
+/// The disk of one of three voters. Each node's incarnation is its id.
 #[derive(Clone)]
 struct Disk {
     stored: StoredGroup,
@@ -26,7 +26,7 @@ struct Disk {
 }
 
 impl Disk {
-    /// A volume from before the group's first election.
+    /// A disk from before the group's first election.
     fn blank() -> Self {
         let voter = |node| {
             let (host, role) = (format!("n{node}"), MemberRole::Voter);
@@ -44,7 +44,7 @@ impl Disk {
         Self { stored, membership }.in_term(1)
     }
 
-    /// A volume with the entries of term 1 up to `last`, all committed.
+    /// A disk with the entries of term 1 up to `last`, all committed.
     fn committed(last: u64) -> Self {
         let mut disk = Self::blank().with_entries(1, last, 1);
         disk.stored.hard_state.commit = Index(last);
@@ -125,7 +125,7 @@ impl Cluster {
         }
     }
 
-    /// Node 3 elects node 1, and fails before it gets an entry. Node 2 then starts on the original volume.
+    /// Node 3 elects node 1, and fails before it gets an entry. Node 2 then starts on the original disk.
     fn after_rollback(pre_vote: bool, copy: &Disk, original: Disk) -> Self {
         let mut cluster = Self::new(pre_vote);
         cluster.start(1, copy.clone());
@@ -324,7 +324,7 @@ fn a_voter_that_has_missed_the_entries_of_its_term_elects_their_holder() {
     assert_eq!(cluster.replica(2).log.commit(), Index(13));
 }
 
-/// A restored copy of the initial member's volume defers only to a history that has recorded that member's incarnation.
+/// A restored copy of the initial member's disk defers only to a history that has recorded that member's incarnation.
 #[test]
 fn a_sole_founder_is_recorded_with_its_first_change() {
     let (mut cluster, mut disk) = (Cluster::new(true), Disk::blank());

@@ -1,6 +1,6 @@
 use super::*;
 
-/// Builds an account. Each mark is given as its term, its first index and its random number.
+/// Builds a summary. Each mark is given as its term, its first index and its random number.
 fn summary(marks: &[(u64, u64, u32)], commit: (u64, u64)) -> HistorySummary {
     let add = |lineage: Lineage, &(term, first, random): &(u64, u64, u32)| {
         let mark = Mark {
