@@ -12,6 +12,7 @@
 //! | Batch, ticket | The log writes of one turn, and the sequence number of that batch |
 //! | Description | The [metadata](Description) that the log stores for a replica, such as its membership |
 //! | Fenced | The state of a shard after its log or state machine has failed. It then serves nothing. |
+//! | Quarantine | The state of a replica that may have lost a vote or an acknowledged entry. It must rejoin its group. |
 //! | Witness | A voter that stores entry headers, but no payloads and no state |
 //!
 //! The type parameters `P` and `R` are the handles of waiting proposals and reads. They are one-shot senders in production.
@@ -95,9 +96,9 @@ pub struct Loaded {
     pub newest: Option<Snapshot>,
     /// The index of the snapshot from which this startup has restored the state machine, if any.
     pub recovered: Option<Index>,
-    /// Whether the membership comes from a snapshot, and is newer than the one in the log. The shard then writes it to the log.
+    /// Whether the membership comes from a snapshot, and is newer than the one in the log. The shard must then write it to the log.
     /// Otherwise:
-    /// 1. The state includes the change, so it is never applied again.
+    /// 1. The state includes the membership change, so that change is never applied again.
     /// 2. The snapshot is deleted.
     /// 3. The next startup loads the older membership, and keeps it forever.
     pub is_renewed: bool,
@@ -117,7 +118,7 @@ struct BatchInFlight {
     replies: Vec<BootstrapReply>,
     /// Groups whose new description is in the batch.
     descriptions: Vec<GroupId>,
-    /// Snapshots that the state machine may restore afterwards.
+    /// Snapshots that the state machine may restore once the batch is durable.
     installs: Vec<(GroupId, Snapshot)>,
     /// Groups that the batch removes from the log.
     removals: Vec<GroupId>,
@@ -127,9 +128,13 @@ struct BatchInFlight {
 pub struct Shard<P, R> {
     id: u32,
     groups: Replicas<P, R>,
+    /// The inputs that the replicas have not handled yet.
     queue: RunQueue<P, R>,
+    /// The context that all replicas share, including the output of the current turn.
     turn: Turn<P, R>,
+    /// The ticket of the last batch that was submitted to the log.
     ticket: u64,
+    /// The submitted batches that are not durable yet, oldest first.
     in_flight: VecDeque<BatchInFlight>,
     /// An empty batch, kept to reuse its allocations.
     spare_batch: BatchInFlight,
@@ -156,7 +161,7 @@ pub struct Shard<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Creates an empty shard. `keeps_state` is the result of [`crate::state_machine::StateMachine::keeps_state`].
+    /// Creates an empty shard. `keeps_state` is whether the state machine's flushed state survives a restart.
     /// `seed` initializes the random election timeouts and the request numbers.
     pub fn new(id: u32, config: Config, log: Arc<dyn Log>, keeps_state: bool, seed: u64) -> Self {
         Self {
@@ -203,6 +208,7 @@ impl<P, R> Shard<P, R> {
         }
         self.insert(stored, loaded);
         self.with(group, |replica, turn| {
+            // A quarantined replica asks to rejoin. `Input::Wish` sets the desired membership of this node.
             if let Some(wish) = replica.desired_after_quarantine()
                 && replica.raft.rejoins_as().is_none()
             {
@@ -211,6 +217,7 @@ impl<P, R> Shard<P, R> {
         });
     }
 
+    /// Creates a replica from its stored state, and adds it to the shard.
     fn insert(&mut self, stored: &StoredGroup, loaded: Loaded) {
         let Loaded {
             description,
@@ -277,8 +284,8 @@ impl<P, R> Shard<P, R> {
         std::mem::take(&mut self.turn.out)
     }
 
-    /// Returns the batch to write at shutdown. It holds the commit indexes that have not been written yet. The next startup can
-    /// then apply all entries that this node has served, even without a quorum and whatever the state machine has persisted.
+    /// Returns the batch to write at shutdown, which holds the commit indexes that have not been written yet. The next startup can
+    /// then apply every entry that this node has served, even without a quorum.
     pub(crate) fn last_write(&mut self) -> Option<WriteBatch> {
         let writes = self.groups.iter_mut().filter_map(|(_, replica)| {
             Some(GroupWrite {
@@ -294,7 +301,7 @@ impl<P, R> Shard<P, R> {
         })
     }
 
-    /// Shares the state of the node's control plane.
+    /// Connects the shard to the node's control plane, through the state that they share.
     #[doc(hidden)]
     pub fn supervise(&mut self, supervision: Arc<Supervision>) {
         self.turn.supervision = supervision;
@@ -307,6 +314,7 @@ impl<P, R> Shard<P, R> {
         replica.is_some_and(|replica| replica.raft.may_defer(envelope.to, &envelope.message))
     }
 
+    /// Handles one input. [`ShardInput`] documents each kind.
     fn on_input(&mut self, input: ShardInput<P, R>) {
         if !input.is_frequent() {
             self.run_steps();
@@ -383,10 +391,12 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Passes an input to the group's core, if this shard has the group.
     fn step(&mut self, group: GroupId, input: Input) {
         self.with(group, |replica, turn| replica.step(turn, input));
     }
 
+    /// Notifies each replica whose group includes `node` that the connection to it has ended.
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
         turn.spread.lock().release(node);
@@ -398,6 +408,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Handles the groups that the apply stage has halted because their state has failed.
     fn on_halted(&mut self, halted: Vec<Halted>) {
         for (group, index, error) in halted {
             match self.groups.get_mut(&group) {
@@ -407,6 +418,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Releases the work that has waited for the batches up to `ticket`.
     fn on_durable(&mut self, ticket: u64) {
         while self
             .in_flight
@@ -491,8 +503,8 @@ impl<P, R> Shard<P, R> {
         self.submit_batch(batch, writes.all);
     }
 
-    /// Submits the turn's writes. Without writes, the work in `batch` waits for the newest batch in flight instead. If there is
-    /// none, that work is released at once.
+    /// Submits the turn's writes. If there are none, the work in `batch` waits for the newest batch in flight instead. If no batch
+    /// is in flight either, that work is released at once.
     fn submit_batch(&mut self, mut batch: BatchInFlight, writes: Vec<GroupWrite>) {
         let out = &mut self.turn.out;
         if !writes.is_empty() {
@@ -543,7 +555,7 @@ impl Writes {
         }
     }
 
-    /// Adds the write of a group's core.
+    /// Adds the write of a group's core. It is combined with the group's metadata write, if there is one.
     fn merge(&mut self, write: GroupWrite) {
         if write.is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! The shard's memory budget for committed entries that wait to be applied.
+//! The shard's memory budget for committed entries that wait in the **apply stage**, the worker that applies them.
 //!
 //! Each group has its own limit ([`crate::raft::Limits::apply_bytes`]). That is not enough, because a node may start far behind
 //! in thousands of groups. While the shared budget ([`crate::config::Config::apply_bytes`]) is used up, groups submit no more

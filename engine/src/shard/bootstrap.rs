@@ -26,7 +26,7 @@ impl<P, R> Shard<P, R> {
             self.repeated.push(reply);
             return;
         }
-        membership.record_founders();
+        membership.record_founders(); // the initial members, by which a repeated call is recognized
         let description = Description::member(membership, self.turn.config.node);
         self.create(group, description, HardState::default(), None, Some(reply));
     }
@@ -42,6 +42,7 @@ impl<P, R> Shard<P, R> {
             self.turn.answer(Answer::Bootstrap(reply, Err(error)));
             return;
         }
+        // The replica's stored metadata. It counts as joining until the snapshot is installed.
         let mut description = Description {
             standing: Standing::Joining,
             is_witness: false,
@@ -59,6 +60,7 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Creates a replica with an empty log and no state. `hard_state` is the term and vote of this node's earlier replica, if any.
+    /// `rejoins_as` is the role and address to request, if the replica replaces one that was deleted in order to rejoin.
     pub(super) fn create(
         &mut self,
         group: GroupId,
@@ -90,6 +92,7 @@ impl<P, R> Shard<P, R> {
         self.created.push((write, reply));
     }
 
+    /// Returns the group's membership, if this node has a replica of it or is about to rejoin it.
     fn membership_of(&self, group: GroupId) -> Option<&Membership> {
         let present = self
             .groups
@@ -98,6 +101,7 @@ impl<P, R> Shard<P, R> {
         present.or_else(|| self.returning(group))
     }
 
+    /// Checks that the group can be created with these members, or that the call repeats the one that created it.
     fn check_bootstrap(
         &self,
         group: GroupId,
@@ -122,7 +126,7 @@ impl<P, R> Shard<P, R> {
                 Err(BootstrapError::Exists(group))
             }
             None if !self.turn.log.has_room() => Err(BootstrapError::DiskFull),
-            Some(_) | None => Ok(()),
+            Some(_) | None => Ok(()), // a repeated call, or a new group with enough disk space
         }
     }
 }

@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 use super::Shard;
 use crate::types::GroupId;
 
-/// The maximum number of eviction attempts in one turn that free nothing. Without this limit, each turn would visit all groups
-/// while the remaining entries are not durable yet.
+/// The maximum number of eviction attempts that free nothing, in one turn (iteration of the shard's loop). Only durable entries can
+/// be evicted. Without this limit, each turn would try all groups while their writes are pending.
 const MAX_FAILED_EVICTIONS: usize = 64;
 
 /// The bytes that all groups of a shard have cached, and their limit.
@@ -67,7 +67,7 @@ impl<P, R> Shard<P, R> {
                 let after = replica.raft.evict_entries();
                 replica.kept.is_listed = false;
                 turn.cached.note(group, &mut replica.kept, after); // at the back of the queue
-                failed_attempts += usize::from(after == before && before > 0); // an empty cache is not queued again
+                failed_attempts += usize::from(after == before && before > 0); // an empty cache is no failure
             }
         }
     }

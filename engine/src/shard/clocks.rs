@@ -2,9 +2,11 @@
 //!
 //! | Mode | Replicas | Ticks |
 //! |---|---|---|
-//! | Awake | Those with work, or with heartbeats to send | Each one |
+//! | Awake | Those with work, or with heartbeats to send | Every tick |
 //! | Lazy | Followers that only count ticks between their leader's messages | With the next input, or [`LAZY_TICKS`] at a time |
 //! | Quiesced | Those of [idle groups](crate::raft::extensions::quiescence) | None. A timer ends the quiescence period. |
+//!
+//! The **core** is a replica's Raft state machine. Its API calls quiescence "rest".
 
 use std::collections::BTreeSet;
 
@@ -17,6 +19,7 @@ use super::turn::Turn;
 use crate::raft::effects::Input;
 use crate::types::{GroupId, NodeId};
 
+/// The maximum number of ticks that a lazy replica receives at once.
 const LAZY_TICKS: u32 = 4;
 
 /// The tick schedule of all replicas of a shard.
@@ -24,11 +27,11 @@ const LAZY_TICKS: u32 = 4;
 pub(super) struct Clocks {
     /// The groups that receive ticks. The value is true for a lazy replica.
     awake: FxHashMap<GroupId, bool>,
-    /// Pending updates of `awake`, in order. `None` removes the group. Applying them together overlaps their CPU cache misses.
+    /// Pending updates of `awake`, in order. `None` removes the group. Applying them in one batch is faster for the CPU cache.
     changes: Vec<(GroupId, Option<bool>)>,
     /// The timers of quiesced replicas. A timer stays when its replica wakes early, and is reused for the next quiescence.
     timers: BTreeSet<(u64, GroupId)>,
-    /// Peers that have connected, each with the tick in which the leaders here that consider it absent wake.
+    /// Peers that have just connected. Each comes with the tick in which this shard's leaders are notified of the connection.
     connected: Vec<(u64, NodeId)>,
 }
 
@@ -43,8 +46,8 @@ pub(super) struct Clock {
     quiesced_until: u64,
     /// The tick in which the replica's timer fires, or 0 if it has none.
     timer: u64,
-    /// Whether to skip the next tick. A replica that has moved here may have had a tick on its former shard a moment ago. Two
-    /// ticks in one period would shorten the lease that a follower has promised its leader.
+    /// Whether to skip the next tick. A replica that has moved here may have had a tick on its former shard a moment ago. With two
+    /// ticks in one period, a follower would count too fast, and could vote while its leader still relies on a lease.
     skips_tick: bool,
 }
 
@@ -59,7 +62,7 @@ impl Clock {
 }
 
 impl Clocks {
-    /// Returns the groups to visit in this tick, sorted. No other group has a waiting request.
+    /// Returns the groups that receive this tick, sorted. They include all groups with a waiting request.
     pub(super) fn due(&mut self, tick: u64) -> Vec<GroupId> {
         for (group, is_lazy) in std::mem::take(&mut self.changes) {
             match is_lazy {
@@ -112,6 +115,7 @@ impl<P, R> Replica<P, R> {
             }
         } else if self.clock.quiesced_until > 0 {
             let left = self.clock.quiesced_until.saturating_sub(tick);
+            // Report how much of the quiescence period remains.
             (self.raft).go_on_resting(u32::try_from(left).unwrap_or(u32::MAX));
         }
     }
@@ -127,6 +131,7 @@ impl<P, R> Replica<P, R> {
 
     /// Chooses the replica's mode, after its effects have been collected.
     pub(super) fn set_clock(&mut self, turn: &mut Turn<P, R>) {
+        // The number of ticks that the core can skip, or 0 if it is not quiesced.
         let rest = self.raft.rest();
         let is_busy = self.is_awaited() || self.snapshots.is_paused(turn.ticks);
         if rest == 0 || is_busy {
@@ -142,6 +147,7 @@ impl<P, R> Replica<P, R> {
             (self.clock.is_awake, self.clock.lazy_at) = (false, None);
             self.clock.quiesced_until = turn.ticks + u64::from(rest);
             self.set_timer(turn);
+            // A quiesced replica should use little memory.
             self.proposals.shrink_to_fit();
             self.read_requests.shrink_to_fit();
             self.unserved.shrink_to_fit();
@@ -163,6 +169,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
+    /// Wakes the replica, or sets the timer again if a later quiescence period has begun.
     fn on_timer(&mut self, turn: &mut Turn<P, R>) {
         self.clock.timer = 0;
         if self.clock.quiesced_until > turn.ticks {
@@ -172,6 +179,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
+    /// Passes a tick to the core, and advances the replica's own timeouts.
     pub(super) fn on_tick(&mut self, turn: &mut Turn<P, R>) {
         if std::mem::take(&mut self.clock.skips_tick) {
             return;
@@ -187,6 +195,7 @@ impl<P, R> Replica<P, R> {
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.after_input(&mut self.raft));
         self.check_invariants(turn);
+        // Retry the repair of a failed state, if its wait has ended.
         self.maybe_refill_again(turn);
         if let Some(held) = &mut self.held {
             held.ticks += 1;
@@ -199,13 +208,14 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Records that a peer has connected. The replicas are notified after a full tick, because the `PeerDown` of the peer's
-    /// previous connection may still be in the mailbox.
+    /// Records that a peer has connected. The `PeerDown` input for its previous connection may still be queued, and must be handled
+    /// first. The replicas are therefore notified two ticks from now, which is at least one full tick period.
     #[doc(hidden)]
     pub fn on_peer_up(&mut self, node: NodeId) {
         self.turn.clocks.connected.push((self.turn.ticks + 2, node));
     }
 
+    /// Notifies the leaders that consider a newly connected peer absent, once the delay of [`Self::on_peer_up`] has passed.
     fn wake_for_connected(&mut self) {
         let Self { groups, turn, .. } = self;
         let due = turn
@@ -224,6 +234,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Advances the shard by one tick: fires timers, queues the replicas' ticks, and runs the periodic tasks.
     pub(super) fn on_tick(&mut self) {
         self.wake_for_connected();
         let Self { groups, turn, .. } = self;
@@ -237,15 +248,17 @@ impl<P, R> Shard<P, R> {
         for group in turn.clocks.due(turn.ticks) {
             self.queue.push(group, Step::Tick);
         }
+        // Free the memory that a burst of work has allocated.
         self.queue.shrink();
         (self.spare_batch, turn.spare_effects) = Default::default();
-        // Iterating over a hash map takes time in proportion to its capacity.
+        // Iterating over a hash map takes time in proportion to its capacity. The factor leaves space for growth.
         let awake = &mut turn.clocks.awake;
         awake.shrink_to(4 * awake.len());
         self.request_leaderships();
         self.offer_leaderships();
-        self.maybe_sweep();
+        self.maybe_sweep(); // deletes entries and snapshot files that peers no longer need
         let turn = &self.turn;
+        // `forward_ticks` is the timeout of a client's request.
         let is_due = turn
             .ticks
             .is_multiple_of(u64::from(turn.config.forward_ticks.max(1)));

@@ -1,9 +1,11 @@
-//! Notifies a replica that its write is durable, without an extra visit where possible.
+//! Reports to a replica that its write is durable, without running the replica just for that where possible.
 //!
-//! The shard itself sends the responses that have waited for a batch. The replica usually needs the notification only at its next
-//! input. It then compares the ticket (sequence number) of its batch with that of the newest durable one. The shard visits it
-//! just for the notification only if [work depends on it](crate::raft::Group::awaits_disk). A replica with a pending write
-//! receives ticks, so it is always notified eventually.
+//! A shard combines the writes of its replicas into a **batch**, whose sequence number is its **ticket**. When the batch is
+//! durable, the shard itself sends the responses that have waited for it. The replica finds out in one of two ways:
+//!
+//! - Usually it **polls** at its next input, by comparing its ticket with the newest durable one. A replica with a pending write
+//!   receives ticks, so there is always a next input.
+//! - If [work depends on the write](crate::raft::Group::awaits_disk), it **subscribes** to the batch, and is notified at once.
 
 use std::collections::VecDeque;
 
@@ -12,22 +14,24 @@ use super::replica::Replica;
 use super::turn::Turn;
 use crate::raft::effects::Input;
 
-/// A write that is not in its batch's list of notifications. The replica checks for its completion itself.
+/// A write for whose completion the replica polls.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UnlistedWrite {
     ticket: u64,
+    /// The number by which the Raft core identifies the write.
     number: u64,
 }
 
 impl<P, R> Replica<P, R> {
-    /// Reports the unlisted write to the core if it is durable. Called at the start of a visit.
+    /// Reports the polled write to the Raft core if it is durable. Called before the replica handles its inputs.
     pub(super) fn learn_durable(&mut self, turn: &Turn<P, R>) {
         if let Some(write) = self.unlisted.take_if(|write| write.ticket <= turn.durable) {
             self.step_core(turn, Input::Durable(write.number));
         }
     }
 
-    /// Records that this turn's batch contains the replica's write `number`.
+    /// Records that the new batch contains the replica's write `number`. The replica polls for at most one write, which must
+    /// have entries. It subscribes for any other.
     pub(super) fn on_write(&mut self, number: u64, has_entries: bool, batch: &mut BatchInFlight) {
         if has_entries && self.unlisted.is_none() {
             self.unlisted = Some(UnlistedWrite {
@@ -39,7 +43,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Adds the unlisted write to its batch's list if work now depends on it. Called at the end of a visit.
+    /// Switches from polling to a subscription if work now depends on the write. Called after the replica has handled its inputs.
     pub(super) fn await_durable(
         &mut self,
         in_flight: &mut VecDeque<BatchInFlight>,

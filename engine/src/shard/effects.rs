@@ -1,4 +1,7 @@
 //! The inputs and outputs of [`super::Shard::turn`], one iteration of a shard's event loop.
+//!
+//! The **apply stage** is the worker that applies committed entries to the state machine. `P` and `R` are the handles of the
+//! clients that wait for a proposal and for a read.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +50,7 @@ pub enum ShardInput<P, R> {
     Propose(GroupId, bytes::Bytes, P),
     /// A client's linearizable read.
     Read(GroupId, R),
-    /// All batches up to this ticket are durable.
+    /// All batches of log writes up to this ticket (sequence number) are durable.
     Durable(u64),
     /// The apply stage has applied each group's entries up to the given index.
     Applied(Vec<(GroupId, Index)>),
@@ -77,7 +80,8 @@ pub enum ShardInput<P, R> {
     Leave(GroupId, LeaveReply),
     /// Cancels the pending requests to join or leave the group.
     GiveUp(GroupId),
-    /// Recovers a group that has lost its quorum, with only these members. The replica must still match [`Seen`].
+    /// Recovers a group that has lost its quorum, with only these members. [`Seen`] is a fingerprint from the replica's status.
+    /// The request is refused if the replica has changed since that status.
     Recover(GroupId, BTreeSet<NodeId>, Seen, RecoverReply),
     /// Transfers a group's leadership to this voter.
     TransferLeadership(GroupId, NodeId),
@@ -87,13 +91,14 @@ pub enum ShardInput<P, R> {
     LeadAgain,
     /// Moves a group to the given shard of the same node, if it can move now.
     Move(GroupId, u32),
-    /// Moves one group to the given shard (first field). The group should cause about the given thousandths of this shard's load.
+    /// Moves some load to another shard, by moving one group. The fields are the destination shard, and the desired load of that
+    /// group in thousandths of this shard's load.
     Relieve(u32, u32),
-    /// The response to [`ApplyTask::Detach`], with the group's apply state.
+    /// The response to [`ApplyTask::Detach`], with the group's apply state ([`Place`]): its last applied entry and waiting proposals.
     Detached(GroupId, Place<P>),
     /// A group arrives from another shard.
     Adopt(Box<Moved<P, R>>),
-    /// Compacts a group's log up to this index, as far as the durable state covers it.
+    /// Compacts a group's log up to this index, but not beyond the state machine's durable state.
     Compact(GroupId, Index),
     /// Creates a snapshot of a group now, if any entry was applied since the last one.
     MakeSnapshot(GroupId),
@@ -102,7 +107,7 @@ pub enum ShardInput<P, R> {
     BeginSnapshot(GroupId),
     /// Work on a group's snapshot has ended.
     SnapshotDone(GroupId, SnapshotDone),
-    /// The status of a snapshot transfer to a peer has changed.
+    /// The status of a snapshot transfer to a peer has changed. [`Travelling`] identifies the transfer.
     SnapshotSending(Travelling, SnapshotSending),
     /// A leader's snapshot has arrived. Its file is complete and durable.
     SnapshotReceived(Envelope),
@@ -115,7 +120,7 @@ pub enum ShardInput<P, R> {
 }
 
 impl<P, R> ShardInput<P, R> {
-    /// Whether the input goes through the run queue.
+    /// Whether the input is queued, to be handled together with its replica's other inputs ([`super::run_queue`]).
     pub(super) fn is_frequent(&self) -> bool {
         matches!(
             self,
@@ -180,12 +185,12 @@ pub enum ApplyTask<P> {
     Await(GroupId, Index, Term, P),
     /// Applies entries that are committed and durable.
     Apply(GroupId, Vec<Block>),
-    /// Advances a witness's applied index. A witness has no state to apply entries to.
+    /// Advances a witness's applied index. A witness is a voter without a state to apply entries to.
     Pass(GroupId, Index),
     /// Creates a snapshot of the state that results from all earlier tasks.
     Save(GroupId, Snapshot),
-    /// Flushes the state that results from all earlier tasks, up to the first index. Then deletes the snapshots before the second
-    /// index.
+    /// Makes the state durable without a snapshot file. The first index is the last entry in that state. Snapshots before the second
+    /// index are then deleted.
     Keep(GroupId, Index, Index),
     /// Restores the state from a snapshot. Its file is on this node, and the log has durably restarted after it.
     Restore(GroupId, Snapshot),

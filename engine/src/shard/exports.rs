@@ -11,6 +11,9 @@
 //! ```
 //! A node without exports, such as an embedded engine, keeps a removed or conflicting replica until `Leave` is called. On such a
 //! node, a replica without a common mark follows its group at once.
+//!
+//! A [`Withdrawal`] is the reason why a replica with intact data does not serve. `Kept` means that it waits for its export.
+//! `Uncounted` means that its group has recorded another data directory for this node ([`super::rejoining`]).
 
 use bytes::Bytes;
 
@@ -25,7 +28,8 @@ use crate::state_machine::Withdrawal;
 use crate::types::GroupId;
 
 impl<P, R> Replica<P, R> {
-    /// Handles a quorum's confirmation that the group continues without this replica, with the membership `reported`.
+    /// Handles a quorum's confirmation that the group continues without this replica. The replica is deleted, but is exported first
+    /// if it may hold the last copy of a write. A witness (a voter without data) never does.
     pub(super) fn on_dismissed(&mut self, turn: &mut Turn<P, R>, reported: Membership) {
         if self.raft.may_hold_last_copy() && !self.is_witness {
             self.stop_for_export(turn, reported);
@@ -40,6 +44,7 @@ impl<P, R> Replica<P, R> {
         turn.out.wants_turn = true;
     }
 
+    /// Stops the replica, and lists it for export. It is deleted afterwards.
     fn stop_for_export(&mut self, turn: &mut Turn<P, R>, reported: Membership) {
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
         self.raft.become_exporting(reported);
@@ -49,7 +54,7 @@ impl<P, R> Replica<P, R> {
         turn.out.wants_turn = true;
     }
 
-    /// Requests the export that the core needs, once all committed entries are applied.
+    /// Requests the export of a replica that has no mark in common with its group, once all committed entries are applied.
     pub(super) fn request_export(&mut self, turn: &mut Turn<P, R>) {
         if !self.raft.needs_export() {
             return;
@@ -65,13 +70,14 @@ impl<P, R> Replica<P, R> {
         }
     }
 
+    /// Lets the replica follow its group again, after its export has completed or was skipped.
     fn resume_after_export(&mut self, turn: &mut Turn<P, R>) {
         self.raft.on_exported();
         if self.phase() != Phase::Exporting {
             turn.supervision.unexported.lock().remove(&self.group);
         }
         if self.failure().is_none() {
-            self.on_ready(turn); // a restore that ended meanwhile could not report it
+            self.on_ready(turn); // a snapshot restore that ended during the export could not announce readiness
         }
     }
 
@@ -84,7 +90,7 @@ impl<P, R> Replica<P, R> {
                 return false;
             };
             self.raft.set_rejoins_as(None);
-            self.step(turn, Input::Wish(None));
+            self.step(turn, Input::Wish(None)); // cancels any request to join or leave
             self.stop_for_export(turn, reported);
         }
         true
@@ -92,6 +98,7 @@ impl<P, R> Replica<P, R> {
 
     /// Handles the start or the end of a conflict. Also completes a `Leave` on a node without exports.
     pub(super) fn check_conflict_and_leave(&mut self, turn: &mut Turn<P, R>) {
+        // `after_export` returns a membership only while the replica waits for its export and deletion.
         if let Some(reported) = self.raft.after_export() {
             let is_leaving = self.has_transition(|transitions| !transitions.leavers.is_empty());
             if is_leaving && !turn.supervision.has_exports() {
@@ -102,11 +109,14 @@ impl<P, R> Replica<P, R> {
         } else if self.withdrawal() == Some(Withdrawal::Conflict)
             && self.is_uncounted_or_rejoining()
         {
+            // The conflict has ended, but the replica must still rejoin.
             self.stop_serving(turn, self.rejoin_cause());
         }
     }
 
+    /// Stops serving because of a conflict. A replica without client data is deleted and joins the rival's history, if allowed.
     fn on_conflict(&mut self, turn: &mut Turn<P, R>) {
+        // If the replica has no client data, and a rival has recorded another data directory for it, its disk was wiped.
         let reason = if self.raft.is_wiped_to_rivals() {
             Withdrawal::Uncounted
         } else {
@@ -130,7 +140,8 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Sets the test for commands that hold no client data. A replica with only such commands may yield to another history.
+    /// Sets the predicate for "upkeep" commands, which hold no client data. A replica with only such commands may be deleted in
+    /// favour of a rival's history.
     pub(crate) fn with_upkeep(
         mut self,
         is_upkeep: impl Fn(&Bytes) -> bool + Send + Sync + 'static,

@@ -1,16 +1,17 @@
-//! Reads log entries that are no longer in memory, on another thread than the shard's.
+//! Reads log entries that are no longer in memory, without blocking the shard's thread. The **core** is a replica's Raft state
+//! machine.
 //!
 //! ```text
 //! the core needs entries ─▶ a Fetch is queued ─▶ TurnEffects::fetches ─▶ a reader thread calls Log::read
 //! ─▶ ShardInput::Fetched ─▶ the core requests the entries again, and gets them
 //! ```
 //! A turn (one iteration of the shard's loop) must never wait for the disk. Otherwise:
-//! 1. A node returns that lacks entries in a thousand groups.
+//! 1. A peer comes back after an outage, and lacks entries in a thousand groups.
 //! 2. All its responses arrive in one frame, and one turn reads a MiB or more for each group.
 //! 3. No heartbeat is sent meanwhile, so the followers of all groups start elections.
 //!
 //! Fetches wait in one FIFO queue, so no group starves. [`crate::config::Config::fetch_bytes`] limits the bytes in flight.
-//! A result is available only the next time that its group's effects are collected. It is then dropped, whether used or not.
+//! The core gets one chance to use a result: the next time that the shard collects its output. The result is then dropped.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -34,7 +35,7 @@ pub struct Fetch {
     pub max_bytes: usize,
     /// A sequence number, so that a late result is not mistaken for that of a newer request.
     number: u64,
-    /// The value of [`crate::raft::log::RaftLog::rewrites`] at the time of the request.
+    /// The log's count of truncations and snapshot installations at the time of the request.
     rewrites: u64,
 }
 
@@ -69,6 +70,7 @@ impl Fetched {
     }
 }
 
+/// The progress of one fetch.
 enum State {
     /// The fetch with this number is queued or running.
     Open(u64),
@@ -83,6 +85,7 @@ pub(super) struct Fetches {
     bytes_in_flight: usize,
     /// The state of each fetch, by group and first index.
     states: BTreeMap<(GroupId, Index), State>,
+    /// The fetches that have not started yet, oldest first.
     waiting: VecDeque<Fetch>,
     next_number: u64,
 }
@@ -100,7 +103,7 @@ impl Fetches {
     }
 
     /// Returns the entries from `first` to `last` if they have been fetched. Otherwise requests them, and returns an empty list.
-    /// A result is stale, and is fetched again, if `rewrites` has changed since its request.
+    /// `rewrites` counts the log's truncations and snapshot installations. If it has changed, a result is stale and is fetched again.
     pub(super) fn blocks(
         &mut self,
         group: GroupId,
@@ -112,9 +115,10 @@ impl Fetches {
             Some(State::Open(_)) => return Ok(Vec::new()),
             Some(State::Here(here)) if here.fetch.rewrites == rewrites => {
                 let blocks = here.blocks.as_ref().map_err(LogError::clone)?;
+                // `cut` returns the part of the blocks within these limits.
                 return Ok(cut(blocks, first, last, max_bytes));
             }
-            Some(State::Here(_)) | None => {}
+            Some(State::Here(_)) | None => {} // stale, or not requested yet
         }
         let number = self.next_number;
         self.next_number += 1;
@@ -159,6 +163,7 @@ impl Fetches {
         self.waiting.retain(|fetch| !is_gone(fetch.group));
     }
 
+    /// Drops the group's fetches whose state does not satisfy `keep`.
     fn retain(&mut self, group: GroupId, keep: impl Fn(&State) -> bool) {
         if self.states.is_empty() {
             return; // the usual case

@@ -3,7 +3,11 @@
 //! The shard passes the desired membership to the core as a [`Wish`], and the core sends the requests to the leader.
 //!
 //! Two kinds of replica are deleted and then rejoin automatically. A **quarantined** replica has lost log entries that it may
-//! have acknowledged. An **uncounted** replica has another data directory than its group has recorded ([`super::rejoining`]).
+//! have acknowledged (the core's `is_lost`). An **uncounted** replica has another data directory than its group has recorded
+//! ([`super::rejoining`]).
+//!
+//! The **core** is the replica's Raft state machine. Its API calls a member's role and address its "place". A **witness** is a
+//! voter without data.
 
 use super::replica::Replica;
 use super::turn::Turn;
@@ -68,8 +72,9 @@ impl<P, R> Replica<P, R> {
         })
     }
 
-    /// Whether the replica is still joining, and can be deleted without its group's consent. A replica that knows a leader is
-    /// already a member, so the group must remove it first. A witness may count towards a quorum even without a leader.
+    /// Whether the replica is still joining, and can be deleted without its group's consent. That excludes two cases:
+    /// - It knows a leader. It is then already a member, so the group must remove it first.
+    /// - It is a witness that may already count towards a quorum.
     fn may_leave_unilaterally(&self) -> bool {
         let is_needed = self.is_witness && self.raft.is_counted();
         let is_allowed = self.phase().rights().deletion == Deletion::OnRequest;
@@ -120,6 +125,7 @@ impl<P, R> Replica<P, R> {
         self.transitions().joiners.clear();
         self.transitions().leavers.clear();
         let is_abandoned = self.may_leave_unilaterally();
+        // An automatic rejoin continues.
         let own = self.raft.rejoins_as().cloned().map(Wish::Join);
         self.step(
             turn,
@@ -130,7 +136,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Deletes a joining replica. That is safe at any time, because it has promised nothing but its vote, which the log keeps.
+    /// Deletes a joining replica. That is safe, because it has acknowledged no entries, and the log keeps its vote.
     fn abandon_join(&mut self, turn: &mut Turn<P, R>) {
         let membership = self.raft.membership().clone();
         self.end(turn, membership);
@@ -159,7 +165,7 @@ impl<P, R> Replica<P, R> {
         let Some(transitions) = &mut self.transitions else {
             return;
         };
-        // The core pursues only the last caller's request. Once that has succeeded, requests for another role cannot.
+        // The core sends only the last caller's request. Once that has succeeded, callers that want another role are refused.
         let last = transitions.joiners.last().map(|(place, _)| place);
         let reached = last
             .filter(|place| raft.has_place(place))
@@ -204,6 +210,7 @@ impl<P, R> Shard<P, R> {
         });
     }
 
+    /// Validates a request to join. Returns the role and address that it names for this node.
     fn check_join(&self, group: GroupId, membership: &Membership) -> Result<Member, JoinError> {
         if let Some(error) = &self.turn.fenced {
             return Err(JoinError::Fenced(error.clone()));
@@ -220,10 +227,11 @@ impl<P, R> Shard<P, R> {
         let present = self.groups.get(&group).filter(|r| !r.raft.is_joining());
         let present = present.and_then(|r| r.raft.membership().members.get(&self.turn.config.node));
         match present.map(|member| member.role) {
-            Some(role) if role == own.role => {}
+            Some(role) if role == own.role => {} // already a member in this role
+            // Not a member yet. Only a new replica needs free disk space.
             None if self.turn.log.has_room() || self.groups.contains_key(&group) => {}
             None => return Err(JoinError::DiskFull),
-            Some(MemberRole::Learner) if own.role == MemberRole::Voter => {}
+            Some(MemberRole::Learner) if own.role == MemberRole::Voter => {} // a promotion
             Some(_) => return Err(JoinError::Refused(JoinRefusal::OtherRole)),
         }
         Ok(own.clone())
@@ -240,7 +248,7 @@ impl<P, R> Shard<P, R> {
     ) {
         let (hard_state, gone) = self.left.remove(&group).unwrap_or_default();
         membership.index = gone.index;
-        membership.forget_account();
+        membership.forget_account(); // drops the log history that another replica has attached
         let description = Description {
             standing: Standing::Joining,
             is_witness: role == MemberRole::Witness,
@@ -249,7 +257,7 @@ impl<P, R> Shard<P, R> {
         self.create(group, description, hard_state, rejoins_as, None);
     }
 
-    /// Creates the successor of a quarantined or uncounted replica that has been deleted, and starts its join.
+    /// Creates a new replica in place of a deleted one that was quarantined or uncounted, and starts its join.
     pub(super) fn rejoin(&mut self, group: GroupId, rejoin: Rejoin, mut reported: Membership) {
         let own = reported.members.entry(self.turn.config.node);
         own.or_insert_with(|| rejoin.place.clone());

@@ -1,6 +1,6 @@
 //! Passes committed configuration changes to the core, stores the new membership, and responds to the callers.
 //!
-//! A change takes effect when it is due to be applied, not when it is appended. The steps are:
+//! A change takes effect just before it is applied, not when it is appended. The steps are:
 //! 1. The core returns the committed entry. The shard holds it and all later entries back from the apply stage.
 //! 2. The next turn (iteration of the shard's loop) passes the change to the core. It also writes the new membership to the
 //!    replica's description, which is the metadata in the log.
@@ -8,6 +8,9 @@
 //!
 //! If the entries were applied earlier, a crash could leave a state machine that is past the change, and a description without it.
 //! The change would then be lost, because its entry is never applied again.
+//!
+//! The **core** is the replica's Raft state machine. The **apply stage** is the worker that applies committed entries. A
+//! **witness** is a voter without entry payloads or state.
 
 use super::replica::Replica;
 use super::transitions::Transitions;
@@ -53,8 +56,8 @@ pub(super) struct PlacedChange {
     pub(super) requested_at: u64,
     /// The term of the change's entry. Another leader may have put a different entry at that index.
     term: Term,
-    /// The resulting membership, once the change is in effect. The response waits until the entry is applied. The leader accepts
-    /// no further change before that, so it would refuse the caller's next request.
+    /// The resulting membership, once the change is in effect. The response still waits until the entry is applied. Until
+    /// then, the leader would refuse the caller's next change.
     membership: Option<Membership>,
 }
 
@@ -68,6 +71,7 @@ impl PlacedChange {
         }
     }
 
+    /// Returns the response for the caller: the resulting membership, or an unknown outcome if the change is not in effect.
     pub(super) fn answer(self) -> Answer {
         let result = self.membership.ok_or(ChangeMembershipError::Unknown);
         Answer::Membership(self.reply, result)
@@ -111,7 +115,7 @@ impl<P, R> Replica<P, R> {
         let entries = blocks.iter().map(Block::count).sum();
         self.work.add(turn.ticks, entries);
         let task = if self.is_witness {
-            ApplyTask::Pass(self.group, end)
+            ApplyTask::Pass(self.group, end) // only advances the applied index
         } else {
             ApplyTask::Apply(self.group, blocks)
         };
@@ -142,7 +146,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Runs step 2: passes the due changes to the core, and writes the new membership.
+    /// Runs step 2: passes the committed changes to the core, and writes the new membership.
     fn change_membership(&mut self, turn: &mut Turn<P, R>) {
         let before = self.raft.membership().index;
         let mut lacks_data = false;
@@ -168,7 +172,7 @@ impl<P, R> Replica<P, R> {
             }
         }
         self.refuse_reads_as_witness(turn);
-        // An empty command after these changes may stand for a refused change.
+        // The leader appends an empty command in place of a change that it refuses. Check all submitted entries for those.
         let end = self.submitted;
         if self.raft.membership().index == before {
             self.release_applies(turn);
@@ -236,8 +240,8 @@ impl<P, R> Replica<P, R> {
 
     /// Records the index at which the leader has appended a change. Returns a change whose caller must get its response now:
     /// - An earlier change that waited at the same index.
-    /// - This change, if its entry was submitted to the apply stage before the leader's response arrived, or is already in effect.
-    ///   A replica without state puts a change into effect without submitting it.
+    /// - This change, if the replica has already passed its index. Its entry was then submitted to the apply stage, or was put into
+    ///   effect by [`Self::reconfigure_without_state`], before the leader's response arrived.
     pub(super) fn place_change(
         &mut self,
         index: Index,

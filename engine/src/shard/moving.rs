@@ -9,6 +9,9 @@
 //!
 //! The log and the state machine are unaffected, because the group has no work in flight when it moves. The source shard forwards
 //! inputs that still arrive for the group.
+//!
+//! The **apply stage** is the worker that applies a shard's committed entries. A group's **apply state** ([`Place`]) is its last
+//! applied entry and its waiting proposals. A **quiesced** ("resting") replica is idle, and receives no ticks.
 
 use std::collections::BTreeSet;
 
@@ -33,6 +36,7 @@ const WINDOW_TICKS: u64 = 20;
 /// A move in progress, on the source shard.
 pub(super) struct Moving<P, R> {
     group: GroupId,
+    /// The destination shard.
     to: u32,
     /// The tick in which the apply stage returned the group's apply state, and that state. Inputs are queued once this is set.
     place: Option<(u64, Place<P>)>,
@@ -60,10 +64,12 @@ impl<P, R> Moved<P, R> {
     }
 }
 
-/// The recent load of a replica, counted in visits and applied entries.
+/// The recent load of a replica, in units of work. Each collection of its effects is one unit, and so is each applied entry.
 #[derive(Debug, Default)]
 pub(super) struct RecentLoad {
+    /// The number of the current window.
     window: u32,
+    /// The load of the current window.
     units: u32,
     /// The load of the previous window. The current window may just have begun.
     before: u32,
@@ -83,6 +89,7 @@ impl RecentLoad {
         self.units = self.units.saturating_add(units);
     }
 
+    /// Returns the load of the window that contains `tick`, plus that of the window before it.
     fn recent(&self, tick: u64) -> u64 {
         match window(tick).saturating_sub(self.window) {
             0 => u64::from(self.before) + u64::from(self.units),
@@ -171,8 +178,8 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Moves the group whose load is closest to `wanted` thousandths of this shard's load. Much busier groups are excluded,
-    /// because they would only overload the destination.
+    /// Moves the group whose load is closest to the target, which is given in thousandths of this shard's load. A group with 7/4
+    /// of the target or more is excluded, because it would only overload the destination.
     pub(super) fn on_relieve(&mut self, to: u32, wanted: u32) {
         let tick = self.turn.ticks;
         let running_tasks = self.groups.iter();
@@ -200,6 +207,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Fails the proposals that wait in this apply state, with an unknown outcome.
     fn refuse_waiters(&mut self, place: Place<P>) {
         let waiters = place.into_waiters();
         let unknown = waiters.map(|waiter| (waiter, ProposeError::Unknown));
@@ -215,8 +223,8 @@ impl<P, R> Shard<P, R> {
             return;
         };
         let group = moving.group;
-        // A response may wait for the writes of other groups. If it stayed behind, it could be sent after the entries that it
-        // acknowledges are gone.
+        // The move also waits for the group's unsent responses, which may depend on writes of other groups. Otherwise this shard
+        // could send an acknowledgement after the destination has truncated the acknowledged entries.
         let mut unsent = self.in_flight.iter().flat_map(|batch| &batch.messages);
         let turn = &mut self.turn;
         let is_held =
@@ -224,7 +232,7 @@ impl<P, R> Shard<P, R> {
         match self.groups.get_mut(&group) {
             None => self.refuse_waiters(place), // it was removed
             Some(replica) if !replica.may_move() || turn.ticks > since + MOVE_TIMEOUT_TICKS => {
-                replica.attach(turn, place);
+                replica.attach(turn, place); // cancels the move
             }
             Some(replica) if is_held || replica.raft.has_writes() => {
                 moving.place = Some((since, place));
@@ -239,6 +247,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Runs step 3: sends the replica and its queued inputs to the destination shard.
     fn complete_move(&mut self, moving: Moving<P, R>, place: Place<P>) {
         let Moving {
             group, to, waiting, ..
@@ -319,8 +328,8 @@ impl<P, R> Shard<P, R> {
                 for envelope in away.collect::<Vec<_>>() {
                     let group = envelope.group;
                     if matches!(envelope.message, Message::Rest { .. }) {
-                        // `PeerDown` goes to all shards at once, and could overtake a forwarded request to quiesce.
-                        // The leader is woken instead.
+                        // `Rest` asks the replica to quiesce. If it were forwarded, a `PeerDown` for its sender could overtake it,
+                        // and the replica would quiesce under a dead leader. It is declined by waking the leader.
                         self.turn
                             .out
                             .send
@@ -369,7 +378,7 @@ impl<P, R> Shard<P, R> {
     }
 }
 
-/// Whether an input concerns only the core. It cannot affect the state machine, so it need not wait for the apply stage.
+/// Whether an input concerns only the Raft core. It cannot affect the state machine, so it need not wait for the apply stage.
 fn is_for_core<P, R>(input: &ShardInput<P, R>) -> bool {
     matches!(
         input,

@@ -1,12 +1,12 @@
 //! Delays the proposals of a busy group, so that it does not slow down the other groups of its node.
 //!
-//! All groups share the log's batches, the connections and the apply stage, and each of these works in FIFO order. Only the leader
+//! All groups share the log's writes, the connections and the apply worker, and each of these works in FIFO order. Only the leader
 //! sees all proposals of a group before they enter those queues. While other groups write on its node, the leader therefore holds
 //! proposals back as long as its unapplied bytes exceed a quarter of the append size limit.
 //!
-//! - Held proposals keep their order. To the core they look like delayed messages, so safety is unaffected.
-//! - Pacing refuses no proposal. It pauses for a group if a proposal has waited half an election timeout, or if less than one full
-//!   append per tick was released in that time. On a slow link or disk, pacing would only add latency.
+//! - Held proposals keep their order. To Raft they look like delayed messages, so safety is unaffected.
+//! - Pacing refuses no proposal.
+//! - On a slow link or disk, pacing would only add latency. It therefore pauses for a group that makes too little progress.
 //! - Held bytes count as uncommitted, for both the group's limit and the node's.
 
 use std::collections::VecDeque;
@@ -25,6 +25,7 @@ const PAUSE_ELECTIONS: u64 = 10;
 /// Detects whether several groups write to the node's log. All shards share it.
 #[derive(Debug, Default)]
 pub(super) struct Writers {
+    /// The id of the group that has written last.
     last: AtomicU32,
     /// Incremented when a write follows a write of another group.
     changes: AtomicU64,
@@ -41,9 +42,10 @@ impl Writers {
     }
 }
 
-/// A shard's view of [`Writers`].
+/// A shard's record of whether several groups have written to the log recently.
 #[derive(Debug, Default)]
 pub(super) struct Sharing {
+    /// The counter of [`Writers`] at the last update.
     changes: u64,
     /// The log counts as shared before this tick.
     until: u64,
@@ -64,13 +66,18 @@ impl Sharing {
 pub(super) struct Held {
     /// Each proposal with its size in bytes, and the value of `ticks` at its arrival.
     inputs: VecDeque<(Input, usize, u64)>,
+    /// The total size of `inputs`.
     pub bytes: usize,
+    /// The bytes that were passed on to Raft since holding began.
     released_bytes: u64,
     /// The ticks since holding began. The shard's tick count is not used, because the replica may move to another shard.
     pub ticks: u64,
 }
 
 impl Held {
+    /// Whether pacing should pause. That is so in either of these cases:
+    /// - The oldest proposal has waited for half an election timeout.
+    /// - Holding has lasted that long, and has released less than one full append per tick.
     fn is_too_slow(&self, limits: &Limits) -> bool {
         let max_ticks = u64::from(limits.election_ticks / 2);
         let min_bytes = self.ticks.saturating_mul(limits.append_bytes as u64);
@@ -82,12 +89,13 @@ impl Held {
 }
 
 impl<P, R> Replica<P, R> {
+    /// Whether pacing is active, and the group has more than a quarter of the append size limit in flight.
     fn is_ahead(&self, turn: &Turn<P, R>) -> bool {
         (self.paced_from..turn.sharing.until).contains(&turn.ticks)
             && self.raft.uncommitted_bytes() > turn.limits.append_bytes / 4
     }
 
-    /// Passes a local or forwarded proposal to the core, or holds it back.
+    /// Passes a local or forwarded proposal to Raft, or holds it back.
     pub(super) fn pace(&mut self, turn: &mut Turn<P, R>, input: Input, bytes: usize) {
         if self.held.is_none() && !self.is_ahead(turn) {
             return self.step(turn, input);
@@ -98,6 +106,7 @@ impl<P, R> Replica<P, R> {
         self.mark_dirty(turn);
     }
 
+    /// Passes on as many held proposals as pacing allows. Pauses pacing if it is too slow, or if it holds too many bytes.
     pub(super) fn release_held(&mut self, turn: &Turn<P, R>) {
         let Some(mut held) = self.held.take() else {
             return;

@@ -1,7 +1,10 @@
 //! The node's budget for log entries that only lagging peers need. All shards of a node share it.
 //!
-//! A leader keeps these entries so that a peer can continue from the log after it has installed a snapshot. When they exceed the
-//! budget, some groups compact anyway, and their peers get a snapshot. `docs/internals/state.md#entries-for-peers` has the reasons.
+//! A leader keeps these entries so that a peer can continue from the log after it has installed a snapshot. They are the group's
+//! **backlog**. When the backlogs exceed the budget, some groups compact anyway, and their peers get a snapshot.
+//! `docs/internals/state.md#entries-for-peers` has the reasons.
+//!
+//! The **snapshot threshold** is the log size at which a group takes a snapshot. [`Room`] says whether the log's disk is full.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +15,11 @@ use crate::space::{Account, Priority, Slots, Volume};
 use crate::traits::Room;
 use crate::types::GroupId;
 
-/// The budget is this multiple of a group's snapshot threshold in bytes, plus the largest state of a group with a backlog. If
-/// the link is faster than the write rate, a snapshot is sent before the log has grown by that snapshot's size.
+/// The budget is this multiple of the snapshot threshold, plus the size of the largest state among the groups with a backlog. The
+/// second term covers the log's growth during a snapshot transfer, provided that the link is faster than the write rate.
 const THRESHOLDS: u64 = 8;
-/// The budget on a full disk, or a quarter of the threshold if that is less. A few appends in flight must not cause a snapshot.
+/// The minimum budget, which applies even on a full disk, so that a few appends in flight do not cause a snapshot. It is capped at
+/// a quarter of the snapshot threshold.
 const FULL_DISK_BYTES: u64 = 16 << 20;
 /// The fixed cost of a snapshot in addition to its state, in bytes.
 const SNAPSHOT_OVERHEAD_BYTES: u64 = 1 << 20;
@@ -35,7 +39,7 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// The retained bytes for each byte of snapshot that they save, in fixed point.
+    /// Returns the backlog's size divided by the size of the snapshot that it avoids. The result has 32 fractional bits.
     fn cost(&self) -> u128 {
         let weight = if self.follows_snapshot {
             REPEAT_WEIGHT
@@ -54,7 +58,9 @@ pub struct PeerBudget {
     by_shard: Mutex<BTreeMap<u32, Vec<(GroupId, Backlog)>>>,
     /// Each shard's groups whose snapshot waits for disk space.
     waiting: Mutex<BTreeMap<u32, Vec<GroupId>>>,
+    /// Tracks the node's free disk space.
     pub(super) account: Arc<Account>,
+    /// Limits the snapshot files that wait to be sent to each peer.
     pub(super) slots: Arc<Slots>,
 }
 
@@ -85,6 +91,7 @@ impl PeerBudget {
         self.by_shard.lock().values().flatten().copied().collect()
     }
 
+    /// Replaces a shard's list of groups whose snapshot waits for disk space.
     pub(super) fn report_waiting(&self, shard: u32, groups: Vec<GroupId>) {
         self.waiting.lock().insert(shard, groups);
     }
@@ -113,6 +120,7 @@ impl PeerBudget {
         excess
     }
 
+    /// Returns the free disk space that optional work may use.
     fn spare_bytes(&self, room: Room) -> u64 {
         match room {
             Room::Full => 0,

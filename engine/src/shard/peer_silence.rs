@@ -1,6 +1,7 @@
 //! Detects peers that have sent nothing for an election timeout.
 //!
-//! A quiesced follower receives no ticks, so it relies on this module to detect a silent leader (`raft/extensions/quiescence.rs`).
+//! The follower of an idle group is quiesced: it receives no ticks. It relies on this module to detect a silent leader
+//! (`raft/extensions/quiescence.rs`). Connected nodes ping each other periodically. The transport calls a ping a "pulse".
 //!
 //! Silence is measured in ticks, and a pause of this process counts as one tick. A node that was paused itself therefore does not
 //! suspect its peers.
@@ -17,13 +18,14 @@ const MIN_MISSED_PINGS: u32 = 3;
 /// The recent activity of each connected peer, and the peers that are silent.
 #[derive(Debug, Default)]
 pub(super) struct SilenceDetector {
-    /// Each peer's frame counter, and the tick in which it last changed.
+    /// Each peer's count of received frames, and the tick in which it last changed.
     last_activity: BTreeMap<NodeId, (u64, u64)>,
     pub silent: Vec<NodeId>,
 }
 
 impl<P, R> Shard<P, R> {
-    /// Updates the silent peers from the frame counters of [`crate::traits::Transport::pulses`]. Call it once before each tick.
+    /// Updates the silent peers from each peer's count of received frames ([`crate::traits::Transport::pulses`]). Call it once
+    /// before each tick.
     #[doc(hidden)]
     pub fn on_pulses(&mut self, pulses: &BTreeMap<NodeId, u64>) {
         let turn = &mut self.turn;
@@ -35,6 +37,7 @@ impl<P, R> Shard<P, R> {
             last_activity,
             silent,
         } = &mut turn.silence;
+        // A peer whose counter has changed is dropped here, and inserted again below with the current tick.
         last_activity.retain(|node, (counter, _)| pulses.get(node) == Some(counter));
         silent.clear();
         for (&node, &counter) in pulses {

@@ -1,7 +1,10 @@
 //! Schedules the leadership transfers that balance leaders across nodes.
 //!
 //! Each group has a [preferred leader](crate::raft::extensions::placement). A node **requests** the leadership of the groups that
-//! prefer it. A node that leads too many groups **offers** some to other voters ([`super::spread`]).
+//! prefer it. A node that leads too many groups **offers** some to other voters. Its [`Spread`] keeps the counts for that.
+//!
+//! The setting `lead_again_ticks` is the delay before a request, and 0 disables balancing. The Raft core's `misses_leadership`
+//! means that the replica is the preferred leader, does not lead, and should request the leadership.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +29,7 @@ const MAX_DOUBLINGS: u32 = 8;
 #[derive(Debug, Default)]
 pub(super) struct LeadershipRequests {
     due: BTreeSet<(u64, GroupId, u32)>,
-    /// Whether the node is drained or unhealthy, and therefore requests no leadership.
+    /// Whether requests are suspended, because the node is unhealthy or is transferring its leaderships away.
     pub gives_way: bool,
 }
 
@@ -62,6 +65,7 @@ impl<P, R> Replica<P, R> {
         if !is_transfer && !matches!(envelope.message, Message::WantLeadership) {
             return;
         }
+        // `WantLeadership` is a request if a follower sends it, and an offer if the leader does.
         let mut spread = turn.spread.lock();
         if is_transfer {
             spread.on_transfer(self.group, envelope.from);
@@ -72,12 +76,13 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether the replica accepts offers. After a start, the node waits as long as it does before its own requests.
+    /// Whether the replica accepts offers. It accepts none in the first `lead_again_ticks` after the node's start.
     fn takes_offers(&self, turn: &Turn<P, R>) -> bool {
         let is_settled = (1..=turn.ticks).contains(&turn.config.lead_again_ticks.into());
         is_settled && turn.limits.election_priority == 0 && self.can_lead(turn)
     }
 
+    /// Whether the node and the replica are healthy enough to lead. `Room::Free` means that the log accepts new entries.
     fn can_lead(&self, turn: &Turn<P, R>) -> bool {
         let is_healthy = !turn.wanted.gives_way && turn.room_of(self.group) == Room::Free;
         is_healthy && self.failure().is_none() && !self.awaits_state()
@@ -161,7 +166,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Lets this node request the leaderships again that it has transferred away.
+    /// Resumes leadership requests, including those for groups whose leadership this node has transferred away.
     pub(super) fn on_lead_again(&mut self) {
         let Self { groups, turn, .. } = self;
         turn.wanted = LeadershipRequests::default();
@@ -172,7 +177,7 @@ impl<P, R> Shard<P, R> {
                 replica.raft.request_leadership(); // the leader may offer the group again
                 replica.mark_dirty(turn);
             }
-            replica.raft.forget_hand_over();
+            replica.raft.forget_hand_over(); // clears the record of the leadership transfer
             replica.update_spread(turn);
             replica.schedule_leadership_request(turn, 0);
         }

@@ -10,6 +10,8 @@
 //!
 //! An unreadable entry that is already applied is compacted once a snapshot covers it. If the entry is not applied yet, a snapshot
 //! that covers it replaces the state. That is the replica's own snapshot if possible, and a peer's otherwise.
+//!
+//! The **apply stage** is the worker that applies committed entries. A **witness** is a voter without entry payloads or state.
 
 use super::ApplyTask;
 use super::replica::Replica;
@@ -22,6 +24,7 @@ use crate::types::{Index, Term};
 
 /// The election timeouts before the second round of remedies. The wait doubles with each round.
 const FIRST_WAIT_ELECTIONS: u32 = 8;
+/// The maximum number of times that the wait doubles.
 const MAX_DOUBLINGS: u32 = 6;
 
 /// The ways to repair a failed state, in the order in which they are tried.
@@ -31,7 +34,7 @@ enum Remedy {
     Own,
     /// Get a snapshot from a peer.
     Peer,
-    /// Do nothing for now. A failure that repeats each time may have another cause than damage.
+    /// Do nothing for now. If every remedy fails, the cause may be something other than damaged data.
     Wait,
 }
 
@@ -40,7 +43,7 @@ enum Remedy {
 pub(super) enum Failure {
     /// Its state or its log is unusable.
     State(GroupError),
-    /// Its data is intact, but its phase forbids serving.
+    /// Its data is intact, but it must not serve, for example because it has to rejoin its group.
     Withdrawn(Withdrawal),
 }
 
@@ -57,7 +60,7 @@ impl From<Withdrawal> for Failure {
 }
 
 impl Failure {
-    /// The form that events and the status have.
+    /// Converts the failure to the error that events and status reports contain.
     pub(super) fn to_error(&self) -> GroupError {
         match self {
             Self::State(error) => error.clone(),
@@ -84,6 +87,7 @@ impl Failures {
         self.error.is_none() && self.last.is_none()
     }
 
+    /// Returns the ticks to wait before the next round of remedies.
     fn next_wait<P, R>(&self, turn: &Turn<P, R>) -> u32 {
         let elections = FIRST_WAIT_ELECTIONS << self.rounds.min(MAX_DOUBLINGS);
         turn.config.limits.election_ticks.saturating_mul(elections)
@@ -113,7 +117,7 @@ impl<P, R> Replica<P, R> {
         self.transitions.as_ref()?.failures.error.as_ref()
     }
 
-    /// The reason for which a replica with intact data has stopped serving.
+    /// Returns the reason why the replica does not serve, if its data is intact.
     pub(super) fn withdrawal(&self) -> Option<Withdrawal> {
         match self.failure()? {
             Failure::Withdrawn(reason) => Some(*reason),
@@ -135,13 +139,15 @@ impl<P, R> Replica<P, R> {
             .or_else(|| (begin == Index::ZERO).then(empty))
     }
 
-    /// Handles the apply stage's report that it has halted this group. If the state is already being replaced, the group just
-    /// resumes. The failure cannot affect the new state, because no entry is submitted before that state is in place.
+    /// Handles the apply stage's report that it has halted this group at `index`.
+    ///
+    /// If a snapshot is already replacing the state, the failure concerns the old state, and the group just resumes. No entry is
+    /// submitted to the apply stage before the new state is in place.
     pub(super) fn on_halted(&mut self, turn: &mut Turn<P, R>, index: Index, error: GroupError) {
-        // A witness has no state, so the report is about the state that it had before.
+        // For a witness, the report concerns the state that the replica had before it became one.
         if self.is_witness || self.awaits_state() {
             if self.raft.log().is_state_missing() {
-                // The core may consider the state missing only because of an unreadable entry, which a leader can still replace.
+                // So far, the core may know only of an unreadable entry, which a leader can overwrite. Report the failed state too.
                 self.step(turn, Input::StateLost(None));
             }
             turn.out.apply.push(ApplyTask::Resume(self.group));
@@ -166,6 +172,7 @@ impl<P, R> Replica<P, R> {
         } else {
             0
         };
+        // `StateLost` makes the Raft core restore the given snapshot, or request one from a peer if none is given.
         let input = match remedy {
             Remedy::Own => Input::StateLost(self.own_state()),
             Remedy::Peer => Input::StateLost(None),
@@ -203,11 +210,11 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Requests a snapshot for a witness that was removed and re-added with data before its replica was deleted. Its log has no
-    /// payloads. Without a snapshot it would serve, and perhaps lead, with only the writes since the change.
+    /// Requests a snapshot for a former witness. The group has removed it and re-added it as a member with data, before this
+    /// replica was deleted. Its log has no payloads. Without a snapshot, it would serve only the writes since that change.
     pub(super) fn begin_with_data(&mut self, turn: &mut Turn<P, R>) {
         self.transitions().held = None;
-        self.raft.evict_entries(); // only reads from the log check for missing payloads
+        self.raft.evict_entries(); // missing payloads are detected only on a read from disk, not from the cache
         self.step(turn, Input::StateLost(None));
         let error = GroupError::Damaged("it was a witness, which has no data".to_owned());
         self.stop_serving(turn, error);
@@ -241,7 +248,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Compacts unreadable entries once a snapshot covers them. Until then, their segment and all later ones stay on the disk.
+    /// Compacts unreadable entries once a snapshot covers them. Until then, their log file and all later ones stay on the disk.
     pub(super) fn compact_unreadable(&mut self, turn: &mut Turn<P, R>) {
         let unreadable = self.raft.log().unreadable();
         let is_covered = self.is_witness || unreadable <= self.snapshots.covered();

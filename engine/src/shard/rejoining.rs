@@ -4,20 +4,21 @@
 //! not count a replica with another incarnation towards a quorum, for example after the node's disk was wiped.
 //!
 //! ```text
-//! uncounted ─▶ deleted, as after a removal ─▶ joining ─▶ the leader removes the former incarnation ─▶ learner ─▶ its role
+//! uncounted ─▶ deleted ─▶ asks to join ─▶ the leader removes the former incarnation ─▶ learner ─▶ its desired role
 //! ```
-//! The replica serves nothing and is not ready until the last step. Each description (its metadata in the log) that it writes
-//! meanwhile includes the role and address that it wants. Otherwise:
+//! The replica serves nothing until the last step. Meanwhile it stores its desired role and address with its metadata in the log.
+//! Otherwise:
 //! 1. The node restarts while it is a learner.
 //! 2. No caller requests its promotion.
 //! 3. The group permanently has one voter too few.
 //!
-//! The replica requests the role and address that its group has recorded, or those of a caller's `Join`. A `Bootstrap` that
-//! differs from the group's original call can also name a new address.
+//! By default, the replica requests the role and address that its group has recorded. A `Join` call can name others, and a
+//! `Bootstrap` call can name a new address. The Raft core receives the desired membership as a [`Wish`], and sends the requests.
 //!
-//! The member that it would replace may still run, as a **twin**: another process with the same node id. The node therefore dials
-//! the recorded address first, and sends no request if a twin responds (`transport/src/twin.rs`). Once it has seen a twin, silence
-//! at that address proves nothing, because the twin may be restarting. It then sends requests only while a `Join` call waits.
+//! A rejoin must not replace a **twin**: another running process with the same node id (`transport/src/twin.rs`).
+//! - Before the node asks to rejoin, it connects to the address that the group has recorded for its id.
+//! - If a twin responds there, the node does not ask.
+//! - If a twin has responded earlier and is silent now, it may just be restarting. The node then asks only during a `Join` call.
 
 use super::Shard;
 use super::membership::changed_nodes;
@@ -36,6 +37,7 @@ use crate::types::NodeId;
 /// The policy for a replica that its group does not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Uncounted {
+    /// The replica rejoins automatically.
     Rejoins,
     /// The replica waits for an operator.
     Stays,
@@ -46,6 +48,8 @@ impl<P, R> Replica<P, R> {
         self.raft.rejoins_as().is_some() || self.raft.uncounted_in().is_some()
     }
 
+    /// Returns the reason why the replica does not serve during its rejoin. `is_lost` means quarantined: the replica may have lost
+    /// a vote or an acknowledged entry.
     pub(super) fn rejoin_cause(&self) -> Withdrawal {
         if self.raft.is_lost() {
             Withdrawal::RolledBack
@@ -54,8 +58,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Starts a rejoin if the core has detected that its disk was rolled back. The replica takes the same steps as an uncounted
-    /// one, after its group has removed it (`raft/extensions/quarantine.rs`).
+    /// Starts a rejoin if the core has detected that its disk was rolled back to an older state. The group first removes the
+    /// replica (`raft/extensions/quarantine.rs`). The remaining steps are those of an uncounted replica.
     pub(super) fn note_rollback(&mut self, turn: &mut Turn<P, R>) {
         if let Some(place) = self.raft.take_rollback() {
             let cause = Withdrawal::RolledBack.cause();
@@ -65,8 +69,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Continues the rejoin of a new or restored replica, unless it already has this role and address. The description keeps
-    /// them until the first membership change after the rejoin.
+    /// Continues the rejoin of a new or restored replica. Does nothing if it already has this role and address (`has_place`). That
+    /// case occurs because they stay in the stored metadata until the first membership change after the rejoin.
     pub(super) fn resume_rejoin(&mut self, turn: &mut Turn<P, R>, place: Member) {
         if self.raft.has_place(&place) {
             return;
@@ -81,8 +85,10 @@ impl<P, R> Replica<P, R> {
         self.step(turn, Input::Wish(Some(Wish::Join(place))));
     }
 
-    /// Handles a peer's request to join. A leader pauses before it replaces an incarnation, so that the new process has time to
-    /// find a twin. That search covers the whole node, so the pause is skipped once one group has accepted this incarnation.
+    /// Handles a peer's request to join.
+    ///
+    /// A leader pauses before it replaces a peer's incarnation, so that the peer has time to detect a twin. One check covers all
+    /// groups of that peer. The pause is therefore skipped if another group has already accepted the new incarnation.
     pub(super) fn on_join_request(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -93,10 +99,11 @@ impl<P, R> Replica<P, R> {
             self.raft.skip_repeat_interval(node, incarnation);
         }
         self.step(turn, Input::Message(request));
+        // Record the new incarnation, if this leader is now replacing the former one.
         turn.successors.extend(self.raft.successor());
     }
 
-    /// Requests this role and address. They replace those of a rejoin in progress.
+    /// Asks to join with this role and address. If a rejoin is in progress, it continues with them.
     pub(super) fn request_join(&mut self, turn: &mut Turn<P, R>, place: Member) {
         if self.raft.rejoins_as().is_some() {
             self.raft.set_rejoins_as(Some(place.clone()));
@@ -104,10 +111,10 @@ impl<P, R> Replica<P, R> {
         self.step(turn, Input::Wish(Some(Wish::Join(place))));
     }
 
-    /// Takes the next step of the rejoin, if it is due.
+    /// Starts a rejoin if the replica is uncounted, or ends it once the replica has its desired role and address.
     pub(super) fn advance_rejoin(&mut self, turn: &mut Turn<P, R>) {
         if self.phase() == Phase::Exporting {
-            return;
+            return; // the replica's data must be saved to a file first
         }
         if let Some(reported) = self.raft.uncounted_in().cloned() {
             self.on_uncounted(turn, reported);
@@ -121,6 +128,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
+    /// Stops serving, because a peer's membership records another incarnation of this node. Deletes the replica if it may rejoin.
     fn on_uncounted(&mut self, turn: &mut Turn<P, R>, reported: Membership) {
         if self.failure().is_none() {
             let remedy = match turn.uncounted {
@@ -138,8 +146,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Handles the leader's refusal. The replica retries, because an operator can fix every cause except a different role. A
-    /// waiting `Leave` also ends the rejoin.
+    /// Handles the leader's refusal of the rejoin. The replica usually retries, because an operator can fix the cause. It gives up
+    /// if the group has recorded a different role for it, or if a `Leave` call is waiting.
     pub(super) fn on_rejoin_refused(&mut self, turn: &mut Turn<P, R>, reason: JoinRefusal) {
         if self.transitions().refusal.replace(reason) != Some(reason) {
             tracing::warn!(group = %self.group, %reason, "the leader refuses this replica's return");
@@ -151,7 +159,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Ends the rejoin, and starts a waiting `Leave`. That had to wait, because the leader ignores it from an uncounted replica.
+    /// Ends the rejoin. If a `Leave` call is waiting, its request is sent now. The leader would have ignored it during the rejoin.
     fn end_rejoin(&mut self, turn: &mut Turn<P, R>) {
         self.raft.set_rejoins_as(None);
         if !self.transitions().leavers.is_empty() {
@@ -167,7 +175,8 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// If this outgoing message asks to replace a member, returns that member's recorded address and whether a `Join` call waits.
+    /// Checks whether this outgoing message asks to replace this node's former incarnation. If so, returns the address to check for
+    /// a twin, and whether a `Join` call is waiting.
     pub(crate) fn displaced_by(&self, envelope: &Envelope) -> Option<(&PeerAddress, bool)> {
         if !matches!(envelope.message, Message::Join(_)) {
             return None;

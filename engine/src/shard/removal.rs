@@ -8,7 +8,13 @@
 //! The group cannot be created here again before step 4, because late completions for the old replica would count for the new
 //! one. After a crash between steps 2 and 4, the log has no replica, and the next startup deletes the remaining data.
 //!
-//! An **outcast** is a replica that a quorum recovery has left out. A node with a control plane exports it before deleting it.
+//! | Term | Meaning |
+//! |---|---|
+//! | Apply stage | The worker that applies committed entries to the state machine |
+//! | Export | Saving a replica's data to a file before it is deleted ([`super::exports`]) |
+//! | Outcast | A replica that a quorum recovery has left out. A node with a control plane exports it. |
+//! | Quarantined | A replica that may have lost a vote or an acknowledged entry. The core calls it "lost". |
+//! | Uncounted | A replica with another data directory than its group has recorded |
 
 use std::sync::Arc;
 
@@ -36,7 +42,7 @@ pub(super) struct Removing {
     rejoin: Option<Rejoin>,
     /// The hard state and the membership that outlive the replica.
     kept: (HardState, Membership),
-    /// Whether the replica was quarantined. It may then have promised more than `kept` shows, and may have a state without a term.
+    /// Whether the replica was quarantined. It may then have voted or stored data, even if its term is zero.
     was_quarantined: bool,
     /// Whether the removal from the log is durable.
     is_durable: bool,
@@ -55,7 +61,7 @@ pub(super) struct OrphanSnapshots {
 }
 
 impl Removing {
-    /// Whether the log must keep a record of the replica.
+    /// Whether the log must keep a record of the replica, because it may have taken part in its group.
     fn has_promised(&self) -> bool {
         let (hard_state, membership) = &self.kept;
         hard_state.term > Term::ZERO || membership.index > Index::ZERO || self.was_quarantined
@@ -63,6 +69,7 @@ impl Removing {
 }
 
 impl<P, R> Replica<P, R> {
+    /// Stops the replica as an outcast. It stays until the control plane has exported it.
     pub(super) fn cast_out(&mut self, turn: &mut Turn<P, R>) {
         tracing::warn!(group = %self.group, "a recovery has cast this replica out: it stays until its export succeeds");
         self.raft.become_outcast();
@@ -70,13 +77,14 @@ impl<P, R> Replica<P, R> {
         self.mark_dirty(turn);
     }
 
-    /// An operator has chosen this replica as the survivor, so it is no outcast of an earlier recovery any more.
+    /// Makes an outcast an ordinary replica again, because an operator has chosen it for a new quorum recovery.
     pub(super) fn readmit(&mut self, turn: &mut Turn<P, R>) {
         if turn.supervision.outcasts.lock().remove(&self.group) {
             self.raft.end_outcast();
         }
     }
 
+    /// Emits the events for this node's removal, and clears the group's peer addresses.
     fn emit_removal(&self, turn: &mut Turn<P, R>, membership: &Membership) {
         let (group, old) = (self.group, self.raft.membership());
         if !self.raft.is_joining() && old != membership {
@@ -146,7 +154,7 @@ impl<P, R> Shard<P, R> {
     /// Whether an earlier replica of the group is being deleted, or waits for that. The deletion would also destroy the files of
     /// a new replica.
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
-        // A replica that rejoins after its export accepts a call to join.
+        // A replica that will rejoin after its export does not count, so that a `Join` call for it is accepted.
         let rejoins = (self.groups.get(&group)).is_some_and(|it| it.raft.rejoins_as().is_some());
         let phase = self.phase_of(group);
         phase == Some(Phase::Deleting)
@@ -154,7 +162,7 @@ impl<P, R> Shard<P, R> {
             || self.turn.supervision.is_outcast(group)
     }
 
-    /// The phase of this node's replica of a group, or `None` if the node has no trace of one.
+    /// The phase of this node's replica of a group, or `None` if the node has no record of one.
     pub(super) fn phase_of(&self, group: GroupId) -> Option<Phase> {
         let is_deleting = self.turn.leaving.contains_key(&group)
             || self.removing.contains_key(&group)
@@ -169,7 +177,7 @@ impl<P, R> Shard<P, R> {
     /// Deletes a snapshot that arrived for a group without a replica here.
     pub(super) fn delete_orphan_snapshot(&mut self, group: GroupId) {
         if self.removing.get(&group).is_some_and(|it| !it.is_durable) {
-            return; // a crash would revive a replica that needs its files, and the removal deletes them anyway
+            return; // after a crash, the replica would still exist and need its files; its removal deletes them later
         }
         self.orphan_snapshots.entry(group).or_default().count += 1;
         let forget = SnapshotTask::Forget(group);
@@ -216,6 +224,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Runs step 1, and queues the write of step 2.
     fn remove(&mut self, group: GroupId, mut replica: Replica<P, R>, membership: Membership) {
         replica.release_budgets(&mut self.turn);
         self.turn.spread.lock().set(group, None);
@@ -269,6 +278,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Runs step 3 once the removal is durable, and the replica's snapshot tasks have ended.
     fn delete_state(&mut self, group: GroupId) {
         let removing = self.removing.get(&group);
         if removing.is_some_and(|removing| removing.is_durable && removing.running_tasks == 0) {
@@ -282,6 +292,7 @@ impl<P, R> Shard<P, R> {
             return false;
         };
         match done {
+            // A save, flush or restore has ended. Its result no longer matters.
             SnapshotDone::Saved { .. }
             | SnapshotDone::Kept { .. }
             | SnapshotDone::NotSaved
@@ -303,11 +314,13 @@ impl<P, R> Shard<P, R> {
                 let left = leavers.map(|reply| Answer::Leave(reply, Ok(())));
                 self.turn.out.answers.extend(left);
             }
+            // The deletion does not wait for these tasks.
             SnapshotDone::Verified | SnapshotDone::Unusable(_) | SnapshotDone::Forgotten => {}
         }
         true
     }
 
+    /// Runs step 4, and starts a pending rejoin unless orphan snapshots are still being deleted.
     fn end_removal(&mut self, group: GroupId) {
         let Some(removing) = self.removing.remove(&group) else {
             return;
@@ -326,7 +339,7 @@ impl<P, R> Shard<P, R> {
                 orphan_snapshots.rejoin = Some((rejoin, reported));
             }
             (Some(rejoin), None) => self.rejoin(group, rejoin, reported),
-            (None, _) => {}
+            (None, _) => {} // no rejoin follows
         }
     }
 
@@ -346,7 +359,7 @@ impl<P, R> Shard<P, R> {
                 applied: membership.index,
                 history: None,
             });
-            // The term shows whether a quorum recovery lies between the two replicas.
+            // The peer can tell from the term whether a quorum recovery has happened.
             self.turn.out.send.push(envelope.reply(notice, kept.term));
         }
     }

@@ -3,6 +3,9 @@
 //! Inputs other than ticks reach the core through [`Replica::step`], which marks the replica as **dirty**. At the end of the turn
 //! (one iteration of the shard's loop), [`Replica::collect`] runs for each dirty replica. It adds the replica's writes to the
 //! turn's batch, and its other effects to the [`Turn`].
+//!
+//! The **apply stage** is the worker that applies committed entries. An **outcast** is a replica that a quorum recovery has left
+//! out of its group. A replica's **description** is its metadata in the log.
 
 use super::cache_budget::CacheUsage;
 use super::clocks::Clock;
@@ -34,12 +37,15 @@ pub(super) struct Replica<P, R> {
     pub(super) raft: Group,
     /// Proposals whose log index is not known yet, in the order of their request numbers.
     pub(super) proposals: SmallQueue<Proposal<P>>,
+    /// Proposals that are delayed in favour of other groups ([`super::pacing`]).
     pub(super) held: Option<Box<Held>>,
     /// The tick in which a pause of [`super::pacing`] ends.
     pub(super) paced_from: u64,
+    /// A pending write whose completion the replica checks itself ([`super::durability`]).
     pub(super) unlisted: Option<UnlistedWrite>,
     /// Open read index requests, each with the reads that wait for it.
     pub(super) read_requests: SmallQueue<ReadRequest<R>>,
+    /// Decides whether a read index request may start while another is open.
     pub(super) overlap: Overlap,
     /// Reads that wait until their index is applied.
     pub(super) unserved: Vec<(Index, Reader<R>)>,
@@ -47,9 +53,12 @@ pub(super) struct Replica<P, R> {
     pub(super) arrived: Vec<Reader<R>>,
     /// The last committed index that was submitted to the apply stage, or is held back from it.
     pub(super) submitted: Index,
+    /// The state of a membership change, a repair or a move. `None` if none is in progress.
     pub(super) transitions: Option<Box<Transitions<P>>>,
     pub(super) snapshots: Snapshots,
+    /// The entries and snapshot files that are kept only for peers.
     pub(super) retention: Retention,
+    /// The disk space and the transfer slot that are reserved for a snapshot file.
     pub(super) reservation: Reservation,
     /// This replica's share of [`Turn::uncommitted_bytes`], as last counted.
     pub(super) uncommitted_bytes: usize,
@@ -57,9 +66,11 @@ pub(super) struct Replica<P, R> {
     pub(super) applying_bytes: usize,
     /// The size of this replica's cached log entries.
     pub(super) kept: CacheUsage,
+    /// The schedule on which the replica receives ticks.
     pub(super) clock: Clock,
     /// Whether the replica's effects will be collected at the end of the turn.
     pub(super) is_dirty: bool,
+    /// The recent load, by which the shard chooses a group to move to another shard.
     pub(super) work: RecentLoad,
     /// The tick of the next leadership request ([`super::preferred`]), or 0 if none is scheduled.
     pub(super) leadership_request_tick: u64,
@@ -71,6 +82,7 @@ pub(super) struct Replica<P, R> {
 
 impl<P, R> Replica<P, R> {
     pub(super) fn new(group: GroupId, mut raft: Group, newest: Option<Snapshot>) -> Self {
+        // A removed replica that may hold the last copy of a write is kept until its data is saved to a file.
         raft.enable_exports();
         let snapshots = Snapshots::new(newest, raft.log().first().prev());
         let mut retention = Retention::default();
@@ -108,13 +120,13 @@ impl<P, R> Replica<P, R> {
         self.phases().next().unwrap_or(Phase::Member)
     }
 
-    /// All phases whose condition holds. A witness has no state, so it never waits for a refill.
+    /// Returns all phases that apply at once. `Refilling` (waiting for a repaired state) never applies to a witness.
     fn phases(&self) -> impl Iterator<Item = Phase> {
         let applies = |phase: &Phase| !(self.is_witness && *phase == Phase::Refilling);
         self.raft.phases().filter(applies)
     }
 
-    /// Whether the replica may be ready. An outcast whose state has failed, for example, may not.
+    /// Whether each of the replica's phases allows it to serve clients.
     pub(super) fn may_serve(&self) -> bool {
         self.phases().all(|phase| phase.rights().serves)
     }
@@ -128,7 +140,7 @@ impl<P, R> Replica<P, R> {
 
     /// Whether the state machine waits for a snapshot, and so lacks entries that the log considers applied. No read is served
     /// meanwhile. Otherwise:
-    /// 1. A node restarts without its store, and its snapshot is damaged.
+    /// 1. A node restarts without its state, and its snapshot is damaged.
     /// 2. The leader confirms a read at an index that is compacted here.
     /// 3. The read finds no data.
     pub(super) fn awaits_state(&self) -> bool {
@@ -145,7 +157,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn step_core(&mut self, turn: &Turn<P, R>, input: Input) {
         self.catch_up(turn.ticks);
         self.raft.set_time(turn.now);
-        self.raft.set_room(turn.room_of(self.group));
+        self.raft.set_room(turn.room_of(self.group)); // whether the log has space for new entries
         self.raft.check_leader_silence(&turn.silence.silent, &input);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.before_input(&self.raft, &input));
@@ -176,7 +188,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The state machine has applied everything up to `index`.
+    /// Handles the report that the state machine has applied all entries up to `index`.
     pub(super) fn on_applied(&mut self, turn: &mut Turn<P, R>, index: Index) {
         self.step(turn, Input::Applied(index));
         self.serve_reads(turn, index);
@@ -278,7 +290,7 @@ impl<P, R> Replica<P, R> {
         let leavers = transitions.leavers.drain(..);
         let leavers = leavers.map(|r| Answer::Leave(r, Err(LeaveError::Fenced(fenced()))));
         out.answers.extend(joiners.chain(leavers));
-        out.send.extend(self.raft.last_call());
+        out.send.extend(self.raft.last_call()); // wakes quiesced peers, so that they stop relying on this node
         out.events.push(GroupEvent::LeaderUpdated {
             group: self.group,
             term: self.raft.term(),
@@ -286,6 +298,7 @@ impl<P, R> Replica<P, R> {
         });
     }
 
+    /// Takes the core's effects, and updates the replica's share of the shard's memory budgets.
     fn take_effects(&mut self, turn: &mut Turn<P, R>) -> Box<Effects> {
         let uncommitted =
             self.raft.uncommitted_bytes() + self.held.as_ref().map_or(0, |held| held.bytes);
@@ -299,6 +312,7 @@ impl<P, R> Replica<P, R> {
             snapshots: &mut self.snapshots,
             needs_data: !self.is_witness,
         };
+        // If the log conflicts with a peer's history, the core must find out whether it has any client data.
         self.raft.search_for_data(&mut source, &turn.is_upkeep);
         let has_room = turn.applying.has_room();
         self.raft.set_may_apply(has_room && !is_detached);
@@ -315,6 +329,7 @@ impl<P, R> Replica<P, R> {
         effects
     }
 
+    /// Handles all effects other than writes.
     fn on_effects(&mut self, turn: &mut Turn<P, R>, effects: &mut Effects) {
         self.send(turn, &mut effects.send);
         for outcome in effects.proposals.drain(..) {
@@ -336,7 +351,9 @@ impl<P, R> Replica<P, R> {
                 leader,
             });
         }
+        // Pass on the newly learned peer addresses.
         turn.out.learned.append(&mut effects.learned);
+        // The membership that has removed this node, if any.
         let left = effects.left.take();
         if left.is_some() && turn.supervision.has_begun() && self.raft.is_excluded_by_recovery() {
             self.cast_out(turn);

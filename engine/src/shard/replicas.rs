@@ -48,7 +48,7 @@ impl<P, R> Replicas<P, R> {
         self.by_group.get(group).map(|replica| &**replica)
     }
 
-    /// Loads the table entries of these replicas into the CPU cache. The cache misses of consecutive look-ups overlap.
+    /// Loads the table entries of these replicas into the CPU cache. In a batch, the CPU waits for several of them at once.
     pub(super) fn locate(&self, groups: impl Iterator<Item = GroupId>) {
         for group in groups {
             if let Some(replica) = self.by_group.get(&group) {
@@ -57,7 +57,10 @@ impl<P, R> Replicas<P, R> {
         }
     }
 
-    /// Prefetches the next three replicas as a pipeline. Each stage follows the pointers that the previous call has loaded.
+    /// Loads the next three replicas into the CPU cache, as a pipeline. A replica passes through three consecutive calls:
+    /// 1. As the third, its own struct is loaded.
+    /// 2. As the second, the data that the struct points to is loaded (`prefetch_near`).
+    /// 3. As the first, the data that is two pointers away is loaded (`prefetch_far`).
     pub(super) fn prefetch(&self, mut next: impl Iterator<Item = GroupId>) {
         let mut next = || next.next().and_then(|group| self.by_group.get(&group));
         let (first, second, third) = (next(), next(), next());
@@ -99,7 +102,7 @@ impl<P, R> Replicas<P, R> {
     }
 }
 
-/// Sorts by group: no effect may depend on the order of a hash map.
+/// Sorts by group id, so that the shard's output does not depend on the order of a hash map.
 fn in_order<'a, T>(
     all: impl IntoIterator<Item = (&'a GroupId, T)>,
 ) -> impl Iterator<Item = (&'a GroupId, T)> {

@@ -2,6 +2,8 @@
 //!
 //! The core knows a request only by its number, and this module maps the numbers to the waiting clients. Reads that arrive
 //! together share one read index request (thesis §6.4), and are served once the resulting index is applied.
+//!
+//! The **core** is a replica's Raft state machine. A **witness** is a voter without data, and refuses all client requests.
 
 use bytes::Bytes;
 
@@ -37,6 +39,7 @@ pub(super) struct ReadRequest<R> {
     request: u64,
     /// The tick in which the request was made.
     pub requested_at: u64,
+    /// The clock reading at that time, to measure the round trip.
     began: Moment,
     pub readers: Vec<Reader<R>>,
 }
@@ -113,6 +116,7 @@ impl<P, R> Replica<P, R> {
         proposal.map(|proposal| proposal.waiter)
     }
 
+    /// Fails the proposals, membership changes and reads that arrived no later than the tick `limit`.
     fn expire_requests(&mut self, turn: &mut Turn<P, R>, limit: u64) {
         self.fail_proposals(turn, limit);
         while let Some(transitions) = &mut self.transitions
@@ -161,6 +165,7 @@ impl<P, R> Replica<P, R> {
         self.pace(turn, Input::Propose { request, payload }, bytes);
     }
 
+    /// Returns the reason why this replica cannot accept a proposal now, if any.
     fn propose_error(&self, turn: &Turn<P, R>) -> Option<ProposeError> {
         if let Some(members) = self.data_members_if_witness() {
             return Some(ProposeError::Witness(members));
@@ -188,6 +193,7 @@ impl<P, R> Replica<P, R> {
         else {
             return false;
         };
+        // `Room` says whether the log has space for new entries.
         let reason = match turn.room_of(self.group) {
             Room::Free | Room::Busy => turn.is_overfull.then_some(Refusal::Busy),
             Room::Full => Some(Refusal::DiskFull),
@@ -240,6 +246,7 @@ impl<P, R> Replica<P, R> {
         self.step_core(turn, Input::Read { request });
     }
 
+    /// Completes the waiting reads whose index is at most `applied`.
     pub(super) fn serve_reads(&mut self, turn: &mut Turn<P, R>, applied: Index) {
         if self.awaits_state() {
             return;
@@ -249,6 +256,7 @@ impl<P, R> Replica<P, R> {
         turn.out.reads.extend(served);
     }
 
+    /// Handles the leader's decision on a proposal or a membership change.
     pub(super) fn on_outcome(&mut self, turn: &mut Turn<P, R>, outcome: ProposalOutcome) {
         match outcome {
             ProposalOutcome::Appended {
@@ -260,9 +268,11 @@ impl<P, R> Replica<P, R> {
                     if let Some(transitions) = &mut self.transitions
                         && let Some(waiters) = &mut transitions.detached
                     {
+                        // The group is moving to another shard, which will register the proposal.
                         waiters.push((index, term, waiter));
                         return;
                     }
+                    // The worker that applies the entry responds to the client.
                     let task = ApplyTask::Await(self.group, index, term, waiter);
                     turn.out.apply.push(task);
                 } else if let Some((requested_at, reply)) =
@@ -284,6 +294,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
+    /// Handles the result of a read index request. Its reads complete now, or wait until the index is applied.
     pub(super) fn on_read_outcome(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -322,6 +333,7 @@ impl<P, R> Shard<P, R> {
     /// Fails the requests that have timed out. A request whose response was lost would otherwise wait and use memory forever.
     pub(super) fn expire_requests(&mut self) {
         let Self { groups, turn, .. } = self;
+        // `forward_ticks` is the request timeout.
         let limit = turn
             .ticks
             .saturating_sub(u64::from(turn.config.forward_ticks));
@@ -332,6 +344,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Queues a proposal, or refuses it if the shard is fenced (stopped by a failure of its log or state machine).
     pub(super) fn on_propose(&mut self, group: GroupId, payload: Bytes, waiter: P) {
         match &self.turn.fenced {
             Some(error) => self

@@ -1,11 +1,13 @@
 //! The transfer slot and the disk space that a replica reserves before it writes a snapshot file.
 //!
-//! A slot limits the files that wait for one peer. The disk space comes from the node's [space account](crate::space).
+//! Each peer has a limited number of **slots**, which bounds the snapshot files that wait to be sent to it. The node's
+//! [space account](crate::space) tracks the free disk space. Its API calls reserving `book`, and a reservation a [`Claim`].
 //!
 //! ```text
-//! a peer needs a file ─▶ take a slot for that peer ─▶ claim disk space ─▶ write ─▶ send ─▶ release the slot
+//! a peer needs a file ─▶ reserve a slot for that peer ─▶ reserve disk space ─▶ write ─▶ send ─▶ release the slot
 //! ```
-//! A replica whose reservation fails retries at its next input, or at the next periodic sweep ([`super::retention`]).
+//! A replica whose reservation fails retries at its next input, or at the next **sweep**. That is a periodic check of
+//! the replicas that hold files or reservations ([`super::retention`]).
 
 use std::sync::Arc;
 
@@ -27,11 +29,12 @@ pub(super) struct Reservation {
     claim: Option<Arc<Claim>>,
     /// The number of sweeps at which a peer needed the file, but no transfer was running.
     stalled_sweeps: u32,
-    /// Whether the space account refused the last claim.
+    /// Whether the space account refused the last request for disk space.
     pub lacks_space: bool,
 }
 
 impl Reservation {
+    /// Whether a slot may have to be released, or a request for disk space retried.
     pub fn is_open(&self) -> bool {
         self.slot.is_some() || self.lacks_space
     }
@@ -40,11 +43,12 @@ impl Reservation {
         self.stalled_sweeps >= STALLED_SWEEPS
     }
 
-    /// Releases the claim after the file was written or abandoned.
+    /// Releases the reserved disk space after the file was written or abandoned.
     pub fn on_save_ended(&mut self) {
         self.claim = None;
     }
 
+    /// Releases the slot after the peer has received the file.
     pub fn on_sent(&mut self) {
         self.slot = None;
         self.stalled_sweeps = 0;
@@ -63,9 +67,10 @@ impl<P, R> Replica<P, R> {
     pub(super) fn reserve_transfer(&mut self, turn: &Turn<P, R>) -> bool {
         self.reservation.slot = None;
         let bytes = (turn.snapshot_bytes)(self.group);
+        // Prefer a peer that has responded recently.
         let waiting = self.receivers().filter(|(_, peer)| !is_being_sent(peer));
         let receiver = waiting.max_by_key(|(_, peer)| peer.recent_active);
-        // The core also requests a file when it cannot read the entries that a peer needs.
+        // No peer is listed yet if the file replaces unreadable entries that a peer needs. The slot is then under this node's id.
         let receiver = receiver.map_or(self.raft.node(), |(id, _)| id);
         let Some(slot) = turn.peer_budget.slots.take(receiver, bytes) else {
             return false;
@@ -78,7 +83,7 @@ impl<P, R> Replica<P, R> {
         is_reserved
     }
 
-    /// Claims disk space for a snapshot of this replica. Returns whether the claim was granted.
+    /// Reserves disk space for a snapshot of this replica. Returns whether it succeeded.
     pub(super) fn book(&mut self, turn: &Turn<P, R>, purpose: Purpose) -> bool {
         let bytes = (turn.snapshot_bytes)(self.group);
         let booked = turn.peer_budget.account.book(self.group, purpose, bytes);
@@ -87,7 +92,7 @@ impl<P, R> Replica<P, R> {
         !self.reservation.lacks_space
     }
 
-    /// Releases a slot that no transfer uses, and retries a refused claim.
+    /// Releases a slot that no transfer uses, and retries a refused request for disk space.
     pub(super) fn sweep_reservation(&mut self, turn: &mut Turn<P, R>) {
         if self.snapshots.running_tasks() > 0 {
             return;

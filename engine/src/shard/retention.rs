@@ -5,7 +5,11 @@
 //! 2. The log is compacted beyond that snapshot meanwhile.
 //! 3. The peer needs another snapshot, and the cycle repeats.
 //!
-//! A **sweep** visits the replicas that retain data, about once a second. It does not wake quiesced groups.
+//! The entries that are kept only for peers are the group's **backlog**. A **sweep** visits the replicas that retain data, about
+//! once a second, and deletes what is no longer needed. It does not wake idle groups.
+//!
+//! The node's [space account](crate::space) counts a new snapshot file as a **loan**: a temporary use of disk space. It **recalls**
+//! the loan if it needs the space back. **Settling** a loan makes that use permanent.
 //!
 //! `docs/internals/state.md#lifetime-of-a-file` says when each kind of snapshot file is deleted.
 
@@ -43,7 +47,7 @@ struct Sweep {
 pub(super) struct Retention {
     /// The log is compacted up to this entry once no peer needs it. The state is durable up to it.
     target: Index,
-    /// The highest index of a local snapshot file, including files that the core has ignored. Zero if there is no file.
+    /// The highest index of a local snapshot file, including received files that were not installed. Zero if there is no file.
     last_file: Index,
     /// The index of the snapshot that the state machine has last restored.
     restored: Index,
@@ -51,7 +55,7 @@ pub(super) struct Retention {
     idle_sweeps: u32,
     /// Whether a peer was sent a snapshot, and has not caught up yet.
     follows_snapshot: bool,
-    /// Whether the [space account](crate::space) may still count a file as a loan, which is temporary use of space.
+    /// Whether the space account may still count a file as a loan.
     has_loan: bool,
 }
 
@@ -71,12 +75,13 @@ impl Retention {
         }
     }
 
+    /// Records that a snapshot transfer to a peer has started.
     pub fn on_transfer(&mut self) {
         self.follows_snapshot = true;
         self.idle_sweeps = 0;
     }
 
-    /// Records that a snapshot has replaced the state. The target is reset, because the snapshot may be older.
+    /// Records that a snapshot has replaced the state. The compaction target is reset, because the snapshot may be older.
     pub fn on_restore(&mut self, index: Index) {
         self.restored = index;
         self.target = Index::ZERO;
@@ -90,12 +95,12 @@ impl<P, R> Replica<P, R> {
         self.compact_up_to(turn, self.first_need());
     }
 
-    /// The lowest index after which a live peer needs the log.
+    /// Returns the highest index up to which the log can be compacted without losing an entry that a live peer needs.
     pub(super) fn first_need(&self) -> Index {
         self.needs().min().unwrap_or(Index(u64::MAX))
     }
 
-    /// Whether a sweep has work here.
+    /// Whether the next sweep must visit this replica.
     pub(super) fn retains(&self, turn: &Turn<P, R>) -> bool {
         self.has_backlog()
             || self.retention.follows_snapshot
@@ -119,6 +124,7 @@ impl<P, R> Replica<P, R> {
         })
     }
 
+    /// Returns the index up to which the log would be compacted if no peer needed it.
     fn target(&self) -> Index {
         self.retention.target.min(self.snapshots.covered())
     }
@@ -127,7 +133,7 @@ impl<P, R> Replica<P, R> {
         self.target() >= self.raft.log().first() && !self.awaits_state()
     }
 
-    /// Returns whether the log became shorter.
+    /// Compacts the backlog, but not beyond `need`. Returns whether the log became shorter.
     fn compact_up_to(&mut self, turn: &mut Turn<P, R>, need: Index) -> bool {
         let first = self.raft.log().first();
         if self.has_backlog() && need >= first {
@@ -140,6 +146,7 @@ impl<P, R> Replica<P, R> {
         self.has_backlog().then(|| {
             let (first, last) = (self.raft.log().first(), self.target());
             let entries = last.0 - first.0 + 1;
+            // An estimate of one entry's size, in case the log cannot report the total.
             let usual_bytes = (turn.config.snapshot_bytes).div_ceil(turn.config.snapshot_entries);
             let bytes = turn.log.stored_bytes(self.group, first, last);
             Backlog {
@@ -172,14 +179,16 @@ impl<P, R> Replica<P, R> {
     /// Whether another voter is known to have the state up to `index`. Checking only the membership would be unsafe:
     /// 1. An imported group gets a second voter, which fails before its snapshot arrives.
     /// 2. The file is deleted.
-    /// 3. Damage to the store can no longer be repaired.
+    /// 3. Damage to this replica's state can no longer be repaired.
     fn has_copy_elsewhere(&self, index: Index) -> bool {
         let raft = &self.raft;
+        // On a follower, the leader has the state. A leader needs a voter with data that lags 0 entries behind `index`.
         let mut peers = raft.progress();
         raft.leader().is_some_and(|leader| leader != raft.node())
             || peers.any(|(id, peer)| raft.configuration().may_lead(id) && peer.is_near(index, 0))
     }
 
+    /// Compacts the backlog as far as the peers allow, and deletes the snapshot files that have expired.
     fn sweep(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         self.catch_up(turn.ticks);
         self.compact_up_to(turn, self.first_need());
@@ -199,6 +208,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
+    /// Deletes the replica's snapshot files if they are no longer needed, or if their disk space is.
     fn expire_files(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         let (log, last) = (self.raft.log(), self.retention.last_file);
         // A file ahead of the state may still be installed. A file may also hold a membership that is not durable in the log yet.
@@ -211,14 +221,17 @@ impl<P, R> Replica<P, R> {
         let is_deleted = if account.is_recalled(self.group) {
             true
         } else if self.only_flushes(turn) {
+            // The state is durable without a file, so the file serves only peers.
             is_obsolete || (idle >= sweep.grace && self.has_copy_elsewhere(last))
         } else if self.has_spare_file(turn) {
-            self.save_fallback(turn); // one file replaces the ignored one and the replica's own
+            self.save_fallback(turn); // a new snapshot replaces both the uninstalled file and the replica's own
             false
         } else if self.retention.has_loan && !idle.is_zero() {
+            // The replica needs the file to repair its own state. Keep it if the disk has enough space.
             self.retention.has_loan = !account.settle(self.group);
             self.retention.has_loan && idle >= sweep.grace
         } else {
+            // An outdated file is deleted only to make space for a new one.
             is_obsolete && self.reservation.lacks_space
         };
         if !is_deleted || !turn.keeps_state {
@@ -227,7 +240,7 @@ impl<P, R> Replica<P, R> {
         if last == self.retention.restored && self.failure().is_none() {
             self.delete_restored(turn, last);
         } else {
-            self.flush(turn, last.next());
+            self.flush(turn, last.next()); // deletes the files once the state is durable
         }
     }
 }

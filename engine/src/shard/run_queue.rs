@@ -28,7 +28,9 @@ pub(super) enum Step<P, R> {
     Propose(Bytes, P),
     Read(R),
     Message(Envelope),
+    /// The replica's write with this number is durable.
     Durable(u64),
+    /// The state machine has applied the entries up to this index.
     Applied(Index),
 }
 
@@ -59,7 +61,7 @@ impl<P, R> RunQueue<P, R> {
         }
     }
 
-    /// Frees the capacity that a burst has allocated.
+    /// Frees the capacity that a burst has allocated, but leaves space for four times the current steps.
     pub fn shrink(&mut self) {
         let kept = IDLE_STEPS.max(4 * self.steps.len());
         self.steps.shrink_to(kept);
@@ -92,7 +94,10 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Runs each replica's steps, and then calls `finish` on it. The replica has `is_dirty` set, but is not in the dirty list.
+    /// Runs each replica's steps, and then calls `finish` on it.
+    ///
+    /// The replica is marked as dirty (it has effects to collect), but is not added to [`Turn::dirty`]. `finish` must either collect
+    /// its effects, or add it to that list.
     pub(super) fn run_queue(
         &mut self,
         mut finish: impl FnMut(&mut Replica<P, R>, &mut Turn<P, R>),
@@ -100,6 +105,7 @@ impl<P, R> Shard<P, R> {
         let mut queue = std::mem::take(&mut self.queue);
         queue.ranges.sort_by_key(|range| range.0);
         let mut next = queue.ranges.chunk_by(|one, next| one.0 == next.0);
+        // The look-ups run three replicas ahead, because `Replicas::prefetch` already covers the next three.
         let mut ahead = next.clone().skip(3).map(|ranges| ranges[0].0);
         let mut done = 0_usize;
         for (nth, ranges) in next.clone().enumerate() {
@@ -108,6 +114,7 @@ impl<P, R> Shard<P, R> {
             }
             next.next();
             self.groups.prefetch(next.clone().map(|ranges| ranges[0].0));
+            // Load upcoming steps and their messages into the CPU cache.
             for _ in ranges {
                 let step = |distance: usize| queue.steps.get(queue.ranges.get(done + distance)?.1);
                 step(LOOKUP_BATCH).inspect(|step| prefetch::value(*step));
@@ -135,6 +142,7 @@ impl<P, R> Shard<P, R> {
         self.queue = queue;
     }
 
+    /// Handles a step for a group that has no replica on this shard.
     fn step_without_replica(&mut self, group: GroupId, step: Step<P, R>) {
         let out = &mut self.turn.out;
         match step {
@@ -146,7 +154,7 @@ impl<P, R> Shard<P, R> {
                 .push((waiter, Err(ReadError::UnknownGroup(group)))),
             Step::Message(envelope) => self.respond_after_leaving(&envelope),
             Step::Tick => self.turn.clocks.forget(group),
-            Step::Visit | Step::Durable(_) | Step::Applied(_) => {}
+            Step::Visit | Step::Durable(_) | Step::Applied(_) => {} // no response is expected
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Hooks for tests that run a node's shards without threads, in order to explore the possible orders of events.
 //!
 //! Only the `scenarios` feature compiles this module. Production builds do not include it.
+//!
+//! A **core** is the Raft state machine of one replica. A **turn** is one iteration of a shard's event loop.
 
 use std::sync::Arc;
 
@@ -18,25 +20,26 @@ use crate::types::GroupId;
 
 /// Callbacks that let a test inspect each Raft core during a turn of its shard.
 pub trait Observer: Send + Sync {
-    /// The shard has restored or created a core.
+    /// Called after the shard has restored or created a core.
     fn on_created(&self, core: &Group);
 
-    /// A core is about to get an input other than a tick.
+    /// Called before a core handles an input other than a tick.
     fn before_input(&self, core: &Group, input: &Input);
 
-    /// A core has had an input or a tick.
+    /// Called after a core has handled an input or a tick.
     fn after_input(&self, core: &mut Group);
 
-    /// A core has ended its turn with these effects.
+    /// Called with a core's effects at the end of a turn.
     fn on_effects(&self, core: &Group, effects: &Effects);
 }
 
-/// The parts of a node whose caller runs the shards.
+/// The components of a node whose shards the test runs itself.
 pub struct Node<'a, M> {
     pub config: &'a Config,
     pub log: Arc<dyn Log>,
     pub machine: &'a Arc<M>,
     pub snapshots: &'a dyn SnapshotStore,
+    /// The state that the shards share with the node's control plane.
     pub supervision: &'a Arc<Supervision>,
     /// Whether a replica rejoins automatically after its disk was wiped.
     pub rejoins: bool,
@@ -44,7 +47,7 @@ pub struct Node<'a, M> {
 }
 
 impl<M: StateMachine> Node<'_, M> {
-    /// Starts the shards as a host does. The first one gets all groups.
+    /// Starts the shards as in production, except that all stored groups go to the first shard.
     pub fn start<P, R>(self, seed: u64) -> Result<Vec<Shard<P, R>>, StartError> {
         self.config.validate()?;
         let start = Start {
@@ -73,7 +76,7 @@ impl<P, R> Shard<P, R> {
         self.groups.get(&group).map(|replica| &replica.raft)
     }
 
-    /// Whether a group is about to leave this shard. Its inputs may wait, and then arrive in one turn.
+    /// Whether a group is moving from this shard to another. Its inputs may be queued meanwhile, and then handled in one turn.
     pub fn is_moving(&self) -> bool {
         self.moving.is_some()
     }
@@ -85,6 +88,7 @@ impl<P, R> Shard<P, R> {
 }
 
 impl<P, R> Turn<P, R> {
+    /// Calls `emit` with the observer, if there is one.
     pub(super) fn observe(&self, emit: impl FnOnce(&dyn Observer)) {
         if let Some(observer) = &self.observer {
             emit(&**observer);

@@ -10,6 +10,9 @@
 //! ```
 //! A snapshot must have the membership as of its last entry. None is therefore created while the core has a membership change
 //! that the state machine has not reached.
+//!
+//! The **core** is the replica's Raft state machine. The **apply stage** is the worker that applies committed entries. A
+//! **witness** is a voter without entry payloads or state.
 
 use super::fetches::Fetches;
 use super::membership::{PlacedChange, changed_nodes};
@@ -42,7 +45,7 @@ pub(super) struct Snapshots {
     not_before: u64,
     /// The bytes submitted to the apply stage since the last snapshot or flush.
     bytes: u64,
-    /// The last flush deletes the files before this index.
+    /// The most recent flush also deletes the snapshot files before this index.
     deletes_before: Index,
     /// The index that a snapshot must cover to be useful to a waiting peer.
     wanted: Index,
@@ -100,10 +103,11 @@ impl Snapshots {
 /// Supplies the core with stored entries and snapshots.
 pub(super) struct ReplicaSource<'a> {
     pub group: GroupId,
+    /// The log's count of truncations and snapshot installations, by which stale reads are detected.
     pub rewrites: u64,
     pub fetches: &'a mut Fetches,
     pub snapshots: &'a mut Snapshots,
-    /// Whether the replica needs payloads, because it is not a witness. Entries that it stored while it was one count as damaged.
+    /// Whether the replica needs payloads, because it is not a witness. An entry without its payload then counts as damaged.
     pub needs_data: bool,
 }
 
@@ -149,7 +153,7 @@ impl<P, R> Replica<P, R> {
     /// Returns the metadata that the log must store for this replica.
     pub(super) fn description(&self) -> Description {
         Description {
-            standing: self.raft.standing(),
+            standing: self.raft.standing(), // the stored part of the replica's lifecycle phase
             is_witness: self.is_witness,
             membership: self.raft.stored_membership(),
         }
@@ -167,6 +171,7 @@ impl<P, R> Replica<P, R> {
     /// the only way to repair its state.
     pub(super) fn has_other_data_voter(&self) -> bool {
         let configuration = self.raft.configuration();
+        // Both voter sets of a joint configuration count. A voter may lead unless it is a witness.
         let mut others = configuration.halves().into_iter().flatten();
         others.any(|&id| id != self.raft.node() && configuration.may_lead(id))
     }
@@ -216,7 +221,7 @@ impl<P, R> Replica<P, R> {
                 return self.save_reserved(turn);
             }
             if !self.is_snapshot_awaited(1) {
-                self.snapshots.wanted = Index::ZERO; // a peer that returns asks again
+                self.snapshots.wanted = Index::ZERO; // the peer is silent; the core asks again when it responds
             }
         }
         if is_due && only_flushes {
@@ -234,7 +239,7 @@ impl<P, R> Replica<P, R> {
         self.snapshots.index() < self.raft.log().first().prev() && !self.has_other_data_voter()
     }
 
-    /// Starts to write the file from which the replica can rebuild its state. Returns false if disk space is lacking, or if no
+    /// Starts to write the file from which the replica can rebuild its state. Returns false if there is no disk space, or if no
     /// snapshot can start now.
     pub(super) fn save_fallback(&mut self, turn: &mut Turn<P, R>) -> bool {
         let purpose = if self.lacks_fallback() {
@@ -249,18 +254,20 @@ impl<P, R> Replica<P, R> {
         is_reserved
     }
 
-    /// Flushes the state and compacts the log without a fallback file, once client writes are about to need the space. Otherwise:
+    /// Flushes the state and compacts the log without a fallback file, if the disk is almost too full for client writes. Otherwise:
     /// 1. The disk has no space for another copy of the state.
     /// 2. The log grows until the disk is full.
     /// 3. No deletion or compaction shortens it.
     fn flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
         let account = &turn.peer_budget.account;
+        // `floor` is the free space below which work of a priority is refused. Client writes have the priority `Puts`.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
         if turn.keeps_state && (self.lacks_fallback() || !account.fits(Priority::Puts, margin)) {
             self.flush(turn, self.next_log_start());
         }
     }
 
+    /// Starts a snapshot for which disk space is reserved. Releases that space if the snapshot does not start.
     fn save_reserved(&mut self, turn: &mut Turn<P, R>) {
         self.save(turn);
         if !self.snapshots.is_making {
@@ -293,7 +300,7 @@ impl<P, R> Replica<P, R> {
         (is_open && has_state && is_settled).then(|| self.raft.log().applying())
     }
 
-    /// The entry after which the log begins, once a requested shortening is done.
+    /// Returns the index of the last compacted entry, as it will be after a requested compaction.
     fn next_log_start(&self) -> Index {
         let (log, kept) = (self.raft.log(), self.snapshots.shorten_to);
         let end = Index(kept.map_or(0, |kept| log.applying().0.saturating_sub(kept)));
@@ -309,7 +316,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Deletes the files up to one that the state machine has restored. It has that state durably, so no flush is needed.
+    /// Deletes the snapshot files up to the index `restored`. No flush is needed, because a restored state is already durable.
     pub(super) fn delete_restored(&mut self, turn: &mut Turn<P, R>, restored: Index) {
         if self.savable(turn).is_some() {
             self.snapshots.kept = self.snapshots.kept.max(restored);
@@ -317,6 +324,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
+    /// Submits the task that flushes the state up to `index`, and then deletes the snapshot files before `begin`.
     fn keep(&mut self, turn: &mut Turn<P, R>, index: Index, begin: Index) {
         let snapshots = &mut self.snapshots;
         snapshots.is_making = true;
@@ -385,7 +393,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Compacts the log up to `index`, but keeps the entries that the durable state lacks. A restart needs them.
+    /// Compacts the log up to `index`, but not beyond the durable state. A restart must replay the entries after that state.
     pub(super) fn compact_covered(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let end = if self.is_witness {
             index
@@ -414,6 +422,7 @@ impl<P, R> Replica<P, R> {
         self.compact_unreadable(turn);
     }
 
+    /// Handles the result of a snapshot task.
     fn on_snapshot_done(&mut self, turn: &mut Turn<P, R>, done: SnapshotDone) {
         let group = self.group;
         match done {
@@ -436,6 +445,7 @@ impl<P, R> Replica<P, R> {
                 turn.emit_snapshots_deleted(group, &removed);
                 self.compact_behind(turn, index);
             }
+            // A flush has completed.
             SnapshotDone::Kept { index, removed } => {
                 self.snapshots.is_making = false;
                 self.snapshots.kept = index.max(self.snapshots.kept);
@@ -448,11 +458,13 @@ impl<P, R> Replica<P, R> {
                     self.compact_behind(turn, index);
                 }
             }
+            // The save has found the state corrupt.
             SnapshotDone::Unsound(error) => {
                 self.snapshots.is_making = false;
-                // The report goes through the apply stage, so that the group's pending tasks cannot run after the new state.
+                // The apply stage reports the failure after the group's pending tasks, so that none runs on the repaired state.
                 turn.out.apply.push(ApplyTask::Stop(group, error));
             }
+            // The state machine has failed to restore the snapshot.
             SnapshotDone::NotTaken(index, error) => {
                 self.step(turn, Input::SnapshotLost(index));
                 self.on_state_failed(turn, index, error);
@@ -471,6 +483,7 @@ impl<P, R> Replica<P, R> {
                 self.serve_reads(turn, index);
                 self.restore_next(turn);
             }
+            // The file to restore is corrupt or unreadable.
             SnapshotDone::Lost(index) => {
                 self.step(turn, Input::SnapshotLost(index));
                 self.restore_next(turn);
@@ -478,7 +491,8 @@ impl<P, R> Replica<P, R> {
             SnapshotDone::Verified
             | SnapshotDone::Forgotten
             | SnapshotDone::Removed(_)
-            | SnapshotDone::NotRemoved => {}
+            | SnapshotDone::NotRemoved => {} // these do not affect an existing replica
+            // Verification has found the file missing or corrupt.
             SnapshotDone::Unusable(index) => {
                 let newest = &mut self.snapshots.newest;
                 newest.take_if(|newest| newest.index == index);
@@ -491,7 +505,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Moves the core's messages to the turn's output. `InstallSnapshot` messages go into a separate list, to be sent with their
-    /// files. Those for witnesses do not, because a witness stores no state.
+    /// files. A witness stores no state, so it gets the message without a file.
     pub(super) fn send(&mut self, turn: &mut Turn<P, R>, envelopes: &mut Vec<Envelope>) {
         if envelopes.is_empty() {
             return;
@@ -526,8 +540,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether the group has removed this member with data, and has added it again as a witness. Its leader sends no file
-    /// any more, so the replica would otherwise never catch up.
+    /// Whether the snapshot shows that the group has re-added this member as a witness. The leader then sends no file, so the
+    /// replica must accept the snapshot without one.
     fn becomes_witness_by(&self, snapshot: &Snapshot) -> bool {
         let witnesses = snapshot.membership.configuration().witnesses;
         snapshot.membership.index > self.raft.membership().index
@@ -550,8 +564,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Handles a snapshot that the core has accepted. Its membership is stored in the same write that restarts the log. Held
-    /// entries and pending changes from before the snapshot are dropped.
+    /// Handles a snapshot that the core has accepted. Its membership is stored in the same write that restarts the log.
+    /// Apply tasks and membership changes that are pending from before the snapshot are dropped.
     pub(super) fn on_install(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -576,12 +590,12 @@ impl<P, R> Replica<P, R> {
         batch.installs.push((self.group, snapshot));
     }
 
-    /// Has the state machine restore a snapshot, once the log has durably restarted after it.
+    /// Starts to restore the state from a snapshot. The log must already have restarted durably after that snapshot.
     pub(super) fn restore_state(&mut self, turn: &mut Turn<P, R>, snapshot: Snapshot) {
         if self.snapshots.is_restoring {
-            self.snapshots.restore_next = Some(snapshot); // also if it has made this replica a witness
+            self.snapshots.restore_next = Some(snapshot); // even a witness waits for the running restore
         } else if self.is_witness {
-            // The task is ordered after the pending tasks for earlier entries.
+            // `Pass` only advances the applied index, after the pending tasks for earlier entries.
             let task = ApplyTask::Pass(self.group, snapshot.index);
             turn.out.apply.push(task);
             self.on_ready(turn);
@@ -619,6 +633,7 @@ impl<P, R> Shard<P, R> {
         self.with(group, |replica, turn| replica.shorten_log(turn, kept));
     }
 
+    /// Handles a worker's report that it is ready to write the group's pending snapshot.
     pub(super) fn on_begin_save(&mut self, group: GroupId) {
         let turn = &mut self.turn;
         let replica = self.groups.get_mut(&group);
@@ -629,6 +644,7 @@ impl<P, R> Shard<P, R> {
     }
 
     pub(super) fn on_snapshot_done(&mut self, group: GroupId, done: SnapshotDone) {
+        // `Forgotten` means that the snapshots of a group without a replica here were deleted.
         if done == SnapshotDone::Forgotten {
             self.on_orphan_deleted(group);
         } else if !self.on_removing_done(group, &done) {
@@ -651,6 +667,7 @@ impl<P, R> Shard<P, R> {
         replica.on_snapshot_received(turn, envelope);
     }
 
+    /// Handles the start or the end of a snapshot transfer to a peer.
     pub(super) fn on_snapshot_sending(&mut self, sent: Travelling, sending: SnapshotSending) {
         let Travelling { group, to, index } = sent;
         let turn = &mut self.turn;
@@ -675,8 +692,8 @@ impl<P, R> Shard<P, R> {
         if sending == SnapshotSending::Completed {
             replica.reservation.on_sent();
         }
-        // Verification reads the whole file, so only a suspect one is verified. A node that needs thousands of snapshots refuses
-        // most of them at first. A file that a newer snapshot has replaced is already deleted.
+        // Verification reads the whole file, and most failed transfers are just refusals by a busy peer. A file is therefore
+        // verified only if the failure suggests corruption (`Suspect`). Only the newest file still exists.
         if sending == SnapshotSending::Suspect && replica.snapshots.index() == index {
             let verify = SnapshotTask::Verify(group, index);
             turn.out.snapshot_tasks.push(verify);

@@ -1,8 +1,8 @@
 //! Counts and limits the groups that a node leads. All shards of a node share one [`Spread`].
 //!
-//! The group id selects a [preferred leader](crate::raft::extensions::placement). No function of the id gives an even distribution
-//! for every set of ids and members. A node above its limit therefore **offers** leaderships to voters below theirs, in one
-//! **round** per election timeout.
+//! A group's id selects its [preferred leader](crate::raft::extensions::placement). For some sets of ids and members, that leaves
+//! the leaders unevenly distributed. A node above its limit therefore **offers** leaderships to voters that are below their
+//! own limits. It makes one **round** of offers per election timeout. A voter accepts an offer by requesting the leadership.
 //!
 //! A leadership moves only to a node below its limit, or to a preferred leader that never offers that group. The transfers
 //! therefore terminate. Earlier releases ignore offers, and make none.
@@ -18,17 +18,19 @@ const WHOLE_GROUP: u64 = 720_720;
 const MIN_REPLICAS: usize = 10;
 /// The maximum number of offers in a round. Each transfer leaves its group without a leader for a moment.
 const MAX_OFFERS: usize = 256;
-/// The maximum number of offers after a round without effect. Each offer wakes a quiesced group.
+/// The maximum number of offers after a round without effect. Each offer wakes an idle group.
 const MAX_PROBES: usize = 4;
 /// After this many rounds without effect, offers are made only once in this many rounds.
 const IDLE_ROUNDS: u64 = 16;
-/// Rounds for which a requested leadership counts as held.
+/// The number of rounds for which a requested leadership counts towards the limit before it arrives.
 const CLAIM_ROUNDS: u64 = 2;
 
 /// A group that this node and at least one other could lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stake {
+    /// The number of voters that could lead.
     pub voters: u8,
+    /// Whether this node is the group's preferred leader.
     pub is_preferred: bool,
     pub leads: bool,
     /// Whether an operator has transferred the leadership away. The node then takes no other group in its place.
@@ -42,23 +44,28 @@ pub(super) struct Spread {
     /// The node's fair share of leaderships: the sum of `1 / voters` over its groups, scaled by [`WHOLE_GROUP`]. With even
     /// placement, this is the mean over all nodes.
     share: u64,
+    /// The number of groups whose preferred leader is this node.
     preferred: usize,
+    /// The number of groups that this node leads.
     led: usize,
+    /// The number of groups whose leadership an operator has transferred away from this node.
     handed_over: usize,
     /// Requested leaderships, each with the round of its request.
     claims: BTreeMap<GroupId, u64>,
-    /// Leaderships that arrived without a request, each with the former leader. The cause is an operator, a drain or a failing
-    /// disk. These leaderships are not offered, and do not count towards the surplus.
+    /// Leaderships that arrived without a request, each with the former leader. An operator has transferred them, or the
+    /// former leader is shutting down or has a failing disk. They are not offered, and do not cause offers of other groups.
     entrusted: BTreeMap<GroupId, NodeId>,
     /// This round's offers that no shard has taken yet.
     offers: Vec<GroupId>,
+    /// The id of the group that was offered last. The next round continues after it.
     last_offer: u32,
     round: u64,
-    /// The last round in which the surplus over the limit may have changed.
+    /// The last round in which the counts, or the set of groups that may be offered, have changed.
     changed_in: u64,
 }
 
 impl Spread {
+    /// Replaces a group's entry, and updates the counts. `None` removes the entry.
     pub(super) fn set(&mut self, group: GroupId, stake: Option<Stake>) {
         let old = match stake {
             Some(stake) => self.stakes.insert(group, stake),
@@ -87,15 +94,15 @@ impl Spread {
         }
     }
 
-    /// Claims an offered leadership if the node is below its limit. Returns whether it did.
+    /// Records a request for a group's leadership if the node is below its limit. Returns whether the request may be sent.
     pub(super) fn claim_offered(&mut self, group: GroupId) -> bool {
         let has_room = self.led + self.handed_over + self.claims.len() < self.limit();
         self.claims.extend(has_room.then_some((group, self.round)));
         has_room
     }
 
-    /// Claims the leadership of a group that prefers this node. The limit applies only if the preferred groups alone exceed it.
-    /// Otherwise the node offers other groups to compensate.
+    /// Records a request for the leadership of a group that prefers this node. Returns whether the request may be sent. The limit
+    /// applies only if the preferred groups alone exceed it. Otherwise the node offers other groups to compensate.
     pub(super) fn claim_preferred(&mut self, group: GroupId) -> bool {
         if self.preferred > self.limit() {
             return self.claim_offered(group);
@@ -104,6 +111,7 @@ impl Spread {
         true
     }
 
+    /// Records that the leader `from` is transferring a group's leadership to this node.
     pub(super) fn on_transfer(&mut self, group: GroupId, from: NodeId) {
         if !self.claims.contains_key(&group) && self.stakes.contains_key(&group) {
             self.entrusted.insert(group, from);
@@ -146,6 +154,7 @@ impl Spread {
         self.last_offer = self.offers.last().unwrap_or(&last).0;
     }
 
+    /// Takes this round's offers for the groups of the calling shard.
     pub(super) fn take_offers(&mut self, is_here: impl Fn(GroupId) -> bool) -> Vec<GroupId> {
         self.offers
             .extract_if(.., |group| is_here(*group))

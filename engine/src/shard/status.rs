@@ -1,4 +1,6 @@
-//! Reports the status of a shard's replicas, and starts the quorum recovery that an operator requests on the basis of a status.
+//! Reports the status of a shard's replicas: in detail for operators, and as a summary for monitoring.
+//!
+//! A shard is **fenced** after its log or state machine has failed. It then sends no messages, and reports no leader.
 
 use std::collections::BTreeSet;
 
@@ -43,9 +45,9 @@ pub struct GroupStatus {
     pub is_joining: bool,
     /// Whether the group is [quiesced](crate::raft::extensions::quiescence): it is idle, and sends no heartbeats.
     pub is_resting: bool,
-    /// The reason why the replica does not serve, if its state or its log has failed. It is being repaired, or waits.
+    /// The reason why the replica does not serve, if its state or its log has failed. A repair is running, or will be retried.
     pub failure: Option<GroupError>,
-    /// The value that a quorum recovery must pass back, to show that the replica has not changed since this status.
+    /// A fingerprint of the replica's state. A request for a quorum recovery includes it, and is refused if it no longer matches.
     pub seen: Seen,
     /// The progress of the other members. Empty unless this replica leads.
     pub followers: Vec<FollowerStatus>,
@@ -90,7 +92,7 @@ pub struct GroupSummary {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Returns the failure to report. A state that was missing at startup counts as one while no leader can send a snapshot.
+    /// Returns the failure to report. A missing state also counts as a failure while no leader can send a snapshot.
     fn shown_failure(&self) -> Option<GroupError> {
         let raft = &self.raft;
         let is_lost = raft.log().is_state_missing()
@@ -105,12 +107,13 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Returns the number of ticks for which the oldest batch has waited for the disk.
+    /// Returns the number of ticks for which the oldest batch of log writes has waited for the disk.
     pub(crate) fn log_wait_ticks(&self) -> u64 {
         let oldest = self.in_flight.front();
         oldest.map_or(0, |batch| self.turn.ticks - batch.queued_at)
     }
 
+    /// Returns a summary of each replica.
     pub(super) fn survey(&self, reached: &[NodeId]) -> Vec<GroupSummary> {
         let is_reached = |node: &NodeId| *node == self.turn.config.node || reached.contains(node);
         let is_silent = self.turn.fenced.is_some();
@@ -159,7 +162,6 @@ impl<P, R> Shard<P, R> {
             is_reached: !progress.is_cut_off(),
         });
         let own = raft.membership().members.get(&self.turn.config.node);
-        // A node whose log has failed sends no messages, so it is not reported as a leader.
         let is_silent = self.turn.fenced.is_some();
         GroupStatus {
             group,

@@ -1,7 +1,9 @@
 //! The state through which a node's control plane changes the behaviour of its shards.
 //!
-//! With a control plane, an **outcast** (a replica that a quorum recovery has left out) is kept until it has been exported. An etcd
-//! member also uses this to keep its outcast. Other nodes keep the defaults.
+//! The **control plane** is the part of a server that manages its groups. It stores its own data in Raft groups too.
+//!
+//! An **outcast** is a replica that a quorum recovery has left out. A node with a control plane keeps it until it is **exported**,
+//! which saves its data to a file. A server in etcd mode also keeps its outcast in this way. Other nodes use the default values.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -15,16 +17,19 @@ use crate::types::GroupId;
 /// The state that all shards of a node share with its control plane.
 #[derive(Debug, Default)]
 pub struct Supervision {
+    /// Detects whether several groups write to the log.
     pub(super) writers: super::pacing::Writers,
+    /// The lowest id of the control plane's own groups. Unset if the node has no control plane.
     first_own: OnceLock<GroupId>,
     pub(super) outcasts: Mutex<BTreeSet<GroupId>>,
     /// Replicas other than outcasts that wait for an export ([`super::exports`]).
     pub(super) unexported: Mutex<BTreeSet<GroupId>>,
+    /// Whether the node exports replicas.
     has_exports: AtomicBool,
 }
 
 impl Supervision {
-    /// Announces a control plane whose own groups have the ids from `first_own` on.
+    /// Announces that the node has a control plane. Its own groups have the id `first_own` and all higher ids.
     pub fn begin(&self, first_own: GroupId) {
         self.first_own.get_or_init(|| first_own);
     }
@@ -39,7 +44,7 @@ impl Supervision {
         self.has_exports.store(true, Ordering::Relaxed);
     }
 
-    /// The replicas that stay until they are discarded, because they may hold the last copy of a write.
+    /// Returns the replicas that wait for an export, because they may hold the last copy of a write.
     pub fn unexported(&self) -> Vec<GroupId> {
         self.unexported.lock().iter().copied().collect()
     }
@@ -52,8 +57,10 @@ impl Supervision {
         self.first_own.get().is_some()
     }
 
-    /// Returns the log's free-space state for one group. On a full disk, the control plane's groups may use the log's reserve,
-    /// because their commands free space. So may a group for which [`Log::has_reserve_for`] is true.
+    /// Returns whether the log has space ("room") for a group's new entries, given the general answer `room`.
+    ///
+    /// The log sets some space aside for a full disk. The control plane's groups may use that reserve, because their commands free
+    /// space. A group for which [`Log::has_reserve_for`] is true may use it too.
     pub(crate) fn room_of(&self, group: GroupId, room: Room, log: &dyn Log) -> Room {
         let is_own = || self.first_own.get().is_some_and(|first| *first <= group);
         match room {

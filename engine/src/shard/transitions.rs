@@ -16,11 +16,11 @@ use crate::types::{Index, Term};
 
 /// The transitions in progress for one replica, and the callers that wait for them.
 pub(super) struct Transitions<P> {
-    /// Committed configuration changes that the next turn passes to the core ([`super::membership`]).
+    /// Committed configuration changes that have not been passed to the Raft core yet ([`super::membership`]).
     pub due: Vec<(Index, ConfChange)>,
-    /// Apply tasks that are held back until the new membership is durable.
+    /// Tasks for the state machine that are held back until the new membership is durable. `None` if tasks are not held back.
     pub held: Option<Vec<ApplyTask<P>>>,
-    /// The number of description writes that are not durable yet.
+    /// The number of writes of the replica's description (its metadata in the log) that are not durable yet.
     pub meta_writes: u32,
     /// Proposed changes whose log index is not known yet, by request number. Each has its arrival tick and its callback.
     pub changes: BTreeMap<u64, (u64, MembershipReply)>,
@@ -30,10 +30,11 @@ pub(super) struct Transitions<P> {
     pub joiners: Vec<(Member, JoinReply)>,
     /// Callers that wait for this node to leave.
     pub leavers: Vec<LeaveReply>,
-    /// The leader's last reason for refusing that rejoin.
+    /// The leader's last reason for refusing this replica's rejoin ([`super::rejoining`]).
     pub refusal: Option<JoinRefusal>,
+    /// The failures of the replica's state, and the progress of their repair.
     pub failures: Failures,
-    /// Appended proposals that wait while the group is detached from the apply stage ([`super::moving`]).
+    /// Proposals that were appended during a move to another shard ([`super::moving`]). `None` if the group is not moving.
     pub detached: Option<Vec<(Index, Term, P)>>,
 }
 
@@ -79,7 +80,7 @@ impl<P> Transitions<P> {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Returns the transition state, and allocates it if necessary. The end of the turn drops it if it is empty.
+    /// Returns the transition state, and allocates it if necessary. It is dropped again when all transitions have ended.
     pub(super) fn transitions(&mut self) -> &mut Transitions<P> {
         self.transitions.get_or_insert_default()
     }

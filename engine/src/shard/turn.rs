@@ -1,6 +1,8 @@
 //! The context that a shard passes to each replica during a **turn**, which is one iteration of its event loop.
 //!
 //! It holds the settings, the time, the shared budgets, and the output of the current turn. Most fields outlive the turn.
+//!
+//! The **core** is a replica's Raft state machine. The **apply stage** is the worker that applies committed entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,14 +44,17 @@ pub(super) struct Turn<P, R> {
     pub snapshot_bytes: Box<dyn Fn(GroupId) -> u64 + Send + Sync>,
     /// Asks the state machine whether a command is free of client data.
     pub is_upkeep: Box<dyn Fn(&Bytes) -> bool + Send + Sync>,
+    /// The number of ticks since the shard was created.
     pub ticks: u64,
-    /// The ticket of the newest durable batch.
+    /// The ticket (sequence number) of the newest durable batch of log writes.
     pub durable: u64,
+    /// The latest clock reading that the shard has received.
     pub now: Moment,
-    /// Whether the log accepted new entries at the start of the turn.
+    /// Whether the log had space ("room") for new entries at the start of the turn.
     pub room: Room,
     /// Whether `uncommitted_bytes` had reached this shard's part of the node's budget at the start of the turn.
     pub is_overfull: bool,
+    /// Whether several groups have written to the log recently.
     pub sharing: Sharing,
     /// The error that has stopped the shard permanently. It then acknowledges and serves nothing.
     pub fenced: Option<LogError>,
@@ -64,14 +69,18 @@ pub(super) struct Turn<P, R> {
     pub leaving: BTreeMap<GroupId, Membership>,
     /// The encoded replica metadata to write in this turn.
     pub descriptions: BTreeMap<GroupId, Bytes>,
+    /// Lets groups with equal memberships share one copy in memory.
     pub memberships: SharedMemberships,
+    /// Decides which replicas receive ticks.
     pub clocks: Clocks,
     pub silence: SilenceDetector,
     /// The scheduled requests for the leadership of groups that prefer this node.
     pub wanted: LeadershipRequests,
+    /// Counts and limits the groups that this node leads.
     pub spread: Arc<Mutex<Spread>>,
+    /// The policy for a replica that its group no longer counts as a member, for example after its disk was wiped.
     pub uncounted: Uncounted,
-    /// For each wiped node, the incarnation (data directory id) that a leader here has last accepted in place of a former one.
+    /// For each node whose disk was wiped, the new incarnation (data directory id) that a leader on this shard has accepted.
     pub successors: BTreeMap<NodeId, u64>,
     /// Whether invariants are checked after each step. Simulators set this.
     pub checks_invariants: bool,
@@ -87,16 +96,19 @@ pub(super) struct Turn<P, R> {
     pub cached: CacheBudget,
     /// Running snapshot transfers whose start event has been emitted.
     pub sending: BTreeSet<Travelling>,
-    /// Replicas that the next sweep visits ([`super::retention`]).
+    /// Replicas that keep entries or files for peers. A periodic sweep checks whether they still must ([`super::retention`]).
     pub retaining: BTreeSet<GroupId>,
+    /// The node's limits on the entries and snapshot files that are kept for peers.
     pub peer_budget: Arc<PeerBudget>,
-    /// The number of claims that the space account had refused at the last sweep.
+    /// The node's count of refused requests for disk space, as of the last sweep.
     pub refusals: u64,
+    /// The state that is shared with the node's control plane.
     pub supervision: Arc<Supervision>,
     /// Groups that behave as if the disk were full, which leaves the remaining space to other groups.
     pub declined: Arc<BTreeSet<GroupId>>,
     /// The buffer for a core's effects, which the replicas reuse one after the other.
     pub spare_effects: Option<Box<Effects>>,
+    /// The output of the current turn.
     pub out: TurnEffects<P, R>,
 }
 
@@ -109,7 +121,7 @@ impl<P, R> Turn<P, R> {
         seed: u64,
     ) -> Self {
         Self {
-            // A shard never waits for a write, so it cannot keep the contract of any other rule.
+            // Only durable entries may be applied. Any other rule requires waiting for a write, which a shard never does.
             limits: Arc::new(Limits {
                 apply_rule: ApplyRule::Durable,
                 ..config.limits
@@ -124,7 +136,7 @@ impl<P, R> Turn<P, R> {
             is_overfull: false,
             sharing: Sharing::default(),
             fenced: None,
-            next_request: seed >> 1,
+            next_request: seed >> 1, // halved, so that it cannot overflow
             dirty: Vec::new(),
             transitions: BTreeSet::new(),
             leaving: BTreeMap::new(),
@@ -163,7 +175,7 @@ impl<P, R> Turn<P, R> {
         request
     }
 
-    /// Starts a turn. Free space and budgets are sampled once, so that the order of the groups does not affect their admission.
+    /// Starts a turn. Free space and budgets are sampled once, so that all groups of the turn see the same values.
     pub fn begin(&mut self) {
         self.room = self.log.room();
         let until = self.ticks + u64::from(self.limits.election_ticks);
@@ -172,6 +184,7 @@ impl<P, R> Turn<P, R> {
             self.uncommitted_bytes >= self.config.queue_bytes / self.config.shards as usize;
     }
 
+    /// Returns whether the log has space for new entries of this group.
     pub fn room_of(&self, group: GroupId) -> Room {
         if self.declined.contains(&group) {
             Room::Full
@@ -189,6 +202,7 @@ impl<P, R> Turn<P, R> {
             .collect()
     }
 
+    /// Queues the response to an administrative request.
     pub fn answer(&mut self, answer: Answer) {
         self.out.answers.push(answer);
     }
