@@ -89,7 +89,8 @@ impl Held {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether pacing is active, and the group has more than a quarter of the append size limit in flight.
+    /// Whether pacing is active, and the group has more than a quarter of the append size limit in flight. A proposal counts
+    /// in `uncommitted_bytes` until it is applied.
     fn is_ahead(&self, turn: &Turn<P, R>) -> bool {
         (self.paced_from..turn.sharing.until).contains(&turn.ticks)
             && self.raft.uncommitted_bytes() > turn.limits.append_bytes / 4

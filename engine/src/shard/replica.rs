@@ -82,7 +82,7 @@ pub(super) struct Replica<P, R> {
 
 impl<P, R> Replica<P, R> {
     pub(super) fn new(group: GroupId, mut raft: Group, newest: Option<Snapshot>) -> Self {
-        // A removed replica that may hold the last copy of a write is kept until its data is saved to a file.
+        // The core may ask for its data to be saved to a file before a leader overwrites it (see `exports.rs`).
         raft.enable_exports();
         let snapshots = Snapshots::new(newest, raft.log().first().prev());
         let mut retention = Retention::default();
