@@ -32,6 +32,7 @@ mod pacing;
 mod peer_budget;
 mod peer_silence;
 mod preferred;
+mod recovery;
 mod refill;
 mod rejoining;
 mod removal;

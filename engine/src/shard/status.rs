@@ -4,12 +4,10 @@
 
 use std::collections::BTreeSet;
 
+use super::Shard;
 use super::refill::Failure;
 use super::replica::Replica;
-use super::{Answer, RecoverReply, Shard};
-use crate::error::RecoverError;
 use crate::raft::RoleName;
-use crate::raft::effects::Input;
 use crate::raft::extensions::recovery::Seen;
 use crate::raft::membership::{MemberRole, Membership};
 use crate::raft::progress::ProgressState;
@@ -185,29 +183,5 @@ impl<P, R> Shard<P, R> {
             seen: raft.seen(),
             followers: followers.collect(),
         }
-    }
-
-    /// Starts a quorum recovery with these survivors. The response is immediate, and the group's status shows the progress.
-    pub(super) fn on_recover(
-        &mut self,
-        group: GroupId,
-        survivors: BTreeSet<NodeId>,
-        seen: Seen,
-        reply: RecoverReply,
-    ) {
-        let checked = match (&self.turn.fenced, self.groups.get(&group)) {
-            (Some(error), _) => Err(RecoverError::Fenced(error.clone())),
-            (None, None) => Err(RecoverError::UnknownGroup(group)),
-            (None, Some(replica)) => {
-                (replica.raft.check_recovery(&survivors, seen)).map_err(RecoverError::Refused)
-            }
-        };
-        if checked.is_ok() {
-            self.with(group, |replica, turn| {
-                replica.readmit(turn);
-                replica.step(turn, Input::Recover(survivors));
-            });
-        }
-        self.turn.answer(Answer::Recover(reply, checked));
     }
 }
