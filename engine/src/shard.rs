@@ -140,9 +140,9 @@ pub struct Shard<P, R> {
     /// An empty batch, kept to reuse its allocations.
     spare_batch: BatchInFlight,
     /// The first writes of the replicas that this turn has created.
-    created: Vec<(GroupWrite, Option<BootstrapReply>)>,
+    creation_writes: Vec<(GroupWrite, Option<BootstrapReply>)>,
     /// This turn's bootstrap calls for groups that already exist.
-    repeated: Vec<BootstrapReply>,
+    repeated_bootstraps: Vec<BootstrapReply>,
     /// This turn's writes that remove groups from the log.
     removals: Vec<GroupWrite>,
     /// Replicas that are being deleted.
@@ -152,9 +152,9 @@ pub struct Shard<P, R> {
     /// Groups that this node has left, each with its last hard state and the membership that removed the node.
     left: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
     /// Empty writes of the previous turn that had no batch to wait for. The next turn reports them as durable.
-    settled: Vec<(GroupId, u64)>,
+    writes_without_batch: Vec<(GroupId, u64)>,
     /// Snapshot installations of the previous turn that had no batch to wait for.
-    settled_installs: Vec<(GroupId, Snapshot)>,
+    installs_without_batch: Vec<(GroupId, Snapshot)>,
     /// The group that is moving to another shard.
     moving: Option<Moving<P, R>>,
     /// Groups that have moved away, each with its destination shard.
@@ -173,14 +173,14 @@ impl<P, R> Shard<P, R> {
             ticket: 0,
             in_flight: VecDeque::new(),
             spare_batch: BatchInFlight::default(),
-            created: Vec::new(),
-            repeated: Vec::new(),
+            creation_writes: Vec::new(),
+            repeated_bootstraps: Vec::new(),
             removals: Vec::new(),
             removing: BTreeMap::new(),
             orphan_snapshots: BTreeMap::new(),
             left: BTreeMap::new(),
-            settled: Vec::new(),
-            settled_installs: Vec::new(),
+            writes_without_batch: Vec::new(),
+            installs_without_batch: Vec::new(),
             moving: None,
             moved: BTreeMap::new(),
         }
@@ -194,10 +194,14 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// Calls `act` on the group's replica, if this shard has one.
-    fn with(&mut self, group: GroupId, act: impl FnOnce(&mut Replica<P, R>, &mut Turn<P, R>)) {
+    /// Calls `action` on the group's replica, if this shard has one.
+    fn with_replica(
+        &mut self,
+        group: GroupId,
+        action: impl FnOnce(&mut Replica<P, R>, &mut Turn<P, R>),
+    ) {
         if let Some(replica) = self.groups.get_mut(&group) {
-            act(replica, &mut self.turn);
+            action(replica, &mut self.turn);
         }
     }
 
@@ -208,12 +212,12 @@ impl<P, R> Shard<P, R> {
             (self.turn).emit_snapshot_event(group, index, SnapshotEvent::Recovered);
         }
         self.insert(stored, loaded);
-        self.with(group, |replica, turn| {
+        self.with_replica(group, |replica, turn| {
             // A quarantined replica asks to rejoin. `Input::Wish` sets the desired membership of this node.
-            if let Some(wish) = replica.desired_after_quarantine()
+            if let Some(desired_membership) = replica.desired_after_quarantine()
                 && replica.raft.rejoins_as().is_none()
             {
-                replica.step(turn, Input::Wish(Some(wish)));
+                replica.step(turn, Input::Wish(Some(desired_membership)));
             }
         });
     }
@@ -229,31 +233,39 @@ impl<P, R> Shard<P, R> {
         } = loaded;
         let turn = &mut self.turn;
         let (group, node) = (stored.group, turn.config.node);
-        let first = description.membership.first_candidate(group.0) == Some(node);
+        let campaigns_first = description.membership.first_candidate(group.0) == Some(node);
         // Two replicas of a group in one process must not draw the same request numbers.
         let seed = turn.next_request_number() ^ (u64::from(group.0) << 32) ^ u64::from(node.get());
         let limits = Arc::clone(&turn.limits);
-        let own = Identity {
+        let identity = Identity {
             node,
             incarnation: turn.config.incarnation,
             format: turn.config.command_format,
         };
         let is_witness = description.is_witness;
-        let raft = Group::restore(own, stored, description, applied, limits, first, seed);
+        let raft = Group::restore(
+            identity,
+            stored,
+            description,
+            applied,
+            limits,
+            campaigns_first,
+            seed,
+        );
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.on_created(&raft));
-        let is_missing = raft.log().is_state_missing();
+        let is_state_missing = raft.log().is_state_missing();
         let mut replica = Replica::new(group, raft, newest);
         replica.is_witness = is_witness;
-        if let Some(place) = Description::rejoins_as(&stored.meta) {
-            replica.resume_rejoin(turn, place);
+        if let Some(desired_member) = Description::rejoins_as(&stored.meta) {
+            replica.resume_rejoin(turn, desired_member);
         }
         if is_renewed {
-            replica.describe(turn);
+            replica.write_description(turn);
         }
-        replica.on_membership(turn);
-        if !is_missing {
-            replica.on_ready(turn);
+        replica.on_membership_changed(turn);
+        if !is_state_missing {
+            replica.announce_ready(turn);
         }
         replica.mark_dirty(turn);
         self.groups.insert(group, replica);
@@ -262,26 +274,26 @@ impl<P, R> Shard<P, R> {
     /// Runs one turn: handles all inputs in `inbox`, and returns the work that they cause.
     pub fn turn(&mut self, inbox: impl IntoIterator<Item = ShardInput<P, R>>) -> TurnEffects<P, R> {
         self.turn.begin();
-        self.remove_leaving();
-        for (group, number) in std::mem::take(&mut self.settled) {
+        self.start_scheduled_removals();
+        for (group, number) in std::mem::take(&mut self.writes_without_batch) {
             self.step(group, Input::Durable(number));
         }
-        for (group, snapshot) in std::mem::take(&mut self.settled_installs) {
-            self.with(group, |replica, turn| replica.restore_state(turn, snapshot));
+        for (group, snapshot) in std::mem::take(&mut self.installs_without_batch) {
+            self.with_replica(group, |replica, turn| replica.restore_state(turn, snapshot));
         }
         self.change_memberships();
         for input in inbox {
             self.route_input(input);
         }
         self.resume_applying();
-        self.collect();
-        self.turn.out.wants_turn |= self.wants_to_apply();
+        self.collect_effects();
+        self.turn.out.wants_turn |= self.can_resume_applying();
         self.evict_entries();
         self.advance_move();
         self.run_steps(); // queued inputs of a group whose move was cancelled
         self.turn.out.wants_turn |= !self.turn.dirty.is_empty(); // collecting effects has caused another step
-        self.turn.out.fetches = self.turn.fetches.take_due();
-        self.turn.out.visits = self.groups.take_visits();
+        self.turn.out.fetches = self.turn.fetches.take_startable();
+        self.turn.out.visits = self.groups.take_lookup_count();
         std::mem::take(&mut self.turn.out)
     }
 
@@ -317,13 +329,13 @@ impl<P, R> Shard<P, R> {
 
     /// Handles one input. [`ShardInput`] documents each kind.
     fn on_input(&mut self, input: ShardInput<P, R>) {
-        if !input.is_frequent() {
+        if !input.uses_run_queue() {
             self.run_steps();
         }
         match input {
             ShardInput::Time(now) => self.turn.now = now,
             ShardInput::Status(groups, reply) => reply(self.status(&groups)),
-            ShardInput::Survey(reached, reply) => reply(self.survey(&reached)),
+            ShardInput::Survey(reachable_peers, reply) => reply(self.summaries(&reachable_peers)),
             ShardInput::Fence(error) => self.on_fence(error),
             ShardInput::Propose(group, payload, waiter) => self.on_propose(group, payload, waiter),
             ShardInput::Read(group, waiter) => self.on_read(group, waiter),
@@ -339,21 +351,23 @@ impl<P, R> Shard<P, R> {
             ShardInput::Recover(group, survivors, seen, reply) => {
                 self.on_recover(group, survivors, seen, reply);
             }
-            ShardInput::Applied(marks) => {
-                for (group, index) in marks {
+            ShardInput::Applied(applied_indexes) => {
+                for (group, index) in applied_indexes {
                     self.queue.push(group, Step::Applied(index));
                 }
             }
             ShardInput::Halted(halted) => self.on_halted(halted),
             ShardInput::Unreadable(group, index) => self.step(group, Input::Unreadable(index)),
-            ShardInput::Damaged(group, error) => self.with(group, |_, turn| {
+            ShardInput::Damaged(group, error) => self.with_replica(group, |_, turn| {
                 // The task is ordered after the group's pending apply tasks.
                 turn.out.apply.push(ApplyTask::Stop(group, error));
             }),
-            ShardInput::Detached(group, place) => self.on_detached(group, place),
-            ShardInput::Adopt(moved) => self.on_adopt(*moved),
+            ShardInput::Detached(group, apply_state) => self.on_detached(group, apply_state),
+            ShardInput::Adopt(moved) => self.on_group_arrived(*moved),
             ShardInput::SnapshotDone(group, done) => self.on_snapshot_done(group, done),
-            ShardInput::SnapshotSending(sent, sending) => self.on_snapshot_sending(sent, sending),
+            ShardInput::SnapshotSending(transfer, status) => {
+                self.on_snapshot_sending(transfer, status);
+            }
             _ if self.turn.fenced.is_some() => {} // a fenced node stays silent, so that its peers elect new leaders
             ShardInput::Tick => self.on_tick(),
             ShardInput::Messages(envelopes) => {
@@ -362,9 +376,9 @@ impl<P, R> Shard<P, R> {
                 }
             }
             ShardInput::SnapshotReceived(envelope) => self.on_snapshot_received(envelope),
-            ShardInput::MakeSnapshot(group) => self.with(group, Replica::save_on_request),
+            ShardInput::MakeSnapshot(group) => self.with_replica(group, Replica::save_on_request),
             ShardInput::BeginSnapshot(group) => self.on_begin_save(group),
-            ShardInput::GiveUp(group) => self.with(group, Replica::on_give_up),
+            ShardInput::GiveUp(group) => self.with_replica(group, Replica::cancel_join_or_leave),
             ShardInput::Durable(ticket) => self.on_durable(ticket),
             ShardInput::Unsent(appends) => {
                 for Unsent { group, to, prev } in appends {
@@ -372,20 +386,22 @@ impl<P, R> Shard<P, R> {
                 }
             }
             ShardInput::Fetched(fetched) => {
-                self.with(fetched.group(), Replica::mark_dirty);
+                self.with_replica(fetched.group(), Replica::mark_dirty);
                 self.turn.fetches.on_fetched(fetched);
             }
             ShardInput::TransferLeadership(group, to) => {
                 self.step(group, Input::TransferLeadership(to));
             }
             ShardInput::Move(group, to) => self.on_move(group, to),
-            ShardInput::Relieve(to, wanted) => self.on_relieve(to, wanted),
-            ShardInput::GiveWay => self.turn.wanted.gives_way = true,
-            ShardInput::LeadAgain => self.on_lead_again(),
-            ShardInput::Compact(group, index) => {
-                self.with(group, |replica, turn| replica.compact_covered(turn, index));
+            ShardInput::Relieve(to, target_permille) => {
+                self.move_group_by_load(to, target_permille);
             }
-            ShardInput::Reclaimed(group, index) => self.with(group, |_, turn| {
+            ShardInput::GiveWay => self.turn.leadership_requests.is_suspended = true,
+            ShardInput::LeadAgain => self.resume_leadership_requests(),
+            ShardInput::Compact(group, index) => {
+                self.with_replica(group, |replica, turn| replica.compact_covered(turn, index));
+            }
+            ShardInput::Reclaimed(group, index) => self.with_replica(group, |_, turn| {
                 turn.emit_snapshot_event(group, index, SnapshotEvent::LogDbCompacted);
             }),
             ShardInput::PeerDown(node) => self.on_peer_down(node),
@@ -394,13 +410,13 @@ impl<P, R> Shard<P, R> {
 
     /// Passes an input to the group's core, if this shard has the group.
     fn step(&mut self, group: GroupId, input: Input) {
-        self.with(group, |replica, turn| replica.step(turn, input));
+        self.with_replica(group, |replica, turn| replica.step(turn, input));
     }
 
     /// Notifies each replica whose group includes `node` that the connection to it has ended.
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
-        turn.spread.lock().release(node);
+        turn.spread.lock().allow_offers_from(node);
         for (_, replica) in groups.iter_mut() {
             if replica.raft.configuration().contains(node) {
                 replica.fail_forwarded(turn, node);
@@ -429,7 +445,7 @@ impl<P, R> Shard<P, R> {
             let Some(mut batch) = self.in_flight.pop_front() else {
                 return;
             };
-            self.turn.durable = batch.ticket;
+            self.turn.durable_ticket = batch.ticket;
             for (group, number) in batch.writes.drain(..) {
                 self.queue.push(group, Step::Durable(number));
             }
@@ -439,15 +455,15 @@ impl<P, R> Shard<P, R> {
             self.turn.out.send.append(&mut batch.messages);
             (self.spare_batch.writes, self.spare_batch.messages) = (batch.writes, batch.messages);
             for group in batch.descriptions {
-                self.with(group, Replica::on_description_durable);
+                self.with_replica(group, Replica::on_description_durable);
             }
             for (group, snapshot) in batch.installs {
-                self.with(group, |replica, turn| replica.restore_state(turn, snapshot));
+                self.with_replica(group, |replica, turn| replica.restore_state(turn, snapshot));
             }
             self.on_removals_durable(batch.removals);
             let replies = batch.replies.into_iter();
-            let started = replies.map(|reply| Answer::Bootstrap(reply, Ok(())));
-            self.turn.out.answers.extend(started);
+            let responses = replies.map(|reply| Answer::Bootstrap(reply, Ok(())));
+            self.turn.out.answers.extend(responses);
         }
     }
 
@@ -460,8 +476,14 @@ impl<P, R> Shard<P, R> {
         self.fence_removals(&error);
         let out = &mut self.turn.out;
         let in_flight = self.in_flight.drain(..).flat_map(|batch| batch.replies);
-        let created = self.created.drain(..).filter_map(|(_, reply)| reply);
-        for reply in in_flight.chain(created).chain(self.repeated.drain(..)) {
+        let creation_writes = self
+            .creation_writes
+            .drain(..)
+            .filter_map(|(_, reply)| reply);
+        for reply in in_flight
+            .chain(creation_writes)
+            .chain(self.repeated_bootstraps.drain(..))
+        {
             let fenced = Err(BootstrapError::Fenced(error.clone()));
             out.answers.push(Answer::Bootstrap(reply, fenced));
         }
@@ -471,17 +493,17 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Runs the queued steps, collects the effects of all dirty replicas, and merges their writes into one batch.
-    fn collect(&mut self) {
+    fn collect_effects(&mut self) {
         let mut batch = std::mem::take(&mut self.spare_batch);
         batch.ticket = self.ticket + 1;
         let mut writes = Vec::new();
         self.take_removals(&mut batch, &mut writes);
-        for (write, reply) in self.created.drain(..) {
+        for (write, reply) in self.creation_writes.drain(..) {
             batch.replies.extend(reply);
             writes.push(write);
         }
-        let described = std::mem::take(&mut self.turn.descriptions);
-        for (group, meta) in described {
+        let descriptions = std::mem::take(&mut self.turn.descriptions);
+        for (group, meta) in descriptions {
             batch.descriptions.push(group);
             writes.push(GroupWrite {
                 meta: Some(meta),
@@ -495,12 +517,12 @@ impl<P, R> Shard<P, R> {
         let mut in_flight = std::mem::take(&mut self.in_flight);
         self.run_queue(|replica, turn| {
             if turn.fenced.is_none() {
-                replica.collect(turn, &mut batch, &mut writes);
-                replica.await_durable(&mut in_flight, &mut batch);
+                replica.collect_effects(turn, &mut batch, &mut writes);
+                replica.subscribe_to_write_if_needed(&mut in_flight, &mut batch);
             }
         });
         self.in_flight = in_flight;
-        batch.replies.append(&mut self.repeated);
+        batch.replies.append(&mut self.repeated_bootstraps);
         self.submit_batch(batch, writes.all);
     }
 
@@ -527,12 +549,12 @@ impl<P, R> Shard<P, R> {
             newest.installs.append(&mut batch.installs);
         } else {
             out.wants_turn |= !batch.writes.is_empty() || !batch.installs.is_empty();
-            self.settled.append(&mut batch.writes);
-            self.settled_installs = batch.installs;
+            self.writes_without_batch.append(&mut batch.writes);
+            self.installs_without_batch = batch.installs;
             out.send.append(&mut batch.messages);
             let replies = batch.replies.into_iter();
-            let started = replies.map(|reply| Answer::Bootstrap(reply, Ok(())));
-            out.answers.extend(started);
+            let responses = replies.map(|reply| Answer::Bootstrap(reply, Ok(())));
+            out.answers.extend(responses);
         }
         (self.spare_batch.writes, self.spare_batch.messages) = (batch.writes, batch.messages);
     }
@@ -549,9 +571,9 @@ struct Writes {
 impl Writes {
     /// Starts with the writes that create, remove or describe groups.
     fn new(with_meta: Vec<GroupWrite>) -> Self {
-        let places = with_meta.iter().enumerate();
+        let positions = with_meta.iter().enumerate();
         Self {
-            with_meta: places.map(|(at, write)| (write.group, at)).collect(),
+            with_meta: positions.map(|(at, write)| (write.group, at)).collect(),
             all: with_meta,
         }
     }

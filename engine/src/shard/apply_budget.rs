@@ -31,20 +31,20 @@ impl ApplyBudget {
     }
 
     /// Whether a group may submit more entries. An empty apply stage always accepts some.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.bytes == 0 || self.bytes < self.limit
     }
 
-    /// Updates a group's usage from `before` to `bytes`, and records whether the group waits for the budget.
-    pub(super) fn note(
+    /// Updates a group's usage from `recorded_bytes` to `bytes`, and records whether the group waits for the budget.
+    pub(super) fn update_usage(
         &mut self,
         group: GroupId,
-        before: &mut usize,
+        recorded_bytes: &mut usize,
         bytes: usize,
-        has_to_wait: bool,
+        waits_for_budget: bool,
     ) {
-        self.bytes = self.bytes - std::mem::replace(before, bytes) + bytes;
-        if has_to_wait {
+        self.bytes = self.bytes - std::mem::replace(recorded_bytes, bytes) + bytes;
+        if waits_for_budget {
             self.waiting.insert(group);
         } else if !self.waiting.is_empty() {
             self.waiting.remove(&group);
@@ -56,20 +56,20 @@ impl<P, R> Shard<P, R> {
     /// Resumes waiting groups, if the budget allows it.
     pub(super) fn resume_applying(&mut self) {
         for _ in 0..MAX_RESUMED_PER_TURN {
-            let applying = &mut self.turn.applying;
-            if !applying.has_room() {
+            let budget = &mut self.turn.apply_budget;
+            if !budget.has_capacity() {
                 return;
             }
-            let Some(group) = applying.waiting.pop_first() else {
+            let Some(group) = budget.waiting.pop_first() else {
                 return;
             };
-            self.with(group, Replica::mark_dirty);
+            self.with_replica(group, Replica::mark_dirty);
         }
     }
 
     /// Whether a waiting group could resume. The shard must then request a turn, because no input may arrive to start one.
-    pub(super) fn wants_to_apply(&self) -> bool {
-        let applying = &self.turn.applying;
-        applying.has_room() && !applying.waiting.is_empty()
+    pub(super) fn can_resume_applying(&self) -> bool {
+        let budget = &self.turn.apply_budget;
+        budget.has_capacity() && !budget.waiting.is_empty()
     }
 }

@@ -23,7 +23,7 @@ impl<P, R> Shard<P, R> {
         }
         if self.membership_of(group).is_some() {
             // The call repeats an earlier one. It succeeds once all writes so far are durable.
-            self.repeated.push(reply);
+            self.repeated_bootstraps.push(reply);
             return;
         }
         membership.record_founders(); // the initial members, by which a repeated call is recognized
@@ -34,10 +34,11 @@ impl<P, R> Shard<P, R> {
     /// Creates a group from a snapshot of another group. One write creates the group, starts its log after the snapshot, and
     /// stores its membership. A crash therefore leaves either all of these or none.
     pub(super) fn on_import(&mut self, group: GroupId, snapshot: Snapshot, reply: BootstrapReply) {
-        let exists = self
+        let exists_error = self
             .membership_of(group)
             .map(|_| BootstrapError::Exists(group));
-        let checked = exists.map_or_else(|| self.check_bootstrap(group, &snapshot.membership), Err);
+        let checked =
+            exists_error.map_or_else(|| self.check_bootstrap(group, &snapshot.membership), Err);
         if let Err(error) = checked {
             self.turn.answer(Answer::Bootstrap(reply, Err(error)));
             return;
@@ -53,8 +54,8 @@ impl<P, R> Shard<P, R> {
         };
         description.membership.record_founders();
         self.create(group, description, HardState::default(), None, Some(reply));
-        self.with(group, |replica, turn| {
-            replica.take_as_newest(snapshot.clone());
+        self.with_replica(group, |replica, turn| {
+            replica.record_snapshot(snapshot.clone());
             replica.step(turn, Input::Import(snapshot));
         });
     }
@@ -89,16 +90,16 @@ impl<P, R> Shard<P, R> {
             meta: Some(meta),
             ..GroupWrite::new(group)
         };
-        self.created.push((write, reply));
+        self.creation_writes.push((write, reply));
     }
 
     /// Returns the group's membership, if this node has a replica of it or is about to rejoin it.
     fn membership_of(&self, group: GroupId) -> Option<&Membership> {
-        let present = self
+        let existing = self
             .groups
             .get(&group)
             .map(|replica| replica.raft.membership());
-        present.or_else(|| self.returning(group))
+        existing.or_else(|| self.membership_before_rejoin(group))
     }
 
     /// Checks that the group can be created with these members, or that the call repeats the one that created it.
@@ -114,15 +115,15 @@ impl<P, R> Shard<P, R> {
         if !membership.members.contains_key(&self.turn.config.node) {
             return Err(BootstrapError::NotAMember);
         }
-        let is_returning = self.returning(group).is_some();
-        if self.is_being_removed(group) && !is_returning {
+        let is_rejoining = self.membership_before_rejoin(group).is_some();
+        if self.is_being_removed(group) && !is_rejoining {
             return Err(BootstrapError::Leaving(group));
         }
-        if self.left.contains_key(&group) && !is_returning {
+        if self.left.contains_key(&group) && !is_rejoining {
             return Err(BootstrapError::HasLeft(group));
         }
         match self.membership_of(group) {
-            Some(present) if !present.is_repeated_by(membership) => {
+            Some(existing) if !existing.is_repeated_by(membership) => {
                 Err(BootstrapError::Exists(group))
             }
             None if !self.turn.log.has_room() => Err(BootstrapError::DiskFull),

@@ -18,7 +18,7 @@ pub(super) struct CacheBudget {
     limit: usize,
     bytes: usize,
     /// The eviction queue: groups that have cached entries since their last eviction. Their caches may be empty by now.
-    order: VecDeque<GroupId>,
+    eviction_queue: VecDeque<GroupId>,
 }
 
 /// The cache usage of one group.
@@ -26,7 +26,7 @@ pub(super) struct CacheBudget {
 pub(super) struct CacheUsage {
     bytes: usize,
     /// Whether the group is in the eviction queue.
-    is_listed: bool,
+    is_queued: bool,
 }
 
 impl CacheBudget {
@@ -34,22 +34,29 @@ impl CacheBudget {
         Self {
             limit,
             bytes: 0,
-            order: VecDeque::new(),
+            eviction_queue: VecDeque::new(),
         }
     }
 
     /// Records that the group now caches `bytes`.
-    pub(super) fn note(&mut self, group: GroupId, kept: &mut CacheUsage, bytes: usize) {
-        self.bytes = self.bytes - std::mem::replace(&mut kept.bytes, bytes) + bytes;
-        if bytes > 0 && !std::mem::replace(&mut kept.is_listed, true) {
-            self.order.push_back(group);
+    pub(super) fn update_usage(
+        &mut self,
+        group: GroupId,
+        cache_usage: &mut CacheUsage,
+        bytes: usize,
+    ) {
+        self.bytes = self.bytes - std::mem::replace(&mut cache_usage.bytes, bytes) + bytes;
+        if bytes > 0 && !std::mem::replace(&mut cache_usage.is_queued, true) {
+            self.eviction_queue.push_back(group);
         }
     }
 
     /// Takes the next group from the eviction queue, if the budget is exceeded.
-    fn take_over_budget(&mut self) -> Option<GroupId> {
-        let is_over = self.bytes > self.limit;
-        is_over.then(|| self.order.pop_front()).flatten()
+    fn next_to_evict(&mut self) -> Option<GroupId> {
+        let is_exceeded = self.bytes > self.limit;
+        is_exceeded
+            .then(|| self.eviction_queue.pop_front())
+            .flatten()
     }
 }
 
@@ -59,15 +66,16 @@ impl<P, R> Shard<P, R> {
         let Self { groups, turn, .. } = self;
         let mut failed_attempts = 0;
         while failed_attempts < MAX_FAILED_EVICTIONS
-            && let Some(group) = turn.cached.take_over_budget()
+            && let Some(group) = turn.cache_budget.next_to_evict()
         {
             if let Some(replica) = groups.get_mut(&group) {
-                replica.learn_durable(turn);
-                let before = replica.kept.bytes;
-                let after = replica.raft.evict_entries();
-                replica.kept.is_listed = false;
-                turn.cached.note(group, &mut replica.kept, after); // at the back of the queue
-                failed_attempts += usize::from(after == before && before > 0); // an empty cache is no failure
+                replica.poll_write(turn);
+                let old_bytes = replica.cache_usage.bytes;
+                let new_bytes = replica.raft.evict_entries();
+                replica.cache_usage.is_queued = false;
+                turn.cache_budget
+                    .update_usage(group, &mut replica.cache_usage, new_bytes); // at the back of the queue
+                failed_attempts += usize::from(new_bytes == old_bytes && old_bytes > 0); // an empty cache is no failure
             }
         }
     }

@@ -28,11 +28,11 @@ pub(super) struct Clocks {
     /// The groups that receive ticks. The value is true for a lazy replica.
     awake: FxHashMap<GroupId, bool>,
     /// Pending updates of `awake`, in order. `None` removes the group. Applying them in one batch is faster for the CPU cache.
-    changes: Vec<(GroupId, Option<bool>)>,
+    pending_updates: Vec<(GroupId, Option<bool>)>,
     /// The timers of quiesced replicas. A timer stays when its replica wakes early, and is reused for the next quiescence.
     timers: BTreeSet<(u64, GroupId)>,
     /// Peers that have just connected. Each comes with the tick in which this shard's leaders are notified of the connection.
-    connected: Vec<(u64, NodeId)>,
+    connected_peers: Vec<(u64, NodeId)>,
 }
 
 /// The tick schedule of one replica.
@@ -41,11 +41,11 @@ pub(super) struct Clock {
     /// Whether the replica receives ticks, lazily or not.
     is_awake: bool,
     /// The last tick that the core has received, if the replica is lazy.
-    lazy_at: Option<u64>,
+    lazy_last_tick: Option<u64>,
     /// The tick in which quiescence ends, or 0 if the replica is not quiesced.
     quiesced_until: u64,
     /// The tick in which the replica's timer fires, or 0 if it has none.
-    timer: u64,
+    timer_tick: u64,
     /// Whether to skip the next tick. A replica that has moved here may have had a tick on its former shard a moment ago. With two
     /// ticks in one period, a follower would count too fast, and could vote while its leader still relies on a lease.
     skips_tick: bool,
@@ -53,7 +53,7 @@ pub(super) struct Clock {
 
 impl Clock {
     /// Returns the clock for a replica that arrives from another shard.
-    pub(super) fn adopted() -> Self {
+    pub(super) fn after_move() -> Self {
         Self {
             skips_tick: true,
             ..Self::default()
@@ -63,31 +63,31 @@ impl Clock {
 
 impl Clocks {
     /// Returns the groups that receive this tick, sorted. They include all groups with a waiting request.
-    pub(super) fn due(&mut self, tick: u64) -> Vec<GroupId> {
-        for (group, is_lazy) in std::mem::take(&mut self.changes) {
+    pub(super) fn groups_to_tick(&mut self, tick: u64) -> Vec<GroupId> {
+        for (group, is_lazy) in std::mem::take(&mut self.pending_updates) {
             match is_lazy {
                 Some(is_lazy) => self.awake.insert(group, is_lazy),
                 None => self.awake.remove(&group),
             };
         }
-        let visits_all = tick.is_multiple_of(LAZY_TICKS.into());
-        let due = self
+        let includes_lazy = tick.is_multiple_of(LAZY_TICKS.into());
+        let selected = self
             .awake
             .iter()
-            .filter(|(_, is_lazy)| visits_all || !**is_lazy);
-        let mut awake: Vec<GroupId> = due.map(|(group, _)| *group).collect();
-        awake.sort_unstable();
-        awake
+            .filter(|(_, is_lazy)| includes_lazy || !**is_lazy);
+        let mut groups: Vec<GroupId> = selected.map(|(group, _)| *group).collect();
+        groups.sort_unstable();
+        groups
     }
 
     /// Adds a group that has moved to this shard, as awake.
-    pub(super) fn adopt(&mut self, group: GroupId) {
-        self.changes.push((group, Some(false)));
+    pub(super) fn add_moved(&mut self, group: GroupId) {
+        self.pending_updates.push((group, Some(false)));
     }
 
     /// Stops the ticks of a group that has quiesced or is no longer on this shard.
-    pub(super) fn forget(&mut self, group: GroupId) {
-        self.changes.push((group, None));
+    pub(super) fn remove(&mut self, group: GroupId) {
+        self.pending_updates.push((group, None));
     }
 
     /// Takes the timers that are due by `tick`.
@@ -99,58 +99,62 @@ impl Clocks {
 
 impl<P, R> Replica<P, R> {
     /// Whether a request or a retry is pending. The replica then needs ticks for its timeouts.
-    fn is_awaited(&self) -> bool {
+    fn has_pending_request_or_retry(&self) -> bool {
         !(self.proposals.is_empty()
             && self.read_requests.is_empty()
-            && self.unserved.is_empty()
-            && self.arrived.is_empty())
-            || self.has_transition(|it| it.is_awaited() || it.failures.wait_ticks > 0)
+            && self.reads_awaiting_apply.is_empty()
+            && self.new_reads.is_empty())
+            || self.has_transition(|transitions| {
+                transitions.has_waiting_callers() || transitions.failures.wait_ticks > 0
+            })
     }
 
     /// Passes the time that has elapsed up to `tick` to a lazy or quiesced core. Call this before any other input.
-    pub(super) fn catch_up(&mut self, tick: u64) {
-        if let Some(last_tick) = &mut self.clock.lazy_at {
+    pub(super) fn pass_skipped_ticks(&mut self, tick: u64) {
+        if let Some(last_tick) = &mut self.clock.lazy_last_tick {
             for _ in std::mem::replace(last_tick, tick)..tick {
                 self.raft.step(Input::Tick);
             }
         } else if self.clock.quiesced_until > 0 {
-            let left = self.clock.quiesced_until.saturating_sub(tick);
+            let remaining_ticks = self.clock.quiesced_until.saturating_sub(tick);
             // Report how much of the quiescence period remains.
-            (self.raft).go_on_resting(u32::try_from(left).unwrap_or(u32::MAX));
+            (self.raft).go_on_resting(u32::try_from(remaining_ticks).unwrap_or(u32::MAX));
         }
     }
 
     /// Resumes the replica's ticks from the current one.
     fn wake(&mut self, turn: &mut Turn<P, R>, is_lazy: bool) {
-        self.catch_up(turn.ticks);
+        self.pass_skipped_ticks(turn.ticks);
         self.clock.quiesced_until = 0;
         self.clock.is_awake = true;
-        self.clock.lazy_at = is_lazy.then_some(turn.ticks);
-        turn.clocks.changes.push((self.group, Some(is_lazy)));
+        self.clock.lazy_last_tick = is_lazy.then_some(turn.ticks);
+        turn.clocks
+            .pending_updates
+            .push((self.group, Some(is_lazy)));
     }
 
     /// Chooses the replica's mode, after its effects have been collected.
-    pub(super) fn set_clock(&mut self, turn: &mut Turn<P, R>) {
+    pub(super) fn update_tick_mode(&mut self, turn: &mut Turn<P, R>) {
         // The number of ticks that the core can skip, or 0 if it is not quiesced.
-        let rest = self.raft.rest();
-        let is_busy = self.is_awaited() || self.snapshots.is_paused(turn.ticks);
-        if rest == 0 || is_busy {
+        let quiescence_ticks = self.raft.rest();
+        let is_busy = self.has_pending_request_or_retry() || self.snapshots.is_paused(turn.ticks);
+        if quiescence_ticks == 0 || is_busy {
             let is_lazy = !is_busy
                 && !self.clock.skips_tick
                 && self.transitions.is_none()
                 && self.raft.can_skip_ticks(LAZY_TICKS);
-            if !self.clock.is_awake || is_lazy != self.clock.lazy_at.is_some() {
+            if !self.clock.is_awake || is_lazy != self.clock.lazy_last_tick.is_some() {
                 self.wake(turn, is_lazy);
             }
         } else if self.clock.quiesced_until == 0 {
-            turn.clocks.forget(self.group);
-            (self.clock.is_awake, self.clock.lazy_at) = (false, None);
-            self.clock.quiesced_until = turn.ticks + u64::from(rest);
+            turn.clocks.remove(self.group);
+            (self.clock.is_awake, self.clock.lazy_last_tick) = (false, None);
+            self.clock.quiesced_until = turn.ticks + u64::from(quiescence_ticks);
             self.set_timer(turn);
             // A quiesced replica should use little memory.
             self.proposals.shrink_to_fit();
             self.read_requests.shrink_to_fit();
-            self.unserved.shrink_to_fit();
+            self.reads_awaiting_apply.shrink_to_fit();
             self.raft.shrink_queues();
         }
     }
@@ -159,19 +163,19 @@ impl<P, R> Replica<P, R> {
     fn set_timer(&mut self, turn: &mut Turn<P, R>) {
         let Clock {
             quiesced_until,
-            timer,
+            timer_tick,
             ..
         } = self.clock;
-        if timer == 0 || timer > quiesced_until {
-            turn.clocks.timers.remove(&(timer, self.group));
+        if timer_tick == 0 || timer_tick > quiesced_until {
+            turn.clocks.timers.remove(&(timer_tick, self.group));
             turn.clocks.timers.insert((quiesced_until, self.group));
-            self.clock.timer = quiesced_until;
+            self.clock.timer_tick = quiesced_until;
         }
     }
 
     /// Wakes the replica, or sets the timer again if a later quiescence period has begun.
     fn on_timer(&mut self, turn: &mut Turn<P, R>) {
-        self.clock.timer = 0;
+        self.clock.timer_tick = 0;
         if self.clock.quiesced_until > turn.ticks {
             self.set_timer(turn);
         } else if !self.clock.is_awake {
@@ -185,8 +189,8 @@ impl<P, R> Replica<P, R> {
             return;
         }
         self.raft.set_time(turn.now);
-        if self.clock.lazy_at.is_some() {
-            self.catch_up(turn.ticks);
+        if self.clock.lazy_last_tick.is_some() {
+            self.pass_skipped_ticks(turn.ticks);
         } else {
             self.raft.step(Input::Tick);
         }
@@ -196,9 +200,9 @@ impl<P, R> Replica<P, R> {
         turn.observe(|observer| observer.after_input(&mut self.raft));
         self.check_invariants(turn);
         // Retry the repair of a failed state, if its wait has ended.
-        self.maybe_refill_again(turn);
-        if let Some(held) = &mut self.held {
-            held.ticks += 1;
+        self.maybe_retry_repair(turn);
+        if let Some(held_proposals) = &mut self.held_proposals {
+            held_proposals.ticks += 1;
         }
         if self.has_overdue_read(turn.ticks) {
             self.retry_reads();
@@ -212,22 +216,25 @@ impl<P, R> Shard<P, R> {
     /// first. The replicas are therefore notified two ticks from now, which is at least one full tick period.
     #[doc(hidden)]
     pub fn on_peer_up(&mut self, node: NodeId) {
-        self.turn.clocks.connected.push((self.turn.ticks + 2, node));
+        self.turn
+            .clocks
+            .connected_peers
+            .push((self.turn.ticks + 2, node));
     }
 
     /// Notifies the leaders that consider a newly connected peer absent, once the delay of [`Self::on_peer_up`] has passed.
-    fn wake_for_connected(&mut self) {
+    fn notify_of_connected_peers(&mut self) {
         let Self { groups, turn, .. } = self;
-        let due = turn
+        let ready = turn
             .clocks
-            .connected
+            .connected_peers
             .extract_if(.., |(tick, _)| *tick <= turn.ticks);
-        for (_, node) in due.collect::<Vec<_>>() {
+        for (_, node) in ready.collect::<Vec<_>>() {
             for (_, replica) in groups
                 .iter_mut()
                 .filter(|(_, replica)| replica.raft.misses(node))
             {
-                replica.catch_up(turn.ticks);
+                replica.pass_skipped_ticks(turn.ticks);
                 replica.raft.on_peer_up(node);
                 replica.mark_dirty(turn);
             }
@@ -236,16 +243,17 @@ impl<P, R> Shard<P, R> {
 
     /// Advances the shard by one tick: fires timers, queues the replicas' ticks, and runs the periodic tasks.
     pub(super) fn on_tick(&mut self) {
-        self.wake_for_connected();
+        self.notify_of_connected_peers();
         let Self { groups, turn, .. } = self;
         turn.ticks += 1;
-        for (until, group) in turn.clocks.take_due_timers(turn.ticks) {
+        for (timer_tick, group) in turn.clocks.take_due_timers(turn.ticks) {
             let replica = groups.get_mut(&group);
-            if let Some(replica) = replica.filter(|replica| replica.clock.timer == until) {
+            if let Some(replica) = replica.filter(|replica| replica.clock.timer_tick == timer_tick)
+            {
                 replica.on_timer(turn);
             }
         }
-        for group in turn.clocks.due(turn.ticks) {
+        for group in turn.clocks.groups_to_tick(turn.ticks) {
             self.queue.push(group, Step::Tick);
         }
         // Free the memory that a burst of work has allocated.
@@ -259,10 +267,10 @@ impl<P, R> Shard<P, R> {
         self.maybe_sweep(); // deletes entries and snapshot files that peers no longer need
         let turn = &self.turn;
         // `forward_ticks` is the timeout of a client's request.
-        let is_due = turn
+        let is_expiry_tick = turn
             .ticks
             .is_multiple_of(u64::from(turn.config.forward_ticks.max(1)));
-        if is_due {
+        if is_expiry_tick {
             self.run_steps(); // the queue may hold responses to these requests
             self.expire_requests();
         }

@@ -16,7 +16,7 @@ use crate::raft::effects::Input;
 
 /// A write for whose completion the replica polls.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct UnlistedWrite {
+pub(super) struct PolledWrite {
     ticket: u64,
     /// The number by which the Raft core identifies the write.
     number: u64,
@@ -24,17 +24,25 @@ pub(super) struct UnlistedWrite {
 
 impl<P, R> Replica<P, R> {
     /// Reports the polled write to the Raft core if it is durable. Called before the replica handles its inputs.
-    pub(super) fn learn_durable(&mut self, turn: &Turn<P, R>) {
-        if let Some(write) = self.unlisted.take_if(|write| write.ticket <= turn.durable) {
+    pub(super) fn poll_write(&mut self, turn: &Turn<P, R>) {
+        if let Some(write) = self
+            .polled_write
+            .take_if(|write| write.ticket <= turn.durable_ticket)
+        {
             self.step_core(turn, Input::Durable(write.number));
         }
     }
 
     /// Records that the new batch contains the replica's write `number`. The replica polls for at most one write, which must
     /// have entries. It subscribes for any other.
-    pub(super) fn on_write(&mut self, number: u64, has_entries: bool, batch: &mut BatchInFlight) {
-        if has_entries && self.unlisted.is_none() {
-            self.unlisted = Some(UnlistedWrite {
+    pub(super) fn track_write(
+        &mut self,
+        number: u64,
+        has_entries: bool,
+        batch: &mut BatchInFlight,
+    ) {
+        if has_entries && self.polled_write.is_none() {
+            self.polled_write = Some(PolledWrite {
                 ticket: batch.ticket,
                 number,
             });
@@ -44,13 +52,13 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Switches from polling to a subscription if work now depends on the write. Called after the replica has handled its inputs.
-    pub(super) fn await_durable(
+    pub(super) fn subscribe_to_write_if_needed(
         &mut self,
         in_flight: &mut VecDeque<BatchInFlight>,
         newest: &mut BatchInFlight,
     ) {
         if let Some(write) = self
-            .unlisted
+            .polled_write
             .take_if(|_| self.transitions.is_some() || self.raft.awaits_disk())
         {
             let at = in_flight.partition_point(|batch| batch.ticket < write.ticket);

@@ -94,7 +94,7 @@ pub enum ShardInput<P, R> {
     /// Moves some load to another shard, by moving one group. The fields are the destination shard, and the desired load of that
     /// group in thousandths of this shard's load.
     Relieve(u32, u32),
-    /// The response to [`ApplyTask::Detach`], with the group's apply state ([`Place`]): its last applied entry and waiting proposals.
+    /// The response to [`ApplyTask::Detach`], with the group's apply state: its last applied entry and waiting proposals.
     Detached(GroupId, Place<P>),
     /// A group arrives from another shard.
     Adopt(Box<Moved<P, R>>),
@@ -121,7 +121,7 @@ pub enum ShardInput<P, R> {
 
 impl<P, R> ShardInput<P, R> {
     /// Whether the input is queued, to be handled together with its replica's other inputs ([`super::run_queue`]).
-    pub(super) fn is_frequent(&self) -> bool {
+    pub(super) fn uses_run_queue(&self) -> bool {
         matches!(
             self,
             Self::Tick
@@ -189,8 +189,8 @@ pub enum ApplyTask<P> {
     Pass(GroupId, Index),
     /// Creates a snapshot of the state that results from all earlier tasks.
     Save(GroupId, Snapshot),
-    /// Makes the state durable without a snapshot file. The first index is the last entry in that state. Snapshots before the second
-    /// index are then deleted.
+    /// Makes the state durable without a snapshot file. The first index is the last entry in that state. Snapshots before the
+    /// second index are then deleted.
     Keep(GroupId, Index, Index),
     /// Restores the state from a snapshot. Its file is on this node, and the log has durably restarted after it.
     Restore(GroupId, Snapshot),

@@ -30,24 +30,33 @@ use crate::types::GroupId;
 impl<P, R> Replica<P, R> {
     /// Handles a quorum's confirmation that the group continues without this replica. The replica is deleted, but is exported first
     /// if it may hold the last copy of a write. A witness (a voter without data) never does.
-    pub(super) fn on_dismissed(&mut self, turn: &mut Turn<P, R>, reported: Membership) {
+    pub(super) fn delete_or_keep_for_export(
+        &mut self,
+        turn: &mut Turn<P, R>,
+        reported_membership: Membership,
+    ) {
         if self.raft.may_hold_last_copy() && !self.is_witness {
-            self.stop_for_export(turn, reported);
+            self.stop_for_export(turn, reported_membership);
         } else {
-            self.end(turn, reported);
+            self.schedule_deletion(turn, reported_membership);
         }
     }
 
     /// Schedules the replica's deletion for the next turn.
-    pub(super) fn end(&mut self, turn: &mut Turn<P, R>, reported: Membership) {
-        turn.leaving.insert(self.group, reported);
+    pub(super) fn schedule_deletion(
+        &mut self,
+        turn: &mut Turn<P, R>,
+        reported_membership: Membership,
+    ) {
+        turn.scheduled_removals
+            .insert(self.group, reported_membership);
         turn.out.wants_turn = true;
     }
 
     /// Stops the replica, and lists it for export. It is deleted afterwards.
-    fn stop_for_export(&mut self, turn: &mut Turn<P, R>, reported: Membership) {
+    fn stop_for_export(&mut self, turn: &mut Turn<P, R>, reported_membership: Membership) {
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
-        self.raft.become_exporting(reported);
+        self.raft.become_exporting(reported_membership);
         self.stop_serving(turn, Withdrawal::Kept);
         turn.supervision.unexported.lock().insert(self.group);
         self.mark_dirty(turn);
@@ -77,21 +86,24 @@ impl<P, R> Replica<P, R> {
             turn.supervision.unexported.lock().remove(&self.group);
         }
         if self.failure().is_none() {
-            self.on_ready(turn); // a snapshot restore that ended during the export could not announce readiness
+            self.announce_ready(turn); // a snapshot restore that ended during the export could not announce readiness
         }
     }
 
     /// Handles `Leave` for a replica that cannot ask its group, because it is in conflict or awaits an export. Returns false for
     /// any other replica.
-    pub(super) fn leaves_alone(&mut self, turn: &mut Turn<P, R>) -> bool {
+    pub(super) fn leave_through_export(&mut self, turn: &mut Turn<P, R>) -> bool {
         if self.phase() != Phase::Exporting {
-            let reported = self.raft.rival_membership();
-            let Some(reported) = reported.filter(|_| self.raft.is_in_conflict()).cloned() else {
+            let reported_membership = self.raft.rival_membership();
+            let Some(reported_membership) = reported_membership
+                .filter(|_| self.raft.is_in_conflict())
+                .cloned()
+            else {
                 return false;
             };
             self.raft.set_rejoins_as(None);
             self.step(turn, Input::Wish(None)); // cancels any request to join or leave
-            self.stop_for_export(turn, reported);
+            self.stop_for_export(turn, reported_membership);
         }
         true
     }
@@ -99,10 +111,11 @@ impl<P, R> Replica<P, R> {
     /// Handles the start or the end of a conflict. Also completes a `Leave` on a node without exports.
     pub(super) fn check_conflict_and_leave(&mut self, turn: &mut Turn<P, R>) {
         // `after_export` returns a membership only while the replica waits for its export and deletion.
-        if let Some(reported) = self.raft.after_export() {
-            let is_leaving = self.has_transition(|transitions| !transitions.leavers.is_empty());
+        if let Some(reported_membership) = self.raft.after_export() {
+            let is_leaving =
+                self.has_transition(|transitions| !transitions.leave_callers.is_empty());
             if is_leaving && !turn.supervision.has_exports() {
-                self.end(turn, reported.clone());
+                self.schedule_deletion(turn, reported_membership.clone());
             }
         } else if self.raft.is_in_conflict() {
             self.on_conflict(turn);
@@ -110,7 +123,7 @@ impl<P, R> Replica<P, R> {
             && self.is_uncounted_or_rejoining()
         {
             // The conflict has ended, but the replica must still rejoin.
-            self.stop_serving(turn, self.rejoin_cause());
+            self.stop_serving(turn, self.withdrawal_during_rejoin());
         }
     }
 
@@ -128,13 +141,13 @@ impl<P, R> Replica<P, R> {
             tracing::error!(group = %self.group, ?nodes, "{cause}. {remedy}");
             self.stop_serving(turn, reason);
         }
-        if turn.uncounted == Uncounted::Rejoins
-            && let Some(reported) = self.raft.rival_membership_to_join().cloned()
-            && let Some(place) = reported.members.get(&self.raft.node())
+        if turn.uncounted_policy == Uncounted::Rejoins
+            && let Some(reported_membership) = self.raft.rival_membership_to_join().cloned()
+            && let Some(desired_member) = reported_membership.members.get(&self.raft.node())
         {
             tracing::warn!(group = %self.group, "this replica has no client data, and joins the other history");
-            self.raft.set_rejoins_as(Some(place.clone()));
-            self.end(turn, reported);
+            self.raft.set_rejoins_as(Some(desired_member.clone()));
+            self.schedule_deletion(turn, reported_membership);
         }
     }
 }
@@ -144,9 +157,9 @@ impl<P, R> Shard<P, R> {
     /// favour of a rival's history.
     pub(crate) fn with_upkeep(
         mut self,
-        is_upkeep: impl Fn(&Bytes) -> bool + Send + Sync + 'static,
+        has_no_client_data: impl Fn(&Bytes) -> bool + Send + Sync + 'static,
     ) -> Self {
-        self.turn.is_upkeep = Box::new(is_upkeep);
+        self.turn.has_no_client_data = Box::new(has_no_client_data);
         self
     }
 
@@ -154,12 +167,12 @@ impl<P, R> Shard<P, R> {
     /// that did not wait for an export.
     #[doc(hidden)]
     pub fn discard_exported(&mut self, group: GroupId) {
-        self.with(group, |replica, turn| {
+        self.with_replica(group, |replica, turn| {
             if replica.raft.needs_export() {
                 replica.resume_after_export(turn);
                 replica.mark_dirty(turn);
-            } else if let Some(reported) = replica.raft.after_export().cloned() {
-                replica.end(turn, reported);
+            } else if let Some(reported_membership) = replica.raft.after_export().cloned() {
+                replica.schedule_deletion(turn, reported_membership);
             }
         });
     }

@@ -73,8 +73,8 @@ impl Fetched {
 /// The progress of one fetch.
 enum State {
     /// The fetch with this number is queued or running.
-    Open(u64),
-    Here(Fetched),
+    Pending(u64),
+    Completed(Fetched),
 }
 
 /// The pending and completed fetches of a shard.
@@ -86,7 +86,7 @@ pub(super) struct Fetches {
     /// The state of each fetch, by group and first index.
     states: BTreeMap<(GroupId, Index), State>,
     /// The fetches that have not started yet, oldest first.
-    waiting: VecDeque<Fetch>,
+    queued: VecDeque<Fetch>,
     next_number: u64,
 }
 
@@ -97,13 +97,13 @@ impl Fetches {
             limit: limit.max(1),
             bytes_in_flight: 0,
             states: BTreeMap::new(),
-            waiting: VecDeque::new(),
+            queued: VecDeque::new(),
             next_number: 0,
         }
     }
 
     /// Returns the entries from `first` to `last` if they have been fetched. Otherwise requests them, and returns an empty list.
-    /// `rewrites` counts the log's truncations and snapshot installations. If it has changed, a result is stale and is fetched again.
+    /// `rewrites` counts the log's truncations and snapshot installations. A result from before it changed is fetched again.
     pub(super) fn blocks(
         &mut self,
         group: GroupId,
@@ -112,18 +112,18 @@ impl Fetches {
         rewrites: u64,
     ) -> Result<Vec<Block>, LogError> {
         match self.states.get(&(group, first)) {
-            Some(State::Open(_)) => return Ok(Vec::new()),
-            Some(State::Here(here)) if here.fetch.rewrites == rewrites => {
-                let blocks = here.blocks.as_ref().map_err(LogError::clone)?;
+            Some(State::Pending(_)) => return Ok(Vec::new()),
+            Some(State::Completed(fetched)) if fetched.fetch.rewrites == rewrites => {
+                let blocks = fetched.blocks.as_ref().map_err(LogError::clone)?;
                 // `cut` returns the part of the blocks within these limits.
                 return Ok(cut(blocks, first, last, max_bytes));
             }
-            Some(State::Here(_)) | None => {} // stale, or not requested yet
+            Some(State::Completed(_)) | None => {} // stale, or not requested yet
         }
         let number = self.next_number;
         self.next_number += 1;
-        self.states.insert((group, first), State::Open(number));
-        self.waiting.push_back(Fetch {
+        self.states.insert((group, first), State::Pending(number));
+        self.queued.push_back(Fetch {
             group,
             shard: self.shard,
             first,
@@ -146,21 +146,21 @@ impl Fetches {
         } = fetched.fetch;
         self.bytes_in_flight -= max_bytes;
         if let Some(state) = self.states.get_mut(&(group, first))
-            && matches!(state, State::Open(open) if *open == number)
+            && matches!(state, State::Pending(pending) if *pending == number)
         {
-            *state = State::Here(fetched);
+            *state = State::Completed(fetched);
         }
     }
 
     /// Drops the group's results, after its effects have been collected.
-    pub(super) fn on_offered(&mut self, group: GroupId) {
-        self.retain(group, |state| matches!(state, State::Open(_)));
+    pub(super) fn drop_results(&mut self, group: GroupId) {
+        self.retain(group, |state| matches!(state, State::Pending(_)));
     }
 
     /// Drops the fetches of groups that are no longer on this shard.
-    pub(super) fn forget(&mut self, is_gone: impl Fn(GroupId) -> bool) {
-        self.states.retain(|(group, _), _| !is_gone(*group));
-        self.waiting.retain(|fetch| !is_gone(fetch.group));
+    pub(super) fn remove_groups(&mut self, is_removed: impl Fn(GroupId) -> bool) {
+        self.states.retain(|(group, _), _| !is_removed(*group));
+        self.queued.retain(|fetch| !is_removed(fetch.group));
     }
 
     /// Drops the group's fetches whose state does not satisfy `keep`.
@@ -168,23 +168,26 @@ impl Fetches {
         if self.states.is_empty() {
             return; // the usual case
         }
-        let all = (group, Index::ZERO)..=(group, Index(u64::MAX));
-        let gone = self.states.range(all).filter(|(_, state)| !keep(state));
-        let gone: Vec<_> = gone.map(|(&key, _)| key).collect();
-        for key in gone {
+        let group_keys = (group, Index::ZERO)..=(group, Index(u64::MAX));
+        let dropped = self
+            .states
+            .range(group_keys)
+            .filter(|(_, state)| !keep(state));
+        let dropped: Vec<_> = dropped.map(|(&key, _)| key).collect();
+        for key in dropped {
             self.states.remove(&key);
         }
     }
 
     /// Takes the queued fetches that fit the limit, oldest first.
-    pub(super) fn take_due(&mut self) -> Vec<Fetch> {
-        let mut due = Vec::new();
-        while let Some(next) = self.waiting.front()
+    pub(super) fn take_startable(&mut self) -> Vec<Fetch> {
+        let mut startable = Vec::new();
+        while let Some(next) = self.queued.front()
             && next.max_bytes <= self.limit - self.bytes_in_flight
         {
             self.bytes_in_flight += next.max_bytes;
-            due.extend(self.waiting.pop_front());
+            startable.extend(self.queued.pop_front());
         }
-        due
+        startable
     }
 }

@@ -25,50 +25,51 @@ use crate::types::{GroupId, NodeId};
 /// The pending rejoin of a quarantined or uncounted replica. It starts when the old replica has been deleted.
 pub(super) struct Rejoin {
     /// The role and address to request.
-    place: Member,
+    desired_member: Member,
     /// Callers that wait for the join.
-    joiners: Vec<(Member, JoinReply)>,
+    join_callers: Vec<(Member, JoinReply)>,
     /// Callers that wait for the node to leave after it has rejoined. `Some` only for an uncounted replica.
-    leavers: Option<Vec<LeaveReply>>,
+    leave_callers: Option<Vec<LeaveReply>>,
 }
 
 impl Rejoin {
     /// Resumes the rejoin of an uncounted replica after a restart.
-    pub(super) fn resumed(place: Member) -> Self {
+    pub(super) fn resumed(desired_member: Member) -> Self {
         Self {
-            place,
-            joiners: Vec::new(),
-            leavers: Some(Vec::new()),
+            desired_member,
+            join_callers: Vec::new(),
+            leave_callers: Some(Vec::new()),
         }
     }
 
     /// Returns the role and address to store in the log. Only an uncounted replica stores them.
-    pub(super) fn stored_place(&self) -> Option<&Member> {
-        self.leavers.as_ref().map(|_| &self.place)
+    pub(super) fn member_to_store(&self) -> Option<&Member> {
+        self.leave_callers.as_ref().map(|_| &self.desired_member)
     }
 
     /// Returns an error for each waiting caller, after the log has failed.
     pub(super) fn fence(self, error: &LogError) -> impl Iterator<Item = Answer> {
         let join = |(_, reply)| Answer::Join(reply, Err(JoinError::Fenced(error.clone())));
         let leave = |reply| Answer::Leave(reply, Err(LeaveError::Fenced(error.clone())));
-        let leavers = self.leavers.into_iter().flatten().map(leave);
-        self.joiners.into_iter().map(join).chain(leavers)
+        let leave_callers = self.leave_callers.into_iter().flatten().map(leave);
+        self.join_callers.into_iter().map(join).chain(leave_callers)
     }
 }
 
 impl<P, R> Replica<P, R> {
     /// Takes the rejoin that must follow this replica's deletion, if any.
     pub(super) fn take_rejoin(&mut self) -> Option<Rejoin> {
-        let stored = self.raft.rejoins_as().cloned();
-        let leavers = stored
+        let automatic_rejoin = self.raft.rejoins_as().cloned();
+        let leave_callers = automatic_rejoin
             .as_ref()
-            .map(|_| std::mem::take(&mut self.transitions().leavers));
-        let place = stored.or_else(|| self.raft.wished_place().filter(|_| self.raft.is_lost()))?;
-        let joiners = std::mem::take(&mut self.transitions().joiners);
+            .map(|_| std::mem::take(&mut self.transitions().leave_callers));
+        let desired_member = automatic_rejoin
+            .or_else(|| self.raft.wished_place().filter(|_| self.raft.is_lost()))?;
+        let join_callers = std::mem::take(&mut self.transitions().join_callers);
         Some(Rejoin {
-            place,
-            joiners,
-            leavers,
+            desired_member,
+            join_callers,
+            leave_callers,
         })
     }
 
@@ -76,16 +77,16 @@ impl<P, R> Replica<P, R> {
     /// - It knows a leader. It is then already a member, so the group must remove it first.
     /// - It is a witness that may already count towards a quorum.
     fn may_leave_unilaterally(&self) -> bool {
-        let is_needed = self.is_witness && self.raft.is_counted();
+        let may_count_in_quorum = self.is_witness && self.raft.is_counted();
         let is_allowed = self.phase().rights().deletion == Deletion::OnRequest;
-        is_allowed && !is_needed && self.raft.leader().is_none()
+        is_allowed && !may_count_in_quorum && self.raft.leader().is_none()
     }
 
     /// Returns an error if the remaining members would include no voter with data.
     fn leave_error(&self) -> Option<LeaveError> {
         let membership = self.raft.membership();
-        let own = self.raft.node();
-        let mut others = membership.members.iter().filter(|(id, _)| **id != own);
+        let own_id = self.raft.node();
+        let mut others = membership.members.iter().filter(|(id, _)| **id != own_id);
         let is_alone = others.clone().next().is_none();
         let has_other_voter = others.any(|(_, member)| member.role == MemberRole::Voter);
         (!is_alone && !has_other_voter).then_some(LeaveError::LastVoter)
@@ -94,8 +95,8 @@ impl<P, R> Replica<P, R> {
     /// Returns the desired membership of a quarantined replica: its former role and address, if they are known.
     pub(super) fn desired_after_quarantine(&self) -> Option<Wish> {
         let members = &self.raft.membership().members;
-        let place = members.get(&self.raft.node());
-        place
+        let desired_member = members.get(&self.raft.node());
+        desired_member
             .filter(|_| self.raft.is_lost())
             .cloned()
             .map(Wish::Join)
@@ -103,15 +104,15 @@ impl<P, R> Replica<P, R> {
 
     /// Starts to leave the group. The caller gets its response when the replica has been deleted.
     fn on_leave(&mut self, turn: &mut Turn<P, R>, reply: LeaveReply) {
-        if self.leaves_alone(turn) {
-            self.transitions().leavers.push(reply);
+        if self.leave_through_export(turn) {
+            self.transitions().leave_callers.push(reply);
             return self.mark_dirty(turn);
         }
         if let Some(error) = self.leave_error() {
             turn.answer(Answer::Leave(reply, Err(error)));
             return;
         }
-        self.transitions().leavers.push(reply);
+        self.transitions().leave_callers.push(reply);
         if self.may_leave_unilaterally() {
             self.abandon_join(turn);
         } else if self.raft.rejoins_as().is_none() {
@@ -121,17 +122,17 @@ impl<P, R> Replica<P, R> {
 
     /// Cancels the pending requests to join or leave. A joining replica that no leader has contacted is deleted. A replica that
     /// is already a member continues to catch up.
-    pub(super) fn on_give_up(&mut self, turn: &mut Turn<P, R>) {
-        self.transitions().joiners.clear();
-        self.transitions().leavers.clear();
-        let is_abandoned = self.may_leave_unilaterally();
+    pub(super) fn cancel_join_or_leave(&mut self, turn: &mut Turn<P, R>) {
+        self.transitions().join_callers.clear();
+        self.transitions().leave_callers.clear();
+        let should_delete = self.may_leave_unilaterally();
         // An automatic rejoin continues.
-        let own = self.raft.rejoins_as().cloned().map(Wish::Join);
+        let automatic_rejoin = self.raft.rejoins_as().cloned().map(Wish::Join);
         self.step(
             turn,
-            Input::Wish(own.or_else(|| self.desired_after_quarantine())),
+            Input::Wish(automatic_rejoin.or_else(|| self.desired_after_quarantine())),
         );
-        if is_abandoned {
+        if should_delete {
             self.abandon_join(turn);
         }
     }
@@ -139,23 +140,23 @@ impl<P, R> Replica<P, R> {
     /// Deletes a joining replica. That is safe, because it has acknowledged no entries, and the log keeps its vote.
     fn abandon_join(&mut self, turn: &mut Turn<P, R>) {
         let membership = self.raft.membership().clone();
-        self.end(turn, membership);
+        self.schedule_deletion(turn, membership);
     }
 
     /// Responds to the callers whose join has succeeded or has been refused.
-    pub(super) fn respond_to_joiners(
+    pub(super) fn respond_to_join_callers(
         &mut self,
         turn: &mut Turn<P, R>,
         refused: Option<JoinRefusal>,
     ) {
         if let Some(reason) = refused {
-            let refused = self.transitions().joiners.drain(..);
+            let refused = self.transitions().join_callers.drain(..);
             let refused = refused.map(|(_, reply)| Answer::Join(reply, Err(reason.into())));
             turn.out.answers.extend(refused);
             if self.raft.rejoins_as().is_some() {
                 self.on_rejoin_refused(turn, reason);
-            } else if self.transitions().leavers.is_empty() {
-                self.on_give_up(turn);
+            } else if self.transitions().leave_callers.is_empty() {
+                self.cancel_join_or_leave(turn);
             } else {
                 self.step(turn, Input::Wish(Some(Wish::Leave)));
             }
@@ -166,17 +167,23 @@ impl<P, R> Replica<P, R> {
             return;
         };
         // The core sends only the last caller's request. Once that has succeeded, callers that want another role are refused.
-        let last = transitions.joiners.last().map(|(place, _)| place);
-        let reached = last
-            .filter(|place| raft.has_place(place))
-            .map(|place| place.role);
-        let is_overruled = |place: &Member| reached.is_some_and(|role| role != place.role);
-        let overruled = (transitions.joiners).extract_if(.., |(place, _)| is_overruled(place));
+        let last_request = transitions
+            .join_callers
+            .last()
+            .map(|(desired_member, _)| desired_member);
+        let granted_role = last_request
+            .filter(|desired_member| raft.has_place(desired_member))
+            .map(|desired_member| desired_member.role);
+        let wants_other_role =
+            |desired_member: &Member| granted_role.is_some_and(|role| role != desired_member.role);
+        let conflicting = (transitions.join_callers)
+            .extract_if(.., |(desired_member, _)| wants_other_role(desired_member));
         let refusal = || Err(JoinRefusal::OtherRole.into());
         turn.out
             .answers
-            .extend(overruled.map(|(_, reply)| Answer::Join(reply, refusal())));
-        let joined = (transitions.joiners).extract_if(.., |(place, _)| raft.has_place(place));
+            .extend(conflicting.map(|(_, reply)| Answer::Join(reply, refusal())));
+        let joined = (transitions.join_callers)
+            .extract_if(.., |(desired_member, _)| raft.has_place(desired_member));
         let joined = joined.map(|(_, reply)| Answer::Join(reply, Ok(())));
         turn.out.answers.extend(joined);
     }
@@ -193,19 +200,22 @@ impl<P, R> Shard<P, R> {
             }
         };
         if let Some(rejoin) = self.pending_rejoin(group) {
-            rejoin.joiners.push((member, reply));
+            rejoin.join_callers.push((member, reply));
             return;
         }
-        let named: Vec<NodeId> = membership.members.keys().copied().collect();
+        let contacts: Vec<NodeId> = membership.members.keys().copied().collect();
         let peers = self.turn.peers_in(&membership);
         if !self.groups.contains_key(&group) {
             self.create_joining(group, membership, member.role, None);
         } else if self.groups.get(&group).is_some_and(|r| r.raft.is_joining()) {
             self.turn.out.peers.push((group, peers)); // the caller may have newer addresses
         }
-        self.with(group, |replica, turn| {
-            replica.raft.add_contacts(named);
-            replica.transitions().joiners.push((member.clone(), reply));
+        self.with_replica(group, |replica, turn| {
+            replica.raft.add_contacts(contacts);
+            replica
+                .transitions()
+                .join_callers
+                .push((member.clone(), reply));
             replica.request_join(turn, member);
         });
     }
@@ -216,25 +226,26 @@ impl<P, R> Shard<P, R> {
             return Err(JoinError::Fenced(error.clone()));
         }
         membership.check()?;
-        let own = membership.members.get(&self.turn.config.node);
-        let own = own.ok_or(JoinError::NotAMember)?;
+        let own_member = membership.members.get(&self.turn.config.node);
+        let own_member = own_member.ok_or(JoinError::NotAMember)?;
         if membership.members.len() == 1 {
             return Err(JoinError::NobodyToAsk);
         }
-        if self.is_being_removed(group) && self.returning(group).is_none() {
+        if self.is_being_removed(group) && self.membership_before_rejoin(group).is_none() {
             return Err(JoinError::Leaving(group));
         }
-        let present = self.groups.get(&group).filter(|r| !r.raft.is_joining());
-        let present = present.and_then(|r| r.raft.membership().members.get(&self.turn.config.node));
-        match present.map(|member| member.role) {
-            Some(role) if role == own.role => {} // already a member in this role
+        let existing = self.groups.get(&group).filter(|r| !r.raft.is_joining());
+        let existing =
+            existing.and_then(|r| r.raft.membership().members.get(&self.turn.config.node));
+        match existing.map(|member| member.role) {
+            Some(role) if role == own_member.role => {} // already a member in this role
             // Not a member yet. Only a new replica needs free disk space.
             None if self.turn.log.has_room() || self.groups.contains_key(&group) => {}
             None => return Err(JoinError::DiskFull),
-            Some(MemberRole::Learner) if own.role == MemberRole::Voter => {} // a promotion
+            Some(MemberRole::Learner) if own_member.role == MemberRole::Voter => {} // a promotion
             Some(_) => return Err(JoinError::Refused(JoinRefusal::OtherRole)),
         }
-        Ok(own.clone())
+        Ok(own_member.clone())
     }
 
     /// Creates a replica that waits for the group's state. It inherits the term and vote of this node's earlier replica, if any.
@@ -246,8 +257,8 @@ impl<P, R> Shard<P, R> {
         role: MemberRole,
         rejoins_as: Option<&Member>,
     ) {
-        let (hard_state, gone) = self.left.remove(&group).unwrap_or_default();
-        membership.index = gone.index;
+        let (hard_state, last_membership) = self.left.remove(&group).unwrap_or_default();
+        membership.index = last_membership.index;
         membership.forget_account(); // drops the log history that another replica has attached
         let description = Description {
             standing: Standing::Joining,
@@ -258,39 +269,51 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Creates a new replica in place of a deleted one that was quarantined or uncounted, and starts its join.
-    pub(super) fn rejoin(&mut self, group: GroupId, rejoin: Rejoin, mut reported: Membership) {
-        let own = reported.members.entry(self.turn.config.node);
-        own.or_insert_with(|| rejoin.place.clone());
-        self.create_joining(group, reported, rejoin.place.role, rejoin.stored_place());
+    pub(super) fn rejoin(
+        &mut self,
+        group: GroupId,
+        rejoin: Rejoin,
+        mut reported_membership: Membership,
+    ) {
+        let own_member = reported_membership.members.entry(self.turn.config.node);
+        own_member.or_insert_with(|| rejoin.desired_member.clone());
+        self.create_joining(
+            group,
+            reported_membership,
+            rejoin.desired_member.role,
+            rejoin.member_to_store(),
+        );
         let Rejoin {
-            place,
-            joiners,
-            leavers,
+            desired_member,
+            join_callers,
+            leave_callers,
         } = rejoin;
-        let place = joiners.last().map_or(place, |(asked, _)| asked.clone());
-        self.with(group, |replica, turn| {
-            replica.transitions().joiners = joiners;
-            replica.transitions().leavers = leavers.unwrap_or_default();
-            replica.request_join(turn, place);
+        let desired_member = join_callers
+            .last()
+            .map_or(desired_member, |(requested, _)| requested.clone());
+        self.with_replica(group, |replica, turn| {
+            replica.transitions().join_callers = join_callers;
+            replica.transitions().leave_callers = leave_callers.unwrap_or_default();
+            replica.request_join(turn, desired_member);
         });
     }
 
     /// Handles a request to leave a group.
     pub(super) fn on_leave(&mut self, group: GroupId, reply: LeaveReply) {
         if let Some(Rejoin {
-            leavers: Some(leavers),
+            leave_callers: Some(leave_callers),
             ..
         }) = self.pending_rejoin(group)
         {
-            leavers.push(reply);
+            leave_callers.push(reply);
             return;
         }
         let turn = &mut self.turn;
         let result = if let Some(error) = &turn.fenced {
             Err(LeaveError::Fenced(error.clone()))
         } else if let Some(removing) = self.removing.get_mut(&group) {
-            if !removing.is_stuck {
-                removing.leavers.push(reply);
+            if !removing.has_deletion_failed {
+                removing.leave_callers.push(reply);
                 return;
             }
             Ok(()) // the replica is already removed from the log

@@ -43,14 +43,14 @@ impl<P, R> Shard<P, R> {
 
     /// Runs step 2 for all groups that reached a change in the previous turn.
     pub(super) fn change_memberships(&mut self) {
-        for group in std::mem::take(&mut self.turn.transitions) {
-            self.with(group, Replica::change_membership);
+        for group in std::mem::take(&mut self.turn.groups_to_reconfigure) {
+            self.with_replica(group, Replica::change_membership);
         }
     }
 }
 
 /// A caller that waits for a change whose log index is known.
-pub(super) struct PlacedChange {
+pub(super) struct AppendedChange {
     reply: MembershipReply,
     /// The tick in which the request arrived.
     pub(super) requested_at: u64,
@@ -61,7 +61,7 @@ pub(super) struct PlacedChange {
     membership: Option<Membership>,
 }
 
-impl PlacedChange {
+impl AppendedChange {
     pub(super) fn new(reply: MembershipReply, requested_at: u64, term: Term) -> Self {
         Self {
             reply,
@@ -72,7 +72,7 @@ impl PlacedChange {
     }
 
     /// Returns the response for the caller: the resulting membership, or an unknown outcome if the change is not in effect.
-    pub(super) fn answer(self) -> Answer {
+    pub(super) fn into_answer(self) -> Answer {
         let result = self.membership.ok_or(ChangeMembershipError::Unknown);
         Answer::Membership(self.reply, result)
     }
@@ -87,47 +87,49 @@ impl<P, R> Replica<P, R> {
     ) {
         let request = turn.next_request_number();
         self.transitions()
-            .changes
+            .proposed_changes
             .insert(request, (turn.ticks, reply));
         let change = Box::new(change);
         self.step(turn, Input::ProposeConfChange { request, change });
     }
 
     /// Submits committed blocks to the apply stage, or holds them back if a change is pending (step 1).
-    pub(super) fn apply(&mut self, turn: &mut Turn<P, R>, blocks: Vec<Block>) {
-        let Some(end) = blocks.last().map(Block::last) else {
+    pub(super) fn submit_committed(&mut self, turn: &mut Turn<P, R>, blocks: Vec<Block>) {
+        let Some(last_index) = blocks.last().map(Block::last) else {
             return;
         };
-        self.submitted = end;
+        self.submitted_index = last_index;
         if !self.is_witness && blocks.iter().any(Block::is_headers_only) {
-            return self.abandon_state(turn);
+            return self.abandon_state_as_new_witness(turn);
         }
         if blocks.iter().any(Block::has_conf_change) {
-            self.transitions().due.extend(changes(&blocks));
-            turn.transitions.insert(self.group); // even if no change decodes, so that the held tasks are released
-            self.transitions().held.get_or_insert_default();
+            self.transitions()
+                .committed_changes
+                .extend(decode_changes(&blocks));
+            turn.groups_to_reconfigure.insert(self.group); // even if no change decodes, so that the held tasks are released
+            self.transitions().held_apply_tasks.get_or_insert_default();
             turn.out.wants_turn = true;
         } else if self.transitions.is_some() {
             // The leader appends an empty command in place of a change that it refuses.
-            self.refuse_changes(turn, end);
+            self.refuse_changes(turn, last_index);
         }
         let bytes = blocks.iter().map(|block| block.bytes().len()).sum();
         let entries = blocks.iter().map(Block::count).sum();
-        self.work.add(turn.ticks, entries);
+        self.load.add(turn.ticks, entries);
         let task = if self.is_witness {
-            ApplyTask::Pass(self.group, end) // only advances the applied index
+            ApplyTask::Pass(self.group, last_index) // only advances the applied index
         } else {
             ApplyTask::Apply(self.group, blocks)
         };
         match self
             .transitions
             .as_mut()
-            .and_then(|transitions| transitions.held.as_mut())
+            .and_then(|transitions| transitions.held_apply_tasks.as_mut())
         {
-            Some(held) => held.push(task),
+            Some(held_apply_tasks) => held_apply_tasks.push(task),
             None => turn.out.apply.push(task),
         }
-        self.note_applying(turn, bytes);
+        self.count_submitted_bytes(turn, bytes);
     }
 
     /// Puts changes into effect as soon as they are committed, if the replica cannot apply entries. Otherwise:
@@ -139,22 +141,22 @@ impl<P, R> Replica<P, R> {
         if !cannot_apply || self.has_transition(Transitions::is_reconfiguring) {
             return;
         }
-        self.transitions().due = self.raft.waiting_conf_changes();
-        if !self.transitions().due.is_empty() {
-            turn.transitions.insert(self.group);
+        self.transitions().committed_changes = self.raft.waiting_conf_changes();
+        if !self.transitions().committed_changes.is_empty() {
+            turn.groups_to_reconfigure.insert(self.group);
             turn.out.wants_turn = true;
         }
     }
 
     /// Runs step 2: passes the committed changes to the core, and writes the new membership.
     fn change_membership(&mut self, turn: &mut Turn<P, R>) {
-        let before = self.raft.membership().index;
-        let mut lacks_data = false;
-        for (index, change) in std::mem::take(&mut self.transitions().due) {
+        let old_index = self.raft.membership().index;
+        let mut was_witness = false;
+        for (index, change) in std::mem::take(&mut self.transitions().committed_changes) {
             let old = self.raft.shared_membership();
             self.step_core(turn, Input::ConfChange(index, Box::new(change)));
             turn.memberships.share(&mut self.raft);
-            lacks_data |= self.update_witness_flag();
+            was_witness |= self.update_witness_flag();
             let membership = self.raft.membership();
             if *membership != *old {
                 turn.emit(GroupEvent::MembershipChanged {
@@ -164,51 +166,51 @@ impl<P, R> Replica<P, R> {
                 });
                 let term = self.raft.log().term(index);
                 if let Some(transitions) = &mut self.transitions
-                    && let Some(placed) = transitions.placed_changes.get_mut(&index)
-                    && term == Some(placed.term)
+                    && let Some(appended) = transitions.appended_changes.get_mut(&index)
+                    && term == Some(appended.term)
                 {
-                    placed.membership = Some(membership.clone());
+                    appended.membership = Some(membership.clone());
                 }
             }
         }
         self.refuse_reads_as_witness(turn);
         // The leader appends an empty command in place of a change that it refuses. Check all submitted entries for those.
-        let end = self.submitted;
-        if self.raft.membership().index == before {
-            self.release_applies(turn);
+        let last_index = self.submitted_index;
+        if self.raft.membership().index == old_index {
+            self.release_held_apply_tasks(turn);
         } else {
-            self.describe(turn);
+            self.write_description(turn);
         }
-        if lacks_data {
-            self.begin_with_data(turn);
+        if was_witness {
+            self.request_state_as_former_witness(turn);
         }
         self.mark_dirty(turn);
-        self.on_membership(turn);
+        self.on_membership_changed(turn);
         self.maybe_request_leadership(turn);
-        self.refuse_changes(turn, end);
+        self.refuse_changes(turn, last_index);
     }
 
     /// Writes the replica's description in this turn's batch.
-    pub(super) fn describe(&mut self, turn: &mut Turn<P, R>) {
-        self.transitions().meta_writes += 1;
+    pub(super) fn write_description(&mut self, turn: &mut Turn<P, R>) {
+        self.transitions().pending_description_writes += 1;
         let description = self.description().encode_rejoining(self.raft.rejoins_as());
         turn.descriptions.insert(self.group, description);
     }
 
     /// Updates the peer addresses and the leadership counts after a membership change.
-    pub(super) fn on_membership(&mut self, turn: &mut Turn<P, R>) {
+    pub(super) fn on_membership_changed(&mut self, turn: &mut Turn<P, R>) {
         turn.memberships.share(&mut self.raft);
         self.update_spread(turn);
         let peers = turn.peers_in(self.raft.membership());
         turn.out.peers.push((self.group, peers));
     }
 
-    /// Fails the changes at indexes up to `end` that have not taken effect, because they never will.
-    fn refuse_changes(&mut self, turn: &mut Turn<P, R>, end: Index) {
-        let refused = self.take_changes(end, |placed| placed.membership.is_none());
-        let refused = refused
-            .into_iter()
-            .map(|placed| Answer::Membership(placed.reply, Err(ChangeMembershipError::Refused)));
+    /// Fails the changes at indexes up to `last_index` that have not taken effect, because they never will.
+    fn refuse_changes(&mut self, turn: &mut Turn<P, R>, last_index: Index) {
+        let refused = self.take_changes(last_index, |appended| appended.membership.is_none());
+        let refused = refused.into_iter().map(|appended| {
+            Answer::Membership(appended.reply, Err(ChangeMembershipError::Refused))
+        });
         turn.out.answers.extend(refused);
     }
 
@@ -217,23 +219,27 @@ impl<P, R> Replica<P, R> {
         if self.transitions.is_none() {
             return;
         }
-        let in_force = |placed: &PlacedChange| placed.membership.is_some();
-        let changes = self.take_changes(applied, in_force);
-        let answers = changes.into_iter().map(PlacedChange::answer);
+        let is_in_effect = |appended: &AppendedChange| appended.membership.is_some();
+        let changes = self.take_changes(applied, is_in_effect);
+        let answers = changes.into_iter().map(AppendedChange::into_answer);
         turn.out.answers.extend(answers);
     }
 
     /// Handles the completion of a description write.
     pub(super) fn on_description_durable(&mut self, turn: &mut Turn<P, R>) {
-        self.transitions().meta_writes -= 1;
-        self.release_applies(turn);
+        self.transitions().pending_description_writes -= 1;
+        self.release_held_apply_tasks(turn);
     }
 
     /// Runs step 3, unless another change is still pending.
-    fn release_applies(&mut self, turn: &mut Turn<P, R>) {
+    fn release_held_apply_tasks(&mut self, turn: &mut Turn<P, R>) {
         if !self.has_transition(Transitions::is_reconfiguring) {
-            let held = self.transitions().held.take().unwrap_or_default();
-            turn.out.apply.extend(held);
+            let held_apply_tasks = self
+                .transitions()
+                .held_apply_tasks
+                .take()
+                .unwrap_or_default();
+            turn.out.apply.extend(held_apply_tasks);
             self.maybe_save(turn);
         }
     }
@@ -242,40 +248,45 @@ impl<P, R> Replica<P, R> {
     /// - An earlier change that waited at the same index.
     /// - This change, if the replica has already passed its index. Its entry was then submitted to the apply stage, or was put into
     ///   effect by [`Self::reconfigure_without_state`], before the leader's response arrived.
-    pub(super) fn place_change(
+    pub(super) fn record_appended_change(
         &mut self,
         index: Index,
-        mut placed: PlacedChange,
-    ) -> Option<PlacedChange> {
-        if index > self.submitted.max(self.raft.membership().index) {
-            return self.transitions().placed_changes.insert(index, placed);
+        mut appended: AppendedChange,
+    ) -> Option<AppendedChange> {
+        if index > self.submitted_index.max(self.raft.membership().index) {
+            return self.transitions().appended_changes.insert(index, appended);
         }
         let membership = self.raft.membership();
         let is_applied = index <= self.raft.log().applied();
-        let is_it = membership.index == index && self.raft.log().term(index) == Some(placed.term);
-        placed.membership = (is_applied && is_it).then(|| membership.clone());
-        Some(placed)
+        let is_same_entry =
+            membership.index == index && self.raft.log().term(index) == Some(appended.term);
+        appended.membership = (is_applied && is_same_entry).then(|| membership.clone());
+        Some(appended)
     }
 
-    /// Takes the waiting changes at indexes up to `end` that satisfy `due`.
+    /// Takes the waiting changes at indexes up to `last_index` that satisfy `predicate`.
     pub(super) fn take_changes(
         &mut self,
-        end: Index,
-        due: impl Fn(&PlacedChange) -> bool,
-    ) -> Vec<PlacedChange> {
+        last_index: Index,
+        predicate: impl Fn(&AppendedChange) -> bool,
+    ) -> Vec<AppendedChange> {
         let Some(transitions) = &mut self.transitions else {
             return Vec::new();
         };
-        let placed = transitions.placed_changes.range(..=end);
-        let due: Vec<Index> = placed.filter(|(_, p)| due(p)).map(|(&at, _)| at).collect();
-        let due = due.iter();
-        due.filter_map(|at| transitions.placed_changes.remove(at))
+        let appended = transitions.appended_changes.range(..=last_index);
+        let indexes: Vec<Index> = appended
+            .filter(|(_, change)| predicate(change))
+            .map(|(&at, _)| at)
+            .collect();
+        let indexes = indexes.iter();
+        indexes
+            .filter_map(|at| transitions.appended_changes.remove(at))
             .collect()
     }
 }
 
 /// Decodes the changes in these blocks. Every replica ignores a change that does not decode.
-fn changes(blocks: &[Block]) -> Vec<(Index, ConfChange)> {
+fn decode_changes(blocks: &[Block]) -> Vec<(Index, ConfChange)> {
     let blocks = blocks.iter().filter(|block| block.has_conf_change());
     let entries = blocks.flat_map(|block| block.entries().collect::<Vec<_>>());
     let changes = entries.filter(|entry| entry.kind == EntryKind::ConfChange);

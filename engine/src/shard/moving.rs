@@ -39,22 +39,22 @@ pub(super) struct Moving<P, R> {
     /// The destination shard.
     to: u32,
     /// The tick in which the apply stage returned the group's apply state, and that state. Inputs are queued once this is set.
-    place: Option<(u64, Place<P>)>,
-    waiting: Vec<ShardInput<P, R>>,
+    apply_state: Option<(u64, Place<P>)>,
+    queued_inputs: Vec<ShardInput<P, R>>,
 }
 
 /// A replica in transit between two shards, with all the state that the source shard had for it.
 pub struct Moved<P, R> {
     replica: Replica<P, R>,
-    place: Place<P>,
+    apply_state: Place<P>,
     /// The tick count of the source shard.
     ticks: u64,
     /// The next request number of the source shard. A replica's request numbers must keep increasing.
     next_request: u64,
     /// The group's running snapshot transfers.
-    sending: BTreeSet<Travelling>,
+    running_transfers: BTreeSet<Travelling>,
     /// Inputs that arrived during the move.
-    waiting: Vec<ShardInput<P, R>>,
+    queued_inputs: Vec<ShardInput<P, R>>,
 }
 
 impl<P, R> Moved<P, R> {
@@ -72,14 +72,14 @@ pub(super) struct RecentLoad {
     /// The load of the current window.
     units: u32,
     /// The load of the previous window. The current window may just have begun.
-    before: u32,
+    previous_units: u32,
 }
 
 impl RecentLoad {
     pub(super) fn add(&mut self, tick: u64, units: u32) {
         let window = window(tick);
         if self.window != window {
-            self.before = if self.window.saturating_add(1) == window {
+            self.previous_units = if self.window.saturating_add(1) == window {
                 self.units
             } else {
                 0
@@ -92,7 +92,7 @@ impl RecentLoad {
     /// Returns the load of the window that contains `tick`, plus that of the window before it.
     fn recent(&self, tick: u64) -> u64 {
         match window(tick).saturating_sub(self.window) {
-            0 => u64::from(self.before) + u64::from(self.units),
+            0 => u64::from(self.previous_units) + u64::from(self.units),
             1 => self.units.into(),
             _ => 0,
         }
@@ -107,7 +107,7 @@ impl<P, R> Replica<P, R> {
     /// Whether the replica is a healthy member without work that ties it to this shard. A quiesced replica does not move, because
     /// it could miss the notification that its leader is down.
     fn may_move(&self) -> bool {
-        self.has_settled_membership()
+        self.has_applied_current_membership()
             && self.snapshots.running_tasks() == 0
             && self.failure().is_none()
             && self.raft.phase() == Phase::Member
@@ -115,27 +115,36 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Returns the apply state to the apply stage, and registers the proposals that were appended meanwhile.
-    fn attach(&mut self, turn: &mut Turn<P, R>, place: Place<P>) {
-        turn.out.apply.push(ApplyTask::Attach(self.group, place));
-        for (index, term, waiter) in self.transitions().detached.take().into_iter().flatten() {
+    fn attach(&mut self, turn: &mut Turn<P, R>, apply_state: Place<P>) {
+        turn.out
+            .apply
+            .push(ApplyTask::Attach(self.group, apply_state));
+        for (index, term, waiter) in self
+            .transitions()
+            .detached_proposals
+            .take()
+            .into_iter()
+            .flatten()
+        {
             let task = ApplyTask::Await(self.group, index, term, waiter);
             turn.out.apply.push(task);
         }
         self.mark_dirty(turn);
     }
 
-    /// Converts the replica's tick values from the source shard's count (`before`) to the destination's (`now`).
-    fn rebase_ticks(&mut self, before: u64, now: u64) {
-        let rebase = |tick: &mut u64| *tick = (*tick + now).saturating_sub(before);
+    /// Converts the replica's tick values from the source shard's count to the destination's.
+    fn rebase_ticks(&mut self, source_tick: u64, destination_tick: u64) {
+        let rebase =
+            |tick: &mut u64| *tick = (*tick + destination_tick).saturating_sub(source_tick);
         self.proposals
             .iter_mut()
             .for_each(|p| rebase(&mut p.requested_at));
         self.transitions()
-            .changes
+            .proposed_changes
             .values_mut()
             .for_each(|(at, _)| rebase(at));
-        let placed = self.transitions().placed_changes.values_mut();
-        placed.for_each(|placed| rebase(&mut placed.requested_at));
+        let appended = self.transitions().appended_changes.values_mut();
+        appended.for_each(|appended| rebase(&mut appended.requested_at));
         for read_request in self.read_requests.iter_mut() {
             rebase(&mut read_request.requested_at);
             read_request
@@ -143,14 +152,14 @@ impl<P, R> Replica<P, R> {
                 .iter_mut()
                 .for_each(|(at, _)| rebase(at));
         }
-        self.arrived.iter_mut().for_each(|(at, _)| rebase(at));
-        let unserved = self.unserved.iter_mut();
-        unserved.for_each(|(_, (at, _))| rebase(at));
-        rebase(self.snapshots.pause_end());
-        rebase(&mut self.paced_from);
-        self.clock = Clock::adopted();
+        self.new_reads.iter_mut().for_each(|(at, _)| rebase(at));
+        let reads_awaiting_apply = self.reads_awaiting_apply.iter_mut();
+        reads_awaiting_apply.for_each(|(_, (at, _))| rebase(at));
+        rebase(self.snapshots.paused_until_mut());
+        rebase(&mut self.pacing_resumes_at);
+        self.clock = Clock::after_move();
         self.is_dirty = false; // the flag referred to the list of the source shard
-        self.work = RecentLoad::default();
+        self.load = RecentLoad::default();
         self.leadership_request_tick = 0;
     }
 }
@@ -163,63 +172,63 @@ impl<P, R> Shard<P, R> {
             && turn.fenced.is_none()
             && to != self.id
             && to < turn.config.shards
-            && !turn.leaving.contains_key(&group);
+            && !turn.scheduled_removals.contains_key(&group);
         let replica = groups.get_mut(&group).filter(|replica| replica.may_move());
         if let Some(replica) = replica.filter(|_| is_possible) {
-            replica.transitions().detached = Some(Vec::new());
+            replica.transitions().detached_proposals = Some(Vec::new());
             replica.mark_dirty(turn); // the move waits for its writes
             turn.out.apply.push(ApplyTask::Detach(group));
             self.moving = Some(Moving {
                 group,
                 to,
-                place: None,
-                waiting: Vec::new(),
+                apply_state: None,
+                queued_inputs: Vec::new(),
             });
         }
     }
 
     /// Moves the group whose load is closest to the target, which is given in thousandths of this shard's load. A group with 7/4
     /// of the target or more is excluded, because it would only overload the destination.
-    pub(super) fn on_relieve(&mut self, to: u32, wanted: u32) {
+    pub(super) fn move_group_by_load(&mut self, to: u32, target_permille: u32) {
         let tick = self.turn.ticks;
-        let running_tasks = self.groups.iter();
-        let running_tasks: Vec<(GroupId, u64)> = running_tasks
-            .map(|(group, replica)| (group, replica.work.recent(tick)))
-            .filter(|&(_, work)| work > 0)
+        let group_loads = self.groups.iter();
+        let group_loads: Vec<(GroupId, u64)> = group_loads
+            .map(|(group, replica)| (group, replica.load.recent(tick)))
+            .filter(|&(_, load)| load > 0)
             .collect();
-        let all: u64 = running_tasks.iter().map(|&(_, work)| work).sum();
-        let wanted = u64::from(wanted) * all / 1000;
-        let fits = |(group, work): &(GroupId, u64)| {
-            *work < wanted * 7 / 4 && self.groups.get(group).is_some_and(Replica::may_move)
+        let total_load: u64 = group_loads.iter().map(|&(_, load)| load).sum();
+        let target_load = u64::from(target_permille) * total_load / 1000;
+        let is_candidate = |(group, load): &(GroupId, u64)| {
+            *load < target_load * 7 / 4 && self.groups.get(group).is_some_and(Replica::may_move)
         };
-        let fitting = running_tasks.into_iter().filter(fits);
-        if let Some((group, _)) = fitting.min_by_key(|&(_, work)| work.abs_diff(wanted)) {
+        let candidates = group_loads.into_iter().filter(is_candidate);
+        if let Some((group, _)) = candidates.min_by_key(|&(_, load)| load.abs_diff(target_load)) {
             self.on_move(group, to);
         }
     }
 
     /// Receives a group's apply state from the apply stage.
-    pub(super) fn on_detached(&mut self, group: GroupId, place: Place<P>) {
+    pub(super) fn on_detached(&mut self, group: GroupId, apply_state: Place<P>) {
         let ticks = self.turn.ticks;
         match self.moving.as_mut().filter(|moving| moving.group == group) {
-            Some(moving) => moving.place = Some((ticks, place)),
-            None => self.refuse_waiters(place), // the log has failed meanwhile
+            Some(moving) => moving.apply_state = Some((ticks, apply_state)),
+            None => self.fail_waiting_proposals(apply_state), // the log has failed meanwhile
         }
     }
 
     /// Fails the proposals that wait in this apply state, with an unknown outcome.
-    fn refuse_waiters(&mut self, place: Place<P>) {
-        let waiters = place.into_waiters();
+    fn fail_waiting_proposals(&mut self, apply_state: Place<P>) {
+        let waiters = apply_state.into_waiters();
         let unknown = waiters.map(|waiter| (waiter, ProposeError::Unknown));
         self.turn.out.refused.extend(unknown);
     }
 
     /// Completes the move, cancels it, or keeps waiting for the group's last write. Called at the end of a turn.
     pub(super) fn advance_move(&mut self) {
-        let Some(mut moving) = self.moving.take_if(|moving| moving.place.is_some()) else {
+        let Some(mut moving) = self.moving.take_if(|moving| moving.apply_state.is_some()) else {
             return;
         };
-        let Some((since, place)) = moving.place.take() else {
+        let Some((detached_at, apply_state)) = moving.apply_state.take() else {
             return;
         };
         let group = moving.group;
@@ -227,48 +236,54 @@ impl<P, R> Shard<P, R> {
         // could send an acknowledgement after the destination has truncated the acknowledged entries.
         let mut unsent = self.in_flight.iter().flat_map(|batch| &batch.messages);
         let turn = &mut self.turn;
-        let is_held =
-            turn.leaving.contains_key(&group) || unsent.any(|envelope| envelope.group == group);
+        let must_wait = turn.scheduled_removals.contains_key(&group)
+            || unsent.any(|envelope| envelope.group == group);
         match self.groups.get_mut(&group) {
-            None => self.refuse_waiters(place), // it was removed
-            Some(replica) if !replica.may_move() || turn.ticks > since + MOVE_TIMEOUT_TICKS => {
-                replica.attach(turn, place); // cancels the move
+            None => self.fail_waiting_proposals(apply_state), // it was removed
+            Some(replica)
+                if !replica.may_move() || turn.ticks > detached_at + MOVE_TIMEOUT_TICKS =>
+            {
+                replica.attach(turn, apply_state); // cancels the move
             }
-            Some(replica) if is_held || replica.raft.has_writes() => {
-                moving.place = Some((since, place));
+            Some(replica) if must_wait || replica.raft.has_writes() => {
+                moving.apply_state = Some((detached_at, apply_state));
                 self.moving = Some(moving);
                 return;
             }
-            Some(_) => return self.complete_move(moving, place),
+            Some(_) => return self.complete_move(moving, apply_state),
         }
         self.turn.out.wants_turn = true;
-        for input in moving.waiting {
+        for input in moving.queued_inputs {
             self.route_input(input);
         }
     }
 
     /// Runs step 3: sends the replica and its queued inputs to the destination shard.
-    fn complete_move(&mut self, moving: Moving<P, R>, place: Place<P>) {
+    fn complete_move(&mut self, moving: Moving<P, R>, apply_state: Place<P>) {
         let Moving {
-            group, to, waiting, ..
+            group,
+            to,
+            queued_inputs,
+            ..
         } = moving;
         let Some(mut replica) = self.groups.remove(&group) else {
             return;
         };
         let turn = &mut self.turn;
         replica.release_budgets(turn);
-        turn.clocks.forget(group);
-        turn.fetches.forget(|other| other == group);
-        let sending = std::mem::take(&mut turn.sending).into_iter();
-        let (sending, others) = sending.partition(|snapshot| snapshot.group == group);
-        turn.sending = others;
+        turn.clocks.remove(group);
+        turn.fetches.remove_groups(|other| other == group);
+        let running_transfers = std::mem::take(&mut turn.running_transfers).into_iter();
+        let (running_transfers, others) =
+            running_transfers.partition(|snapshot| snapshot.group == group);
+        turn.running_transfers = others;
         let moved = Moved {
             replica,
-            place,
+            apply_state,
             ticks: turn.ticks,
             next_request: turn.next_request,
-            sending,
-            waiting,
+            running_transfers,
+            queued_inputs,
         };
         self.moved.insert(group, to);
         let adopt = ShardInput::Adopt(Box::new(moved));
@@ -276,30 +291,30 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Adds a group that arrives from another shard.
-    pub(super) fn on_adopt(&mut self, moved: Moved<P, R>) {
+    pub(super) fn on_group_arrived(&mut self, moved: Moved<P, R>) {
         let Moved {
             mut replica,
-            place,
+            apply_state,
             ticks,
             next_request,
-            sending,
-            waiting,
+            running_transfers,
+            queued_inputs,
         } = moved;
         let (group, turn) = (replica.group, &mut self.turn);
         self.moved.remove(&group);
         replica.rebase_ticks(ticks, turn.ticks);
         turn.next_request = turn.next_request.max(next_request);
-        turn.sending.extend(sending);
-        turn.clocks.adopt(group);
+        turn.running_transfers.extend(running_transfers);
+        turn.clocks.add_moved(group);
         replica.maybe_request_leadership(turn);
         if let Some(error) = turn.fenced.clone() {
             replica.fence(turn, &error);
-            self.refuse_waiters(place);
+            self.fail_waiting_proposals(apply_state);
         } else {
-            replica.attach(turn, place);
+            replica.attach(turn, apply_state);
         }
         self.groups.insert(group, replica);
-        for input in waiting {
+        for input in queued_inputs {
             self.route_input(input);
         }
     }
@@ -309,10 +324,10 @@ impl<P, R> Shard<P, R> {
         let Some(moving) = self.moving.take() else {
             return;
         };
-        if let Some((_, place)) = moving.place {
-            self.refuse_waiters(place);
+        if let Some((_, apply_state)) = moving.apply_state {
+            self.fail_waiting_proposals(apply_state);
         }
-        for input in moving.waiting {
+        for input in moving.queued_inputs {
             self.route_input(input);
         }
     }
@@ -324,8 +339,9 @@ impl<P, R> Shard<P, R> {
         }
         match input {
             ShardInput::Messages(mut envelopes) => {
-                let away = envelopes.extract_if(.., |envelope| self.is_away(envelope.group));
-                for envelope in away.collect::<Vec<_>>() {
+                let diverted =
+                    envelopes.extract_if(.., |envelope| self.must_queue_or_forward(envelope.group));
+                for envelope in diverted.collect::<Vec<_>>() {
                     let group = envelope.group;
                     if matches!(envelope.message, Message::Rest { .. }) {
                         // `Rest` asks the replica to quiesce. If it were forwarded, a `PeerDown` for its sender could overtake it,
@@ -341,15 +357,16 @@ impl<P, R> Shard<P, R> {
                 self.on_input(ShardInput::Messages(envelopes));
             }
             ShardInput::Unsent(mut appends) => {
-                let gone = |unsent: &mut Unsent| self.moved.contains_key(&unsent.group);
-                for unsent in appends.extract_if(.., gone).collect::<Vec<_>>() {
+                let has_moved = |unsent: &mut Unsent| self.moved.contains_key(&unsent.group);
+                for unsent in appends.extract_if(.., has_moved).collect::<Vec<_>>() {
                     let group = unsent.group;
                     self.queue_or_forward(group, ShardInput::Unsent(vec![unsent]));
                 }
                 self.on_input(ShardInput::Unsent(appends));
             }
             input => match input.group().filter(|&group| {
-                self.is_away(group) || (self.is_detached(group) && !is_for_core(&input))
+                self.must_queue_or_forward(group)
+                    || (self.is_detached(group) && !is_for_core(&input))
             }) {
                 Some(group) => self.queue_or_forward(group, input),
                 None => self.on_input(input),
@@ -358,9 +375,10 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Whether inputs for the group must be queued or forwarded.
-    fn is_away(&self, group: GroupId) -> bool {
-        let is_leaving = |moving: &Moving<P, R>| moving.group == group && moving.place.is_some();
-        self.moving.as_ref().is_some_and(is_leaving) || self.moved.contains_key(&group)
+    fn must_queue_or_forward(&self, group: GroupId) -> bool {
+        let is_queuing =
+            |moving: &Moving<P, R>| moving.group == group && moving.apply_state.is_some();
+        self.moving.as_ref().is_some_and(is_queuing) || self.moved.contains_key(&group)
     }
 
     /// Whether the group may currently be detached from the apply stage.
@@ -371,7 +389,7 @@ impl<P, R> Shard<P, R> {
 
     fn queue_or_forward(&mut self, group: GroupId, input: ShardInput<P, R>) {
         match (&mut self.moving, self.moved.get(&group)) {
-            (Some(moving), _) if moving.group == group => moving.waiting.push(input),
+            (Some(moving), _) if moving.group == group => moving.queued_inputs.push(input),
             (_, Some(&to)) => self.turn.out.for_shards.push((to, input)),
             (_, None) => self.on_input(input),
         }

@@ -20,50 +20,50 @@ use crate::raft::effects::Input;
 use crate::traits::GroupWrite;
 
 /// The length of a pause in pacing, in election timeouts.
-const PAUSE_ELECTIONS: u64 = 10;
+const PAUSE_ELECTION_TIMEOUTS: u64 = 10;
 
 /// Detects whether several groups write to the node's log. All shards share it.
 #[derive(Debug, Default)]
 pub(super) struct Writers {
     /// The id of the group that has written last.
-    last: AtomicU32,
+    last_group: AtomicU32,
     /// Incremented when a write follows a write of another group.
-    changes: AtomicU64,
+    group_switches: AtomicU64,
 }
 
 impl Writers {
     /// Records a batch, which has one write for each of its groups.
     pub fn on_batch(&self, writes: &[GroupWrite]) {
         if let Some(write) = writes.first()
-            && (self.last.swap(write.group.0, Relaxed) != write.group.0 || writes.len() > 1)
+            && (self.last_group.swap(write.group.0, Relaxed) != write.group.0 || writes.len() > 1)
         {
-            self.changes.fetch_add(1, Relaxed);
+            self.group_switches.fetch_add(1, Relaxed);
         }
     }
 }
 
 /// A shard's record of whether several groups have written to the log recently.
 #[derive(Debug, Default)]
-pub(super) struct Sharing {
+pub(super) struct LogSharing {
     /// The counter of [`Writers`] at the last update.
-    changes: u64,
+    group_switches: u64,
     /// The log counts as shared before this tick.
-    until: u64,
+    shared_until: u64,
 }
 
-impl Sharing {
-    /// Marks the log as shared until the tick `until`, if several groups have written since the last call.
-    pub fn follow(&mut self, writers: &Writers, until: u64) {
-        let changes = writers.changes.load(Relaxed);
-        if std::mem::replace(&mut self.changes, changes) != changes {
-            self.until = until;
+impl LogSharing {
+    /// Marks the log as shared until the tick `shared_until`, if several groups have written since the last call.
+    pub fn update(&mut self, writers: &Writers, shared_until: u64) {
+        let group_switches = writers.group_switches.load(Relaxed);
+        if std::mem::replace(&mut self.group_switches, group_switches) != group_switches {
+            self.shared_until = shared_until;
         }
     }
 }
 
 /// The proposals that a leader holds back.
 #[derive(Debug, Default)]
-pub(super) struct Held {
+pub(super) struct HeldProposals {
     /// Each proposal with its size in bytes, and the value of `ticks` at its arrival.
     inputs: VecDeque<(Input, usize, u64)>,
     /// The total size of `inputs`.
@@ -74,7 +74,7 @@ pub(super) struct Held {
     pub ticks: u64,
 }
 
-impl Held {
+impl HeldProposals {
     /// Whether pacing should pause. That is so in either of these cases:
     /// - The oldest proposal has waited for half an election timeout.
     /// - Holding has lasted that long, and has released less than one full append per tick.
@@ -83,7 +83,7 @@ impl Held {
         let min_bytes = self.ticks.saturating_mul(limits.append_bytes as u64);
         self.inputs
             .front()
-            .is_some_and(|(_, _, since)| self.ticks - since >= max_ticks)
+            .is_some_and(|(_, _, arrival_tick)| self.ticks - arrival_tick >= max_ticks)
             || (self.ticks >= max_ticks && self.released_bytes < min_bytes)
     }
 }
@@ -91,41 +91,46 @@ impl Held {
 impl<P, R> Replica<P, R> {
     /// Whether pacing is active, and the group has more than a quarter of the append size limit in flight. A proposal counts
     /// in `uncommitted_bytes` until it is applied.
-    fn is_ahead(&self, turn: &Turn<P, R>) -> bool {
-        (self.paced_from..turn.sharing.until).contains(&turn.ticks)
+    fn must_hold_proposals(&self, turn: &Turn<P, R>) -> bool {
+        (self.pacing_resumes_at..turn.log_sharing.shared_until).contains(&turn.ticks)
             && self.raft.uncommitted_bytes() > turn.limits.append_bytes / 4
     }
 
     /// Passes a local or forwarded proposal to Raft, or holds it back.
     pub(super) fn pace(&mut self, turn: &mut Turn<P, R>, input: Input, bytes: usize) {
-        if self.held.is_none() && !self.is_ahead(turn) {
+        if self.held_proposals.is_none() && !self.must_hold_proposals(turn) {
             return self.step(turn, input);
         }
-        let held = self.held.get_or_insert_default();
-        held.inputs.push_back((input, bytes, held.ticks));
-        held.bytes += bytes;
+        let held_proposals = self.held_proposals.get_or_insert_default();
+        held_proposals
+            .inputs
+            .push_back((input, bytes, held_proposals.ticks));
+        held_proposals.bytes += bytes;
         self.mark_dirty(turn);
     }
 
     /// Passes on as many held proposals as pacing allows. Pauses pacing if it is too slow, or if it holds too many bytes.
-    pub(super) fn release_held(&mut self, turn: &Turn<P, R>) {
-        let Some(mut held) = self.held.take() else {
+    pub(super) fn release_held_proposals(&mut self, turn: &Turn<P, R>) {
+        let Some(mut held_proposals) = self.held_proposals.take() else {
             return;
         };
         let limits = &turn.limits;
-        if held.is_too_slow(limits)
-            || self.raft.uncommitted_bytes() + held.bytes > limits.uncommitted_bytes
+        if held_proposals.is_too_slow(limits)
+            || self.raft.uncommitted_bytes() + held_proposals.bytes > limits.uncommitted_bytes
         {
-            self.paced_from = turn.ticks + PAUSE_ELECTIONS * u64::from(limits.election_ticks);
+            self.pacing_resumes_at =
+                turn.ticks + PAUSE_ELECTION_TIMEOUTS * u64::from(limits.election_ticks);
         }
-        while let Some((input, bytes, since)) = held.inputs.pop_front() {
-            if self.is_ahead(turn) {
-                held.inputs.push_front((input, bytes, since));
-                self.held = Some(held);
+        while let Some((input, bytes, arrival_tick)) = held_proposals.inputs.pop_front() {
+            if self.must_hold_proposals(turn) {
+                held_proposals
+                    .inputs
+                    .push_front((input, bytes, arrival_tick));
+                self.held_proposals = Some(held_proposals);
                 return;
             }
-            held.bytes -= bytes;
-            held.released_bytes += bytes as u64;
+            held_proposals.bytes -= bytes;
+            held_proposals.released_bytes += bytes as u64;
             self.step_core(turn, input);
         }
     }

@@ -17,10 +17,10 @@ use crate::types::GroupId;
 
 /// The budget is this multiple of the snapshot threshold, plus the size of the largest state among the groups with a backlog. The
 /// second term covers the log's growth during a snapshot transfer, provided that the link is faster than the write rate.
-const THRESHOLDS: u64 = 8;
+const BUDGET_IN_THRESHOLDS: u64 = 8;
 /// The minimum budget, which applies even on a full disk, so that a few appends in flight do not cause a snapshot. It is capped at
 /// a quarter of the snapshot threshold.
-const FULL_DISK_BYTES: u64 = 16 << 20;
+const MIN_BUDGET_BYTES: u64 = 16 << 20;
 /// The fixed cost of a snapshot in addition to its state, in bytes.
 const SNAPSHOT_OVERHEAD_BYTES: u64 = 1 << 20;
 /// The cost factor for a second snapshot to the same peer, which also wastes the first one.
@@ -46,8 +46,8 @@ impl Backlog {
         } else {
             1
         };
-        let saved = self.state_bytes.saturating_add(SNAPSHOT_OVERHEAD_BYTES);
-        (u128::from(self.bytes) << 32) / u128::from(saved.saturating_mul(weight))
+        let snapshot_bytes = self.state_bytes.saturating_add(SNAPSHOT_OVERHEAD_BYTES);
+        (u128::from(self.bytes) << 32) / u128::from(snapshot_bytes.saturating_mul(weight))
     }
 }
 
@@ -57,7 +57,7 @@ impl Backlog {
 pub struct PeerBudget {
     by_shard: Mutex<BTreeMap<u32, Vec<(GroupId, Backlog)>>>,
     /// Each shard's groups whose snapshot waits for disk space.
-    waiting: Mutex<BTreeMap<u32, Vec<GroupId>>>,
+    waiting_for_space: Mutex<BTreeMap<u32, Vec<GroupId>>>,
     /// Tracks the node's free disk space.
     pub(super) account: Arc<Account>,
     /// Limits the snapshot files that wait to be sent to each peer.
@@ -75,7 +75,7 @@ impl PeerBudget {
     pub fn new(account: Arc<Account>) -> Self {
         Self {
             by_shard: Mutex::default(),
-            waiting: Mutex::default(),
+            waiting_for_space: Mutex::default(),
             account,
             slots: Arc::default(),
         }
@@ -83,7 +83,12 @@ impl PeerBudget {
 
     /// The groups whose snapshot waits for disk space, as the shards last reported them.
     pub fn waiting_for_room(&self) -> Vec<GroupId> {
-        self.waiting.lock().values().flatten().copied().collect()
+        self.waiting_for_space
+            .lock()
+            .values()
+            .flatten()
+            .copied()
+            .collect()
     }
 
     /// The backlogs as the shards last reported them.
@@ -93,7 +98,7 @@ impl PeerBudget {
 
     /// Replaces a shard's list of groups whose snapshot waits for disk space.
     pub(super) fn report_waiting(&self, shard: u32, groups: Vec<GroupId>) {
-        self.waiting.lock().insert(shard, groups);
+        self.waiting_for_space.lock().insert(shard, groups);
     }
 
     /// Replaces the backlogs of a shard.
@@ -102,22 +107,22 @@ impl PeerBudget {
     }
 
     /// Returns the groups of all shards whose backlogs exceed the budget. The budget goes to the cheapest backlogs first.
-    pub(super) fn excess(&self, threshold_bytes: u64, room: Room) -> Vec<GroupId> {
+    pub(super) fn groups_over_budget(&self, threshold_bytes: u64, room: Room) -> Vec<GroupId> {
         let mut backlogs = Vec::from_iter(self.backlogs());
-        let states = backlogs.iter().map(|(_, backlog)| backlog.state_bytes);
-        let mut left = (threshold_bytes.saturating_mul(THRESHOLDS))
-            .saturating_add(states.max().unwrap_or(0))
+        let state_sizes = backlogs.iter().map(|(_, backlog)| backlog.state_bytes);
+        let mut remaining_bytes = (threshold_bytes.saturating_mul(BUDGET_IN_THRESHOLDS))
+            .saturating_add(state_sizes.max().unwrap_or(0))
             .min(self.spare_bytes(room) / 2)
-            .max(FULL_DISK_BYTES.min(threshold_bytes / 4));
+            .max(MIN_BUDGET_BYTES.min(threshold_bytes / 4));
         backlogs.sort_by_cached_key(|(_, backlog)| backlog.cost());
-        let mut excess = Vec::new();
+        let mut groups_over_budget = Vec::new();
         for (group, backlog) in backlogs {
-            match left.checked_sub(backlog.bytes) {
-                Some(rest) => left = rest,
-                None => excess.push(group),
+            match remaining_bytes.checked_sub(backlog.bytes) {
+                Some(difference) => remaining_bytes = difference,
+                None => groups_over_budget.push(group),
             }
         }
-        excess
+        groups_over_budget
     }
 
     /// Returns the free disk space that optional work may use.

@@ -41,8 +41,8 @@ impl<P, R> Shard<P, R> {
         last_activity.retain(|node, (counter, _)| pulses.get(node) == Some(counter));
         silent.clear();
         for (&node, &counter) in pulses {
-            let (_, since) = last_activity.entry(node).or_insert((counter, turn.ticks));
-            if u128::from(turn.ticks - *since) >= timeout_ticks {
+            let (_, last_change_tick) = last_activity.entry(node).or_insert((counter, turn.ticks));
+            if u128::from(turn.ticks - *last_change_tick) >= timeout_ticks {
                 silent.push(node);
             }
         }

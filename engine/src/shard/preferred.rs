@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::Shard;
 use super::replica::Replica;
-use super::spread::{Spread, Stake};
+use super::spread::{LeadableGroup, Spread};
 use super::turn::Turn;
 use crate::raft::effects::Input;
 use crate::raft::message::{Envelope, Message};
@@ -28,9 +28,9 @@ const MAX_DOUBLINGS: u32 = 8;
 /// The scheduled leadership requests of a shard. Each has its tick, its group, and the number of earlier attempts.
 #[derive(Debug, Default)]
 pub(super) struct LeadershipRequests {
-    due: BTreeSet<(u64, GroupId, u32)>,
+    scheduled: BTreeSet<(u64, GroupId, u32)>,
     /// Whether requests are suspended, because the node is unhealthy or is transferring its leaderships away.
-    pub gives_way: bool,
+    pub is_suspended: bool,
 }
 
 impl<P, R> Replica<P, R> {
@@ -48,19 +48,21 @@ impl<P, R> Replica<P, R> {
             .voters
             .difference(&configuration.witnesses)
             .count();
-        let stake = (voters > 1 && configuration.may_lead(node)).then(|| Stake {
+        let leadable = (voters > 1 && configuration.may_lead(node)).then(|| LeadableGroup {
             voters: u8::try_from(voters).unwrap_or(u8::MAX),
             is_preferred: self.raft.is_preferred(node),
             leads: self.raft.leader() == Some(node),
             has_transferred_leadership: self.raft.has_transferred_leadership(),
         });
         let mut spread = turn.spread.lock();
-        spread.set(self.group, stake);
-        spread.release_unless(self.group, |former| configuration.may_lead(former));
+        spread.set(self.group, leadable);
+        spread.allow_offer_unless_voter(self.group, |former_leader| {
+            configuration.may_lead(former_leader)
+        });
     }
 
     /// Reports a leadership transfer message to the node's [`Spread`]. Accepts an offer if the node is below its limit.
-    pub(super) fn note_transfer(&mut self, turn: &Turn<P, R>, envelope: &Envelope) {
+    pub(super) fn on_leadership_message(&mut self, turn: &Turn<P, R>, envelope: &Envelope) {
         let is_transfer = matches!(envelope.message, Message::TimeoutNow);
         if !is_transfer && !matches!(envelope.message, Message::WantLeadership) {
             return;
@@ -70,33 +72,37 @@ impl<P, R> Replica<P, R> {
         if is_transfer {
             spread.on_transfer(self.group, envelope.from);
         } else if self.raft.leader() != Some(envelope.from) {
-            spread.release(envelope.from);
-        } else if self.takes_offers(turn) && spread.claim_offered(self.group) {
+            spread.allow_offers_from(envelope.from);
+        } else if self.accepts_offers(turn) && spread.record_request_if_below_limit(self.group) {
             self.raft.request_leadership();
         }
     }
 
     /// Whether the replica accepts offers. It accepts none in the first `lead_again_ticks` after the node's start.
-    fn takes_offers(&self, turn: &Turn<P, R>) -> bool {
-        let is_settled = (1..=turn.ticks).contains(&turn.config.lead_again_ticks.into());
-        is_settled && turn.limits.election_priority == 0 && self.can_lead(turn)
+    fn accepts_offers(&self, turn: &Turn<P, R>) -> bool {
+        let has_waited_since_start =
+            (1..=turn.ticks).contains(&turn.config.lead_again_ticks.into());
+        has_waited_since_start && turn.limits.election_priority == 0 && self.can_lead(turn)
     }
 
     /// Whether the node and the replica are healthy enough to lead. `Room::Free` means that the log accepts new entries.
     fn can_lead(&self, turn: &Turn<P, R>) -> bool {
-        let is_healthy = !turn.wanted.gives_way && turn.room_of(self.group) == Room::Free;
+        let is_healthy =
+            !turn.leadership_requests.is_suspended && turn.room_of(self.group) == Room::Free;
         is_healthy && self.failure().is_none() && !self.awaits_state()
     }
 
-    /// Schedules the next leadership request, after `tries` unsuccessful ones.
-    fn schedule_leadership_request(&mut self, turn: &mut Turn<P, R>, tries: u32) {
-        let delay = u64::from(turn.config.lead_again_ticks) << tries.min(MAX_DOUBLINGS);
+    /// Schedules the next leadership request, after `attempts` unsuccessful ones.
+    fn schedule_leadership_request(&mut self, turn: &mut Turn<P, R>, attempts: u32) {
+        let delay = u64::from(turn.config.lead_again_ticks) << attempts.min(MAX_DOUBLINGS);
         self.leadership_request_tick = 0;
         if delay > 0 && self.raft.misses_leadership() {
             self.leadership_request_tick = turn.ticks + delay;
-            turn.wanted
-                .due
-                .insert((self.leadership_request_tick, self.group, tries));
+            turn.leadership_requests.scheduled.insert((
+                self.leadership_request_tick,
+                self.group,
+                attempts,
+            ));
         }
     }
 }
@@ -115,15 +121,15 @@ impl<P, R> Shard<P, R> {
     pub(super) fn offer_leaderships(&mut self) {
         let turn = &self.turn;
         let mut spread = turn.spread.lock();
-        let is_due = turn.ticks.is_multiple_of(turn.limits.election_ticks.into());
-        if self.id == 0 && is_due && turn.config.lead_again_ticks > 0 {
+        let starts_round = turn.ticks.is_multiple_of(turn.limits.election_ticks.into());
+        if self.id == 0 && starts_round && turn.config.lead_again_ticks > 0 {
             spread.begin_round();
         }
         let offers = spread.take_offers(|group| self.groups.contains_key(&group));
         drop(spread);
         for group in offers {
-            self.with(group, |replica, turn| {
-                replica.catch_up(turn.ticks);
+            self.with_replica(group, |replica, turn| {
+                replica.pass_skipped_ticks(turn.ticks);
                 replica.raft.offer_leadership();
                 replica.mark_dirty(turn);
             });
@@ -133,23 +139,28 @@ impl<P, R> Shard<P, R> {
     /// Sends the leadership requests that are due.
     pub(super) fn request_leaderships(&mut self) {
         let Self { groups, turn, .. } = self;
-        if turn.wanted.gives_way {
+        if turn.leadership_requests.is_suspended {
             return;
         }
         for _ in 0..MAX_REQUESTS_PER_TICK {
-            let due = turn.wanted.due.first().filter(|due| due.0 <= turn.ticks);
-            let Some(&(at, group, tries)) = due else {
+            let scheduled = turn
+                .leadership_requests
+                .scheduled
+                .first()
+                .filter(|scheduled| scheduled.0 <= turn.ticks);
+            let Some(&(due_tick, group, attempts)) = scheduled else {
                 return;
             };
-            turn.wanted.due.pop_first();
+            turn.leadership_requests.scheduled.pop_first();
             let replica = groups.get_mut(&group);
-            let Some(replica) = replica.filter(|replica| replica.leadership_request_tick == at)
+            let Some(replica) =
+                replica.filter(|replica| replica.leadership_request_tick == due_tick)
             else {
                 continue; // the replica was removed, or its request was rescheduled
             };
-            let is_able = replica.raft.misses_leadership() && replica.can_lead(turn);
-            if is_able && !turn.spread.lock().claim_preferred(group) {
-                replica.schedule_leadership_request(turn, tries);
+            let may_request = replica.raft.misses_leadership() && replica.can_lead(turn);
+            if may_request && !turn.spread.lock().record_preferred_request(group) {
+                replica.schedule_leadership_request(turn, attempts);
                 continue;
             }
             // The backoff is not reset while the group has no leader. Otherwise:
@@ -158,18 +169,18 @@ impl<P, R> Shard<P, R> {
             // 3. It asks the next leader after the same short delay, and the cycle never ends.
             replica.schedule_leadership_request(
                 turn,
-                tries + u32::from(replica.raft.leader().is_some()),
+                attempts + u32::from(replica.raft.leader().is_some()),
             );
-            if is_able {
+            if may_request {
                 replica.step(turn, Input::WantLeadership);
             }
         }
     }
 
     /// Resumes leadership requests, including those for groups whose leadership this node has transferred away.
-    pub(super) fn on_lead_again(&mut self) {
+    pub(super) fn resume_leadership_requests(&mut self) {
         let Self { groups, turn, .. } = self;
-        turn.wanted = LeadershipRequests::default();
+        turn.leadership_requests = LeadershipRequests::default();
         for (_, replica) in groups.iter_mut() {
             if replica.raft.has_transferred_leadership()
                 && !replica.raft.is_preferred(turn.config.node)

@@ -31,8 +31,8 @@ impl<P, R> Shard<P, R> {
             }
         };
         if checked.is_ok() {
-            self.with(group, |replica, turn| {
-                replica.readmit(turn); // an earlier recovery may have left this replica out
+            self.with_replica(group, |replica, turn| {
+                replica.clear_outcast(turn); // an earlier recovery may have left this replica out
                 replica.step(turn, Input::Recover(survivors));
             });
         }

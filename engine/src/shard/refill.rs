@@ -23,7 +23,7 @@ use crate::state_machine::{GroupError, Withdrawal};
 use crate::types::{Index, Term};
 
 /// The election timeouts before the second round of remedies. The wait doubles with each round.
-const FIRST_WAIT_ELECTIONS: u32 = 8;
+const FIRST_WAIT_ELECTION_TIMEOUTS: u32 = 8;
 /// The maximum number of times that the wait doubles.
 const MAX_DOUBLINGS: u32 = 6;
 
@@ -31,9 +31,9 @@ const MAX_DOUBLINGS: u32 = 6;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Remedy {
     /// Restore this node's own snapshot, and replay the log.
-    Own,
+    OwnSnapshot,
     /// Get a snapshot from a peer.
-    Peer,
+    PeerSnapshot,
     /// Do nothing for now. If every remedy fails, the cause may be something other than damaged data.
     Wait,
 }
@@ -73,9 +73,9 @@ impl Failure {
 #[derive(Debug, Default)]
 pub(super) struct Failures {
     /// The reason why the replica does not serve. It is cleared when the state is repaired.
-    error: Option<Failure>,
+    current: Option<Failure>,
     /// The index at which the state last failed, and the remedy that was chosen.
-    last: Option<(Index, Remedy)>,
+    last_attempt: Option<(Index, Remedy)>,
     /// The rounds of remedies that have failed at that entry.
     rounds: u32,
     /// The ticks until the next round, or 0 if none is scheduled.
@@ -84,29 +84,34 @@ pub(super) struct Failures {
 
 impl Failures {
     pub(super) fn is_empty(&self) -> bool {
-        self.error.is_none() && self.last.is_none()
+        self.current.is_none() && self.last_attempt.is_none()
     }
 
     /// Returns the ticks to wait before the next round of remedies.
-    fn next_wait<P, R>(&self, turn: &Turn<P, R>) -> u32 {
-        let elections = FIRST_WAIT_ELECTIONS << self.rounds.min(MAX_DOUBLINGS);
-        turn.config.limits.election_ticks.saturating_mul(elections)
+    fn next_wait_ticks<P, R>(&self, turn: &Turn<P, R>) -> u32 {
+        let election_timeouts = FIRST_WAIT_ELECTION_TIMEOUTS << self.rounds.min(MAX_DOUBLINGS);
+        turn.config
+            .limits
+            .election_ticks
+            .saturating_mul(election_timeouts)
     }
 
     /// Chooses and records the remedy for a failure at `index`.
     fn next_remedy(&mut self, index: Index, error: &GroupError) -> Remedy {
-        let remedy = match (error, self.last) {
+        let remedy = match (error, self.last_attempt) {
             (GroupError::NewerVersion(_), _) => Remedy::Wait,
-            (GroupError::Damaged(_), Some((last, tried))) if index <= last => match tried {
-                Remedy::Own => Remedy::Peer,
-                Remedy::Peer | Remedy::Wait => Remedy::Wait,
-            },
+            (GroupError::Damaged(_), Some((failed_index, tried))) if index <= failed_index => {
+                match tried {
+                    Remedy::OwnSnapshot => Remedy::PeerSnapshot,
+                    Remedy::PeerSnapshot | Remedy::Wait => Remedy::Wait,
+                }
+            }
             (GroupError::Damaged(_), _) => {
                 self.rounds = 0;
-                Remedy::Own
+                Remedy::OwnSnapshot
             }
         };
-        self.last = Some((index, remedy));
+        self.last_attempt = Some((index, remedy));
         remedy
     }
 }
@@ -114,7 +119,7 @@ impl Failures {
 impl<P, R> Replica<P, R> {
     /// Returns the failure that keeps this replica from serving, if any.
     pub(super) fn failure(&self) -> Option<&Failure> {
-        self.transitions.as_ref()?.failures.error.as_ref()
+        self.transitions.as_ref()?.failures.current.as_ref()
     }
 
     /// Returns the reason why the replica does not serve, if its data is intact.
@@ -126,9 +131,12 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Returns the newest local snapshot from which the log can be replayed. An uncompacted log can start from the empty state.
-    fn own_state(&self) -> Option<Snapshot> {
-        let begin = self.raft.log().first().prev();
-        let newest = self.snapshots.newest().filter(|s| begin <= s.index);
+    fn snapshot_to_replay_from(&self) -> Option<Snapshot> {
+        let last_compacted = self.raft.log().first().prev();
+        let newest = self
+            .snapshots
+            .newest()
+            .filter(|s| last_compacted <= s.index);
         let empty = || Snapshot {
             index: Index::ZERO,
             term: Term::ZERO,
@@ -136,7 +144,7 @@ impl<P, R> Replica<P, R> {
         };
         newest
             .cloned()
-            .or_else(|| (begin == Index::ZERO).then(empty))
+            .or_else(|| (last_compacted == Index::ZERO).then(empty))
     }
 
     /// Handles the apply stage's report that it has halted this group at `index`.
@@ -166,34 +174,34 @@ impl<P, R> Replica<P, R> {
     ) {
         let failures = &mut self.transitions().failures;
         let remedy = failures.next_remedy(index, &error);
-        let may_pass = matches!(error, GroupError::Damaged(_));
-        failures.wait_ticks = if may_pass {
-            failures.next_wait(turn)
+        let may_be_transient = matches!(error, GroupError::Damaged(_));
+        failures.wait_ticks = if may_be_transient {
+            failures.next_wait_ticks(turn)
         } else {
             0
         };
         // `StateLost` makes the Raft core restore the given snapshot, or request one from a peer if none is given.
         let input = match remedy {
-            Remedy::Own => Input::StateLost(self.own_state()),
-            Remedy::Peer => Input::StateLost(None),
+            Remedy::OwnSnapshot => Input::StateLost(self.snapshot_to_replay_from()),
+            Remedy::PeerSnapshot => Input::StateLost(None),
             Remedy::Wait => Input::Halt,
         };
-        let what = match remedy {
-            Remedy::Own => "it begins again with its own snapshot, or a peer's",
-            Remedy::Peer => "a peer sends its state",
-            Remedy::Wait if may_pass => "it tries again later; other groups go on",
+        let next_step = match remedy {
+            Remedy::OwnSnapshot => "it begins again with its own snapshot, or a peer's",
+            Remedy::PeerSnapshot => "a peer sends its state",
+            Remedy::Wait if may_be_transient => "it tries again later; other groups go on",
             Remedy::Wait => "it waits for another version of this node; other groups go on",
         };
         let group = self.group;
-        tracing::error!(%group, %index, %error, "a replica cannot go on with its state: {what}");
-        self.transitions().held = None;
-        self.transitions().due.clear();
+        tracing::error!(%group, %index, %error, "a replica cannot go on with its state: {next_step}");
+        self.transitions().held_apply_tasks = None;
+        self.transitions().committed_changes.clear();
         self.step(turn, input);
         self.stop_serving(turn, error);
     }
 
     /// Counts a tick of the wait, and begins the next round of remedies at its end.
-    pub(super) fn maybe_refill_again(&mut self, turn: &mut Turn<P, R>) {
+    pub(super) fn maybe_retry_repair(&mut self, turn: &mut Turn<P, R>) {
         if !self.has_transition(|transitions| transitions.failures.wait_ticks > 0) {
             return;
         }
@@ -204,16 +212,18 @@ impl<P, R> Replica<P, R> {
         failures.wait_ticks -= 1;
         if failures.wait_ticks == 0 {
             failures.rounds += 1;
-            failures.wait_ticks = failures.next_wait(turn);
-            failures.last = failures.last.map(|(index, _)| (index, Remedy::Own));
-            self.step(turn, Input::StateLost(self.own_state()));
+            failures.wait_ticks = failures.next_wait_ticks(turn);
+            failures.last_attempt = failures
+                .last_attempt
+                .map(|(index, _)| (index, Remedy::OwnSnapshot));
+            self.step(turn, Input::StateLost(self.snapshot_to_replay_from()));
         }
     }
 
     /// Requests a snapshot for a former witness. The group has removed it and re-added it as a member with data, before this
     /// replica was deleted. Its log has no payloads. Without a snapshot, it would serve only the writes since that change.
-    pub(super) fn begin_with_data(&mut self, turn: &mut Turn<P, R>) {
-        self.transitions().held = None;
+    pub(super) fn request_state_as_former_witness(&mut self, turn: &mut Turn<P, R>) {
+        self.transitions().held_apply_tasks = None;
         self.raft.evict_entries(); // missing payloads are detected only on a read from disk, not from the cache
         self.step(turn, Input::StateLost(None));
         let error = GroupError::Damaged("it was a witness, which has no data".to_owned());
@@ -224,8 +234,8 @@ impl<P, R> Replica<P, R> {
     /// longer sends it payloads. Otherwise:
     /// 1. It applies the entries before that change without their commands.
     /// 2. It serves a wrong state.
-    pub(super) fn abandon_state(&mut self, turn: &mut Turn<P, R>) {
-        self.transitions().held = None;
+    pub(super) fn abandon_state_as_new_witness(&mut self, turn: &mut Turn<P, R>) {
+        self.transitions().held_apply_tasks = None;
         self.step(turn, Input::StateLost(None));
         let error = GroupError::Damaged("it is a witness now, which has no data".to_owned());
         self.stop_serving(turn, error);
@@ -238,7 +248,7 @@ impl<P, R> Replica<P, R> {
         if self.awaits_state() {
             tracing::error!(%group, %index, "an entry that is not applied cannot be read: its own snapshot or a peer's replaces the state");
             if self.raft.log().is_state_missing() && self.snapshots.index() >= index {
-                self.step(turn, Input::StateLost(self.own_state()));
+                self.step(turn, Input::StateLost(self.snapshot_to_replay_from()));
             }
             let error = GroupError::Damaged(format!("entry {index} cannot be read"));
             self.stop_serving(turn, error);
@@ -251,7 +261,7 @@ impl<P, R> Replica<P, R> {
     /// Compacts unreadable entries once a snapshot covers them. Until then, their log file and all later ones stay on the disk.
     pub(super) fn compact_unreadable(&mut self, turn: &mut Turn<P, R>) {
         let unreadable = self.raft.log().unreadable();
-        let is_covered = self.is_witness || unreadable <= self.snapshots.covered();
+        let is_covered = self.is_witness || unreadable <= self.snapshots.durable_index();
         if unreadable > Index::ZERO && is_covered {
             self.compact(turn, unreadable);
         }
@@ -265,7 +275,7 @@ impl<P, R> Replica<P, R> {
         turn.out.reads.extend(refused);
         self.is_ready = false;
         let error = failure.to_error();
-        self.transitions().failures.error = Some(failure);
+        self.transitions().failures.current = Some(failure);
         turn.emit(GroupEvent::Halted { group, error });
     }
 
@@ -275,9 +285,9 @@ impl<P, R> Replica<P, R> {
             return;
         }
         let failures = &mut self.transitions().failures;
-        (failures.error, failures.wait_ticks) = (None, 0);
+        (failures.current, failures.wait_ticks) = (None, 0);
         let group = self.group;
         tracing::info!(%group, "the replica has its state again");
-        self.on_ready(turn);
+        self.announce_ready(turn);
     }
 }

@@ -50,7 +50,7 @@ impl<P, R> Replica<P, R> {
 
     /// Returns the reason why the replica does not serve during its rejoin. `is_lost` means quarantined: the replica may have lost
     /// a vote or an acknowledged entry.
-    pub(super) fn rejoin_cause(&self) -> Withdrawal {
+    pub(super) fn withdrawal_during_rejoin(&self) -> Withdrawal {
         if self.raft.is_lost() {
             Withdrawal::RolledBack
         } else {
@@ -60,29 +60,29 @@ impl<P, R> Replica<P, R> {
 
     /// Starts a rejoin if the core has detected that its disk was rolled back to an older state. The group first removes the
     /// replica (`raft/extensions/quarantine.rs`). The remaining steps are those of an uncounted replica.
-    pub(super) fn note_rollback(&mut self, turn: &mut Turn<P, R>) {
-        if let Some(place) = self.raft.take_rollback() {
+    pub(super) fn rejoin_if_rolled_back(&mut self, turn: &mut Turn<P, R>) {
+        if let Some(desired_member) = self.raft.take_rollback() {
             let cause = Withdrawal::RolledBack.cause();
             tracing::error!(group = %self.group, "{cause}: it does not vote, and rejoins when the other voters have a quorum");
-            let place = self.raft.rejoins_as().cloned().unwrap_or(place);
-            self.resume_rejoin(turn, place);
+            let desired_member = self.raft.rejoins_as().cloned().unwrap_or(desired_member);
+            self.resume_rejoin(turn, desired_member);
         }
     }
 
     /// Continues the rejoin of a new or restored replica. Does nothing if it already has this role and address (`has_place`). That
     /// case occurs because they stay in the stored metadata until the first membership change after the rejoin.
-    pub(super) fn resume_rejoin(&mut self, turn: &mut Turn<P, R>, place: Member) {
-        if self.raft.has_place(&place) {
+    pub(super) fn resume_rejoin(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
+        if self.raft.has_place(&desired_member) {
             return;
         }
-        self.raft.set_rejoins_as(Some(place.clone()));
-        self.stop_serving(turn, self.rejoin_cause());
+        self.raft.set_rejoins_as(Some(desired_member.clone()));
+        self.stop_serving(turn, self.withdrawal_during_rejoin());
         turn.emit(GroupEvent::MembershipChanged {
             group: self.group,
             membership: self.raft.shared_membership(),
             changed: changed_nodes(&Membership::default(), self.raft.membership()),
         });
-        self.step(turn, Input::Wish(Some(Wish::Join(place))));
+        self.step(turn, Input::Wish(Some(Wish::Join(desired_member))));
     }
 
     /// Handles a peer's request to join.
@@ -95,20 +95,20 @@ impl<P, R> Replica<P, R> {
         (node, incarnation): (NodeId, u64),
         request: Envelope,
     ) {
-        if turn.successors.get(&node) == Some(&incarnation) {
+        if turn.accepted_incarnations.get(&node) == Some(&incarnation) {
             self.raft.skip_repeat_interval(node, incarnation);
         }
         self.step(turn, Input::Message(request));
         // Record the new incarnation, if this leader is now replacing the former one.
-        turn.successors.extend(self.raft.successor());
+        turn.accepted_incarnations.extend(self.raft.successor());
     }
 
     /// Asks to join with this role and address. If a rejoin is in progress, it continues with them.
-    pub(super) fn request_join(&mut self, turn: &mut Turn<P, R>, place: Member) {
+    pub(super) fn request_join(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
         if self.raft.rejoins_as().is_some() {
-            self.raft.set_rejoins_as(Some(place.clone()));
+            self.raft.set_rejoins_as(Some(desired_member.clone()));
         }
-        self.step(turn, Input::Wish(Some(Wish::Join(place))));
+        self.step(turn, Input::Wish(Some(Wish::Join(desired_member))));
     }
 
     /// Starts a rejoin if the replica is uncounted, or ends it once the replica has its desired role and address.
@@ -116,12 +116,12 @@ impl<P, R> Replica<P, R> {
         if self.phase() == Phase::Exporting {
             return; // the replica's data must be saved to a file first
         }
-        if let Some(reported) = self.raft.uncounted_in().cloned() {
-            self.on_uncounted(turn, reported);
+        if let Some(reported_membership) = self.raft.uncounted_in().cloned() {
+            self.on_uncounted(turn, reported_membership);
         } else if self
             .raft
             .rejoins_as()
-            .is_some_and(|place| self.raft.has_place(place))
+            .is_some_and(|desired_member| self.raft.has_place(desired_member))
         {
             tracing::info!(group = %self.group, "the group counts this replica again");
             self.end_rejoin(turn);
@@ -129,40 +129,40 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Stops serving, because a peer's membership records another incarnation of this node. Deletes the replica if it may rejoin.
-    fn on_uncounted(&mut self, turn: &mut Turn<P, R>, reported: Membership) {
+    fn on_uncounted(&mut self, turn: &mut Turn<P, R>, reported_membership: Membership) {
         if self.failure().is_none() {
-            let remedy = match turn.uncounted {
+            let remedy = match turn.uncounted_policy {
                 Uncounted::Rejoins => "it rejoins when the other voters have a quorum",
                 Uncounted::Stays => "remove this member, and add it again",
             };
             tracing::warn!(group = %self.group, "{}: {remedy}", Withdrawal::Uncounted.cause());
             self.stop_serving(turn, Withdrawal::Uncounted);
         }
-        if turn.uncounted == Uncounted::Rejoins
-            && let Some(place) = self.raft.rejoin_member()
+        if turn.uncounted_policy == Uncounted::Rejoins
+            && let Some(desired_member) = self.raft.rejoin_member()
         {
-            self.raft.set_rejoins_as(Some(place));
-            self.on_dismissed(turn, reported);
+            self.raft.set_rejoins_as(Some(desired_member));
+            self.delete_or_keep_for_export(turn, reported_membership);
         }
     }
 
     /// Handles the leader's refusal of the rejoin. The replica usually retries, because an operator can fix the cause. It gives up
     /// if the group has recorded a different role for it, or if a `Leave` call is waiting.
     pub(super) fn on_rejoin_refused(&mut self, turn: &mut Turn<P, R>, reason: JoinRefusal) {
-        if self.transitions().refusal.replace(reason) != Some(reason) {
+        if self.transitions().last_rejoin_refusal.replace(reason) != Some(reason) {
             tracing::warn!(group = %self.group, %reason, "the leader refuses this replica's return");
         }
-        if reason == JoinRefusal::OtherRole || !self.transitions().leavers.is_empty() {
+        if reason == JoinRefusal::OtherRole || !self.transitions().leave_callers.is_empty() {
             self.end_rejoin(turn);
-        } else if let Some(place) = self.raft.rejoins_as().cloned() {
-            self.raft.retry_membership_later(Wish::Join(place));
+        } else if let Some(desired_member) = self.raft.rejoins_as().cloned() {
+            self.raft.retry_membership_later(Wish::Join(desired_member));
         }
     }
 
     /// Ends the rejoin. If a `Leave` call is waiting, its request is sent now. The leader would have ignored it during the rejoin.
     fn end_rejoin(&mut self, turn: &mut Turn<P, R>) {
         self.raft.set_rejoins_as(None);
-        if !self.transitions().leavers.is_empty() {
+        if !self.transitions().leave_callers.is_empty() {
             self.step(turn, Input::Wish(Some(Wish::Leave)));
             turn.out.wants_turn = true;
         }
@@ -170,8 +170,8 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    pub(crate) fn with_uncounted(mut self, uncounted: Uncounted) -> Self {
-        self.turn.uncounted = uncounted;
+    pub(crate) fn with_uncounted(mut self, uncounted_policy: Uncounted) -> Self {
+        self.turn.uncounted_policy = uncounted_policy;
         self
     }
 
@@ -183,8 +183,9 @@ impl<P, R> Shard<P, R> {
         }
         let replica = self.groups.get(&envelope.group)?;
         let recorded = replica.raft.membership().members.get(&envelope.from)?;
-        let is_called = replica.has_transition(|transitions| !transitions.joiners.is_empty());
+        let has_join_caller =
+            replica.has_transition(|transitions| !transitions.join_callers.is_empty());
         (replica.raft.rejoins_as().is_some() && replica.raft.is_joining())
-            .then_some((&recorded.address, is_called))
+            .then_some((&recorded.address, has_join_caller))
     }
 }

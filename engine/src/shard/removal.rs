@@ -37,11 +37,11 @@ use crate::types::{GroupId, HardState, Index, Term};
 /// A replica that is being deleted.
 pub(super) struct Removing {
     /// Callers that wait for the deletion.
-    pub leavers: Vec<LeaveReply>,
+    pub leave_callers: Vec<LeaveReply>,
     /// The rejoin that follows the deletion of a quarantined or uncounted replica ([`super::joining`]).
     rejoin: Option<Rejoin>,
     /// The hard state and the membership that outlive the replica.
-    kept: (HardState, Membership),
+    retained: (HardState, Membership),
     /// Whether the replica was quarantined. It may then have voted or stored data, even if its term is zero.
     was_quarantined: bool,
     /// Whether the removal from the log is durable.
@@ -49,7 +49,7 @@ pub(super) struct Removing {
     /// The number of its snapshot tasks that are still running.
     running_tasks: u32,
     /// Whether deleting the state has failed. The next startup deletes it.
-    pub is_stuck: bool,
+    pub has_deletion_failed: bool,
 }
 
 /// The pending deletions of snapshots that arrived for a group without a replica here.
@@ -62,15 +62,15 @@ pub(super) struct OrphanSnapshots {
 
 impl Removing {
     /// Whether the log must keep a record of the replica, because it may have taken part in its group.
-    fn has_promised(&self) -> bool {
-        let (hard_state, membership) = &self.kept;
+    fn needs_record(&self) -> bool {
+        let (hard_state, membership) = &self.retained;
         hard_state.term > Term::ZERO || membership.index > Index::ZERO || self.was_quarantined
     }
 }
 
 impl<P, R> Replica<P, R> {
     /// Stops the replica as an outcast. It stays until the control plane has exported it.
-    pub(super) fn cast_out(&mut self, turn: &mut Turn<P, R>) {
+    pub(super) fn stop_as_outcast(&mut self, turn: &mut Turn<P, R>) {
         tracing::warn!(group = %self.group, "a recovery has cast this replica out: it stays until its export succeeds");
         self.raft.become_outcast();
         turn.supervision.outcasts.lock().insert(self.group);
@@ -78,7 +78,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Makes an outcast an ordinary replica again, because an operator has chosen it for a new quorum recovery.
-    pub(super) fn readmit(&mut self, turn: &mut Turn<P, R>) {
+    pub(super) fn clear_outcast(&mut self, turn: &mut Turn<P, R>) {
         if turn.supervision.outcasts.lock().remove(&self.group) {
             self.raft.end_outcast();
         }
@@ -99,10 +99,10 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Fails all requests that wait for this replica.
-    fn refuse_all(mut self, turn: &mut Turn<P, R>) {
+    fn fail_all_requests(mut self, turn: &mut Turn<P, R>) {
         let group = self.group;
         self.fail_requests(turn, &ReadError::UnknownGroup(group));
-        for (_, reply) in self.transitions().joiners.drain(..) {
+        for (_, reply) in self.transitions().join_callers.drain(..) {
             let removed = Err(JoinError::Removed(group));
             turn.answer(Answer::Join(reply, removed));
         }
@@ -112,18 +112,18 @@ impl<P, R> Replica<P, R> {
 impl<P, R> Shard<P, R> {
     /// Loads the log's record of a group that this node has left, at startup. Resumes an interrupted rejoin.
     pub fn restore_left(&mut self, stored: &StoredGroup, membership: Membership) {
-        let kept = (stored.hard_state, membership.clone().into());
-        self.left.insert(stored.group, kept);
-        if let Some(place) = Description::rejoins_as(&stored.meta) {
-            self.rejoin(stored.group, Rejoin::resumed(place), membership);
+        let retained = (stored.hard_state, membership.clone().into());
+        self.left.insert(stored.group, retained);
+        if let Some(desired_member) = Description::rejoins_as(&stored.meta) {
+            self.rejoin(stored.group, Rejoin::resumed(desired_member), membership);
         }
     }
 
     /// Returns the last known membership of a replica that is being deleted in order to rejoin.
-    pub(super) fn returning(&self, group: GroupId) -> Option<&Membership> {
+    pub(super) fn membership_before_rejoin(&self, group: GroupId) -> Option<&Membership> {
         match self.removing.get(&group) {
-            Some(removing) if removing.is_stuck => None,
-            Some(removing) => removing.rejoin.as_ref().map(|_| &removing.kept.1),
+            Some(removing) if removing.has_deletion_failed => None,
+            Some(removing) => removing.rejoin.as_ref().map(|_| &removing.retained.1),
             None => Some(&self.orphan_snapshots.get(&group)?.rejoin.as_ref()?.1),
         }
     }
@@ -131,7 +131,10 @@ impl<P, R> Shard<P, R> {
     /// Returns the rejoin that waits for the deletion of the group's replica.
     pub(super) fn pending_rejoin(&mut self, group: GroupId) -> Option<&mut Rejoin> {
         match self.removing.get_mut(&group) {
-            Some(removing) => removing.rejoin.as_mut().filter(|_| !removing.is_stuck),
+            Some(removing) => removing
+                .rejoin
+                .as_mut()
+                .filter(|_| !removing.has_deletion_failed),
             None => Some(&mut self.orphan_snapshots.get_mut(&group)?.rejoin.as_mut()?.0),
         }
     }
@@ -139,15 +142,15 @@ impl<P, R> Shard<P, R> {
     /// Stops a replica that is about to be exported and discarded.
     #[doc(hidden)]
     pub fn cast_out(&mut self, group: GroupId) {
-        self.with(group, Replica::cast_out);
+        self.with_replica(group, Replica::stop_as_outcast);
     }
 
     /// Deletes the replica without the consent of its group. Its term and vote stay, as after any removal.
     pub fn discard(&mut self, group: GroupId) {
-        self.with(group, |replica, turn| {
+        self.with_replica(group, |replica, turn| {
             replica.raft.set_rejoins_as(None);
             let membership = replica.raft.membership().clone();
-            turn.leaving.insert(group, membership);
+            turn.scheduled_removals.insert(group, membership);
         });
     }
 
@@ -164,7 +167,7 @@ impl<P, R> Shard<P, R> {
 
     /// The phase of this node's replica of a group, or `None` if the node has no record of one.
     pub(super) fn phase_of(&self, group: GroupId) -> Option<Phase> {
-        let is_deleting = self.turn.leaving.contains_key(&group)
+        let is_deleting = self.turn.scheduled_removals.contains_key(&group)
             || self.removing.contains_key(&group)
             || self.orphan_snapshots.contains_key(&group);
         if is_deleting {
@@ -180,8 +183,8 @@ impl<P, R> Shard<P, R> {
             return; // after a crash, the replica would still exist and need its files; its removal deletes them later
         }
         self.orphan_snapshots.entry(group).or_default().count += 1;
-        let forget = SnapshotTask::Forget(group);
-        self.turn.out.snapshot_tasks.push(forget);
+        let task = SnapshotTask::Forget(group);
+        self.turn.out.snapshot_tasks.push(task);
     }
 
     /// Handles the completion of [`Self::delete_orphan_snapshot`]. The last completion starts a waiting rejoin.
@@ -194,30 +197,30 @@ impl<P, R> Shard<P, R> {
             return;
         }
         let orphan_snapshots = self.orphan_snapshots.remove(&group);
-        if let Some((rejoin, reported)) =
+        if let Some((rejoin, reported_membership)) =
             orphan_snapshots.and_then(|orphan_snapshots| orphan_snapshots.rejoin)
         {
-            self.rejoin(group, rejoin, reported);
+            self.rejoin(group, rejoin, reported_membership);
         }
     }
 
     /// Starts to delete the replicas that the previous turn has scheduled for deletion.
-    pub(super) fn remove_leaving(&mut self) {
+    pub(super) fn start_scheduled_removals(&mut self) {
         if self.turn.fenced.is_some() {
             return;
         }
-        let leaving = std::mem::take(&mut self.turn.leaving);
-        if leaving.is_empty() {
+        let scheduled = std::mem::take(&mut self.turn.scheduled_removals);
+        if scheduled.is_empty() {
             return; // the usual case
         }
         // One pass covers all groups. A pass for each would stall the shard when thousands of groups leave at once.
-        (self.turn.fetches).forget(|group| leaving.contains_key(&group));
+        (self.turn.fetches).remove_groups(|group| scheduled.contains_key(&group));
         for batch in &mut self.in_flight {
             // These messages acknowledge data that is about to be deleted.
-            let stays = |envelope: &Envelope| !leaving.contains_key(&envelope.group);
-            batch.messages.retain(stays);
+            let is_for_other_group = |envelope: &Envelope| !scheduled.contains_key(&envelope.group);
+            batch.messages.retain(is_for_other_group);
         }
-        for (group, membership) in leaving {
+        for (group, membership) in scheduled {
             if let Some(replica) = self.groups.remove(&group) {
                 self.remove(group, replica, membership);
             }
@@ -236,33 +239,33 @@ impl<P, R> Shard<P, R> {
         let was_quarantined = replica.raft.is_lost();
         let running_tasks = replica.snapshots.running_tasks();
         let rejoin = replica.take_rejoin();
-        let leavers = std::mem::take(&mut replica.transitions().leavers);
+        let leave_callers = std::mem::take(&mut replica.transitions().leave_callers);
         let hard_state = replica.raft.retained_hard_state();
         self.turn
             .out
             .send
             .extend(replica.raft.wake_ups_at_deletion());
-        replica.refuse_all(&mut self.turn);
+        replica.fail_all_requests(&mut self.turn);
         let removing = Removing {
-            leavers,
+            leave_callers,
             rejoin,
-            kept: (hard_state, membership),
+            retained: (hard_state, membership),
             was_quarantined,
             is_durable: false,
             running_tasks,
-            is_stuck: false,
+            has_deletion_failed: false,
         };
-        let has_promised = removing.has_promised();
-        let left = Description {
+        let needs_record = removing.needs_record();
+        let description = Description {
             standing: Standing::Left,
             is_witness: false,
-            membership: removing.kept.1.clone(),
+            membership: removing.retained.1.clone(),
         };
-        let place = removing.rejoin.as_ref().and_then(Rejoin::stored_place);
+        let desired_member = removing.rejoin.as_ref().and_then(Rejoin::member_to_store);
         self.removals.push(GroupWrite {
             remove: true,
-            meta: has_promised.then(|| left.encode_rejoining(place)),
-            hard_state: has_promised.then_some(hard_state),
+            meta: needs_record.then(|| description.encode_rejoining(desired_member)),
+            hard_state: needs_record.then_some(hard_state),
             ..GroupWrite::new(group)
         });
         self.removing.insert(group, removing);
@@ -287,7 +290,11 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Handles the end of a snapshot task for a group that is being deleted. Returns false for any other group.
-    pub(super) fn on_removing_done(&mut self, group: GroupId, done: &SnapshotDone) -> bool {
+    pub(super) fn on_snapshot_done_during_removal(
+        &mut self,
+        group: GroupId,
+        done: &SnapshotDone,
+    ) -> bool {
         let Some(removing) = self.removing.get_mut(&group) else {
             return false;
         };
@@ -306,13 +313,13 @@ impl<P, R> Shard<P, R> {
             }
             SnapshotDone::Removed(removed) => {
                 self.turn.emit_snapshots_deleted(group, removed);
-                self.end_removal(group);
+                self.finish_removal(group);
             }
             SnapshotDone::NotRemoved => {
-                removing.is_stuck = true;
-                let leavers = removing.leavers.drain(..); // the replica is already removed from the log
-                let left = leavers.map(|reply| Answer::Leave(reply, Ok(())));
-                self.turn.out.answers.extend(left);
+                removing.has_deletion_failed = true;
+                let leave_callers = removing.leave_callers.drain(..); // the replica is already removed from the log
+                let responses = leave_callers.map(|reply| Answer::Leave(reply, Ok(())));
+                self.turn.out.answers.extend(responses);
             }
             // The deletion does not wait for these tasks.
             SnapshotDone::Verified | SnapshotDone::Unusable(_) | SnapshotDone::Forgotten => {}
@@ -321,24 +328,24 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Runs step 4, and starts a pending rejoin unless orphan snapshots are still being deleted.
-    fn end_removal(&mut self, group: GroupId) {
+    fn finish_removal(&mut self, group: GroupId) {
         let Some(removing) = self.removing.remove(&group) else {
             return;
         };
-        let (_, reported) = &removing.kept;
-        let reported = reported.clone();
-        if removing.has_promised() {
-            let (hard_state, membership) = removing.kept;
+        let (_, reported_membership) = &removing.retained;
+        let reported_membership = reported_membership.clone();
+        if removing.needs_record() {
+            let (hard_state, membership) = removing.retained;
             self.left.insert(group, (hard_state, membership.into()));
         }
-        let leavers = removing.leavers.into_iter();
-        let done = leavers.map(|reply| Answer::Leave(reply, Ok(())));
-        self.turn.out.answers.extend(done);
+        let leave_callers = removing.leave_callers.into_iter();
+        let responses = leave_callers.map(|reply| Answer::Leave(reply, Ok(())));
+        self.turn.out.answers.extend(responses);
         match (removing.rejoin, self.orphan_snapshots.get_mut(&group)) {
             (Some(rejoin), Some(orphan_snapshots)) => {
-                orphan_snapshots.rejoin = Some((rejoin, reported));
+                orphan_snapshots.rejoin = Some((rejoin, reported_membership));
             }
-            (Some(rejoin), None) => self.rejoin(group, rejoin, reported),
+            (Some(rejoin), None) => self.rejoin(group, rejoin, reported_membership),
             (None, _) => {} // no rejoin follows
         }
     }
@@ -346,30 +353,36 @@ impl<P, R> Shard<P, R> {
     /// Responds to a peer that asks whether it is still a member of a group that this node has left. The response has the last
     /// membership known here, because this node may be the only one that the peer can reach.
     pub(super) fn respond_after_leaving(&mut self, envelope: &Envelope) {
-        let Some((kept, membership)) = self.left.get(&envelope.group) else {
+        let Some((hard_state, membership)) = self.left.get(&envelope.group) else {
             return;
         };
-        let is_asked = envelope.message.is_membership_request();
+        let is_membership_request = envelope.message.is_membership_request();
         // After a cancelled join, the stored membership is the caller's list, which was never committed.
         let members = &membership.members;
         let is_uncommitted = members.len() > 1 && members.contains_key(&self.turn.config.node);
-        if is_asked && !is_uncommitted && !membership.configuration().contains(envelope.from) {
+        if is_membership_request
+            && !is_uncommitted
+            && !membership.configuration().contains(envelope.from)
+        {
             let notice = Rpc::RemovalNotice(Report {
                 membership: Arc::clone(membership),
                 applied: membership.index,
                 history: None,
             });
             // The peer can tell from the term whether a quorum recovery has happened.
-            self.turn.out.send.push(envelope.reply(notice, kept.term));
+            self.turn
+                .out
+                .send
+                .push(envelope.reply(notice, hard_state.term));
         }
     }
 
     /// Fails the callers that wait for a deletion or a rejoin, after the log has failed.
     pub(super) fn fence_removals(&mut self, error: &crate::traits::LogError) {
         for removing in self.removing.values_mut() {
-            let leavers = removing.leavers.drain(..);
+            let leave_callers = removing.leave_callers.drain(..);
             let fenced = || Err(LeaveError::Fenced(error.clone()));
-            let fenced = leavers.map(|reply| Answer::Leave(reply, fenced()));
+            let fenced = leave_callers.map(|reply| Answer::Leave(reply, fenced()));
             self.turn.out.answers.extend(fenced);
         }
         let removing = self.removing.values_mut();

@@ -1,18 +1,18 @@
 //! A replica: the Raft core of one group on this node, and the shard's state for it. See [`crate::raft::lifecycle`] for its stages.
 //!
 //! Inputs other than ticks reach the core through [`Replica::step`], which marks the replica as **dirty**. At the end of the turn
-//! (one iteration of the shard's loop), [`Replica::collect`] runs for each dirty replica. It adds the replica's writes to the
-//! turn's batch, and its other effects to the [`Turn`].
+//! (one iteration of the shard's loop), [`Replica::collect_effects`] runs for each dirty replica. It adds the replica's writes to
+//! the turn's batch, and its other effects to the [`Turn`].
 //!
 //! The **apply stage** is the worker that applies committed entries. An **outcast** is a replica that a quorum recovery has left
 //! out of its group. A replica's **description** is its metadata in the log.
 
 use super::cache_budget::CacheUsage;
 use super::clocks::Clock;
-use super::durability::UnlistedWrite;
-use super::membership::PlacedChange;
+use super::durability::PolledWrite;
+use super::membership::AppendedChange;
 use super::moving::RecentLoad;
-use super::pacing::Held;
+use super::pacing::HeldProposals;
 use super::requests::{Proposal, ReadRequest, Reader};
 use super::reservation::Reservation;
 use super::retention::Retention;
@@ -38,21 +38,21 @@ pub(super) struct Replica<P, R> {
     /// Proposals whose log index is not known yet, in the order of their request numbers.
     pub(super) proposals: SmallQueue<Proposal<P>>,
     /// Proposals that are delayed in favour of other groups ([`super::pacing`]).
-    pub(super) held: Option<Box<Held>>,
+    pub(super) held_proposals: Option<Box<HeldProposals>>,
     /// The tick in which a pause of [`super::pacing`] ends.
-    pub(super) paced_from: u64,
+    pub(super) pacing_resumes_at: u64,
     /// A pending write whose completion the replica checks itself ([`super::durability`]).
-    pub(super) unlisted: Option<UnlistedWrite>,
+    pub(super) polled_write: Option<PolledWrite>,
     /// Open read index requests, each with the reads that wait for it.
     pub(super) read_requests: SmallQueue<ReadRequest<R>>,
     /// Decides whether a read index request may start while another is open.
     pub(super) overlap: Overlap,
     /// Reads that wait until their index is applied.
-    pub(super) unserved: Vec<(Index, Reader<R>)>,
+    pub(super) reads_awaiting_apply: Vec<(Index, Reader<R>)>,
     /// Reads that are not part of a read index request yet.
-    pub(super) arrived: Vec<Reader<R>>,
+    pub(super) new_reads: Vec<Reader<R>>,
     /// The last committed index that was submitted to the apply stage, or is held back from it.
-    pub(super) submitted: Index,
+    pub(super) submitted_index: Index,
     /// The state of a membership change, a repair or a move. `None` if none is in progress.
     pub(super) transitions: Option<Box<Transitions<P>>>,
     pub(super) snapshots: Snapshots,
@@ -65,13 +65,13 @@ pub(super) struct Replica<P, R> {
     /// This replica's bytes in the apply stage, as last counted.
     pub(super) applying_bytes: usize,
     /// The size of this replica's cached log entries.
-    pub(super) kept: CacheUsage,
+    pub(super) cache_usage: CacheUsage,
     /// The schedule on which the replica receives ticks.
     pub(super) clock: Clock,
     /// Whether the replica's effects will be collected at the end of the turn.
     pub(super) is_dirty: bool,
     /// The recent load, by which the shard chooses a group to move to another shard.
-    pub(super) work: RecentLoad,
+    pub(super) load: RecentLoad,
     /// The tick of the next leadership request ([`super::preferred`]), or 0 if none is scheduled.
     pub(super) leadership_request_tick: u64,
     /// Whether the replica is a witness: a voter without payloads or state.
@@ -86,29 +86,29 @@ impl<P, R> Replica<P, R> {
         raft.enable_exports();
         let snapshots = Snapshots::new(newest, raft.log().first().prev());
         let mut retention = Retention::default();
-        retention.on_file(snapshots.index());
+        retention.on_file_used(snapshots.index());
         Self {
             group,
             raft,
             proposals: SmallQueue::default(),
-            held: None,
-            paced_from: 0,
-            unlisted: None,
+            held_proposals: None,
+            pacing_resumes_at: 0,
+            polled_write: None,
             read_requests: SmallQueue::default(),
             overlap: Overlap::default(),
-            unserved: Vec::new(),
-            arrived: Vec::new(),
-            submitted: Index::ZERO,
+            reads_awaiting_apply: Vec::new(),
+            new_reads: Vec::new(),
+            submitted_index: Index::ZERO,
             transitions: None,
             snapshots,
             retention,
             reservation: Reservation::default(),
             uncommitted_bytes: 0,
             applying_bytes: 0,
-            kept: CacheUsage::default(),
+            cache_usage: CacheUsage::default(),
             clock: Clock::default(),
             is_dirty: false,
-            work: RecentLoad::default(),
+            load: RecentLoad::default(),
             leadership_request_tick: 0,
             is_witness: false,
             is_ready: false,
@@ -155,19 +155,19 @@ impl<P, R> Replica<P, R> {
 
     /// Passes an input to the core without marking the replica as dirty. The caller ensures that its effects are collected.
     pub(super) fn step_core(&mut self, turn: &Turn<P, R>, input: Input) {
-        self.catch_up(turn.ticks);
+        self.pass_skipped_ticks(turn.ticks);
         self.raft.set_time(turn.now);
         self.raft.set_room(turn.room_of(self.group)); // whether the log has space for new entries
         self.raft.check_leader_silence(&turn.silence.silent, &input);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.before_input(&self.raft, &input));
-        let before = turn.checks_invariants.then(|| self.phase());
+        let old_phase = turn.checks_invariants.then(|| self.phase());
         self.raft.step(input);
-        if let Some(before) = before {
-            let (group, after) = (self.group, self.phase());
+        if let Some(old_phase) = old_phase {
+            let (group, new_phase) = (self.group, self.phase());
             assert!(
-                before.may_become(after),
-                "group {group}: {before:?} became {after:?}"
+                old_phase.may_become(new_phase),
+                "group {group}: {old_phase:?} became {new_phase:?}"
             );
         }
         #[cfg(feature = "scenarios")]
@@ -197,7 +197,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Announces that the replica can serve. The event is emitted once, and again after each repair.
-    pub(super) fn on_ready(&mut self, turn: &mut Turn<P, R>) {
+    pub(super) fn announce_ready(&mut self, turn: &mut Turn<P, R>) {
         if self.may_serve() && !std::mem::replace(&mut self.is_ready, true) {
             turn.emit(GroupEvent::MemberReady {
                 group: self.group,
@@ -207,29 +207,30 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Takes the core's effects, and distributes them to the batch and the turn's output. Called at the end of the turn.
-    pub(super) fn collect(
+    pub(super) fn collect_effects(
         &mut self,
         turn: &mut Turn<P, R>,
         batch: &mut BatchInFlight,
         writes: &mut Writes,
     ) {
         self.is_dirty = false;
-        self.catch_up(turn.ticks);
-        self.work.add(turn.ticks, 1);
-        self.release_held(turn);
+        self.pass_skipped_ticks(turn.ticks);
+        self.load.add(turn.ticks, 1);
+        self.release_held_proposals(turn);
         self.start_reads(turn);
-        self.note_rollback(turn);
+        self.rejoin_if_rolled_back(turn);
         let mut effects = self.take_effects(turn);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.on_effects(&self.raft, &effects));
-        let is_unsaved = self.raft.take_unsaved();
-        let meta = is_unsaved.then(|| self.description().encode_rejoining(self.raft.rejoins_as()));
+        let has_description_changed = self.raft.take_unsaved();
+        let meta = has_description_changed
+            .then(|| self.description().encode_rejoining(self.raft.rejoins_as()));
         if let Some((number, mut write)) = effects.write.take() {
             write.meta = meta;
             if let Some(snapshot) = effects.install.take() {
                 self.on_install(turn, snapshot, batch, &mut write);
             }
-            self.on_write(number, !write.blocks.is_empty(), batch);
+            self.track_write(number, !write.blocks.is_empty(), batch);
             writes.merge(write);
         } else if meta.is_some() {
             writes.merge(GroupWrite {
@@ -246,38 +247,40 @@ impl<P, R> Replica<P, R> {
         turn.spare_effects = Some(effects);
         self.reconfigure_without_state(turn);
         self.transitions
-            .take_if(|transitions| transitions.is_over());
-        if self.retains(turn) {
-            turn.retaining.insert(self.group);
+            .take_if(|transitions| transitions.is_finished());
+        if self.needs_sweep(turn) {
+            turn.groups_to_sweep.insert(self.group);
         }
-        self.set_clock(turn);
+        self.update_tick_mode(turn);
     }
 
     /// Releases the replica's share of this shard's memory budgets.
     pub(super) fn release_budgets(&mut self, turn: &mut Turn<P, R>) {
-        turn.cached.note(self.group, &mut self.kept, 0);
-        self.kept = CacheUsage::default();
-        (turn.applying).note(self.group, &mut self.applying_bytes, 0, false);
+        turn.cache_budget
+            .update_usage(self.group, &mut self.cache_usage, 0);
+        self.cache_usage = CacheUsage::default();
+        (turn.apply_budget).update_usage(self.group, &mut self.applying_bytes, 0, false);
         turn.uncommitted_bytes -= std::mem::take(&mut self.uncommitted_bytes);
     }
 
     /// Fails all waiting proposals, reads and membership changes.
     pub(super) fn fail_requests(&mut self, turn: &mut Turn<P, R>, error: &ReadError) {
-        self.held = None;
+        self.held_proposals = None;
         self.fail_proposals(turn, u64::MAX);
         let out = &mut turn.out;
         let readers = self.take_readers();
         out.reads
             .extend(readers.map(|reader| (reader, Err(error.clone()))));
         let transitions = self.transitions();
-        let detached = transitions.detached.take().into_iter().flatten();
+        let detached_proposals = transitions.detached_proposals.take().into_iter().flatten();
         out.refused
-            .extend(detached.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
-        let changes = std::mem::take(&mut transitions.changes).into_values();
+            .extend(detached_proposals.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
+        let changes = std::mem::take(&mut transitions.proposed_changes).into_values();
+        let changes = changes
+            .map(|(requested_at, reply)| AppendedChange::new(reply, requested_at, Term::ZERO));
         let changes =
-            changes.map(|(requested_at, reply)| PlacedChange::new(reply, requested_at, Term::ZERO));
-        let changes = changes.chain(std::mem::take(&mut transitions.placed_changes).into_values());
-        out.answers.extend(changes.map(PlacedChange::answer));
+            changes.chain(std::mem::take(&mut transitions.appended_changes).into_values());
+        out.answers.extend(changes.map(AppendedChange::into_answer));
     }
 
     /// Fails all waiting requests and notifies the peers, after the node's log has failed.
@@ -285,11 +288,13 @@ impl<P, R> Replica<P, R> {
         self.fail_requests(turn, &ReadError::Fenced(error.clone()));
         let (out, transitions) = (&mut turn.out, self.transitions());
         let fenced = || error.clone();
-        let joiners = transitions.joiners.drain(..);
-        let joiners = joiners.map(|(_, r)| Answer::Join(r, Err(JoinError::Fenced(fenced()))));
-        let leavers = transitions.leavers.drain(..);
-        let leavers = leavers.map(|r| Answer::Leave(r, Err(LeaveError::Fenced(fenced()))));
-        out.answers.extend(joiners.chain(leavers));
+        let join_callers = transitions.join_callers.drain(..);
+        let join_callers =
+            join_callers.map(|(_, reply)| Answer::Join(reply, Err(JoinError::Fenced(fenced()))));
+        let leave_callers = transitions.leave_callers.drain(..);
+        let leave_callers =
+            leave_callers.map(|reply| Answer::Leave(reply, Err(LeaveError::Fenced(fenced()))));
+        out.answers.extend(join_callers.chain(leave_callers));
         out.send.extend(self.raft.last_call()); // wakes quiesced peers, so that they stop relying on this node
         out.events.push(GroupEvent::LeaderUpdated {
             group: self.group,
@@ -300,11 +305,15 @@ impl<P, R> Replica<P, R> {
 
     /// Takes the core's effects, and updates the replica's share of the shard's memory budgets.
     fn take_effects(&mut self, turn: &mut Turn<P, R>) -> Box<Effects> {
-        let uncommitted =
-            self.raft.uncommitted_bytes() + self.held.as_ref().map_or(0, |held| held.bytes);
+        let uncommitted = self.raft.uncommitted_bytes()
+            + self
+                .held_proposals
+                .as_ref()
+                .map_or(0, |held_proposals| held_proposals.bytes);
         turn.uncommitted_bytes += uncommitted;
         turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
-        let is_detached = self.has_transition(|transitions| transitions.detached.is_some());
+        let is_detached =
+            self.has_transition(|transitions| transitions.detached_proposals.is_some());
         let mut source = ReplicaSource {
             group: self.group,
             rewrites: self.raft.log().rewrites(),
@@ -313,29 +322,36 @@ impl<P, R> Replica<P, R> {
             needs_data: !self.is_witness,
         };
         // If the log conflicts with a peer's history, the core must find out whether it has any client data.
-        self.raft.search_for_data(&mut source, &turn.is_upkeep);
-        let has_room = turn.applying.has_room();
-        self.raft.set_may_apply(has_room && !is_detached);
+        self.raft
+            .search_for_data(&mut source, &turn.has_no_client_data);
+        let has_capacity = turn.apply_budget.has_capacity();
+        self.raft.set_may_apply(has_capacity && !is_detached);
         let effects = self
             .raft
             .take_effects_buffer(&mut source)
             .unwrap_or_default();
-        let (at_apply, has_more) = self.raft.at_apply();
-        let has_to_wait = has_more && !has_room;
-        (turn.applying).note(self.group, &mut self.applying_bytes, at_apply, has_to_wait);
-        turn.fetches.on_offered(self.group);
-        let kept = self.raft.release_entries();
-        turn.cached.note(self.group, &mut self.kept, kept);
+        let (applying_bytes, has_more) = self.raft.at_apply();
+        let waits_for_budget = has_more && !has_capacity;
+        (turn.apply_budget).update_usage(
+            self.group,
+            &mut self.applying_bytes,
+            applying_bytes,
+            waits_for_budget,
+        );
+        turn.fetches.drop_results(self.group);
+        let cached_bytes = self.raft.release_entries();
+        turn.cache_budget
+            .update_usage(self.group, &mut self.cache_usage, cached_bytes);
         effects
     }
 
     /// Handles all effects other than writes.
     fn on_effects(&mut self, turn: &mut Turn<P, R>, effects: &mut Effects) {
-        self.send(turn, &mut effects.send);
+        self.queue_messages(turn, &mut effects.send);
         for outcome in effects.proposals.drain(..) {
-            self.on_outcome(turn, outcome);
+            self.on_proposal_outcome(turn, outcome);
         }
-        self.apply(turn, std::mem::take(&mut effects.apply));
+        self.submit_committed(turn, std::mem::take(&mut effects.apply));
         for ReadOutcome { request, index } in effects.reads.drain(..) {
             self.on_read_outcome(turn, request, &index.map_err(ReadError::from));
         }
@@ -354,16 +370,19 @@ impl<P, R> Replica<P, R> {
         // Pass on the newly learned peer addresses.
         turn.out.learned.append(&mut effects.learned);
         // The membership that has removed this node, if any.
-        let left = effects.left.take();
-        if left.is_some() && turn.supervision.has_begun() && self.raft.is_excluded_by_recovery() {
-            self.cast_out(turn);
-        } else if let Some(membership) = left {
-            self.on_dismissed(turn, *membership);
+        let removed_by = effects.left.take();
+        if removed_by.is_some()
+            && turn.supervision.has_control_plane()
+            && self.raft.is_excluded_by_recovery()
+        {
+            self.stop_as_outcast(turn);
+        } else if let Some(membership) = removed_by {
+            self.delete_or_keep_for_export(turn, *membership);
         }
         self.advance_rejoin(turn);
         self.check_conflict_and_leave(turn);
         self.request_export(turn);
-        self.respond_to_joiners(turn, effects.join_refused.take());
+        self.respond_to_join_callers(turn, effects.join_refused.take());
         if let Some(index) = effects.unreadable.take() {
             self.on_unreadable(turn, index);
         }

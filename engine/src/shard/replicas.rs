@@ -16,40 +16,40 @@ pub(super) struct Replicas<P, R> {
     /// The replicas are boxed, which keeps the table small for look-ups.
     by_group: FxHashMap<GroupId, Box<Replica<P, R>>>,
     /// The number of look-ups since the previous turn ended.
-    visits: Cell<u64>,
+    lookups: Cell<u64>,
 }
 
 impl<P, R> Default for Replicas<P, R> {
     fn default() -> Self {
         Self {
             by_group: FxHashMap::default(),
-            visits: Cell::new(0),
+            lookups: Cell::new(0),
         }
     }
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "called as a map is")]
 impl<P, R> Replicas<P, R> {
-    fn visit(&self) {
-        self.visits.set(self.visits.get() + 1);
+    fn count_lookup(&self) {
+        self.lookups.set(self.lookups.get() + 1);
     }
 
-    pub(super) fn take_visits(&self) -> u64 {
-        self.visits.take()
+    pub(super) fn take_lookup_count(&self) -> u64 {
+        self.lookups.take()
     }
 
     pub(super) fn contains_key(&self, group: &GroupId) -> bool {
-        self.visit();
+        self.count_lookup();
         self.by_group.contains_key(group)
     }
 
     pub(super) fn get(&self, group: &GroupId) -> Option<&Replica<P, R>> {
-        self.visit();
+        self.count_lookup();
         self.by_group.get(group).map(|replica| &**replica)
     }
 
     /// Loads the table entries of these replicas into the CPU cache. In a batch, the CPU waits for several of them at once.
-    pub(super) fn locate(&self, groups: impl Iterator<Item = GroupId>) {
+    pub(super) fn prefetch_table_entries(&self, groups: impl Iterator<Item = GroupId>) {
         for group in groups {
             if let Some(replica) = self.by_group.get(&group) {
                 prefetch::value(&replica.group);
@@ -61,8 +61,8 @@ impl<P, R> Replicas<P, R> {
     /// 1. As the third, its own struct is loaded.
     /// 2. As the second, the data that the struct points to is loaded (`prefetch_near`).
     /// 3. As the first, the data that is two pointers away is loaded (`prefetch_far`).
-    pub(super) fn prefetch(&self, mut next: impl Iterator<Item = GroupId>) {
-        let mut next = || next.next().and_then(|group| self.by_group.get(&group));
+    pub(super) fn prefetch(&self, mut groups: impl Iterator<Item = GroupId>) {
+        let mut next = || groups.next().and_then(|group| self.by_group.get(&group));
         let (first, second, third) = (next(), next(), next());
         if let Some(replica) = first {
             replica.raft.prefetch_far();
@@ -76,7 +76,7 @@ impl<P, R> Replicas<P, R> {
     }
 
     pub(super) fn get_mut(&mut self, group: &GroupId) -> Option<&mut Replica<P, R>> {
-        self.visit();
+        self.count_lookup();
         self.by_group.get_mut(group).map(|replica| &mut **replica)
     }
 
@@ -89,21 +89,21 @@ impl<P, R> Replicas<P, R> {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (GroupId, &Replica<P, R>)> {
-        let all = in_order(&self.by_group);
+        let all = sorted_by_group(&self.by_group);
         all.map(|(&group, replica)| (group, &**replica))
-            .inspect(|_| self.visit())
+            .inspect(|_| self.count_lookup())
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (GroupId, &mut Replica<P, R>)> {
-        let Self { by_group, visits } = self;
-        let all = in_order(by_group);
+        let Self { by_group, lookups } = self;
+        let all = sorted_by_group(by_group);
         all.map(|(&group, replica)| (group, &mut **replica))
-            .inspect(|_| visits.set(visits.get() + 1))
+            .inspect(|_| lookups.set(lookups.get() + 1))
     }
 }
 
 /// Sorts by group id, so that the shard's output does not depend on the order of a hash map.
-fn in_order<'a, T>(
+fn sorted_by_group<'a, T>(
     all: impl IntoIterator<Item = (&'a GroupId, T)>,
 ) -> impl Iterator<Item = (&'a GroupId, T)> {
     let mut all: Vec<_> = all.into_iter().collect();

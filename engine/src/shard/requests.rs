@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use super::membership::PlacedChange;
+use super::membership::AppendedChange;
 use super::replica::Replica;
 use super::run_queue::Step;
 use super::turn::Turn;
@@ -40,7 +40,7 @@ pub(super) struct ReadRequest<R> {
     /// The tick in which the request was made.
     pub requested_at: u64,
     /// The clock reading at that time, to measure the round trip.
-    began: Moment,
+    started_at: Moment,
     pub readers: Vec<Reader<R>>,
 }
 
@@ -61,18 +61,18 @@ impl<P, R> Replica<P, R> {
     /// Responses to the old requests are ignored.
     pub(super) fn retry_reads(&mut self) {
         let read_requests = std::mem::take(&mut self.read_requests).into_iter();
-        self.arrived
+        self.new_reads
             .extend(read_requests.flat_map(|read_request| read_request.readers));
     }
 
     /// Takes all waiting reads.
     pub(super) fn take_readers(&mut self) -> impl Iterator<Item = R> + use<P, R> {
         self.retry_reads();
-        let unserved = std::mem::take(&mut self.unserved).into_iter();
-        let unserved = unserved.map(|(_, reader)| reader);
-        let readers = std::mem::take(&mut self.arrived)
+        let reads_awaiting_apply = std::mem::take(&mut self.reads_awaiting_apply).into_iter();
+        let reads_awaiting_apply = reads_awaiting_apply.map(|(_, reader)| reader);
+        let readers = std::mem::take(&mut self.new_reads)
             .into_iter()
-            .chain(unserved);
+            .chain(reads_awaiting_apply);
         readers.map(|(_, reader)| reader)
     }
 
@@ -90,9 +90,11 @@ impl<P, R> Replica<P, R> {
         {
             self.read_requests.pop_front();
         }
-        let unserved = self.unserved.extract_if(.., |(_, reader)| is_old(reader));
-        old.extend(unserved.map(|(_, reader)| reader));
-        old.extend(self.arrived.extract_if(.., is_old));
+        let reads_awaiting_apply = self
+            .reads_awaiting_apply
+            .extract_if(.., |(_, reader)| is_old(reader));
+        old.extend(reads_awaiting_apply.map(|(_, reader)| reader));
+        old.extend(self.new_reads.extract_if(.., is_old));
         old.into_iter().map(|(_, reader)| reader).collect()
     }
 
@@ -109,28 +111,33 @@ impl<P, R> Replica<P, R> {
         let proposal = if self.proposals.front()?.request == request {
             self.proposals.pop_front() // outcomes come in order, unless one is lost
         } else {
-            let at = self.proposals.partition_point(|p| p.request < request);
-            self.proposals.get(at).filter(|p| p.request == request)?;
-            self.proposals.remove(at)
+            let position = self.proposals.partition_point(|p| p.request < request);
+            self.proposals
+                .get(position)
+                .filter(|p| p.request == request)?;
+            self.proposals.remove(position)
         };
         proposal.map(|proposal| proposal.waiter)
     }
 
-    /// Fails the proposals, membership changes and reads that arrived no later than the tick `limit`.
-    fn expire_requests(&mut self, turn: &mut Turn<P, R>, limit: u64) {
-        self.fail_proposals(turn, limit);
+    /// Fails the proposals, membership changes and reads that arrived no later than `cutoff_tick`.
+    fn expire_requests(&mut self, turn: &mut Turn<P, R>, cutoff_tick: u64) {
+        self.fail_proposals(turn, cutoff_tick);
         while let Some(transitions) = &mut self.transitions
-            && let Some(entry) = (transitions.changes.first_entry()).filter(|e| e.get().0 <= limit)
+            && let Some(entry) =
+                (transitions.proposed_changes.first_entry()).filter(|e| e.get().0 <= cutoff_tick)
         {
             let unknown = Err(ChangeMembershipError::Unknown);
             turn.answer(Answer::Membership(entry.remove().1, unknown));
         }
-        let placed = self.take_changes(Index(u64::MAX), |placed| placed.requested_at <= limit);
-        let unknown = placed.into_iter().map(PlacedChange::answer);
+        let appended = self.take_changes(Index(u64::MAX), |appended| {
+            appended.requested_at <= cutoff_tick
+        });
+        let unknown = appended.into_iter().map(AppendedChange::into_answer);
         turn.out.answers.extend(unknown);
-        let lost = self.take_readers_until(limit).into_iter();
-        let lost = lost.map(|reader| (reader, Err(ReadError::Lost)));
-        turn.out.reads.extend(lost);
+        let timed_out = self.take_readers_until(cutoff_tick).into_iter();
+        let timed_out = timed_out.map(|reader| (reader, Err(ReadError::Lost)));
+        turn.out.reads.extend(timed_out);
     }
 
     /// Retries the open read index requests after a change of leader.
@@ -170,17 +177,17 @@ impl<P, R> Replica<P, R> {
         if let Some(members) = self.data_members_if_witness() {
             return Some(ProposeError::Witness(members));
         }
-        if self.raft.role() == RoleName::Leader && turn.is_overfull {
+        if self.raft.role() == RoleName::Leader && turn.is_over_uncommitted_budget {
             return Some(ProposeError::Refused(Refusal::Busy));
         }
-        let is_stateless = self.refuses_clients();
-        is_stateless.then_some(ProposeError::Stateless(self.group))
+        let lacks_state = self.refuses_clients();
+        lacks_state.then_some(ProposeError::Stateless(self.group))
     }
 
     /// Whether the state has failed, or is missing and no other member can send it.
     fn refuses_clients(&self) -> bool {
-        let is_missing = self.raft.log().is_state_missing() && !self.raft.is_joining();
-        self.failure().is_some() || (is_missing && !self.has_other_data_voter())
+        let is_state_missing = self.raft.log().is_state_missing() && !self.raft.is_joining();
+        self.failure().is_some() || (is_state_missing && !self.has_other_data_voter())
     }
 
     /// Refuses forwarded proposals if this leader's disk is full, or if its shard has too many uncommitted bytes. Local proposals
@@ -195,7 +202,7 @@ impl<P, R> Replica<P, R> {
         };
         // `Room` says whether the log has space for new entries.
         let reason = match turn.room_of(self.group) {
-            Room::Free | Room::Busy => turn.is_overfull.then_some(Refusal::Busy),
+            Room::Free | Room::Busy => turn.is_over_uncommitted_budget.then_some(Refusal::Busy),
             Room::Full => Some(Refusal::DiskFull),
         };
         let is_leader = self.raft.role() == RoleName::Leader;
@@ -213,7 +220,7 @@ impl<P, R> Replica<P, R> {
             Some(members) => ReadError::Witness(members),
             None if self.refuses_clients() => ReadError::Stateless(self.group),
             None => {
-                self.arrived.push((turn.ticks, waiter));
+                self.new_reads.push((turn.ticks, waiter));
                 self.mark_dirty(turn);
                 return;
             }
@@ -231,16 +238,16 @@ impl<P, R> Replica<P, R> {
 
     /// Starts one read index request for all new reads. On a fast link, they first wait for the open request to complete.
     pub(super) fn start_reads(&mut self, turn: &mut Turn<P, R>) {
-        if self.arrived.is_empty() || !self.overlap.admits(self.read_requests.len()) {
+        if self.new_reads.is_empty() || !self.overlap.admits(self.read_requests.len()) {
             return;
         }
         let request = turn.next_request_number();
-        let readers = std::mem::take(&mut self.arrived);
+        let readers = std::mem::take(&mut self.new_reads);
         let requested_at = turn.ticks;
         self.read_requests.push_back(ReadRequest {
             request,
             requested_at,
-            began: turn.now,
+            started_at: turn.now,
             readers,
         });
         self.step_core(turn, Input::Read { request });
@@ -251,13 +258,13 @@ impl<P, R> Replica<P, R> {
         if self.awaits_state() {
             return;
         }
-        let served = (self.unserved).extract_if(.., |(index, _)| *index <= applied);
+        let served = (self.reads_awaiting_apply).extract_if(.., |(index, _)| *index <= applied);
         let served = served.map(|(index, (_, waiter))| (waiter, Ok(index)));
         turn.out.reads.extend(served);
     }
 
     /// Handles the leader's decision on a proposal or a membership change.
-    pub(super) fn on_outcome(&mut self, turn: &mut Turn<P, R>, outcome: ProposalOutcome) {
+    pub(super) fn on_proposal_outcome(&mut self, turn: &mut Turn<P, R>, outcome: ProposalOutcome) {
         match outcome {
             ProposalOutcome::Appended {
                 request,
@@ -266,7 +273,7 @@ impl<P, R> Replica<P, R> {
             } => {
                 if let Some(waiter) = self.take_proposal(request) {
                     if let Some(transitions) = &mut self.transitions
-                        && let Some(waiters) = &mut transitions.detached
+                        && let Some(waiters) = &mut transitions.detached_proposals
                     {
                         // The group is moving to another shard, which will register the proposal.
                         waiters.push((index, term, waiter));
@@ -276,17 +283,21 @@ impl<P, R> Replica<P, R> {
                     let task = ApplyTask::Await(self.group, index, term, waiter);
                     turn.out.apply.push(task);
                 } else if let Some((requested_at, reply)) =
-                    self.transitions().changes.remove(&request)
+                    self.transitions().proposed_changes.remove(&request)
                 {
-                    let placed = PlacedChange::new(reply, requested_at, term);
-                    let completed = self.place_change(index, placed);
-                    turn.out.answers.extend(completed.map(PlacedChange::answer));
+                    let appended = AppendedChange::new(reply, requested_at, term);
+                    let completed = self.record_appended_change(index, appended);
+                    turn.out
+                        .answers
+                        .extend(completed.map(AppendedChange::into_answer));
                 }
             }
             ProposalOutcome::Refused { request, reason } => {
                 if let Some(waiter) = self.take_proposal(request) {
                     turn.out.refused.push((waiter, ProposeError::from(reason)));
-                } else if let Some((_, reply)) = self.transitions().changes.remove(&request) {
+                } else if let Some((_, reply)) =
+                    self.transitions().proposed_changes.remove(&request)
+                {
                     let refused = Err(ChangeMembershipError::NotAccepted(reason));
                     turn.answer(Answer::Membership(reply, refused));
                 }
@@ -301,19 +312,22 @@ impl<P, R> Replica<P, R> {
         request: u64,
         index: &Result<Index, ReadError>,
     ) {
-        let at = self
+        let position = self
             .read_requests
             .iter()
             .position(|it| it.request == request);
-        let Some(ReadRequest { readers, began, .. }) =
-            at.and_then(|at| self.read_requests.remove(at))
+        let Some(ReadRequest {
+            readers,
+            started_at,
+            ..
+        }) = position.and_then(|position| self.read_requests.remove(position))
         else {
             return; // the request was retried under a new number
         };
         if index.is_ok() {
-            self.overlap.on_round_trip(began, turn.now);
+            self.overlap.on_round_trip(started_at, turn.now);
         }
-        if !self.arrived.is_empty() {
+        if !self.new_reads.is_empty() {
             self.mark_dirty(turn); // to start the next request
             turn.out.wants_turn = true;
         }
@@ -322,7 +336,7 @@ impl<P, R> Replica<P, R> {
         let must_wait = index.as_ref().is_ok_and(|&index| must_wait(index));
         for reader in readers {
             match index {
-                Ok(index) if must_wait => self.unserved.push((*index, reader)),
+                Ok(index) if must_wait => self.reads_awaiting_apply.push((*index, reader)),
                 result => turn.out.reads.push((reader.1, result.clone())),
             }
         }
@@ -334,12 +348,12 @@ impl<P, R> Shard<P, R> {
     pub(super) fn expire_requests(&mut self) {
         let Self { groups, turn, .. } = self;
         // `forward_ticks` is the request timeout.
-        let limit = turn
+        let cutoff_tick = turn
             .ticks
             .saturating_sub(u64::from(turn.config.forward_ticks));
-        for group in turn.clocks.due(turn.ticks) {
+        for group in turn.clocks.groups_to_tick(turn.ticks) {
             if let Some(replica) = groups.get_mut(&group) {
-                replica.expire_requests(turn, limit);
+                replica.expire_requests(turn, cutoff_tick);
             }
         }
     }

@@ -19,14 +19,14 @@ use crate::types::NodeId;
 
 /// The number of sweeps for which a file keeps its slot while the peer refuses it. Without this limit, a few groups that the
 /// peer cannot accept would block all other groups.
-const STALLED_SWEEPS: u32 = 10;
+const MAX_STALLED_SWEEPS: u32 = 10;
 
 /// The reservations of one replica.
 #[derive(Debug, Default)]
 pub(super) struct Reservation {
     slot: Option<Box<Slot>>,
     /// The reserved disk space, shared with the file's writer.
-    claim: Option<Arc<Claim>>,
+    disk_space: Option<Arc<Claim>>,
     /// The number of sweeps at which a peer needed the file, but no transfer was running.
     stalled_sweeps: u32,
     /// Whether the space account refused the last request for disk space.
@@ -35,21 +35,21 @@ pub(super) struct Reservation {
 
 impl Reservation {
     /// Whether a slot may have to be released, or a request for disk space retried.
-    pub fn is_open(&self) -> bool {
+    pub fn needs_sweep(&self) -> bool {
         self.slot.is_some() || self.lacks_space
     }
 
     pub fn is_stalled(&self) -> bool {
-        self.stalled_sweeps >= STALLED_SWEEPS
+        self.stalled_sweeps >= MAX_STALLED_SWEEPS
     }
 
     /// Releases the reserved disk space after the file was written or abandoned.
     pub fn on_save_ended(&mut self) {
-        self.claim = None;
+        self.disk_space = None;
     }
 
     /// Releases the slot after the peer has received the file.
-    pub fn on_sent(&mut self) {
+    pub fn on_transfer_completed(&mut self) {
         self.slot = None;
         self.stalled_sweeps = 0;
     }
@@ -57,10 +57,10 @@ impl Reservation {
 
 impl<P, R> Replica<P, R> {
     /// The peers that need a snapshot or are receiving one, including unresponsive peers.
-    fn receivers(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
-        let floor = self.raft.log().state_floor();
+    fn peers_needing_snapshot(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
+        let min_snapshot_index = self.raft.log().state_floor();
         let peers = self.raft.progress();
-        peers.filter(move |(_, peer)| peer.awaits_snapshot(floor))
+        peers.filter(move |(_, peer)| peer.awaits_snapshot(min_snapshot_index))
     }
 
     /// Reserves a slot and disk space for a peer's snapshot. Returns whether the file may be written now.
@@ -68,14 +68,16 @@ impl<P, R> Replica<P, R> {
         self.reservation.slot = None;
         let bytes = (turn.snapshot_bytes)(self.group);
         // Prefer a peer that has responded recently.
-        let waiting = self.receivers().filter(|(_, peer)| !is_being_sent(peer));
+        let waiting = self
+            .peers_needing_snapshot()
+            .filter(|(_, peer)| !is_receiving_snapshot(peer));
         let receiver = waiting.max_by_key(|(_, peer)| peer.recent_active);
         // No peer is listed yet if the file replaces unreadable entries that a peer needs. The slot is then under this node's id.
         let receiver = receiver.map_or(self.raft.node(), |(id, _)| id);
         let Some(slot) = turn.peer_budget.slots.take(receiver, bytes) else {
             return false;
         };
-        let is_reserved = self.book(turn, Purpose::Transfer);
+        let is_reserved = self.reserve_disk_space(turn, Purpose::Transfer);
         if is_reserved {
             self.reservation.slot = Some(Box::new(slot));
             self.reservation.stalled_sweeps = 0;
@@ -84,11 +86,11 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Reserves disk space for a snapshot of this replica. Returns whether it succeeded.
-    pub(super) fn book(&mut self, turn: &Turn<P, R>, purpose: Purpose) -> bool {
+    pub(super) fn reserve_disk_space(&mut self, turn: &Turn<P, R>, purpose: Purpose) -> bool {
         let bytes = (turn.snapshot_bytes)(self.group);
-        let booked = turn.peer_budget.account.book(self.group, purpose, bytes);
-        self.reservation.lacks_space = booked.is_err();
-        self.reservation.claim = booked.ok();
+        let result = turn.peer_budget.account.book(self.group, purpose, bytes);
+        self.reservation.lacks_space = result.is_err();
+        self.reservation.disk_space = result.ok();
         !self.reservation.lacks_space
     }
 
@@ -97,13 +99,15 @@ impl<P, R> Replica<P, R> {
         if self.snapshots.running_tasks() > 0 {
             return;
         }
-        let is_awaited = self.receivers().next().is_some();
-        let is_sent = self.receivers().any(|(_, peer)| is_being_sent(peer));
+        let is_snapshot_needed = self.peers_needing_snapshot().next().is_some();
+        let is_transfer_running = self
+            .peers_needing_snapshot()
+            .any(|(_, peer)| is_receiving_snapshot(peer));
         let reservation = &mut self.reservation;
         reservation.stalled_sweeps = reservation
             .stalled_sweeps
-            .saturating_add(u32::from(is_awaited && !is_sent));
-        if !is_awaited || reservation.is_stalled() {
+            .saturating_add(u32::from(is_snapshot_needed && !is_transfer_running));
+        if !is_snapshot_needed || reservation.is_stalled() {
             reservation.slot = None;
         }
         if std::mem::take(&mut reservation.lacks_space) {
@@ -113,17 +117,20 @@ impl<P, R> Replica<P, R> {
 
     /// Whether the peer has refused the file for a long time, and no transfer is running.
     pub(super) fn has_stalled_transfer(&self) -> bool {
-        self.reservation.is_stalled() && !self.receivers().any(|(_, peer)| is_being_sent(peer))
+        self.reservation.is_stalled()
+            && !self
+                .peers_needing_snapshot()
+                .any(|(_, peer)| is_receiving_snapshot(peer))
     }
 
-    /// Whether a peer that has responded within `elections` election timeouts needs a snapshot.
-    pub(super) fn is_snapshot_awaited(&self, elections: u32) -> bool {
-        let floor = self.raft.log().state_floor();
-        let mut peers = self.raft.live_peers(elections);
-        peers.any(|peer| peer.awaits_snapshot(floor))
+    /// Whether a peer that has responded within this many election timeouts needs a snapshot.
+    pub(super) fn live_peer_needs_snapshot(&self, election_timeouts: u32) -> bool {
+        let min_snapshot_index = self.raft.log().state_floor();
+        let mut peers = self.raft.live_peers(election_timeouts);
+        peers.any(|peer| peer.awaits_snapshot(min_snapshot_index))
     }
 }
 
-fn is_being_sent(peer: &Progress) -> bool {
+fn is_receiving_snapshot(peer: &Progress) -> bool {
     matches!(peer.state, ProgressState::Snapshot(_))
 }

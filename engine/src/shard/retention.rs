@@ -30,7 +30,7 @@ const FILE_GRACE: Duration = Duration::from_secs(15);
 /// Replaces [`FILE_GRACE`] while disk space is low.
 const SHORT_FILE_GRACE: Duration = Duration::from_secs(2);
 /// Election timeouts of silence after which a peer that was sent a snapshot counts as dead. The transfer delays its responses.
-const TRANSFER_ELECTIONS: u32 = 10;
+const TRANSFER_ELECTION_TIMEOUTS: u32 = 10;
 
 /// The parameters of one sweep, which are the same for all replicas.
 #[derive(Clone, Copy)]
@@ -39,14 +39,14 @@ struct Sweep {
     /// How long an unused file stays.
     grace: Duration,
     /// Whether any group's snapshot waits for disk space.
-    is_space_awaited: bool,
+    any_snapshot_lacks_space: bool,
 }
 
 /// The entries and files that one replica retains.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
     /// The log is compacted up to this entry once no peer needs it. The state is durable up to it.
-    target: Index,
+    compaction_target: Index,
     /// The highest index of a local snapshot file, including received files that were not installed. Zero if there is no file.
     last_file: Index,
     /// The index of the snapshot that the state machine has last restored.
@@ -61,15 +61,15 @@ pub(super) struct Retention {
 
 impl Retention {
     /// Records that a snapshot file was found, written, received or requested.
-    pub fn on_file(&mut self, index: Index) {
+    pub fn on_file_used(&mut self, index: Index) {
         self.last_file = self.last_file.max(index);
         self.has_loan = self.last_file > Index::ZERO;
         self.idle_sweeps = 0;
     }
 
     /// Records that the files before this index were deleted.
-    pub fn on_files_deleted(&mut self, before: Index) {
-        if self.last_file < before {
+    pub fn on_files_deleted(&mut self, first_kept: Index) {
+        if self.last_file < first_kept {
             self.last_file = Index::ZERO;
             self.has_loan = false;
         }
@@ -84,74 +84,79 @@ impl Retention {
     /// Records that a snapshot has replaced the state. The compaction target is reset, because the snapshot may be older.
     pub fn on_restore(&mut self, index: Index) {
         self.restored = index;
-        self.target = Index::ZERO;
+        self.compaction_target = Index::ZERO;
     }
 }
 
 impl<P, R> Replica<P, R> {
     /// Compacts the log up to `end`, or as far as the peers allow. The sweeps do the rest.
     pub(super) fn compact_when_unneeded(&mut self, turn: &mut Turn<P, R>, end: Index) {
-        self.retention.target = self.retention.target.max(end);
-        self.compact_up_to(turn, self.first_need());
+        self.retention.compaction_target = self.retention.compaction_target.max(end);
+        self.compact_up_to(turn, self.lowest_needed_index());
     }
 
     /// Returns the highest index up to which the log can be compacted without losing an entry that a live peer needs.
-    pub(super) fn first_need(&self) -> Index {
-        self.needs().min().unwrap_or(Index(u64::MAX))
+    pub(super) fn lowest_needed_index(&self) -> Index {
+        self.needed_indexes().min().unwrap_or(Index(u64::MAX))
     }
 
     /// Whether the next sweep must visit this replica.
-    pub(super) fn retains(&self, turn: &Turn<P, R>) -> bool {
+    pub(super) fn needs_sweep(&self, turn: &Turn<P, R>) -> bool {
         self.has_backlog()
             || self.retention.follows_snapshot
             || self.retention.has_loan
-            || self.reservation.is_open()
-            || self.has_spare_file(turn)
+            || self.reservation.needs_sweep()
+            || self.has_unneeded_file(turn)
     }
 
     /// For each live peer, the index after which it needs the log. A peer that awaits a snapshot continues from the newest one.
-    fn needs(&self) -> impl Iterator<Item = Index> {
-        let elections = if self.retention.follows_snapshot {
-            TRANSFER_ELECTIONS
+    fn needed_indexes(&self) -> impl Iterator<Item = Index> {
+        let election_timeouts = if self.retention.follows_snapshot {
+            TRANSFER_ELECTION_TIMEOUTS
         } else {
             1
         };
-        let floor = self.raft.log().state_floor();
+        let min_snapshot_index = self.raft.log().state_floor();
         let newest = self.snapshots.newest().map(|snapshot| snapshot.index);
-        self.raft.live_peers(elections).filter_map(move |peer| {
-            let mut starts = peer.needed().into_iter().chain(newest);
-            starts.find(|&index| index >= floor)
-        })
+        self.raft
+            .live_peers(election_timeouts)
+            .filter_map(move |peer| {
+                let mut starts = peer.needed().into_iter().chain(newest);
+                starts.find(|&index| index >= min_snapshot_index)
+            })
     }
 
     /// Returns the index up to which the log would be compacted if no peer needed it.
-    fn target(&self) -> Index {
-        self.retention.target.min(self.snapshots.covered())
+    fn compaction_target(&self) -> Index {
+        self.retention
+            .compaction_target
+            .min(self.snapshots.durable_index())
     }
 
     fn has_backlog(&self) -> bool {
-        self.target() >= self.raft.log().first() && !self.awaits_state()
+        self.compaction_target() >= self.raft.log().first() && !self.awaits_state()
     }
 
-    /// Compacts the backlog, but not beyond `need`. Returns whether the log became shorter.
-    fn compact_up_to(&mut self, turn: &mut Turn<P, R>, need: Index) -> bool {
+    /// Compacts the backlog, but not beyond `needed_index`. Returns whether the log became shorter.
+    fn compact_up_to(&mut self, turn: &mut Turn<P, R>, needed_index: Index) -> bool {
         let first = self.raft.log().first();
-        if self.has_backlog() && need >= first {
-            self.compact(turn, self.target().min(need));
+        if self.has_backlog() && needed_index >= first {
+            self.compact(turn, self.compaction_target().min(needed_index));
         }
         self.raft.log().first() > first
     }
 
     fn backlog(&self, turn: &Turn<P, R>) -> Option<Backlog> {
         self.has_backlog().then(|| {
-            let (first, last) = (self.raft.log().first(), self.target());
+            let (first, last) = (self.raft.log().first(), self.compaction_target());
             let entries = last.0 - first.0 + 1;
             // An estimate of one entry's size, in case the log cannot report the total.
-            let usual_bytes = (turn.config.snapshot_bytes).div_ceil(turn.config.snapshot_entries);
+            let estimated_entry_bytes =
+                (turn.config.snapshot_bytes).div_ceil(turn.config.snapshot_entries);
             let bytes = turn.log.stored_bytes(self.group, first, last);
             Backlog {
                 entries,
-                bytes: bytes.unwrap_or(entries.saturating_mul(usual_bytes)),
+                bytes: bytes.unwrap_or(entries.saturating_mul(estimated_entry_bytes)),
                 state_bytes: (turn.snapshot_bytes)(self.group),
                 follows_snapshot: self.retention.follows_snapshot,
             }
@@ -161,19 +166,22 @@ impl<P, R> Replica<P, R> {
     /// Compacts the entries that only the slowest peer needs. Returns whether the log became shorter.
     fn compact_past_slowest(&mut self, turn: &mut Turn<P, R>) -> bool {
         let first = self.raft.log().first();
-        let next = self.needs().filter(|&need| need >= first).min();
-        let is_shorter = self.compact_up_to(turn, next.unwrap_or(Index(u64::MAX)));
-        if is_shorter {
+        let next = self
+            .needed_indexes()
+            .filter(|&needed_index| needed_index >= first)
+            .min();
+        let has_compacted = self.compact_up_to(turn, next.unwrap_or(Index(u64::MAX)));
+        if has_compacted {
             tracing::info!(group = %self.group, "the entries for lagging peers exceed the node's budget: the slowest peer gets a snapshot");
             self.retention.follows_snapshot &= self.has_backlog();
         }
-        is_shorter
+        has_compacted
     }
 
     /// Whether the replica has a snapshot file that its own state does not depend on.
-    fn has_spare_file(&self, turn: &Turn<P, R>) -> bool {
+    fn has_unneeded_file(&self, turn: &Turn<P, R>) -> bool {
         let last = self.retention.last_file;
-        last > self.snapshots.index() || (last > Index::ZERO && self.only_flushes(turn))
+        last > self.snapshots.index() || (last > Index::ZERO && self.saves_by_flush(turn))
     }
 
     /// Whether another voter is known to have the state up to `index`. Checking only the membership would be unsafe:
@@ -190,15 +198,17 @@ impl<P, R> Replica<P, R> {
 
     /// Compacts the backlog as far as the peers allow, and deletes the snapshot files that have expired.
     fn sweep(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
-        self.catch_up(turn.ticks);
-        self.compact_up_to(turn, self.first_need());
+        self.pass_skipped_ticks(turn.ticks);
+        self.compact_up_to(turn, self.lowest_needed_index());
         self.sweep_reservation(turn);
-        let gives_way = sweep.is_space_awaited && self.has_stalled_transfer();
-        let is_used = (self.is_snapshot_awaited(1) && !gives_way) || self.awaits_state();
-        let is_behind = self.is_snapshot_awaited(TRANSFER_ELECTIONS) || self.has_backlog();
+        let yields_space = sweep.any_snapshot_lacks_space && self.has_stalled_transfer();
+        let is_file_in_use =
+            (self.live_peer_needs_snapshot(1) && !yields_space) || self.awaits_state();
+        let is_peer_behind =
+            self.live_peer_needs_snapshot(TRANSFER_ELECTION_TIMEOUTS) || self.has_backlog();
         let retention = &mut self.retention;
-        retention.follows_snapshot &= is_behind;
-        retention.idle_sweeps = if is_used {
+        retention.follows_snapshot &= is_peer_behind;
+        retention.idle_sweeps = if is_file_in_use {
             0
         } else {
             retention.idle_sweeps.saturating_add(1)
@@ -212,18 +222,20 @@ impl<P, R> Replica<P, R> {
     fn expire_files(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         let (log, last) = (self.raft.log(), self.retention.last_file);
         // A file ahead of the state may still be installed. A file may also hold a membership that is not durable in the log yet.
-        if last > log.applied() || self.has_transition(|transitions| transitions.meta_writes > 0) {
+        if last > log.applied()
+            || self.has_transition(|transitions| transitions.pending_description_writes > 0)
+        {
             return;
         }
         let idle = sweep.period.saturating_mul(self.retention.idle_sweeps);
         let is_obsolete = last < log.first().prev();
         let account = &turn.peer_budget.account;
-        let is_deleted = if account.is_recalled(self.group) {
+        let should_delete = if account.is_recalled(self.group) {
             true
-        } else if self.only_flushes(turn) {
+        } else if self.saves_by_flush(turn) {
             // The state is durable without a file, so the file serves only peers.
             is_obsolete || (idle >= sweep.grace && self.has_copy_elsewhere(last))
-        } else if self.has_spare_file(turn) {
+        } else if self.has_unneeded_file(turn) {
             self.save_fallback(turn); // a new snapshot replaces both the uninstalled file and the replica's own
             false
         } else if self.retention.has_loan && !idle.is_zero() {
@@ -234,7 +246,7 @@ impl<P, R> Replica<P, R> {
             // An outdated file is deleted only to make space for a new one.
             is_obsolete && self.reservation.lacks_space
         };
-        if !is_deleted || !turn.keeps_state {
+        if !should_delete || !turn.keeps_state {
             return;
         }
         if last == self.retention.restored && self.failure().is_none() {
@@ -257,7 +269,7 @@ impl<P, R> Shard<P, R> {
     /// Makes exactly these groups behave as if the disk were full.
     #[doc(hidden)]
     pub fn decline_entries(&mut self, groups: Arc<BTreeSet<GroupId>>) {
-        self.turn.declined = groups;
+        self.turn.groups_treated_as_full = groups;
     }
 
     /// Runs a sweep if one is due. Called at each tick.
@@ -269,23 +281,26 @@ impl<P, R> Shard<P, R> {
             return;
         }
         let turn = &mut self.turn;
-        let wants_spares = turn.peer_budget.account.wants_spares(&mut turn.refusals);
+        let is_space_low = turn
+            .peer_budget
+            .account
+            .wants_spares(&mut turn.space_refusals_seen);
         let sweep = Sweep {
             period: tick * ticks,
-            grace: if wants_spares || turn.room == Room::Full {
+            grace: if is_space_low || turn.room == Room::Full {
                 SHORT_FILE_GRACE
             } else {
                 FILE_GRACE
             },
-            is_space_awaited: !turn.peer_budget.waiting_for_room().is_empty(),
+            any_snapshot_lacks_space: !turn.peer_budget.waiting_for_room().is_empty(),
         };
         let mut waiting = Vec::new();
-        for group in std::mem::take(&mut self.turn.retaining) {
-            self.with(group, |replica, turn| {
+        for group in std::mem::take(&mut self.turn.groups_to_sweep) {
+            self.with_replica(group, |replica, turn| {
                 replica.sweep(turn, sweep);
                 waiting.extend(replica.reservation.lacks_space.then_some(group));
-                turn.retaining
-                    .extend(replica.retains(turn).then_some(group));
+                turn.groups_to_sweep
+                    .extend(replica.needs_sweep(turn).then_some(group));
             });
         }
         self.turn.peer_budget.report_waiting(self.id, waiting);
@@ -296,15 +311,16 @@ impl<P, R> Shard<P, R> {
     fn enforce_budget(&mut self) -> bool {
         let turn = &self.turn;
         let backlog = |&group| Some((group, self.groups.get(&group)?.backlog(turn)?));
-        let backlogs = turn.retaining.iter().filter_map(backlog).collect();
+        let backlogs = turn.groups_to_sweep.iter().filter_map(backlog).collect();
         turn.peer_budget.report(self.id, backlogs);
-        let excess = (turn.peer_budget).excess(turn.config.snapshot_bytes, turn.room);
-        let mut is_shorter = false;
-        for group in excess {
-            self.with(group, |replica, turn| {
-                is_shorter |= replica.compact_past_slowest(turn);
+        let groups_over_budget =
+            (turn.peer_budget).groups_over_budget(turn.config.snapshot_bytes, turn.room);
+        let mut has_compacted = false;
+        for group in groups_over_budget {
+            self.with_replica(group, |replica, turn| {
+                has_compacted |= replica.compact_past_slowest(turn);
             });
         }
-        is_shorter
+        has_compacted
     }
 }

@@ -16,7 +16,7 @@ use crate::raft::message::Envelope;
 use crate::types::{GroupId, Index};
 
 /// The minimum capacity to which the queue shrinks, in steps.
-const IDLE_STEPS: usize = 64;
+const MIN_CAPACITY: usize = 64;
 /// The number of replicas that are looked up together, before they are prefetched.
 const LOOKUP_BATCH: usize = 16;
 
@@ -63,21 +63,21 @@ impl<P, R> RunQueue<P, R> {
 
     /// Frees the capacity that a burst has allocated, but leaves space for four times the current steps.
     pub fn shrink(&mut self) {
-        let kept = IDLE_STEPS.max(4 * self.steps.len());
-        self.steps.shrink_to(kept);
-        self.ranges.shrink_to(kept);
+        let capacity = MIN_CAPACITY.max(4 * self.steps.len());
+        self.steps.shrink_to(capacity);
+        self.ranges.shrink_to(capacity);
     }
 }
 
 impl<P, R> Replica<P, R> {
-    fn take_step(&mut self, turn: &mut Turn<P, R>, step: Step<P, R>) {
+    fn run_step(&mut self, turn: &mut Turn<P, R>, step: Step<P, R>) {
         match step {
             Step::Visit => {}
             Step::Tick => self.on_tick(turn),
             Step::Propose(payload, waiter) => self.on_propose(turn, payload, waiter),
             Step::Read(waiter) => self.on_read(turn, waiter),
             Step::Message(envelope) => {
-                self.note_transfer(turn, &envelope);
+                self.on_leadership_message(turn, &envelope);
                 self.on_message(turn, envelope);
             }
             Step::Durable(number) => self.step(turn, Input::Durable(number)),
@@ -96,42 +96,45 @@ impl<P, R> Shard<P, R> {
 
     /// Runs each replica's steps, and then calls `finish` on it.
     ///
-    /// The replica is marked as dirty (it has effects to collect), but is not added to [`Turn::dirty`]. `finish` must either collect
-    /// its effects, or add it to that list.
+    /// The replica is marked as dirty (it has effects to collect), but is not added to [`Turn::dirty`]. `finish` must either
+    /// collect its effects, or add it to that list.
     pub(super) fn run_queue(
         &mut self,
         mut finish: impl FnMut(&mut Replica<P, R>, &mut Turn<P, R>),
     ) {
         let mut queue = std::mem::take(&mut self.queue);
         queue.ranges.sort_by_key(|range| range.0);
-        let mut next = queue.ranges.chunk_by(|one, next| one.0 == next.0);
+        let mut remaining_groups = queue.ranges.chunk_by(|left, right| left.0 == right.0);
         // The look-ups run three replicas ahead, because `Replicas::prefetch` already covers the next three.
-        let mut ahead = next.clone().skip(3).map(|ranges| ranges[0].0);
-        let mut done = 0_usize;
-        for (nth, ranges) in next.clone().enumerate() {
+        let mut groups_to_look_up = remaining_groups.clone().skip(3).map(|ranges| ranges[0].0);
+        let mut ranges_done = 0_usize;
+        for (nth, ranges) in remaining_groups.clone().enumerate() {
             if nth % LOOKUP_BATCH == 0 {
-                self.groups.locate(ahead.by_ref().take(LOOKUP_BATCH));
+                self.groups
+                    .prefetch_table_entries(groups_to_look_up.by_ref().take(LOOKUP_BATCH));
             }
-            next.next();
-            self.groups.prefetch(next.clone().map(|ranges| ranges[0].0));
+            remaining_groups.next();
+            self.groups
+                .prefetch(remaining_groups.clone().map(|ranges| ranges[0].0));
             // Load upcoming steps and their messages into the CPU cache.
             for _ in ranges {
-                let step = |distance: usize| queue.steps.get(queue.ranges.get(done + distance)?.1);
+                let step =
+                    |distance: usize| queue.steps.get(queue.ranges.get(ranges_done + distance)?.1);
                 step(LOOKUP_BATCH).inspect(|step| prefetch::value(*step));
                 prefetch::messages(|distance| match step(distance)? {
                     Step::Message(envelope) => Some(&envelope.message),
                     _ => None,
                 });
-                done += 1;
+                ranges_done += 1;
             }
             let group = ranges[0].0;
-            let places = ranges.iter().flat_map(|&(_, first, end)| first..end);
-            let steps = places.map(|at| std::mem::replace(&mut queue.steps[at], Step::Visit));
+            let positions = ranges.iter().flat_map(|&(_, first, end)| first..end);
+            let steps = positions.map(|at| std::mem::replace(&mut queue.steps[at], Step::Visit));
             if let Some(replica) = self.groups.get_mut(&group) {
                 replica.is_dirty = true;
                 replica.raft.reuse_effects(&mut self.turn.spare_effects);
-                replica.learn_durable(&self.turn);
-                steps.for_each(|step| replica.take_step(&mut self.turn, step));
+                replica.poll_write(&self.turn);
+                steps.for_each(|step| replica.run_step(&mut self.turn, step));
                 finish(replica, &mut self.turn);
             } else {
                 steps.for_each(|step| self.step_without_replica(group, step));
@@ -153,7 +156,7 @@ impl<P, R> Shard<P, R> {
                 .reads
                 .push((waiter, Err(ReadError::UnknownGroup(group)))),
             Step::Message(envelope) => self.respond_after_leaving(&envelope),
-            Step::Tick => self.turn.clocks.forget(group),
+            Step::Tick => self.turn.clocks.remove(group),
             Step::Visit | Step::Durable(_) | Step::Applied(_) => {} // no response is expected
         }
     }

@@ -88,10 +88,10 @@ impl<P, R> Shard<P, R> {
 }
 
 impl<P, R> Turn<P, R> {
-    /// Calls `emit` with the observer, if there is one.
-    pub(super) fn observe(&self, emit: impl FnOnce(&dyn Observer)) {
+    /// Calls `callback` with the observer, if there is one.
+    pub(super) fn observe(&self, callback: impl FnOnce(&dyn Observer)) {
         if let Some(observer) = &self.observer {
-            emit(&**observer);
+            callback(&**observer);
         }
     }
 }

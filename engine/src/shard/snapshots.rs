@@ -15,7 +15,7 @@
 //! **witness** is a voter without entry payloads or state.
 
 use super::fetches::Fetches;
-use super::membership::{PlacedChange, changed_nodes};
+use super::membership::{AppendedChange, changed_nodes};
 use super::replica::Replica;
 use super::turn::Turn;
 use super::{ApplyTask, BatchInFlight, Shard};
@@ -30,7 +30,7 @@ use crate::traits::{GroupWrite, LogError};
 use crate::types::{GroupId, Index};
 
 /// The delay before a failed snapshot is retried, in election timeouts.
-const RETRY_ELECTIONS: u64 = 10;
+const RETRY_ELECTION_TIMEOUTS: u64 = 10;
 
 /// The snapshot state of one replica.
 #[derive(Debug, Default)]
@@ -38,19 +38,19 @@ pub(super) struct Snapshots {
     /// The newest durable snapshot on this node.
     newest: Option<Snapshot>,
     /// The index up to which the state machine has persisted its state.
-    kept: Index,
+    flushed_index: Index,
     /// Whether a snapshot or a flush is in progress.
-    is_making: bool,
+    is_save_running: bool,
     /// The first tick in which a snapshot may be created.
-    not_before: u64,
+    paused_until: u64,
     /// The bytes submitted to the apply stage since the last snapshot or flush.
-    bytes: u64,
+    bytes_since_save: u64,
     /// The most recent flush also deletes the snapshot files before this index.
     deletes_before: Index,
     /// The index that a snapshot must cover to be useful to a waiting peer.
-    wanted: Index,
+    needed_by_peer: Index,
     /// The number of entries to keep, if an immediate compaction was requested.
-    shorten_to: Option<u64>,
+    requested_log_length: Option<u64>,
     /// Whether the last task was a flush, successful or not. A snapshot for a peer then has priority.
     last_was_flush: bool,
     /// Whether the state machine is restoring a snapshot.
@@ -64,24 +64,24 @@ impl Snapshots {
     pub fn new(newest: Option<Snapshot>, compacted: Index) -> Self {
         Self {
             newest,
-            kept: compacted,
+            flushed_index: compacted,
             ..Self::default()
         }
     }
 
     /// Returns the number of running snapshot tasks.
     pub fn running_tasks(&self) -> u32 {
-        u32::from(self.is_making) + u32::from(self.is_restoring)
+        u32::from(self.is_save_running) + u32::from(self.is_restoring)
     }
 
     /// Whether a snapshot has failed, and the next attempt waits for its tick.
     pub fn is_paused(&self, tick: u64) -> bool {
-        tick < self.not_before
+        tick < self.paused_until
     }
 
     /// Returns the first tick in which a snapshot may be created.
-    pub fn pause_end(&mut self) -> &mut u64 {
-        &mut self.not_before
+    pub fn paused_until_mut(&mut self) -> &mut u64 {
+        &mut self.paused_until
     }
 
     /// Returns the newest durable snapshot on this node.
@@ -95,8 +95,8 @@ impl Snapshots {
     }
 
     /// Returns the index up to which a snapshot or a flush has made the state durable.
-    pub fn covered(&self) -> Index {
-        self.index().max(self.kept)
+    pub fn durable_index(&self) -> Index {
+        self.index().max(self.flushed_index)
     }
 }
 
@@ -120,8 +120,8 @@ impl Source for ReplicaSource<'_> {
     ) -> Result<Vec<Block>, LogError> {
         let (group, range) = (self.group, (first, last));
         let blocks = (self.fetches).blocks(group, range, max_bytes, self.rewrites)?;
-        let is_empty = |block: &&Block| self.needs_data && block.is_headers_only();
-        match blocks.iter().rfind(is_empty).map(Block::last) {
+        let lacks_payloads = |block: &&Block| self.needs_data && block.is_headers_only();
+        match blocks.iter().rfind(lacks_payloads).map(Block::last) {
             Some(index) => Err(LogError::Damaged { group, index }),
             None => Ok(blocks),
         }
@@ -131,7 +131,7 @@ impl Source for ReplicaSource<'_> {
         let newest = self.snapshots.newest.clone();
         let found = newest.filter(|snapshot| snapshot.index >= from);
         if found.is_none() {
-            self.snapshots.wanted = self.snapshots.wanted.max(from);
+            self.snapshots.needed_by_peer = self.snapshots.needed_by_peer.max(from);
         }
         found
     }
@@ -160,8 +160,8 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Records a durable snapshot. It becomes the newest one if its index is higher.
-    pub(super) fn take_as_newest(&mut self, snapshot: Snapshot) {
-        self.retention.on_file(snapshot.index);
+    pub(super) fn record_snapshot(&mut self, snapshot: Snapshot) {
+        self.retention.on_file_used(snapshot.index);
         if snapshot.index > self.snapshots.index() {
             self.snapshots.newest = Some(snapshot);
         }
@@ -177,58 +177,67 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Whether the state needs no snapshot file: it survives a restart, and a peer can replace it.
-    pub(super) fn only_flushes(&self, turn: &Turn<P, R>) -> bool {
+    pub(super) fn saves_by_flush(&self, turn: &Turn<P, R>) -> bool {
         turn.keeps_state && self.has_other_data_voter()
     }
 
     /// Whether the core and the state machine have reached the same membership.
-    pub(super) fn has_settled_membership(&self) -> bool {
+    pub(super) fn has_applied_current_membership(&self) -> bool {
         !self.has_transition(|transitions| {
-            transitions.held.is_some() || transitions.is_reconfiguring()
+            transitions.held_apply_tasks.is_some() || transitions.is_reconfiguring()
         })
     }
 
     /// Counts bytes that are submitted to the apply stage, and starts a snapshot if one is now due.
-    pub(super) fn note_applying(&mut self, turn: &mut Turn<P, R>, bytes: usize) {
-        self.snapshots.bytes += bytes as u64;
+    pub(super) fn count_submitted_bytes(&mut self, turn: &mut Turn<P, R>, bytes: usize) {
+        self.snapshots.bytes_since_save += bytes as u64;
         self.maybe_save(turn);
     }
 
     /// Starts a snapshot or a flush if one is due, or if a peer needs a snapshot.
     pub(super) fn maybe_save(&mut self, turn: &mut Turn<P, R>) {
-        let applying = self.raft.log().applying();
-        let Snapshots { bytes, wanted, .. } = self.snapshots;
-        let covered = self.snapshots.covered();
+        let submitted_index = self.raft.log().applying();
+        let Snapshots {
+            bytes_since_save,
+            needed_by_peer,
+            ..
+        } = self.snapshots;
+        let durable_index = self.snapshots.durable_index();
         let unreadable = self.raft.log().unreadable();
-        let is_long = applying.0.saturating_sub(covered.0) >= turn.config.snapshot_entries
-            || bytes >= turn.config.snapshot_bytes;
-        let only_flushes = || self.only_flushes(turn);
-        let is_cheap =
-            || only_flushes() || is_worth_saving(bytes, (turn.snapshot_bytes)(self.group));
-        let is_due = self.snapshots.shorten_to.is_some()
-            || (is_long && is_cheap())
-            || (covered < unreadable && unreadable <= applying);
-        let is_wanted = self.snapshots.index() < wanted && wanted <= applying;
+        let is_log_long = submitted_index.0.saturating_sub(durable_index.0)
+            >= turn.config.snapshot_entries
+            || bytes_since_save >= turn.config.snapshot_bytes;
+        let saves_by_flush = || self.saves_by_flush(turn);
+        let is_worth_cost = || {
+            saves_by_flush() || is_worth_saving(bytes_since_save, (turn.snapshot_bytes)(self.group))
+        };
+        let is_compaction_due = self.snapshots.requested_log_length.is_some()
+            || (is_log_long && is_worth_cost())
+            || (durable_index < unreadable && unreadable <= submitted_index);
+        let is_needed_by_peer =
+            self.snapshots.index() < needed_by_peer && needed_by_peer <= submitted_index;
         // Flushes and snapshots for a peer alternate. A snapshot that cannot be written must not block compaction, and the
         // constant flushes of a busy group must not block the peer's snapshot.
-        let is_next = is_wanted && self.snapshots.last_was_flush;
-        if !(is_due || is_wanted || self.lacks_fallback()) || self.savable(turn).is_none() {
+        let peer_has_priority = is_needed_by_peer && self.snapshots.last_was_flush;
+        if !(is_compaction_due || is_needed_by_peer || self.lacks_fallback())
+            || self.savable_index(turn).is_none()
+        {
             return;
         }
-        let only_flushes = only_flushes();
-        if is_wanted && (is_next || !is_due || !only_flushes) {
+        let saves_by_flush = saves_by_flush();
+        if is_needed_by_peer && (peer_has_priority || !is_compaction_due || !saves_by_flush) {
             if self.reserve_transfer(turn) {
                 return self.save_reserved(turn);
             }
-            if !self.is_snapshot_awaited(1) {
-                self.snapshots.wanted = Index::ZERO; // the peer is silent; the core asks again when it responds
+            if !self.live_peer_needs_snapshot(1) {
+                self.snapshots.needed_by_peer = Index::ZERO; // the peer is silent; the core asks again when it responds
             }
         }
-        if is_due && only_flushes {
-            self.flush(turn, self.next_log_start());
-        } else if is_due || self.lacks_fallback() {
-            let is_saved = self.save_fallback(turn);
-            if is_due && !is_saved {
+        if is_compaction_due && saves_by_flush {
+            self.flush(turn, self.next_compacted_index());
+        } else if is_compaction_due || self.lacks_fallback() {
+            let has_started = self.save_fallback(turn);
+            if is_compaction_due && !has_started {
                 self.flush_without_fallback(turn);
             }
         }
@@ -247,7 +256,8 @@ impl<P, R> Replica<P, R> {
         } else {
             Purpose::Fallback
         };
-        let is_reserved = self.savable(turn).is_some() && self.book(turn, purpose);
+        let is_reserved =
+            self.savable_index(turn).is_some() && self.reserve_disk_space(turn, purpose);
         if is_reserved {
             self.save_reserved(turn);
         }
@@ -263,28 +273,31 @@ impl<P, R> Replica<P, R> {
         // `floor` is the free space below which work of a priority is refused. Client writes have the priority `Puts`.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
         if turn.keeps_state && (self.lacks_fallback() || !account.fits(Priority::Puts, margin)) {
-            self.flush(turn, self.next_log_start());
+            self.flush(turn, self.next_compacted_index());
         }
     }
 
     /// Starts a snapshot for which disk space is reserved. Releases that space if the snapshot does not start.
     fn save_reserved(&mut self, turn: &mut Turn<P, R>) {
         self.save(turn);
-        if !self.snapshots.is_making {
+        if !self.snapshots.is_save_running {
             self.reservation.on_save_ended();
         }
     }
 
-    /// Compacts the log down to `kept` applied entries, without waiting for the thresholds.
-    fn shorten_log(&mut self, turn: &mut Turn<P, R>, kept: u64) {
+    /// Compacts the log down to `retained_entries` applied entries, without waiting for the thresholds.
+    fn shorten_log(&mut self, turn: &mut Turn<P, R>, retained_entries: u64) {
         let log = self.raft.log();
         let is_durable = self.snapshots.index() >= log.applying();
         if self.is_witness {
-            self.compact(turn, Index(log.applied().0.saturating_sub(kept)));
+            self.compact(
+                turn,
+                Index(log.applied().0.saturating_sub(retained_entries)),
+            );
         } else {
-            self.snapshots.shorten_to = Some(kept);
-            if is_durable && !self.only_flushes(turn) {
-                self.compact_behind(turn, self.snapshots.index());
+            self.snapshots.requested_log_length = Some(retained_entries);
+            if is_durable && !self.saves_by_flush(turn) {
+                self.compact_after_save(turn, self.snapshots.index());
             } else {
                 self.maybe_save(turn);
             }
@@ -293,61 +306,65 @@ impl<P, R> Replica<P, R> {
 
     /// Returns the index up to which the state can be saved now. Returns `None` while a save is running or paused, the replica
     /// has no state, or a membership change is pending.
-    fn savable(&self, turn: &Turn<P, R>) -> Option<Index> {
-        let is_open = !self.snapshots.is_making && !self.snapshots.is_paused(turn.ticks);
+    fn savable_index(&self, turn: &Turn<P, R>) -> Option<Index> {
+        let can_start = !self.snapshots.is_save_running && !self.snapshots.is_paused(turn.ticks);
         let has_state = !self.is_witness && !self.awaits_state();
-        let is_settled = self.has_settled_membership();
-        (is_open && has_state && is_settled).then(|| self.raft.log().applying())
+        let has_current_membership = self.has_applied_current_membership();
+        (can_start && has_state && has_current_membership).then(|| self.raft.log().applying())
     }
 
     /// Returns the index of the last compacted entry, as it will be after a requested compaction.
-    fn next_log_start(&self) -> Index {
-        let (log, kept) = (self.raft.log(), self.snapshots.shorten_to);
-        let end = Index(kept.map_or(0, |kept| log.applying().0.saturating_sub(kept)));
-        log.first().prev().max(end.min(self.first_need()))
+    fn next_compacted_index(&self) -> Index {
+        let (log, retained_entries) = (self.raft.log(), self.snapshots.requested_log_length);
+        let end = Index(retained_entries.map_or(0, |retained_entries| {
+            log.applying().0.saturating_sub(retained_entries)
+        }));
+        log.first().prev().max(end.min(self.lowest_needed_index()))
     }
 
     /// Flushes all entries that were submitted to the apply stage, so that the log can be compacted. The snapshot files before
-    /// `begin` are deleted, and are no longer offered to peers.
-    pub(super) fn flush(&mut self, turn: &mut Turn<P, R>, begin: Index) {
-        if let Some(index) = self.savable(turn) {
-            self.snapshots.bytes = 0;
-            self.keep(turn, index, begin);
+    /// `delete_before` are deleted, and are no longer offered to peers.
+    pub(super) fn flush(&mut self, turn: &mut Turn<P, R>, delete_before: Index) {
+        if let Some(index) = self.savable_index(turn) {
+            self.snapshots.bytes_since_save = 0;
+            self.submit_flush(turn, index, delete_before);
         }
     }
 
     /// Deletes the snapshot files up to the index `restored`. No flush is needed, because a restored state is already durable.
     pub(super) fn delete_restored(&mut self, turn: &mut Turn<P, R>, restored: Index) {
-        if self.savable(turn).is_some() {
-            self.snapshots.kept = self.snapshots.kept.max(restored);
-            self.keep(turn, Index::ZERO, restored.next());
+        if self.savable_index(turn).is_some() {
+            self.snapshots.flushed_index = self.snapshots.flushed_index.max(restored);
+            self.submit_flush(turn, Index::ZERO, restored.next());
         }
     }
 
-    /// Submits the task that flushes the state up to `index`, and then deletes the snapshot files before `begin`.
-    fn keep(&mut self, turn: &mut Turn<P, R>, index: Index, begin: Index) {
+    /// Submits the task that flushes the state up to `index`, and then deletes the snapshot files before `delete_before`.
+    fn submit_flush(&mut self, turn: &mut Turn<P, R>, index: Index, delete_before: Index) {
         let snapshots = &mut self.snapshots;
-        snapshots.is_making = true;
+        snapshots.is_save_running = true;
         snapshots.last_was_flush = true;
-        snapshots.deletes_before = begin;
-        if snapshots.wanted <= snapshots.index() {
-            snapshots.wanted = Index::ZERO;
+        snapshots.deletes_before = delete_before;
+        if snapshots.needed_by_peer <= snapshots.index() {
+            snapshots.needed_by_peer = Index::ZERO;
         }
-        snapshots.newest.take_if(|newest| newest.index < begin);
-        let task = ApplyTask::Keep(self.group, index, begin);
+        snapshots
+            .newest
+            .take_if(|newest| newest.index < delete_before);
+        let task = ApplyTask::Keep(self.group, index, delete_before);
         turn.out.apply.push(task);
     }
 
     /// Creates a snapshot at an operator's request. If the newest file is already current, its idle time is reset.
     pub(super) fn save_on_request(&mut self, turn: &mut Turn<P, R>) {
-        self.retention.on_file(self.snapshots.index());
+        self.retention.on_file_used(self.snapshots.index());
         self.save(turn);
     }
 
     /// Starts a snapshot of all entries that were submitted to the apply stage. Does nothing if the newest snapshot covers them,
     /// or if none can start now.
     fn save(&mut self, turn: &mut Turn<P, R>) {
-        let Some(index) = self.savable(turn) else {
+        let Some(index) = self.savable_index(turn) else {
             return;
         };
         let is_new = index > self.snapshots.index();
@@ -360,9 +377,9 @@ impl<P, R> Replica<P, R> {
         if index < self.raft.membership().index {
             return;
         }
-        self.snapshots.is_making = true;
+        self.snapshots.is_save_running = true;
         self.snapshots.last_was_flush = false;
-        self.snapshots.bytes = 0;
+        self.snapshots.bytes_since_save = 0;
         let membership = self.raft.membership().clone();
         let snapshot = Snapshot {
             index,
@@ -373,10 +390,10 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Restarts the pending snapshot from the current state, now that a worker is ready. Returns false if none can start now.
-    fn begin_save(&mut self, turn: &mut Turn<P, R>) -> bool {
-        self.snapshots.is_making = false;
+    fn restart_save(&mut self, turn: &mut Turn<P, R>) -> bool {
+        self.snapshots.is_save_running = false;
         self.save(turn);
-        std::mem::replace(&mut self.snapshots.is_making, true)
+        std::mem::replace(&mut self.snapshots.is_save_running, true)
     }
 
     /// Compacts a witness's log when it is long. A witness has no state, so it needs no snapshot first.
@@ -385,9 +402,9 @@ impl<P, R> Replica<P, R> {
             return;
         }
         let log = self.raft.log();
-        let kept = log.applied().0.saturating_sub(log.first().0);
+        let applied_entries = log.applied().0.saturating_sub(log.first().0);
         let limit = (turn.config.snapshot_entries).saturating_add(turn.config.retain_entries);
-        if kept >= limit {
+        if applied_entries >= limit {
             let end = log.applied().0 - turn.config.retain_entries;
             self.compact(turn, Index(end));
         }
@@ -398,25 +415,26 @@ impl<P, R> Replica<P, R> {
         let end = if self.is_witness {
             index
         } else {
-            index.min(self.snapshots.covered())
+            index.min(self.snapshots.durable_index())
         };
         self.compact(turn, end);
     }
 
     /// Compacts the log up to `index`, and emits an event if it became shorter.
     pub(super) fn compact(&mut self, turn: &mut Turn<P, R>, index: Index) {
-        let before = self.raft.log().first();
+        let old_first = self.raft.log().first();
         self.step(turn, Input::Compact(index));
-        let after = self.raft.log().first();
-        if after > before {
-            turn.emit_snapshot_event(self.group, after.prev(), SnapshotEvent::LogCompacted);
+        let new_first = self.raft.log().first();
+        if new_first > old_first {
+            turn.emit_snapshot_event(self.group, new_first.prev(), SnapshotEvent::LogCompacted);
         }
     }
 
     /// Compacts the log after the state has become durable up to `index`. Only lagging peers still need those entries.
-    fn compact_behind(&mut self, turn: &mut Turn<P, R>, index: Index) {
-        let kept = self.snapshots.shorten_to.take();
-        let end = Index((index.0).saturating_sub(kept.unwrap_or(turn.config.retain_entries)));
+    fn compact_after_save(&mut self, turn: &mut Turn<P, R>, index: Index) {
+        let retained_entries = self.snapshots.requested_log_length.take();
+        let end =
+            Index((index.0).saturating_sub(retained_entries.unwrap_or(turn.config.retain_entries)));
         self.compact_when_unneeded(turn, end);
         self.mark_dirty(turn);
         self.compact_unreadable(turn);
@@ -427,40 +445,40 @@ impl<P, R> Replica<P, R> {
         let group = self.group;
         match done {
             SnapshotDone::NotSaved => {
-                let pause = RETRY_ELECTIONS * u64::from(turn.config.limits.election_ticks);
-                self.snapshots.is_making = false;
-                self.snapshots.not_before = turn.ticks + pause;
+                let pause = RETRY_ELECTION_TIMEOUTS * u64::from(turn.config.limits.election_ticks);
+                self.snapshots.is_save_running = false;
+                self.snapshots.paused_until = turn.ticks + pause;
                 self.mark_dirty(turn); // a quiesced replica must wake to count these ticks
             }
-            SnapshotDone::Postponed => self.snapshots.is_making = false,
+            SnapshotDone::Postponed => self.snapshots.is_save_running = false,
             SnapshotDone::Saved { snapshot, removed } => {
-                self.snapshots.is_making = false;
+                self.snapshots.is_save_running = false;
                 let index = snapshot.index;
-                if self.snapshots.wanted <= index {
-                    self.snapshots.wanted = Index::ZERO; // if the file is deleted, the peer requests a new one
+                if self.snapshots.needed_by_peer <= index {
+                    self.snapshots.needed_by_peer = Index::ZERO; // if the file is deleted, the peer requests a new one
                 }
-                self.take_as_newest(snapshot);
+                self.record_snapshot(snapshot);
                 self.raft.on_snapshot_saved();
                 turn.emit_snapshot_event(group, index, SnapshotEvent::Created);
                 turn.emit_snapshots_deleted(group, &removed);
-                self.compact_behind(turn, index);
+                self.compact_after_save(turn, index);
             }
             // A flush has completed.
             SnapshotDone::Kept { index, removed } => {
-                self.snapshots.is_making = false;
-                self.snapshots.kept = index.max(self.snapshots.kept);
+                self.snapshots.is_save_running = false;
+                self.snapshots.flushed_index = index.max(self.snapshots.flushed_index);
                 let newest = &mut self.snapshots.newest;
                 newest.take_if(|newest| removed.contains(&newest.index));
                 self.retention
                     .on_files_deleted(self.snapshots.deletes_before);
                 turn.emit_snapshots_deleted(group, &removed);
                 if index > Index::ZERO || self.raft.log().applying() == Index::ZERO {
-                    self.compact_behind(turn, index);
+                    self.compact_after_save(turn, index);
                 }
             }
             // The save has found the state corrupt.
             SnapshotDone::Unsound(error) => {
-                self.snapshots.is_making = false;
+                self.snapshots.is_save_running = false;
                 // The apply stage reports the failure after the group's pending tasks, so that none runs on the repaired state.
                 turn.out.apply.push(ApplyTask::Stop(group, error));
             }
@@ -468,25 +486,25 @@ impl<P, R> Replica<P, R> {
             SnapshotDone::NotTaken(index, error) => {
                 self.step(turn, Input::SnapshotLost(index));
                 self.on_state_failed(turn, index, error);
-                self.restore_next(turn);
+                self.finish_restore(turn);
             }
             SnapshotDone::Restored { snapshot, removed } => {
                 let index = snapshot.index;
                 self.retention.on_restore(index);
                 turn.peer_budget.account.on_installed(group);
-                self.take_as_newest(snapshot);
+                self.record_snapshot(snapshot);
                 turn.emit_snapshot_event(group, index, SnapshotEvent::Recovered);
                 turn.emit_snapshots_deleted(group, &removed);
                 self.step(turn, Input::Applied(index));
-                self.on_ready(turn);
+                self.announce_ready(turn);
                 self.compact_unreadable(turn);
                 self.serve_reads(turn, index);
-                self.restore_next(turn);
+                self.finish_restore(turn);
             }
             // The file to restore is corrupt or unreadable.
             SnapshotDone::Lost(index) => {
                 self.step(turn, Input::SnapshotLost(index));
-                self.restore_next(turn);
+                self.finish_restore(turn);
             }
             SnapshotDone::Verified
             | SnapshotDone::Forgotten
@@ -498,7 +516,7 @@ impl<P, R> Replica<P, R> {
                 newest.take_if(|newest| newest.index == index);
             }
         }
-        if !self.snapshots.is_making {
+        if !self.snapshots.is_save_running {
             self.reservation.on_save_ended();
         }
         self.maybe_save(turn); // another snapshot may have become due meanwhile
@@ -506,7 +524,7 @@ impl<P, R> Replica<P, R> {
 
     /// Moves the core's messages to the turn's output. `InstallSnapshot` messages go into a separate list, to be sent with their
     /// files. A witness stores no state, so it gets the message without a file.
-    pub(super) fn send(&mut self, turn: &mut Turn<P, R>, envelopes: &mut Vec<Envelope>) {
+    pub(super) fn queue_messages(&mut self, turn: &mut Turn<P, R>, envelopes: &mut Vec<Envelope>) {
         if envelopes.is_empty() {
             return;
         }
@@ -523,7 +541,7 @@ impl<P, R> Replica<P, R> {
     /// Handles a peer's message. Only a witness accepts a snapshot without a file, which would erase any other replica's state.
     pub(super) fn on_message(&mut self, turn: &mut Turn<P, R>, envelope: Envelope) {
         if let Message::InstallSnapshot { snapshot } = &envelope.message {
-            if self.is_witness || self.becomes_witness_by(snapshot) {
+            if self.is_witness || self.snapshot_makes_witness(snapshot) {
                 self.on_snapshot_received(turn, envelope);
             } else {
                 let group = self.group;
@@ -542,7 +560,7 @@ impl<P, R> Replica<P, R> {
 
     /// Whether the snapshot shows that the group has re-added this member as a witness. The leader then sends no file, so the
     /// replica must accept the snapshot without one.
-    fn becomes_witness_by(&self, snapshot: &Snapshot) -> bool {
+    fn snapshot_makes_witness(&self, snapshot: &Snapshot) -> bool {
         let witnesses = snapshot.membership.configuration().witnesses;
         snapshot.membership.index > self.raft.membership().index
             && witnesses.contains(&self.raft.node())
@@ -559,7 +577,7 @@ impl<P, R> Replica<P, R> {
                 membership: self.raft.shared_membership(),
                 changed: changed_nodes(&old, membership),
             });
-            self.on_membership(turn);
+            self.on_membership_changed(turn);
             self.maybe_request_leadership(turn);
         }
     }
@@ -575,17 +593,19 @@ impl<P, R> Replica<P, R> {
     ) {
         self.update_witness_flag();
         self.refuse_reads_as_witness(turn);
-        self.transitions().held = None;
-        self.transitions().due.clear();
+        self.transitions().held_apply_tasks = None;
+        self.transitions().committed_changes.clear();
         let later = self
             .transitions()
-            .placed_changes
+            .appended_changes
             .split_off(&snapshot.index.next());
-        let covered =
-            std::mem::replace(&mut self.transitions().placed_changes, later).into_values();
-        turn.out.answers.extend(covered.map(PlacedChange::answer));
+        let superseded =
+            std::mem::replace(&mut self.transitions().appended_changes, later).into_values();
+        turn.out
+            .answers
+            .extend(superseded.map(AppendedChange::into_answer));
         write.meta = Some(self.description().encode_rejoining(self.raft.rejoins_as()));
-        self.transitions().meta_writes += 1;
+        self.transitions().pending_description_writes += 1;
         batch.descriptions.push(self.group);
         batch.installs.push((self.group, snapshot));
     }
@@ -598,7 +618,7 @@ impl<P, R> Replica<P, R> {
             // `Pass` only advances the applied index, after the pending tasks for earlier entries.
             let task = ApplyTask::Pass(self.group, snapshot.index);
             turn.out.apply.push(task);
-            self.on_ready(turn);
+            self.announce_ready(turn);
         } else {
             self.snapshots.is_restoring = true;
             let task = ApplyTask::Restore(self.group, snapshot);
@@ -607,7 +627,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Ends a restore, successful or not, and starts the next one if another snapshot has arrived meanwhile.
-    fn restore_next(&mut self, turn: &mut Turn<P, R>) {
+    fn finish_restore(&mut self, turn: &mut Turn<P, R>) {
         self.snapshots.is_restoring = false;
         if let Some(next) = self.snapshots.restore_next.take() {
             self.restore_state(turn, next);
@@ -621,23 +641,25 @@ impl<P, R> Shard<P, R> {
     #[must_use]
     pub fn with_snapshot_bytes(
         mut self,
-        of: impl Fn(GroupId) -> u64 + Send + Sync + 'static,
+        estimate: impl Fn(GroupId) -> u64 + Send + Sync + 'static,
     ) -> Self {
-        self.turn.snapshot_bytes = Box::new(of);
+        self.turn.snapshot_bytes = Box::new(estimate);
         self
     }
 
-    /// Makes a group's state durable, and compacts its log down to `kept` applied entries. Entries that a live peer still needs
-    /// stay, within the node's budget for them. The next turn returns the effects.
-    pub fn shorten_log(&mut self, group: GroupId, kept: u64) {
-        self.with(group, |replica, turn| replica.shorten_log(turn, kept));
+    /// Makes a group's state durable, and compacts its log down to `retained_entries` applied entries. Entries that a live peer
+    /// still needs stay, within the node's budget for them. The next turn returns the effects.
+    pub fn shorten_log(&mut self, group: GroupId, retained_entries: u64) {
+        self.with_replica(group, |replica, turn| {
+            replica.shorten_log(turn, retained_entries);
+        });
     }
 
     /// Handles a worker's report that it is ready to write the group's pending snapshot.
     pub(super) fn on_begin_save(&mut self, group: GroupId) {
         let turn = &mut self.turn;
         let replica = self.groups.get_mut(&group);
-        if !replica.is_some_and(|replica| replica.begin_save(turn)) {
+        if !replica.is_some_and(|replica| replica.restart_save(turn)) {
             let postpone = SnapshotTask::Postpone(group);
             turn.out.snapshot_tasks.push(postpone);
         }
@@ -647,8 +669,8 @@ impl<P, R> Shard<P, R> {
         // `Forgotten` means that the snapshots of a group without a replica here were deleted.
         if done == SnapshotDone::Forgotten {
             self.on_orphan_deleted(group);
-        } else if !self.on_removing_done(group, &done) {
-            self.with(group, |replica, turn| replica.on_snapshot_done(turn, done));
+        } else if !self.on_snapshot_done_during_removal(group, &done) {
+            self.with_replica(group, |replica, turn| replica.on_snapshot_done(turn, done));
         }
     }
 
@@ -663,19 +685,19 @@ impl<P, R> Shard<P, R> {
         };
         let received = SnapshotEvent::Received(envelope.from);
         turn.emit_snapshot_event(group, snapshot.index, received);
-        replica.retention.on_file(snapshot.index);
+        replica.retention.on_file_used(snapshot.index);
         replica.on_snapshot_received(turn, envelope);
     }
 
     /// Handles the start or the end of a snapshot transfer to a peer.
-    pub(super) fn on_snapshot_sending(&mut self, sent: Travelling, sending: SnapshotSending) {
-        let Travelling { group, to, index } = sent;
+    pub(super) fn on_snapshot_sending(&mut self, transfer: Travelling, status: SnapshotSending) {
+        let Travelling { group, to, index } = transfer;
         let turn = &mut self.turn;
-        let (event, outcome) = match sending {
+        let (event, outcome) = match status {
             SnapshotSending::Started => {
-                turn.sending.insert(sent);
+                turn.running_transfers.insert(transfer);
                 turn.emit_snapshot_event(group, index, SnapshotEvent::SendStarted(to));
-                self.with(group, |replica, _| replica.retention.on_transfer());
+                self.with_replica(group, |replica, _| replica.retention.on_transfer());
                 return;
             }
             SnapshotSending::Completed => (SnapshotEvent::SendCompleted(to), SnapshotOutcome::Sent),
@@ -683,18 +705,18 @@ impl<P, R> Shard<P, R> {
                 (SnapshotEvent::SendAborted(to), SnapshotOutcome::Failed)
             }
         };
-        if turn.sending.remove(&sent) {
+        if turn.running_transfers.remove(&transfer) {
             turn.emit_snapshot_event(group, index, event); // only a transfer with a start event gets an end event
         }
         let Some(replica) = self.groups.get_mut(&group) else {
             return;
         };
-        if sending == SnapshotSending::Completed {
-            replica.reservation.on_sent();
+        if status == SnapshotSending::Completed {
+            replica.reservation.on_transfer_completed();
         }
         // Verification reads the whole file, and most failed transfers are just refusals by a busy peer. A file is therefore
         // verified only if the failure suggests corruption (`Suspect`). Only the newest file still exists.
-        if sending == SnapshotSending::Suspect && replica.snapshots.index() == index {
+        if status == SnapshotSending::Suspect && replica.snapshots.index() == index {
             let verify = SnapshotTask::Verify(group, index);
             turn.out.snapshot_tasks.push(verify);
         }

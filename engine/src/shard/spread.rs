@@ -19,15 +19,15 @@ const MIN_REPLICAS: usize = 10;
 /// The maximum number of offers in a round. Each transfer leaves its group without a leader for a moment.
 const MAX_OFFERS: usize = 256;
 /// The maximum number of offers after a round without effect. Each offer wakes an idle group.
-const MAX_PROBES: usize = 4;
+const MAX_IDLE_OFFERS: usize = 4;
 /// After this many rounds without effect, offers are made only once in this many rounds.
 const IDLE_ROUNDS: u64 = 16;
 /// The number of rounds for which a requested leadership counts towards the limit before it arrives.
-const CLAIM_ROUNDS: u64 = 2;
+const PENDING_REQUEST_ROUNDS: u64 = 2;
 
 /// A group that this node and at least one other could lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stake {
+pub(super) struct LeadableGroup {
     /// The number of voters that could lead.
     pub voters: u8,
     /// Whether this node is the group's preferred leader.
@@ -40,132 +40,141 @@ pub(super) struct Stake {
 /// A node's leadership counts, and its pending offers and requests.
 #[derive(Debug, Default)]
 pub(super) struct Spread {
-    stakes: BTreeMap<GroupId, Stake>,
+    leadable_groups: BTreeMap<GroupId, LeadableGroup>,
     /// The node's fair share of leaderships: the sum of `1 / voters` over its groups, scaled by [`WHOLE_GROUP`]. With even
     /// placement, this is the mean over all nodes.
-    share: u64,
+    fair_share: u64,
     /// The number of groups whose preferred leader is this node.
-    preferred: usize,
+    preferred_count: usize,
     /// The number of groups that this node leads.
-    led: usize,
+    led_count: usize,
     /// The number of groups whose leadership an operator has transferred away from this node.
-    handed_over: usize,
+    transferred_away_count: usize,
     /// Requested leaderships, each with the round of its request.
-    claims: BTreeMap<GroupId, u64>,
+    requests: BTreeMap<GroupId, u64>,
     /// Leaderships that arrived without a request, each with the former leader. An operator has transferred them, or the
     /// former leader is shutting down or has a failing disk. They are not offered, and do not cause offers of other groups.
-    entrusted: BTreeMap<GroupId, NodeId>,
+    unrequested: BTreeMap<GroupId, NodeId>,
     /// This round's offers that no shard has taken yet.
     offers: Vec<GroupId>,
     /// The id of the group that was offered last. The next round continues after it.
     last_offer: u32,
     round: u64,
     /// The last round in which the counts, or the set of groups that may be offered, have changed.
-    changed_in: u64,
+    last_change_round: u64,
 }
 
 impl Spread {
     /// Replaces a group's entry, and updates the counts. `None` removes the entry.
-    pub(super) fn set(&mut self, group: GroupId, stake: Option<Stake>) {
-        let old = match stake {
-            Some(stake) => self.stakes.insert(group, stake),
-            None => self.stakes.remove(&group),
+    pub(super) fn set(&mut self, group: GroupId, leadable: Option<LeadableGroup>) {
+        let old = match leadable {
+            Some(leadable) => self.leadable_groups.insert(group, leadable),
+            None => self.leadable_groups.remove(&group),
         };
-        if old == stake {
+        if old == leadable {
             return;
         }
-        self.changed_in = self.round;
+        self.last_change_round = self.round;
         if let Some(old) = old {
-            self.share -= WHOLE_GROUP / u64::from(old.voters);
-            self.preferred -= usize::from(old.is_preferred);
-            self.led -= usize::from(old.leads);
-            self.handed_over -= usize::from(old.has_transferred_leadership);
+            self.fair_share -= WHOLE_GROUP / u64::from(old.voters);
+            self.preferred_count -= usize::from(old.is_preferred);
+            self.led_count -= usize::from(old.leads);
+            self.transferred_away_count -= usize::from(old.has_transferred_leadership);
         }
-        if let Some(stake) = stake {
-            self.share += WHOLE_GROUP / u64::from(stake.voters);
-            self.preferred += usize::from(stake.is_preferred);
-            self.led += usize::from(stake.leads);
-            self.handed_over += usize::from(stake.has_transferred_leadership);
+        if let Some(leadable) = leadable {
+            self.fair_share += WHOLE_GROUP / u64::from(leadable.voters);
+            self.preferred_count += usize::from(leadable.is_preferred);
+            self.led_count += usize::from(leadable.leads);
+            self.transferred_away_count += usize::from(leadable.has_transferred_leadership);
         }
-        if stake.is_some_and(|stake| stake.leads) {
-            self.claims.remove(&group);
+        if leadable.is_some_and(|leadable| leadable.leads) {
+            self.requests.remove(&group);
         } else {
-            self.entrusted.remove(&group);
+            self.unrequested.remove(&group);
         }
     }
 
     /// Records a request for a group's leadership if the node is below its limit. Returns whether the request may be sent.
-    pub(super) fn claim_offered(&mut self, group: GroupId) -> bool {
-        let has_room = self.led + self.handed_over + self.claims.len() < self.limit();
-        self.claims.extend(has_room.then_some((group, self.round)));
-        has_room
+    pub(super) fn record_request_if_below_limit(&mut self, group: GroupId) -> bool {
+        let is_below_limit =
+            self.led_count + self.transferred_away_count + self.requests.len() < self.limit();
+        self.requests
+            .extend(is_below_limit.then_some((group, self.round)));
+        is_below_limit
     }
 
     /// Records a request for the leadership of a group that prefers this node. Returns whether the request may be sent. The limit
     /// applies only if the preferred groups alone exceed it. Otherwise the node offers other groups to compensate.
-    pub(super) fn claim_preferred(&mut self, group: GroupId) -> bool {
-        if self.preferred > self.limit() {
-            return self.claim_offered(group);
+    pub(super) fn record_preferred_request(&mut self, group: GroupId) -> bool {
+        if self.preferred_count > self.limit() {
+            return self.record_request_if_below_limit(group);
         }
-        self.claims.insert(group, self.round);
+        self.requests.insert(group, self.round);
         true
     }
 
     /// Records that the leader `from` is transferring a group's leadership to this node.
     pub(super) fn on_transfer(&mut self, group: GroupId, from: NodeId) {
-        if !self.claims.contains_key(&group) && self.stakes.contains_key(&group) {
-            self.entrusted.insert(group, from);
+        if !self.requests.contains_key(&group) && self.leadable_groups.contains_key(&group) {
+            self.unrequested.insert(group, from);
         }
     }
 
     /// Allows offers of the leaderships that came from `node`, because it wants to lead again or has restarted.
-    pub(super) fn release(&mut self, node: NodeId) {
-        self.entrusted.retain(|_, from| *from != node);
-        self.changed_in = self.round;
+    pub(super) fn allow_offers_from(&mut self, node: NodeId) {
+        self.unrequested.retain(|_, from| *from != node);
+        self.last_change_round = self.round;
     }
 
     /// Allows offers of a transferred leadership once the former leader is no longer a voter of the group.
-    pub(super) fn release_unless(&mut self, group: GroupId, is_voter: impl Fn(NodeId) -> bool) {
-        if (self.entrusted.get(&group)).is_some_and(|from| !is_voter(*from)) {
-            self.entrusted.remove(&group);
-            self.changed_in = self.round;
+    pub(super) fn allow_offer_unless_voter(
+        &mut self,
+        group: GroupId,
+        is_voter: impl Fn(NodeId) -> bool,
+    ) {
+        if (self.unrequested.get(&group)).is_some_and(|from| !is_voter(*from)) {
+            self.unrequested.remove(&group);
+            self.last_change_round = self.round;
         }
     }
 
     /// Chooses the next offers, in round-robin order of the groups.
     pub(super) fn begin_round(&mut self) {
-        let most = match self.round - self.changed_in {
+        let max_offers = match self.round - self.last_change_round {
             0 => MAX_OFFERS,
-            idle if idle < IDLE_ROUNDS || idle.is_multiple_of(IDLE_ROUNDS) => MAX_PROBES,
+            idle_rounds if idle_rounds < IDLE_ROUNDS || idle_rounds.is_multiple_of(IDLE_ROUNDS) => {
+                MAX_IDLE_OFFERS
+            }
             _ => 0,
         };
         self.round += 1;
-        self.claims.retain(|_, at| self.round - *at < CLAIM_ROUNDS);
+        self.requests
+            .retain(|_, request_round| self.round - *request_round < PENDING_REQUEST_ROUNDS);
         let limit = self.limit();
-        let own = self.led.saturating_sub(self.entrusted.len());
+        let counted_leaderships = self.led_count.saturating_sub(self.unrequested.len());
         let last = GroupId(self.last_offer);
-        let later = self.stakes.range((Excluded(last), Unbounded));
-        self.offers = (later.chain(self.stakes.range(..=last)))
-            .filter(|(group, stake)| stake.leads && !self.entrusted.contains_key(group))
-            .filter(|(_, stake)| !stake.is_preferred || self.preferred > limit)
+        let later = self.leadable_groups.range((Excluded(last), Unbounded));
+        self.offers = (later.chain(self.leadable_groups.range(..=last)))
+            .filter(|(group, leadable)| leadable.leads && !self.unrequested.contains_key(group))
+            .filter(|(_, leadable)| !leadable.is_preferred || self.preferred_count > limit)
             .map(|(group, _)| *group)
-            .take(own.saturating_sub(limit).min(most))
+            .take(counted_leaderships.saturating_sub(limit).min(max_offers))
             .collect();
         self.last_offer = self.offers.last().unwrap_or(&last).0;
     }
 
     /// Takes this round's offers for the groups of the calling shard.
-    pub(super) fn take_offers(&mut self, is_here: impl Fn(GroupId) -> bool) -> Vec<GroupId> {
+    pub(super) fn take_offers(&mut self, is_on_shard: impl Fn(GroupId) -> bool) -> Vec<GroupId> {
         self.offers
-            .extract_if(.., |group| is_here(*group))
+            .extract_if(.., |group| is_on_shard(*group))
             .collect()
     }
 
     /// Returns the limit, which is 25% above the fair share. A nearly balanced cluster thus keeps its preferred leaders.
     fn limit(&self) -> usize {
-        if self.stakes.len() < MIN_REPLICAS {
+        if self.leadable_groups.len() < MIN_REPLICAS {
             return usize::MAX;
         }
-        usize::try_from((5 * self.share).div_ceil(4 * WHOLE_GROUP)).unwrap_or(usize::MAX)
+        usize::try_from((5 * self.fair_share).div_ceil(4 * WHOLE_GROUP)).unwrap_or(usize::MAX)
     }
 }

@@ -91,16 +91,16 @@ pub struct GroupSummary {
 
 impl<P, R> Replica<P, R> {
     /// Returns the failure to report. A missing state also counts as a failure while no leader can send a snapshot.
-    fn shown_failure(&self) -> Option<GroupError> {
+    fn reported_failure(&self) -> Option<GroupError> {
         let raft = &self.raft;
-        let is_lost = raft.log().is_state_missing()
+        let is_state_unavailable = raft.log().is_state_missing()
             && !raft.is_joining()
             && raft.leader().is_none_or(|leader| leader == raft.node());
-        let lost =
+        let missing_state_error =
             || GroupError::Damaged("the state is missing, and no leader sends it".to_owned());
         self.failure()
             .map(Failure::to_error)
-            .or_else(|| is_lost.then(lost))
+            .or_else(|| is_state_unavailable.then(missing_state_error))
     }
 }
 
@@ -112,13 +112,14 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Returns a summary of each replica.
-    pub(super) fn survey(&self, reached: &[NodeId]) -> Vec<GroupSummary> {
-        let is_reached = |node: &NodeId| *node == self.turn.config.node || reached.contains(node);
-        let is_silent = self.turn.fenced.is_some();
+    pub(super) fn summaries(&self, reachable_peers: &[NodeId]) -> Vec<GroupSummary> {
+        let is_reachable =
+            |node: &NodeId| *node == self.turn.config.node || reachable_peers.contains(node);
+        let is_fenced = self.turn.fenced.is_some();
         let summary = |(group, replica): (GroupId, &Replica<P, R>)| {
             let raft = &replica.raft;
             let (voters, commit) = (&raft.configuration().voters, raft.log().commit());
-            let followers = raft.progress().filter(|(node, _)| is_reached(node));
+            let followers = raft.progress().filter(|(node, _)| is_reachable(node));
             let lags = followers.map(|(_, progress)| match progress.state {
                 ProgressState::Snapshot(_) => u64::MAX,
                 ProgressState::Probe | ProgressState::Replicate => {
@@ -127,12 +128,12 @@ impl<P, R> Shard<P, R> {
             });
             GroupSummary {
                 group,
-                leader: raft.leader().filter(|_| !is_silent),
-                has_quorum: voters.iter().filter(|node| is_reached(node)).count()
+                leader: raft.leader().filter(|_| !is_fenced),
+                has_quorum: voters.iter().filter(|node| is_reachable(node)).count()
                     > voters.len() / 2,
-                is_complete: raft.membership().members.keys().all(is_reached),
-                is_resting: raft.is_resting() && !is_silent,
-                is_halted: replica.shown_failure().is_some(),
+                is_complete: raft.membership().members.keys().all(is_reachable),
+                is_resting: raft.is_resting() && !is_fenced,
+                is_halted: replica.reported_failure().is_some(),
                 unapplied: commit.0.saturating_sub(raft.log().applied().0),
                 lag: lags.max().unwrap_or(0),
             }
@@ -144,11 +145,16 @@ impl<P, R> Shard<P, R> {
     pub(super) fn status(&self, groups: &[GroupId]) -> Vec<GroupStatus> {
         if groups.is_empty() {
             let all = self.groups.iter();
-            return all.map(|(group, r)| self.status_of(group, r)).collect();
+            return all
+                .map(|(group, replica)| self.status_of(group, replica))
+                .collect();
         }
-        let named: BTreeSet<GroupId> = groups.iter().copied().collect();
-        let named = (named.into_iter()).filter_map(|group| Some((group, self.groups.get(&group)?)));
-        named.map(|(group, r)| self.status_of(group, r)).collect()
+        let requested: BTreeSet<GroupId> = groups.iter().copied().collect();
+        let requested =
+            (requested.into_iter()).filter_map(|group| Some((group, self.groups.get(&group)?)));
+        requested
+            .map(|(group, replica)| self.status_of(group, replica))
+            .collect()
     }
 
     fn status_of(&self, group: GroupId, replica: &Replica<P, R>) -> GroupStatus {
@@ -159,18 +165,18 @@ impl<P, R> Shard<P, R> {
             state: progress.state,
             is_reached: !progress.is_cut_off(),
         });
-        let own = raft.membership().members.get(&self.turn.config.node);
-        let is_silent = self.turn.fenced.is_some();
+        let own_member = raft.membership().members.get(&self.turn.config.node);
+        let is_fenced = self.turn.fenced.is_some();
         GroupStatus {
             group,
-            role: if is_silent {
+            role: if is_fenced {
                 RoleName::Follower
             } else {
                 raft.role()
             },
-            member_role: own.map(|member| member.role),
+            member_role: own_member.map(|member| member.role),
             term: raft.term(),
-            leader: raft.leader().filter(|_| !is_silent),
+            leader: raft.leader().filter(|_| !is_fenced),
             commit: raft.log().commit(),
             applied: raft.log().applied(),
             first: raft.log().first(),
@@ -178,8 +184,8 @@ impl<P, R> Shard<P, R> {
             snapshot: replica.snapshots.index(),
             membership: raft.membership().clone(),
             is_joining: raft.is_joining(),
-            is_resting: raft.is_resting() && !is_silent,
-            failure: replica.shown_failure(),
+            is_resting: raft.is_resting() && !is_fenced,
+            failure: replica.reported_failure(),
             seen: raft.seen(),
             followers: followers.collect(),
         }

@@ -20,7 +20,7 @@ pub struct Supervision {
     /// Detects whether several groups write to the log.
     pub(super) writers: super::pacing::Writers,
     /// The lowest id of the control plane's own groups. Unset if the node has no control plane.
-    first_own: OnceLock<GroupId>,
+    first_control_group: OnceLock<GroupId>,
     pub(super) outcasts: Mutex<BTreeSet<GroupId>>,
     /// Replicas other than outcasts that wait for an export ([`super::exports`]).
     pub(super) unexported: Mutex<BTreeSet<GroupId>>,
@@ -29,9 +29,9 @@ pub struct Supervision {
 }
 
 impl Supervision {
-    /// Announces that the node has a control plane. Its own groups have the id `first_own` and all higher ids.
-    pub fn begin(&self, first_own: GroupId) {
-        self.first_own.get_or_init(|| first_own);
+    /// Announces that the node has a control plane. Its own groups have the id `first_control_group` and all higher ids.
+    pub fn begin(&self, first_control_group: GroupId) {
+        self.first_control_group.get_or_init(|| first_control_group);
     }
 
     /// Whether a replica has stopped because of a recovery. It stays until the control plane discards it.
@@ -53,8 +53,8 @@ impl Supervision {
         self.has_exports.load(Ordering::Relaxed)
     }
 
-    pub(super) fn has_begun(&self) -> bool {
-        self.first_own.get().is_some()
+    pub(super) fn has_control_plane(&self) -> bool {
+        self.first_control_group.get().is_some()
     }
 
     /// Returns whether the log has space ("room") for a group's new entries, given the general answer `room`.
@@ -62,9 +62,13 @@ impl Supervision {
     /// The log sets some space aside for a full disk. The control plane's groups may use that reserve, because their commands free
     /// space. A group for which [`Log::has_reserve_for`] is true may use it too.
     pub(crate) fn room_of(&self, group: GroupId, room: Room, log: &dyn Log) -> Room {
-        let is_own = || self.first_own.get().is_some_and(|first| *first <= group);
+        let is_control_group = || {
+            self.first_control_group
+                .get()
+                .is_some_and(|first| *first <= group)
+        };
         match room {
-            Room::Full if is_own() && log.has_reserve() => Room::Free,
+            Room::Full if is_control_group() && log.has_reserve() => Room::Free,
             Room::Full if log.has_reserve_for(group) => Room::Free,
             Room::Free | Room::Busy | Room::Full => room,
         }

@@ -15,7 +15,7 @@ use super::cache_budget::CacheBudget;
 use super::clocks::Clocks;
 use super::effects::{Answer, TurnEffects};
 use super::fetches::Fetches;
-use super::pacing::Sharing;
+use super::pacing::LogSharing;
 use super::peer_budget::PeerBudget;
 use super::peer_silence::SilenceDetector;
 use super::preferred::LeadershipRequests;
@@ -43,19 +43,19 @@ pub(super) struct Turn<P, R> {
     /// The size of a group's snapshot, as the state machine estimates it.
     pub snapshot_bytes: Box<dyn Fn(GroupId) -> u64 + Send + Sync>,
     /// Asks the state machine whether a command is free of client data.
-    pub is_upkeep: Box<dyn Fn(&Bytes) -> bool + Send + Sync>,
+    pub has_no_client_data: Box<dyn Fn(&Bytes) -> bool + Send + Sync>,
     /// The number of ticks since the shard was created.
     pub ticks: u64,
     /// The ticket (sequence number) of the newest durable batch of log writes.
-    pub durable: u64,
+    pub durable_ticket: u64,
     /// The latest clock reading that the shard has received.
     pub now: Moment,
     /// Whether the log had space ("room") for new entries at the start of the turn.
     pub room: Room,
     /// Whether `uncommitted_bytes` had reached this shard's part of the node's budget at the start of the turn.
-    pub is_overfull: bool,
+    pub is_over_uncommitted_budget: bool,
     /// Whether several groups have written to the log recently.
-    pub sharing: Sharing,
+    pub log_sharing: LogSharing,
     /// The error that has stopped the shard permanently. It then acknowledges and serves nothing.
     pub fenced: Option<LogError>,
     /// The next request number. It starts at a random value, so that a response to a request from before a restart is not
@@ -64,9 +64,9 @@ pub(super) struct Turn<P, R> {
     /// Replicas whose effects are collected at the end of the turn.
     pub dirty: Vec<GroupId>,
     /// Replicas with configuration changes that the next turn passes to the core.
-    pub transitions: BTreeSet<GroupId>,
+    pub groups_to_reconfigure: BTreeSet<GroupId>,
     /// Replicas that the next turn deletes, each with the membership to record for it.
-    pub leaving: BTreeMap<GroupId, Membership>,
+    pub scheduled_removals: BTreeMap<GroupId, Membership>,
     /// The encoded replica metadata to write in this turn.
     pub descriptions: BTreeMap<GroupId, Bytes>,
     /// Lets groups with equal memberships share one copy in memory.
@@ -75,13 +75,13 @@ pub(super) struct Turn<P, R> {
     pub clocks: Clocks,
     pub silence: SilenceDetector,
     /// The scheduled requests for the leadership of groups that prefer this node.
-    pub wanted: LeadershipRequests,
+    pub leadership_requests: LeadershipRequests,
     /// Counts and limits the groups that this node leads.
     pub spread: Arc<Mutex<Spread>>,
     /// The policy for a replica that its group no longer counts as a member, for example after its disk was wiped.
-    pub uncounted: Uncounted,
+    pub uncounted_policy: Uncounted,
     /// For each node whose disk was wiped, the new incarnation (data directory id) that a leader on this shard has accepted.
-    pub successors: BTreeMap<NodeId, u64>,
+    pub accepted_incarnations: BTreeMap<NodeId, u64>,
     /// Whether invariants are checked after each step. Simulators set this.
     pub checks_invariants: bool,
     #[cfg(feature = "scenarios")]
@@ -91,21 +91,21 @@ pub(super) struct Turn<P, R> {
     /// Entries that are being read from the log.
     pub fetches: Fetches,
     /// The budget for entries in the apply stage.
-    pub applying: ApplyBudget,
+    pub apply_budget: ApplyBudget,
     /// The budget for cached log entries.
-    pub cached: CacheBudget,
+    pub cache_budget: CacheBudget,
     /// Running snapshot transfers whose start event has been emitted.
-    pub sending: BTreeSet<Travelling>,
+    pub running_transfers: BTreeSet<Travelling>,
     /// Replicas that keep entries or files for peers. A periodic sweep checks whether they still must ([`super::retention`]).
-    pub retaining: BTreeSet<GroupId>,
+    pub groups_to_sweep: BTreeSet<GroupId>,
     /// The node's limits on the entries and snapshot files that are kept for peers.
     pub peer_budget: Arc<PeerBudget>,
     /// The node's count of refused requests for disk space, as of the last sweep.
-    pub refusals: u64,
+    pub space_refusals_seen: u64,
     /// The state that is shared with the node's control plane.
     pub supervision: Arc<Supervision>,
     /// Groups that behave as if the disk were full, which leaves the remaining space to other groups.
-    pub declined: Arc<BTreeSet<GroupId>>,
+    pub groups_treated_as_full: Arc<BTreeSet<GroupId>>,
     /// The buffer for a core's effects, which the replicas reuse one after the other.
     pub spare_effects: Option<Box<Effects>>,
     /// The output of the current turn.
@@ -128,39 +128,39 @@ impl<P, R> Turn<P, R> {
             }),
             keeps_state,
             snapshot_bytes: Box::new(|_| 0),
-            is_upkeep: Box::new(|_| false),
+            has_no_client_data: Box::new(|_| false),
             ticks: 0,
-            durable: 0,
+            durable_ticket: 0,
             now: Moment::UNKNOWN,
             room: Room::Free,
-            is_overfull: false,
-            sharing: Sharing::default(),
+            is_over_uncommitted_budget: false,
+            log_sharing: LogSharing::default(),
             fenced: None,
             next_request: seed >> 1, // halved, so that it cannot overflow
             dirty: Vec::new(),
-            transitions: BTreeSet::new(),
-            leaving: BTreeMap::new(),
+            groups_to_reconfigure: BTreeSet::new(),
+            scheduled_removals: BTreeMap::new(),
             descriptions: BTreeMap::new(),
             memberships: SharedMemberships::default(),
             clocks: Clocks::default(),
             silence: SilenceDetector::default(),
-            wanted: LeadershipRequests::default(),
+            leadership_requests: LeadershipRequests::default(),
             spread: Arc::default(),
-            uncounted: Uncounted::Rejoins,
-            successors: BTreeMap::new(),
+            uncounted_policy: Uncounted::Rejoins,
+            accepted_incarnations: BTreeMap::new(),
             checks_invariants: false,
             #[cfg(feature = "scenarios")]
             observer: None,
             uncommitted_bytes: 0,
             fetches: Fetches::new(shard, config.share_of(config.fetch_bytes)),
-            applying: ApplyBudget::new(config.share_of(config.apply_bytes)),
-            cached: CacheBudget::new(config.share_of(config.entry_cache_bytes)),
-            sending: BTreeSet::new(),
-            retaining: BTreeSet::new(),
+            apply_budget: ApplyBudget::new(config.share_of(config.apply_bytes)),
+            cache_budget: CacheBudget::new(config.share_of(config.entry_cache_bytes)),
+            running_transfers: BTreeSet::new(),
+            groups_to_sweep: BTreeSet::new(),
             peer_budget: Arc::default(),
-            refusals: 0,
+            space_refusals_seen: 0,
             supervision: Arc::default(),
-            declined: Arc::default(),
+            groups_treated_as_full: Arc::default(),
             spare_effects: None,
             out: TurnEffects::default(),
             config,
@@ -178,15 +178,16 @@ impl<P, R> Turn<P, R> {
     /// Starts a turn. Free space and budgets are sampled once, so that all groups of the turn see the same values.
     pub fn begin(&mut self) {
         self.room = self.log.room();
-        let until = self.ticks + u64::from(self.limits.election_ticks);
-        self.sharing.follow(&self.supervision.writers, until);
-        self.is_overfull =
+        let shared_until = self.ticks + u64::from(self.limits.election_ticks);
+        self.log_sharing
+            .update(&self.supervision.writers, shared_until);
+        self.is_over_uncommitted_budget =
             self.uncommitted_bytes >= self.config.queue_bytes / self.config.shards as usize;
     }
 
     /// Returns whether the log has space for new entries of this group.
     pub fn room_of(&self, group: GroupId) -> Room {
-        if self.declined.contains(&group) {
+        if self.groups_treated_as_full.contains(&group) {
             Room::Full
         } else {
             self.supervision.room_of(group, self.room, &*self.log)
