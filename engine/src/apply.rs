@@ -76,7 +76,7 @@ impl<P> Default for Place<P> {
 /// The state machine and the clients that wait for its outputs.
 pub struct Applier<M, P> {
     machine: Arc<M>,
-    places: FxHashMap<GroupId, Place<P>>,
+    group_states: FxHashMap<GroupId, Place<P>>,
     /// The groups whose state has failed. Their entries are dropped until that state is replaced.
     halted: BTreeSet<GroupId>,
     /// The entries that [`Self::try_run`] did not apply. The next round applies them first.
@@ -88,7 +88,7 @@ impl<M: StateMachine, P> Applier<M, P> {
     pub fn new(machine: Arc<M>) -> Self {
         Self {
             machine,
-            places: FxHashMap::default(),
+            group_states: FxHashMap::default(),
             halted: BTreeSet::new(),
             deferred: Vec::new(),
         }
@@ -150,20 +150,20 @@ impl<M: StateMachine, P> Applier<M, P> {
                         round.completions.push(unknown);
                         continue;
                     }
-                    let place = self.places.entry(group).or_default();
-                    place.add_waiter((index, term, waiter), &mut round.completions);
+                    let group_state = self.group_states.entry(group).or_default();
+                    group_state.add_waiter((index, term, waiter), &mut round.completions);
                 }
                 ApplyTask::Detach(group) => {
                     self.apply(&mut entries, &mut round)?;
-                    let place = self.places.remove(&group).unwrap_or_default();
-                    round.detached.push((group, place));
+                    let group_state = self.group_states.remove(&group).unwrap_or_default();
+                    round.detached.push((group, group_state));
                 }
-                ApplyTask::Attach(group, place) => {
-                    self.places.insert(group, place);
+                ApplyTask::Attach(group, group_state) => {
+                    self.group_states.insert(group, group_state);
                 }
                 ApplyTask::GiveUp => {
-                    for place in self.places.values_mut() {
-                        place.abandon(&mut round.completions);
+                    for group_state in self.group_states.values_mut() {
+                        group_state.abandon(&mut round.completions);
                     }
                 }
                 ApplyTask::Apply(group, blocks) => {
@@ -172,8 +172,9 @@ impl<M: StateMachine, P> Applier<M, P> {
                 ApplyTask::Pass(group, index) => round.marks.push((group, index)),
                 ApplyTask::Stop(group, error) => {
                     self.apply(&mut entries, &mut round)?;
-                    let place = self.places.get(&group);
-                    let applied = place.map_or(Index::ZERO, |place| place.applied.0);
+                    let group_state = self.group_states.get(&group);
+                    let applied =
+                        group_state.map_or(Index::ZERO, |group_state| group_state.applied.0);
                     self.halt(group, applied, error, &mut round);
                 }
                 ApplyTask::Resume(group) => {
@@ -183,8 +184,8 @@ impl<M: StateMachine, P> Applier<M, P> {
                 ApplyTask::Remove(group) => {
                     self.apply(&mut entries, &mut round)?;
                     self.halted.remove(&group);
-                    if let Some(mut place) = self.places.remove(&group) {
-                        place.abandon(&mut round.completions);
+                    if let Some(mut group_state) = self.group_states.remove(&group) {
+                        group_state.abandon(&mut round.completions);
                     }
                     round.snapshots.push(SnapshotTask::Remove(group));
                 }
@@ -193,16 +194,16 @@ impl<M: StateMachine, P> Applier<M, P> {
                     let task = self.save(group, snapshot, &mut round)?;
                     round.snapshots.push(task);
                 }
-                ApplyTask::Keep(group, index, begin) => {
+                ApplyTask::Keep(group, index, keep_snapshots_from) => {
                     self.apply(&mut entries, &mut round)?;
-                    let task = SnapshotTask::Keep(group, index, begin);
+                    let task = SnapshotTask::Keep(group, index, keep_snapshots_from);
                     round.snapshots.push(task);
                 }
                 ApplyTask::Restore(group, snapshot) => {
                     self.apply(&mut entries, &mut round)?;
                     self.halted.remove(&group);
-                    let place = self.places.entry(group).or_default();
-                    place.skip_to((snapshot.index, snapshot.term), &mut round.completions);
+                    let group_state = self.group_states.entry(group).or_default();
+                    group_state.skip_to((snapshot.index, snapshot.term), &mut round.completions);
                     let task = SnapshotTask::Restore(group, snapshot);
                     round.snapshots.push(task);
                 }
@@ -237,16 +238,16 @@ impl<M: StateMachine, P> Applier<M, P> {
     ) {
         assert_eq!(outputs.len(), entries.len(), "one result for each entry");
         let mut outputs = outputs.into_iter();
-        for run in entries.chunk_by(|one, next| one.0 == next.0) {
-            let Some(&(group, _)) = run.first() else {
+        for group_entries in entries.chunk_by(|one, next| one.0 == next.0) {
+            let Some(&(group, _)) = group_entries.first() else {
                 continue;
             };
-            let place = self.places.entry(group).or_default();
-            let (before, mut failure) = (round.entries, None);
-            for ((_, entry), output) in run.iter().zip(outputs.by_ref()) {
+            let group_state = self.group_states.entry(group).or_default();
+            let (entry_count_before, mut failure) = (round.entries, None);
+            for ((_, entry), output) in group_entries.iter().zip(outputs.by_ref()) {
                 match output {
                     Ok(output) if failure.is_none() && !self.halted.contains(&group) => {
-                        place.complete(entry, output, &mut round.completions);
+                        group_state.complete(entry, output, &mut round.completions);
                         round.entries += 1;
                     }
                     Ok(_) => panic!("group {group}: an entry was applied behind one that failed"),
@@ -255,13 +256,17 @@ impl<M: StateMachine, P> Applier<M, P> {
                     }
                 }
             }
-            if place.waiting.is_empty() {
-                place.waiting.clear(); // frees the memory of an idle group
+            if group_state.waiting.is_empty() {
+                group_state.waiting.clear(); // frees the memory of an idle group
             }
-            let (applied, _) = place.applied;
-            match round.marks.last_mut().filter(|mark| mark.0 == group) {
-                _ if round.entries == before => {}
-                Some(mark) => mark.1 = applied,
+            let (applied, _) = group_state.applied;
+            match round
+                .marks
+                .last_mut()
+                .filter(|reported| reported.0 == group)
+            {
+                _ if round.entries == entry_count_before => {}
+                Some(reported) => reported.1 = applied,
                 None => round.marks.push((group, applied)),
             }
             if let Some((index, error)) = failure {
@@ -279,8 +284,8 @@ impl<M: StateMachine, P> Applier<M, P> {
         round: &mut Applied<P, O>,
     ) {
         if self.halted.insert(group) {
-            if let Some(place) = self.places.get_mut(&group) {
-                place.abandon(&mut round.completions);
+            if let Some(group_state) = self.group_states.get_mut(&group) {
+                group_state.abandon(&mut round.completions);
             }
             round.halted.push((group, index, error));
         }

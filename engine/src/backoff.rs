@@ -30,7 +30,7 @@ impl Backoff {
     pub async fn pause(&mut self) {
         let pause = self.next;
         self.next = (pause * 2).min(self.max);
-        let drawn = pause.mul_f64(rand::rng().random_range(0.0..0.5));
-        tokio::time::sleep(pause / 2 + drawn).await;
+        let jitter = pause.mul_f64(rand::rng().random_range(0.0..0.5));
+        tokio::time::sleep(pause / 2 + jitter).await;
     }
 }

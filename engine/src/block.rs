@@ -162,17 +162,17 @@ impl Block {
             return Err(BlockError::Malformed);
         }
         let mut at = HEADER_BYTES;
-        let mut flag = 0;
+        let mut expected_flags = 0;
         for _ in 0..count {
             let header = bytes
                 .get(at..at + ENTRY_HEADER_BYTES)
                 .ok_or(BlockError::Malformed)?;
             let kind = header.last().copied().and_then(EntryKind::from_u8);
             let kind = kind.ok_or(BlockError::Malformed)?;
-            flag |= conf_change_flag(std::iter::once(kind));
+            expected_flags |= conf_change_flag(std::iter::once(kind));
             at += ENTRY_HEADER_BYTES + u32_at(header, 0) as usize;
         }
-        if at != bytes.len() || u32_at(&bytes, 28) & !FLAG_HEADERS_ONLY != flag {
+        if at != bytes.len() || u32_at(&bytes, 28) & !FLAG_HEADERS_ONLY != expected_flags {
             return Err(BlockError::Malformed);
         }
         let term = Term(u64_at(&bytes, 16));

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 #[derive(Debug)]
 pub struct Budget {
     limit: usize,
-    taken: AtomicUsize,
+    reserved_bytes: AtomicUsize,
 }
 
 /// A reservation of bytes in a [`Budget`]. Dropping it releases them.
@@ -20,20 +20,23 @@ pub struct Charge {
 impl Budget {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Arc<Self> {
-        let taken = AtomicUsize::new(0);
-        Arc::new(Self { limit, taken })
+        let reserved_bytes = AtomicUsize::new(0);
+        Arc::new(Self {
+            limit,
+            reserved_bytes,
+        })
     }
 
     /// Reserves `bytes`, or returns `None` if that would exceed the limit. An unused budget grants any size, so that a
     /// request above the limit is not refused for ever.
     pub fn take(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
-        let with_these = |taken: usize| {
-            let sum = taken.saturating_add(bytes);
-            (taken == 0 || sum <= self.limit).then_some(sum)
+        let add_if_within_limit = |reserved_bytes: usize| {
+            let sum = reserved_bytes.saturating_add(bytes);
+            (reserved_bytes == 0 || sum <= self.limit).then_some(sum)
         };
-        let taken = &self.taken;
-        taken
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_these)
+        let reserved_bytes = &self.reserved_bytes;
+        reserved_bytes
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_if_within_limit)
             .ok()?;
         let budget = Arc::clone(self);
         Some(Charge { budget, bytes })
@@ -42,7 +45,9 @@ impl Budget {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.budget.taken.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget
+            .reserved_bytes
+            .fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 

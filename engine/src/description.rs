@@ -93,9 +93,10 @@ impl Description {
     }
 
     /// Encodes like [`Self::encode`], and adds the role and address with which the replica rejoins automatically.
-    pub(crate) fn encode_rejoining(&self, place: Option<&Member>) -> Bytes {
-        let plain = self.membership.encode();
-        let noted = place.and_then(|place| Note::Rejoin.add(&plain, place.clone()));
+    pub(crate) fn encode_rejoining(&self, rejoin_as: Option<&Member>) -> Bytes {
+        let membership_bytes = self.membership.encode();
+        let with_rejoin_note =
+            rejoin_as.and_then(|member| Note::Rejoin.add(&membership_bytes, member.clone()));
         let mut out = BytesMut::new();
         out.put_u8(ENCODING_VERSION);
         let standing = match self.standing {
@@ -109,7 +110,7 @@ impl Description {
         } else {
             standing
         });
-        out.put_slice(&noted.unwrap_or(plain));
+        out.put_slice(&with_rejoin_note.unwrap_or(membership_bytes));
         out.freeze()
     }
 

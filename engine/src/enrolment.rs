@@ -69,7 +69,9 @@ impl Roster {
         directory: Option<NonZeroU64>,
     ) -> Result<(), NotAdmitted> {
         match directory {
-            Some(theirs) if theirs != self.directory => Err(NotAdmitted::OtherDirectory(node)),
+            Some(peer_directory) if peer_directory != self.directory => {
+                Err(NotAdmitted::OtherDirectory(node))
+            }
             _ if self.contradicts(node, incarnation) => Err(NotAdmitted::OtherIncarnation(node)),
             None if !self.incarnations.contains_key(&node) => Err(NotAdmitted::NotEnrolled(node)),
             _ => Ok(()),

@@ -70,7 +70,7 @@ const MAX_DEFERRED_MESSAGES: usize = 16;
 /// The client that waits for a proposal's result. The result is dropped if the client has gone.
 type Proposal<M> = requests::Client<<M as StateMachine>::Output>;
 type Read = oneshot::Sender<Result<Index, ReadError>>;
-type ShardBox<M> = Mailbox<ShardInput<Proposal<M>, Read>>;
+type ShardMailbox<M> = Mailbox<ShardInput<Proposal<M>, Read>>;
 /// A callback through which a shard responds to a request.
 type Reply<T> = Box<dyn FnOnce(T) + Send>;
 
@@ -135,7 +135,7 @@ struct Inner<M: StateMachine> {
     parts: Parts<M>,
     /// The origin of the shards' clock.
     started_at: Instant,
-    shards: Vec<ShardBox<M>>,
+    shards: Vec<ShardMailbox<M>>,
     turns: Vec<Turns<M>>,
     shard_map: ShardMap,
     busy_times: Vec<BusyTime>,
@@ -424,8 +424,8 @@ impl<M: StateMachine> Drop for Host<M> {
 }
 
 /// Converts the time since the host's start into a reading of the shards' clock.
-fn moment(since: Duration, tick: Duration) -> Moment {
-    let thousandths = since.as_nanos().saturating_mul(1000) / tick.as_nanos().max(1);
+fn moment(since_start: Duration, tick: Duration) -> Moment {
+    let thousandths = since_start.as_nanos().saturating_mul(1000) / tick.as_nanos().max(1);
     Moment(u64::try_from(thousandths).unwrap_or(u64::MAX))
 }
 
@@ -494,7 +494,9 @@ impl<M: StateMachine> Inner<M> {
         }
         effects.send.retain(|envelope| {
             let displaced = shard.displaced_by(envelope);
-            displaced.is_none_or(|(address, is_called)| transport.may_displace(address, is_called))
+            displaced.is_none_or(|(address, was_told_to_join)| {
+                transport.may_displace(address, was_told_to_join)
+            })
         });
         let unsent = if effects.send.is_empty() {
             Vec::new()
@@ -506,7 +508,7 @@ impl<M: StateMachine> Inner<M> {
         for envelope in effects.send_snapshots {
             transport.send_snapshot(envelope);
         }
-        let inline = self.queue_applies(shard_id, effects.apply);
+        let inline_apply_tasks = self.queue_applies(shard_id, effects.apply);
         for task in effects.snapshot_tasks {
             if !self.push_snapshot_task(task) {
                 break; // stopping
@@ -537,7 +539,7 @@ impl<M: StateMachine> Inner<M> {
         for response in effects.answers {
             response.deliver();
         }
-        self.apply_inline(shard_id, inline);
+        self.apply_inline(shard_id, inline_apply_tasks);
         unsent
     }
 

@@ -31,9 +31,9 @@ struct State<T> {
 enum Owner {
     Awake,
     Asleep,
-    /// The owner sleeps while a borrower takes the items. `is_due` is set if the owner's deadline has passed meanwhile.
+    /// The owner sleeps while a borrower takes the items. `deadline_passed` is set if the owner's deadline has passed meanwhile.
     Borrowed {
-        is_due: bool,
+        deadline_passed: bool,
     },
 }
 
@@ -155,11 +155,11 @@ impl<T> Mailbox<T> {
         limit: Weight,
     ) -> Result<(), (T, bool)> {
         let mut state = self.state.lock();
-        let with_item = state.weights[lane as usize].with(weight, limit);
-        let Some(with_item) = with_item.filter(|_| !state.closed) else {
+        let new_weight = state.weights[lane as usize].with(weight, limit);
+        let Some(new_weight) = new_weight.filter(|_| !state.closed) else {
             return Err((item, state.closed));
         };
-        state.weights[lane as usize] = with_item;
+        state.weights[lane as usize] = new_weight;
         self.put(&mut state, item);
         Ok(())
     }
@@ -180,11 +180,13 @@ impl<T> Mailbox<T> {
     /// Borrows the mailbox if its owner is asleep, and returns whether it did. The owner then sleeps until [`Self::give_back`].
     pub(crate) fn borrow(&self) -> bool {
         let mut state = self.state.lock();
-        let is_free = state.owner == Owner::Asleep;
-        if is_free {
-            state.owner = Owner::Borrowed { is_due: false };
+        let is_owner_asleep = state.owner == Owner::Asleep;
+        if is_owner_asleep {
+            state.owner = Owner::Borrowed {
+                deadline_passed: false,
+            };
         }
-        is_free
+        is_owner_asleep
     }
 
     /// Like [`Self::take_at_once`], for a borrower. Also returns false if `is_wanted` rejects the items, which then stay queued.
@@ -196,9 +198,12 @@ impl<T> Mailbox<T> {
     /// Ends a borrow. The owner wakes if it has anything to do.
     pub(crate) fn give_back(&self, has_work: bool) {
         let mut state = self.state.lock();
-        let was = std::mem::replace(&mut state.owner, Owner::Asleep);
+        let previous_owner = std::mem::replace(&mut state.owner, Owner::Asleep);
         if has_work
-            || was == (Owner::Borrowed { is_due: true })
+            || previous_owner
+                == (Owner::Borrowed {
+                    deadline_passed: true,
+                })
             || state.closed
             || !state.items.is_empty()
         {
@@ -215,17 +220,17 @@ impl<T> Mailbox<T> {
             state.owner = Owner::Asleep;
             yield_thread(&mut state);
         }
-        let mut is_due = false;
+        let mut deadline_passed = false;
         loop {
             match (state.owner, deadline) {
                 (Owner::Awake, _) => break,
-                (Owner::Asleep, _) if is_due => state.owner = Owner::Awake,
-                (Owner::Borrowed { .. }, _) if is_due => {
-                    state.owner = Owner::Borrowed { is_due };
+                (Owner::Asleep, _) if deadline_passed => state.owner = Owner::Awake,
+                (Owner::Borrowed { .. }, _) if deadline_passed => {
+                    state.owner = Owner::Borrowed { deadline_passed };
                     self.wake.wait(&mut state);
                 }
                 (_, None) => self.wake.wait(&mut state),
-                (_, Some(at)) => is_due = self.wake.wait_until(&mut state, at).timed_out(),
+                (_, Some(at)) => deadline_passed = self.wake.wait_until(&mut state, at).timed_out(),
             }
         }
         if was_empty {

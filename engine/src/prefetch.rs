@@ -8,7 +8,7 @@ use crate::raft::message::Message;
 
 const LINE_BYTES: usize = 64;
 /// The prefetch distance: a loop handles about this many items in the time of one cache miss.
-const STAGE_ITEMS: usize = 4;
+const PREFETCH_DISTANCE: usize = 4;
 
 /// Prefetches a value, but not the memory that it points to.
 #[inline]
@@ -24,10 +24,10 @@ pub fn value<T: ?Sized>(value: &T) {
 /// `ahead(n)` returns the blocks of the item that is `n` positions ahead of the loop.
 #[inline]
 pub fn blocks<'a>(ahead: impl Fn(usize) -> Option<&'a [Block]>) {
-    if let Some([block, ..]) = ahead(2 * STAGE_ITEMS) {
+    if let Some([block, ..]) = ahead(2 * PREFETCH_DISTANCE) {
         value(block);
     }
-    if let Some([block, ..]) = ahead(STAGE_ITEMS) {
+    if let Some([block, ..]) = ahead(PREFETCH_DISTANCE) {
         value(&block.bytes()[..block.bytes().len().min(LINE_BYTES)]);
     }
 }

@@ -25,8 +25,9 @@ pub fn is_shortage(error: &(dyn Error + 'static)) -> bool {
 /// `None` and `source` skips the original. Only the original's message remains, followed by a path.
 pub fn has_code(error: &io::Error, codes: &[i32]) -> bool {
     let text = error.to_string();
-    let is_named = |code: &i32| text.starts_with(&io::Error::from_raw_os_error(*code).to_string());
-    codes.iter().any(is_named)
+    let starts_with_message_of =
+        |code: &i32| text.starts_with(&io::Error::from_raw_os_error(*code).to_string());
+    codes.iter().any(starts_with_message_of)
 }
 
 #[cfg(test)]

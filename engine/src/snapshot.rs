@@ -321,7 +321,7 @@ impl SnapshotTask {
                 let removed = remove_older(store, group, snapshot.index);
                 Ok(SnapshotDone::Saved { snapshot, removed })
             }
-            Self::Keep(group, index, begin) => {
+            Self::Keep(group, index, keep_snapshots_from) => {
                 // The log must not be compacted beyond the state, so the applied index is checked twice. Before the flush, the
                 // state machine may have accepted entries without applying them. During the flush, its unwritten state may fail.
                 let is_applied = || machine.applied(group).is_ok_and(|applied| index <= applied);
@@ -330,7 +330,7 @@ impl SnapshotTask {
                 if !is_flushed || !was_applied || !is_applied() {
                     return Ok(SnapshotDone::NotSaved);
                 }
-                let removed = remove_older(store, group, begin);
+                let removed = remove_older(store, group, keep_snapshots_from);
                 Ok(SnapshotDone::Kept { index, removed })
             }
             Self::Restore(group, snapshot) => match restore(machine, store, group, &snapshot) {
@@ -459,10 +459,10 @@ pub fn forget(store: &dyn SnapshotStore, group: GroupId) -> Vec<Index> {
     }
 }
 
-/// Deletes a group's snapshots before `than`, and returns their indexes. A failed deletion is retried after the next snapshot.
-fn remove_older(store: &dyn SnapshotStore, group: GroupId, than: Index) -> Vec<Index> {
+/// Deletes a group's snapshots before `keep_from`, and returns their indexes. A failed deletion is retried after the next snapshot.
+fn remove_older(store: &dyn SnapshotStore, group: GroupId, keep_from: Index) -> Vec<Index> {
     let older = store.of(group).into_iter().map(|snapshot| snapshot.index);
-    let older = older.filter(|&index| index < than);
+    let older = older.filter(|&index| index < keep_from);
     let is_removed = |index: &Index| match store.remove(group, *index) {
         Ok(()) => true,
         Err(error) => {

@@ -70,9 +70,9 @@ struct Ledger {
     unstored_bytes: u64,
     claims: Claims,
     /// The loans that were granted for files whose writing has not started.
-    booked: BTreeMap<GroupId, Weak<Claim>>,
+    unstarted_loans: BTreeMap<GroupId, Weak<Claim>>,
     /// The groups that cannot commit without this volume.
-    needed: Arc<BTreeSet<GroupId>>,
+    dependent_groups: Arc<BTreeSet<GroupId>>,
     /// The number of claims that were refused.
     refusals: u64,
 }
@@ -114,8 +114,8 @@ impl Account {
                 volume: Volume::UNLIMITED,
                 unstored_bytes: 0,
                 claims: Claims::default(),
-                booked: BTreeMap::new(),
-                needed: Arc::default(),
+                unstarted_loans: BTreeMap::new(),
+                dependent_groups: Arc::default(),
                 refusals: 0,
             }),
             reserve_bytes: AtomicU64::new(0),
@@ -161,11 +161,11 @@ impl Account {
 
     /// Sets the groups whose entries have [`Priority::Freeing`]. Every quorum of such a group includes a voter with a full disk.
     pub fn set_needed(&self, groups: Arc<BTreeSet<GroupId>>) {
-        self.ledger.lock().needed = groups;
+        self.ledger.lock().dependent_groups = groups;
     }
 
     pub fn is_needed_by(&self, group: GroupId) -> bool {
-        self.ledger.lock().needed.contains(&group)
+        self.ledger.lock().dependent_groups.contains(&group)
     }
 
     /// The free bytes that work of this priority must leave.
@@ -216,7 +216,7 @@ impl Account {
 
     /// Returns the bytes that a new claim of this priority can reserve.
     fn claimable_bytes(&self, ledger: &Ledger, priority: Priority) -> u64 {
-        let level = match priority {
+        let free_bytes = match priority {
             Priority::Accepted | Priority::Control => ledger.volume.free_bytes,
             Priority::Freeing => ledger.free_bytes(),
             Priority::Entries | Priority::SharedEntries => {
@@ -225,7 +225,7 @@ impl Account {
             }
             Priority::Puts | Priority::Optional | Priority::Spare => ledger.unclaimed_bytes(),
         };
-        level.saturating_sub(self.floor(priority))
+        free_bytes.saturating_sub(self.floor(priority))
     }
 
     /// Returns the bytes that all rewrites of the store together may write before they free any. This is half of the space
@@ -240,8 +240,9 @@ impl Account {
     /// Whether spare segments and unused files should be deleted: free space is low, or a claim was refused since the caller's
     /// previous call. `refusals` holds the number of refusals at that call, and is updated.
     pub fn wants_spares(&self, refusals: &mut u64) -> bool {
-        let now = self.ledger.lock().refusals;
-        std::mem::replace(refusals, now) != now || !self.admits(Priority::Spare)
+        let current_refusals = self.ledger.lock().refusals;
+        std::mem::replace(refusals, current_refusals) != current_refusals
+            || !self.admits(Priority::Spare)
     }
 }
 

@@ -35,9 +35,9 @@ impl<M: StateMachine> Start<'_, M> {
             let seed = seed.wrapping_add(u64::from(id) << 40);
             let keeps_state = self.machine.keeps_state();
             let machine = Arc::clone(self.machine);
-            let decoder = Arc::clone(&machine);
+            let command_classifier = Arc::clone(&machine);
             Shard::new(id, self.config.clone(), log, keeps_state, seed)
-                .with_upkeep(move |command| decoder.is_upkeep(command))
+                .with_upkeep(move |command| command_classifier.is_upkeep(command))
                 .with_uncounted(uncounted)
                 .with_snapshot_bytes(move |group| machine.snapshot_bytes(group))
                 .with_peer_budget(Arc::clone(peer_budget))
@@ -118,20 +118,21 @@ pub fn load<M: StateMachine>(
         });
     }
     let group = stored.group;
-    let begin = stored.compacted.0;
+    let compacted_index = stored.compacted.0;
     if description.is_witness {
         return Ok(Loaded {
             description,
-            applied: begin,
+            applied: compacted_index,
             newest: None,
             recovered: None,
             is_renewed: false,
         });
     }
-    let found = tolerate_group_error(group, "its state is replaced", machine.applied(group))?;
-    let is_damaged = found.is_none();
-    let mut applied = found.unwrap_or_default();
-    let last = stored.terms.last().map_or(begin, |run| run.1);
+    let stored_applied =
+        tolerate_group_error(group, "its state is replaced", machine.applied(group))?;
+    let is_damaged = stored_applied.is_none();
+    let mut applied = stored_applied.unwrap_or_default();
+    let last = stored.terms.last().map_or(compacted_index, |run| run.1);
     if applied > last {
         return Err(StartError::StateAhead {
             group,
@@ -141,7 +142,7 @@ pub fn load<M: StateMachine>(
     }
     let mut usable = usable(stored, store);
     let mut recovered = None;
-    let mut has_state = !is_damaged && begin <= applied;
+    let mut has_state = !is_damaged && compacted_index <= applied;
     while !has_state && let Some(newest) = usable.last() {
         let restored = restore(machine, store, group, newest);
         if tolerate_group_error(group, "it cannot be replaced", restored)? == Some(true) {
@@ -152,12 +153,12 @@ pub fn load<M: StateMachine>(
             usable.pop();
         }
     }
-    if is_damaged && !has_state && begin == Index::ZERO {
+    if is_damaged && !has_state && compacted_index == Index::ZERO {
         tolerate_group_error(group, "it cannot be deleted", machine.remove(group))?; // the log has all entries
     }
     let covered = usable.iter().rev().find(|s| s.index <= applied);
-    let known = description.membership.index;
-    let newer = covered.filter(|snapshot| snapshot.membership.index > known);
+    let described_index = description.membership.index;
+    let newer = covered.filter(|snapshot| snapshot.membership.index > described_index);
     if let Some(Snapshot { membership, .. }) = newer {
         description.membership.renew(*membership.clone());
     }
@@ -180,8 +181,8 @@ pub fn forget_left<M: StateMachine>(
     machine: &M,
     store: &dyn SnapshotStore,
 ) -> Result<(), StartError> {
-    let found = tolerate_group_error(group, "it is deleted", machine.applied(group))?;
-    if found != Some(Index::ZERO) {
+    let stored_applied = tolerate_group_error(group, "it is deleted", machine.applied(group))?;
+    if stored_applied != Some(Index::ZERO) {
         tolerate_group_error(
             group,
             "it stays until the next start",
@@ -220,11 +221,11 @@ fn usable(stored: &StoredGroup, store: &dyn SnapshotStore) -> Vec<Snapshot> {
         let entry = stored.terms.iter().find(in_run).map(|run| run.2);
         entry.or((stored.compacted.0 == index).then_some(stored.compacted.1))
     };
-    let (usable, unknown): (Vec<_>, Vec<_>) = store
+    let (usable, mismatched): (Vec<_>, Vec<_>) = store
         .of(group)
         .into_iter()
         .partition(|snapshot| term(snapshot.index) == Some(snapshot.term));
-    for Snapshot { index, .. } in unknown {
+    for Snapshot { index, .. } in mismatched {
         if let Err(error) = store.remove(group, index) {
             tracing::warn!(%group, %index, %error, "a snapshot that the log does not know stays");
         }

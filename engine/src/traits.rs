@@ -210,8 +210,8 @@ pub const MAX_HOST_BYTES: usize = 255;
 impl PeerAddress {
     /// Whether an address that came from a peer is safe to store and to log.
     pub fn is_well_formed(&self) -> bool {
-        let is_odd = |c: char| c.is_control() || c.is_whitespace();
-        self.host.len() <= MAX_HOST_BYTES && !self.host.contains(is_odd)
+        let is_forbidden = |c: char| c.is_control() || c.is_whitespace();
+        self.host.len() <= MAX_HOST_BYTES && !self.host.contains(is_forbidden)
     }
 }
 
@@ -282,10 +282,10 @@ pub trait Transport: Send + Sync + 'static {
     }
 
     /// Whether it is established that no other process with this node's id runs at `address`. Never blocks, so the caller
-    /// repeats the call after false. `is_called` means that the node was explicitly told to join; an address that does not
+    /// repeats the call after false. `was_told_to_join` means that the node was explicitly told to join; an address that does not
     /// respond then counts as vacant.
     #[doc(hidden)]
-    fn may_displace(&self, _address: &PeerAddress, _is_called: bool) -> bool {
+    fn may_displace(&self, _address: &PeerAddress, _was_told_to_join: bool) -> bool {
         true
     }
 

@@ -84,7 +84,7 @@ impl<S> InMemory<S> {
     pub(crate) fn read_applied<T>(
         &self,
         group: GroupId,
-        needed: Index,
+        min_applied: Index,
         inspect: impl FnOnce(&S) -> T,
     ) -> Result<T, ReadError> {
         let gone = || ReadError::UnknownGroup(group); // the group was removed from this node meanwhile
@@ -93,7 +93,7 @@ impl<S> InMemory<S> {
         if found.has_failed {
             return Err(ReadError::Stateless(group)); // a command may be partly applied
         }
-        (needed <= found.applied)
+        (min_applied <= found.applied)
             .then(|| inspect(&found.state))
             .ok_or_else(gone)
     }

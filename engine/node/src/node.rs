@@ -121,8 +121,8 @@ pub struct Builder {
     trusts_network: bool,
     cluster: u64,
     events: Arc<dyn EventSink>,
-    change: Box<dyn FnOnce(&mut Config) + Send>,
-    change_log: Box<dyn FnOnce(&mut Options) + Send>,
+    configure_engine: Box<dyn FnOnce(&mut Config) + Send>,
+    configure_log: Box<dyn FnOnce(&mut Options) + Send>,
 }
 
 /// Discards events.
@@ -179,13 +179,13 @@ impl Builder {
 
     /// Changes the engine's settings.
     pub fn configure(mut self, change: impl FnOnce(&mut Config) + Send + 'static) -> Self {
-        self.change = Box::new(change);
+        self.configure_engine = Box::new(change);
         self
     }
 
     /// Changes the log's settings.
     pub fn configure_log(mut self, change: impl FnOnce(&mut Options) + Send + 'static) -> Self {
-        self.change_log = Box::new(change);
+        self.configure_log = Box::new(change);
         self
     }
 
@@ -204,10 +204,10 @@ impl Builder {
             cluster_id: self.cluster,
             node,
         };
-        let (dir, change_log) = (self.dir, self.change_log);
+        let (dir, configure_log) = (self.dir, self.configure_log);
         let opened = spawn_blocking(move || {
             let mut options = Options::new(dir.join("log"), identity);
-            change_log(&mut options);
+            configure_log(&mut options);
             let log = LogDb::open(options)?;
             let snapshots = SnapshotDir::open_dir(&dir.join("snapshots"), log.incarnation())?;
             Ok::<_, multiraft_logdb::Error>((log, snapshots))
@@ -222,14 +222,14 @@ impl Builder {
             ..multiraft_transport::Config::new(self.cluster, node, log.incarnation())
         };
         let transport = TcpTransport::bind(net, snapshots.clone(), Handle::current()).await?;
-        let own = PeerAddress {
+        let bound_address = PeerAddress {
             port: transport.local_addr().port(),
             ..listen
         };
         let mut config = Config::new(node);
-        (self.change)(&mut config);
+        (self.configure_engine)(&mut config);
         (config.node, config.incarnation) = (node, log.incarnation());
-        let election = config.tick * config.limits.election_ticks;
+        let election_timeout = config.tick * config.limits.election_ticks;
         let parts = Parts {
             log: log.clone(),
             transport,
@@ -240,10 +240,11 @@ impl Builder {
         };
         let host = spawn_blocking(move || Host::start(config, parts));
         Ok(Node {
-            address: advertise.unwrap_or(own).to_string(),
+            address: advertise.unwrap_or(bound_address).to_string(),
             host: Arc::new(host.await??),
             log,
-            request_timeout: REQUEST_TIMEOUT_ELECTIONS * election.max(Duration::from_secs(1)),
+            request_timeout: REQUEST_TIMEOUT_ELECTIONS
+                * election_timeout.max(Duration::from_secs(1)),
         })
     }
 }
@@ -282,8 +283,8 @@ impl Node<InMemory<()>> {
             trusts_network: false,
             cluster: 1,
             events: Arc::new(NullSink),
-            change: Box::new(|_| {}),
-            change_log: Box::new(|_| {}),
+            configure_engine: Box::new(|_| {}),
+            configure_log: Box::new(|_| {}),
         }
     }
 }
@@ -472,9 +473,11 @@ impl<S: State> Node<InMemory<S>> {
     /// # Errors
     /// The errors are those of [`Self::read_index`].
     pub async fn read<T>(&self, group: u32, inspect: impl FnOnce(&S) -> T) -> Result<T, ReadError> {
-        let needed = self.read_index(group).await?;
+        let min_applied = self.read_index(group).await?;
         let group = GroupId(group);
-        self.host.machine().read_applied(group, needed, inspect)
+        self.host
+            .machine()
+            .read_applied(group, min_applied, inspect)
     }
 }
 

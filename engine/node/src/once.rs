@@ -153,10 +153,10 @@ impl<S: State<Output = Vec<u8>>> State for Once<S> {
     const APPLIES_INLINE: bool = S::APPLIES_INLINE;
 
     fn apply(&mut self, command: &[u8]) -> Told {
-        let Some(sent) = command.strip_prefix(&MAGIC) else {
+        let Some(session_command) = command.strip_prefix(&MAGIC) else {
             return Told::Output(self.state.apply(command));
         };
-        match sent.split_first() {
+        match session_command.split_first() {
             Some((&BEGIN, [])) => self.begin(),
             Some((&CALL, rest)) => self.call(rest).unwrap_or(Told::Malformed),
             _ => Told::Malformed,
@@ -245,13 +245,13 @@ impl<S: State<Output = Vec<u8>>> Session<'_, S> {
     /// takes effect at most once.
     pub async fn call(&mut self, command: impl AsRef<[u8]>) -> Result<Vec<u8>, SessionError> {
         self.sequence += 1;
-        let mut sent = MAGIC.to_vec();
-        sent.put_u8(CALL);
-        sent.put_u64_le(self.id);
-        sent.put_u64_le(self.sequence);
-        sent.put_slice(command.as_ref());
+        let mut encoded = MAGIC.to_vec();
+        encoded.put_u8(CALL);
+        encoded.put_u64_le(self.id);
+        encoded.put_u64_le(self.sequence);
+        encoded.put_slice(command.as_ref());
         self.pending = Some(PendingCommand {
-            command: sent.into(),
+            command: encoded.into(),
             was_sent: false,
         });
         self.send().await

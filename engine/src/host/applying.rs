@@ -173,11 +173,12 @@ impl<M: StateMachine> Inner<M> {
                 if let Some(nanos_per_entry) =
                     (end - begin).as_nanos().checked_div(round.entries as u128)
                 {
-                    let fit = (self.config.tick / INLINE_TICK_DIVISOR).as_nanos()
+                    let max_entries = (self.config.tick / INLINE_TICK_DIVISOR).as_nanos()
                         / nanos_per_entry.max(1);
-                    stage
-                        .inline_entries
-                        .store(u64::try_from(fit).unwrap_or(u64::MAX), Ordering::Relaxed);
+                    stage.inline_entries.store(
+                        u64::try_from(max_entries).unwrap_or(u64::MAX),
+                        Ordering::Relaxed,
+                    );
                 }
                 self.report_round(shard_id, round)
             }
@@ -202,8 +203,9 @@ impl<M: StateMachine> Inner<M> {
         let applied = (!round.marks.is_empty()).then_some(ShardInput::Applied(round.marks));
         let halted = (!round.halted.is_empty()).then_some(ShardInput::Halted(round.halted));
         let detached = round.detached.into_iter();
-        let detached = detached.map(|(group, place)| ShardInput::Detached(group, place));
-        let is_open =
+        let detached =
+            detached.map(|(group, group_state)| ShardInput::Detached(group, group_state));
+        let is_shard_running =
             self.shards[shard_id].extend(applied.into_iter().chain(halted).chain(detached));
         let completions = round.completions.into_iter();
         self.send_responses(
@@ -212,6 +214,6 @@ impl<M: StateMachine> Inner<M> {
                 .collect(),
         );
         let mut snapshots = round.snapshots.into_iter();
-        is_open && snapshots.all(|task| self.push_snapshot_task(task))
+        is_shard_running && snapshots.all(|task| self.push_snapshot_task(task))
     }
 }

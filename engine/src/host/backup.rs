@@ -92,13 +92,13 @@ impl<M: StateMachine> Inner<M> {
     ) -> Result<(), ImportError> {
         let index = snapshot.index;
         let store = Arc::clone(&self.parts.snapshots);
-        let (to_save, saving) = (snapshot.clone(), Arc::clone(&store));
+        let (to_save, writer_store) = (snapshot.clone(), Arc::clone(&store));
         let saved = tokio::task::spawn_blocking(move || {
             let mut view = TrackedView {
                 view,
                 is_written: false,
             };
-            (saving.save(group, &to_save, &mut view), view)
+            (writer_store.save(group, &to_save, &mut view), view)
         });
         let (saved, view) = saved.await.map_err(|_| BootstrapError::Stopped)?;
         saved?;

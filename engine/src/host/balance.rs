@@ -50,11 +50,11 @@ impl Balancer {
             return;
         }
         self.measured_at = Instant::now();
-        let all = inner.busy_times.iter().zip(&mut self.busy_nanos);
-        let loads: Vec<u64> = all
-            .map(|(busy, before)| {
+        let counters = inner.busy_times.iter().zip(&mut self.busy_nanos);
+        let loads: Vec<u64> = counters
+            .map(|(busy, previous_nanos)| {
                 let now = busy.0.load(Ordering::Relaxed);
-                let nanos = now - std::mem::replace(before, now);
+                let nanos = now - std::mem::replace(previous_nanos, now);
                 nanos * 1000 / u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
             })
             .collect();

@@ -46,11 +46,11 @@ impl<M: StateMachine> Inner<M> {
         let mut balancer = Balancer::new(self.shards.len());
         let mut unconfirmed = Vec::new();
         while !self.stopping.load(Ordering::Acquire) {
-            let began = Instant::now();
+            let interval_start = Instant::now();
             self.propose_for_one_interval(&mut unconfirmed);
             balancer.rebalance(self);
             let (has_space, now) = (self.parts.log.has_room(), Instant::now());
-            if now - began > STALL_THRESHOLD || !has_space {
+            if now - interval_start > STALL_THRESHOLD || !has_space {
                 self.leading.begin_anew(); // clients could not write, as if there had been no leader
                 continue;
             }

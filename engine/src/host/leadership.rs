@@ -18,7 +18,7 @@ const HEARTBEAT_RESPONSE_TICKS: u32 = 3;
 const POLLS_PER_ATTEMPT: u32 = 50;
 
 /// A reason for keeping a leadership that may be temporary: a single dropped message makes a follower look unreachable.
-const NOT_REACHED: &str = "no other voter with data can be reached";
+const NO_REACHABLE_VOTER: &str = "no other voter with data can be reached";
 
 /// The outcome of transferring ("handing over") all leaderships of a node.
 #[derive(Debug, Default)]
@@ -76,7 +76,7 @@ impl<M: StateMachine> Host<M> {
         let mut attempt = 0;
         let mut moved = 0;
         let mut kept = BTreeMap::new();
-        let mut led: Option<usize> = None;
+        let mut initially_led_count: Option<usize> = None;
         let mut polls = 0;
         // An empty list queries all groups. Only the first and the final polls do that, because it is too expensive to query ten
         // thousand groups 50 times a second.
@@ -86,14 +86,17 @@ impl<M: StateMachine> Host<M> {
             loop {
                 let is_full_scan = still_led.is_empty();
                 let groups = self.status(&still_led).await;
-                let leads = groups.iter().filter(|s| s.role == RoleName::Leader);
-                let leads: Vec<&GroupStatus> = leads.collect();
-                still_led = leads.iter().map(|status| status.group).collect();
-                moved = led.get_or_insert(leads.len()).saturating_sub(leads.len());
-                let before = std::mem::take(&mut kept);
-                for status in leads {
+                let led_groups = groups.iter().filter(|s| s.role == RoleName::Leader);
+                let led_groups: Vec<&GroupStatus> = led_groups.collect();
+                still_led = led_groups.iter().map(|status| status.group).collect();
+                moved = initially_led_count
+                    .get_or_insert(led_groups.len())
+                    .saturating_sub(led_groups.len());
+                let previously_kept = std::mem::take(&mut kept);
+                for status in led_groups {
                     let target = transfer_target(status, &is_eligible, attempt);
-                    let was_unreachable = before.get(&status.group) == Some(&Some(NOT_REACHED));
+                    let was_unreachable =
+                        previously_kept.get(&status.group) == Some(&Some(NO_REACHABLE_VOTER));
                     if let Ok(target) = &target
                         && (polls == 0 || was_unreachable)
                     {
@@ -102,7 +105,9 @@ impl<M: StateMachine> Host<M> {
                     kept.insert(status.group, target.err());
                 }
                 if kept.values().all(Option::is_some) {
-                    let is_waiting = kept.values().any(|reason| *reason == Some(NOT_REACHED));
+                    let is_waiting = kept
+                        .values()
+                        .any(|reason| *reason == Some(NO_REACHABLE_VOTER));
                     if is_full_scan && (has_waited || !is_waiting) {
                         return; // no remaining group has a transfer target
                     }
@@ -119,7 +124,7 @@ impl<M: StateMachine> Host<M> {
             }
         };
         let in_time = tokio::time::timeout(timeout, transfers).await.is_ok();
-        if led != Some(0) {
+        if initially_led_count != Some(0) {
             tracing::info!(
                 moved,
                 kept = kept.len(),
@@ -127,12 +132,12 @@ impl<M: StateMachine> Host<M> {
                 "handed over what this node led"
             );
         }
-        let too_late = "no follower took over in time";
+        let timeout_reason = "no follower took over in time";
         let kept = kept.into_iter();
         HandedOver {
             moved,
             kept: kept
-                .map(|(group, reason)| (group, reason.unwrap_or(too_late)))
+                .map(|(group, reason)| (group, reason.unwrap_or(timeout_reason)))
                 .collect(),
         }
     }
@@ -154,13 +159,13 @@ fn transfer_target(
     if voters.is_empty() {
         return Err("it has no other voter with data");
     }
-    let reached = voters
+    let reachable = voters
         .iter()
         .filter(|f| f.is_reached && is_eligible(f.node));
-    let reached: Vec<_> = reached.collect();
-    let max_matched = reached.iter().map(|f| f.matched).max();
-    let max_matched = max_matched.ok_or(NOT_REACHED)?;
-    let best: Vec<_> = reached
+    let reachable: Vec<_> = reachable.collect();
+    let max_matched = reachable.iter().map(|f| f.matched).max();
+    let max_matched = max_matched.ok_or(NO_REACHABLE_VOTER)?;
+    let best: Vec<_> = reachable
         .iter()
         .filter(|f| f.matched == max_matched)
         .collect();

@@ -105,8 +105,9 @@ impl<M: StateMachine> Host<M> {
         timeout: Duration,
     ) -> Vec<(GroupId, JoinError)> {
         let deadline = deadline_after(timeout);
-        let wait = |(group, _): &(GroupId, Membership)| MembershipCall::new(&self.inner, *group);
-        let _calls: Vec<_> = groups.iter().map(wait).collect();
+        let register_call =
+            |(group, _): &(GroupId, Membership)| MembershipCall::new(&self.inner, *group);
+        let _calls: Vec<_> = groups.iter().map(register_call).collect();
         let mut refused = Vec::new();
         for (group, response) in self.call_shards(groups, ShardInput::Join) {
             let joined = match timeout_at(deadline, response).await {

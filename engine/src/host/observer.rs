@@ -81,11 +81,11 @@ impl<M: StateMachine> Inner<M> {
         {
             return push(first, envelopes);
         }
-        let share = (envelopes.len() / self.shards.len()).next_power_of_two();
+        let capacity_per_shard = (envelopes.len() / self.shards.len()).next_power_of_two();
         let mut by_shard: Vec<Vec<Envelope>> = self
             .shards
             .iter()
-            .map(|_| Vec::with_capacity(share))
+            .map(|_| Vec::with_capacity(capacity_per_shard))
             .collect();
         for envelope in envelopes {
             by_shard[self.shard_of(envelope.group)].push(envelope);

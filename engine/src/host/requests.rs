@@ -196,10 +196,10 @@ impl<M: StateMachine> Inner<M> {
             ShardInput::Propose(_, command, _) => command.len(),
             _ => 0,
         };
-        let one = Weight { count: 1, bytes };
+        let weight = Weight { count: 1, bytes };
         let push = |shard_id: usize| {
             self.shards[shard_id]
-                .push_bounded(input, Lane::Requests, one, limit)
+                .push_bounded(input, Lane::Requests, weight, limit)
                 .map_err(|(_, is_closed)| is_closed)
         };
         let pushed = self.shard_map.with(group, self.shards.len(), push);

@@ -19,9 +19,9 @@ pub(super) struct ShardMap {
 impl ShardMap {
     /// Returns a group's shard. `shards` is the number of shards.
     pub fn get(&self, group: GroupId, shards: usize) -> usize {
-        let home = group.0 as usize % shards;
+        let default_shard = group.0 as usize % shards;
         if self.moves() == 0 {
-            return home;
+            return default_shard;
         }
         self.with(group, shards, |shard| shard)
     }

@@ -54,7 +54,7 @@ struct ViewRequest {
 /// The snapshot work of all shards.
 pub(super) struct SnapshotQueues {
     /// Work that has not yet been classified as small or large.
-    unsorted: TaskQueue<Work>,
+    unclassified: TaskQueue<Work>,
     large: TaskQueue<Work>,
     /// The pending request of each group. `None` once the host is stopping.
     view_requests: Mutex<Option<BTreeMap<GroupId, ViewRequest>>>,
@@ -63,7 +63,7 @@ pub(super) struct SnapshotQueues {
 impl SnapshotQueues {
     pub fn new() -> Self {
         Self {
-            unsorted: TaskQueue::default(),
+            unclassified: TaskQueue::default(),
             large: TaskQueue::default(),
             view_requests: Mutex::new(Some(BTreeMap::new())),
         }
@@ -81,7 +81,7 @@ impl SnapshotQueues {
 
     /// Closes the queues, and wakes all waiting threads.
     pub fn close(&self) {
-        self.unsorted.close();
+        self.unclassified.close();
         self.large.close();
         self.view_requests.lock().take();
     }
@@ -91,11 +91,11 @@ impl<M: StateMachine> Inner<M> {
     /// Works on the snapshots of large groups until the host stops.
     pub(super) fn run_snapshots(&self) {
         while let Some(work) = self.snapshot_queues.large.take() {
-            self.work_on(work);
+            self.run_snapshot_work(work);
         }
     }
 
-    fn work_on(&self, work: Work) {
+    fn run_snapshot_work(&self, work: Work) {
         let task = match work {
             Work::Task(task) => Some(task),
             Work::Begin(group) => self.begin_save(group),
@@ -142,7 +142,7 @@ impl<M: StateMachine> Inner<M> {
         if self.parts.machine.small_snapshot_bytes() == 0 {
             work.enqueue(&self.snapshot_queues.large)
         } else {
-            work.enqueue(&self.snapshot_queues.unsorted)
+            work.enqueue(&self.snapshot_queues.unclassified)
         }
     }
 

@@ -13,7 +13,7 @@ const APPLY_ELECTION_TIMEOUTS: u32 = 5;
 const MIN_LOG_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a stalled write, the shard counts as stalled for this many write timeouts. Otherwise a disk that takes seconds for each
 /// write would look healthy between two of them.
-const PROBATION_TIMEOUTS: u32 = 3;
+const STALL_LINGER_TIMEOUTS: u32 = 3;
 
 /// A write is slow after the write timeout divided by this number. The host then counts as slow for [`SLOW_PERIOD`].
 const SLOW_DIVISOR: u32 = 2;
@@ -23,7 +23,7 @@ const SLOW_PERIOD: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct Stall {
     /// How much longer the shard counts as stalled because of its last stalled write.
-    probation: Duration,
+    remaining_stall_time: Duration,
     /// Whether the shard is included in the host's count of stalled shards.
     is_counted: bool,
 }
@@ -59,13 +59,13 @@ impl<M: StateMachine> Inner<M> {
         if waited >= timeout / SLOW_DIVISOR {
             *self.slow_at.lock() = Some(Instant::now());
         }
-        stall.probation = if waited >= timeout {
-            timeout * PROBATION_TIMEOUTS
+        stall.remaining_stall_time = if waited >= timeout {
+            timeout * STALL_LINGER_TIMEOUTS
         } else {
-            stall.probation.saturating_sub(tick)
+            stall.remaining_stall_time.saturating_sub(tick)
         };
         let is_stalled =
-            !stall.probation.is_zero() || self.is_apply_stuck(&self.appliers[shard_id]);
+            !stall.remaining_stall_time.is_zero() || self.is_apply_stuck(&self.appliers[shard_id]);
         let was_stalled = std::mem::replace(&mut stall.is_counted, is_stalled);
         if is_stalled && !was_stalled {
             self.stalled_shards.fetch_add(1, Ordering::Relaxed);

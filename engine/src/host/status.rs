@@ -12,11 +12,12 @@ impl<M: StateMachine> Host<M> {
     /// omitted.
     pub async fn status(&self, groups: &[GroupId]) -> Vec<GroupStatus> {
         let request = |shard, reply| {
-            let named = groups.iter().copied();
-            let named: Vec<_> = named
+            let shard_groups = groups.iter().copied();
+            let shard_groups: Vec<_> = shard_groups
                 .filter(|group| self.inner.shard_of(*group) == shard)
                 .collect();
-            (groups.is_empty() || !named.is_empty()).then(|| ShardInput::Status(named, reply))
+            (groups.is_empty() || !shard_groups.is_empty())
+                .then(|| ShardInput::Status(shard_groups, reply))
         };
         let mut all = self.gather(request).await;
         all.sort_by_key(|status| status.group);

@@ -51,7 +51,7 @@ struct Guard<M: StateMachine> {
 impl<M: StateMachine> Drop for Guard<M> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.inner.on_death(self.thread);
+            self.inner.on_thread_panic(self.thread);
         }
     }
 }
@@ -86,7 +86,7 @@ const MAX_FETCHES: usize = 32;
 impl<M: StateMachine> Inner<M> {
     /// Handles the panic of a thread. Drops its pending work, so that the callers learn that no response will come, and stops
     /// all shards from serving.
-    pub(super) fn on_death(&self, thread: Thread) {
+    pub(super) fn on_thread_panic(&self, thread: Thread) {
         tracing::error!(%thread, "a thread died of a broken invariant: this node stops serving");
         match thread {
             Thread::Shard(shard_id) => {

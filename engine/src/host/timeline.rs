@@ -83,18 +83,18 @@ impl Timeline {
     /// time after the last record is assigned to the next stage, so an abandoned request shows what it was waiting for.
     pub fn stages(&self, end: Instant) -> Vec<(&'static str, Duration)> {
         let mut stages = Vec::new();
-        let (mut name, mut until) = (STAGES[0].1, end - self.begin);
-        for &(stage, own_name) in STAGES.iter().rev() {
+        let (mut next_stage_name, mut next_stage_end) = (STAGES[0].1, end - self.begin);
+        for &(stage, stage_name) in STAGES.iter().rev() {
             let nanos = self.ends[stage as usize].load(Relaxed);
             if nanos != 0 {
-                let ended = Duration::from_nanos(nanos).min(until);
-                stages.push((name, until.saturating_sub(ended)));
-                (name, until) = (own_name, ended);
+                let ended = Duration::from_nanos(nanos).min(next_stage_end);
+                stages.push((next_stage_name, next_stage_end.saturating_sub(ended)));
+                (next_stage_name, next_stage_end) = (stage_name, ended);
             } else if stages.is_empty() {
-                name = own_name;
+                next_stage_name = stage_name;
             }
         }
-        stages.push((name, until));
+        stages.push((next_stage_name, next_stage_end));
         stages.retain(|(_, time)| !time.is_zero());
         stages.reverse();
         stages
@@ -117,7 +117,9 @@ impl Timelines {
             if let ShardInput::Propose(_, _, client) = input {
                 client.stamp(Stage::Queue, now);
             } else if let ShardInput::Durable(ticket) = input {
-                let count = self.unsynced.partition_point(|(own, _)| own <= ticket);
+                let count = self
+                    .unsynced
+                    .partition_point(|(batch_ticket, _)| batch_ticket <= ticket);
                 for (_, timeline) in self.unsynced.drain(..count) {
                     timeline.stamp(Stage::Log, now);
                 }

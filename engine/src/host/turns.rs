@@ -88,7 +88,7 @@ fn is_small<P, R>(inputs: &[ShardInput<P, R>]) -> bool {
     let work = inputs.iter().map(|input| match input {
         ShardInput::Messages(envelopes) => envelopes.iter().map(message_work).sum(),
         ShardInput::Propose(_, command, _) => 1 + (command.len() >> 10),
-        ShardInput::Applied(marks) => marks.len(),
+        ShardInput::Applied(applied_indexes) => applied_indexes.len(),
         ShardInput::Read(..) | ShardInput::Durable(_) => 1,
         _ => MAX_BORROWED_WORK + 1,
     });
@@ -125,12 +125,12 @@ impl<M: StateMachine> Inner<M> {
             drop(guard);
             // The mailbox is drained even if the shard wants another turn. Otherwise one group that always wants another turn
             // would starve all others.
-            let is_open = if wants_turn {
+            let is_mailbox_open = if wants_turn {
                 mailbox.take_at_once(&mut inputs)
             } else {
                 mailbox.take(&mut inputs, Some(next_tick))
             };
-            if !is_open {
+            if !is_mailbox_open {
                 break;
             }
         }
@@ -186,13 +186,13 @@ impl<M: StateMachine> Inner<M> {
         let time = ShardInput::Time(moment(now - self.started_at, self.config.tick));
         // Dropped appends are reported first, so that a leader sends no further entries after the gap. They cause no turn of
         // their own.
-        let first = [
+        let initial_inputs = [
             time,
             ShardInput::Unsent(std::mem::take(&mut running.unsent)),
         ];
         let effects = running
             .shard
-            .turn(first.into_iter().chain(inputs.drain(..)));
+            .turn(initial_inputs.into_iter().chain(inputs.drain(..)));
         self.metrics.visits.inc_by(effects.visits);
         running.timelines.on_effects(&effects, now);
         let wants_turn = effects.wants_turn;
@@ -224,11 +224,11 @@ impl<M: StateMachine> Inner<M> {
             && self.shards[shard_id].borrow();
         let pushed = push();
         if is_borrowed {
-            let ran = catch_unwind(AssertUnwindSafe(|| self.run_borrowed(shard_id)));
-            if ran.is_err() {
-                self.on_death(Thread::Shard(shard_id));
+            let outcome = catch_unwind(AssertUnwindSafe(|| self.run_borrowed(shard_id)));
+            if outcome.is_err() {
+                self.on_thread_panic(Thread::Shard(shard_id));
             }
-            self.shards[shard_id].give_back(ran.unwrap_or(true));
+            self.shards[shard_id].give_back(outcome.unwrap_or(true));
         }
         pushed
     }

@@ -55,7 +55,7 @@ impl Claim {
         self.account.measure();
         let ledger = self.account.ledger.lock();
         let entry = &ledger.claims.entries[&self.id];
-        if self.account.recalls(&ledger, entry) {
+        if self.account.is_entry_recalled(&ledger, entry) {
             return Err(NoRoom {
                 needed_bytes: entry.bytes(),
                 available_bytes: 0,
@@ -69,9 +69,9 @@ impl Drop for Claim {
     fn drop(&mut self) {
         let mut ledger = self.account.ledger.lock();
         if let Some(loan) = ledger.claims.close(self.id).loan
-            && (ledger.booked.get(&loan.group)).is_some_and(|it| it.strong_count() == 0)
+            && (ledger.unstarted_loans.get(&loan.group)).is_some_and(|it| it.strong_count() == 0)
         {
-            ledger.booked.remove(&loan.group);
+            ledger.unstarted_loans.remove(&loan.group);
         }
     }
 }
@@ -103,7 +103,7 @@ pub(super) struct Totals {
 
 impl Totals {
     /// Adds or subtracts an entry.
-    fn count(&mut self, entry: &Entry, apply: fn(u64, u64) -> u64) {
+    fn update_with(&mut self, entry: &Entry, apply: fn(u64, u64) -> u64) {
         self.unwritten_bytes = apply(self.unwritten_bytes, entry.unwritten_bytes);
         let Some(loan) = entry.loan else {
             return;
@@ -141,21 +141,21 @@ impl Claims {
             ..Entry::default()
         };
         self.last_id += 1;
-        self.totals.count(&entry, u64::wrapping_add);
+        self.totals.update_with(&entry, u64::wrapping_add);
         self.entries.insert(self.last_id, entry);
         self.last_id
     }
 
     pub fn change(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
         let entry = self.entries.get_mut(&id).expect("its claim is open");
-        self.totals.count(entry, u64::wrapping_sub);
+        self.totals.update_with(entry, u64::wrapping_sub);
         change(entry);
-        self.totals.count(entry, u64::wrapping_add);
+        self.totals.update_with(entry, u64::wrapping_add);
     }
 
     fn close(&mut self, id: u64) -> Entry {
         let entry = self.entries.remove(&id).expect("its claim is open");
-        self.totals.count(&entry, u64::wrapping_sub);
+        self.totals.update_with(&entry, u64::wrapping_sub);
         entry
     }
 }

@@ -59,14 +59,14 @@ impl Account {
         let available = self.lendable_bytes(&ledger, purpose);
         ledger.check(bytes, available)?;
         let claim = Arc::new(self.lend(&mut ledger, group, bytes, 0));
-        ledger.booked.insert(group, Arc::downgrade(&claim));
+        ledger.unstarted_loans.insert(group, Arc::downgrade(&claim));
         Ok(claim)
     }
 
     /// Takes the claim that was booked for this group's next file, unless its holder has dropped it.
     pub fn take_booked(&self, group: GroupId) -> Option<Arc<Claim>> {
-        let booked = self.ledger.lock().booked.remove(&group);
-        booked?.upgrade()
+        let loan = self.ledger.lock().unstarted_loans.remove(&group);
+        loan?.upgrade()
     }
 
     /// Measures the volume, and reserves space for a peer's snapshot file and for the store's growth when it installs that file.
@@ -110,10 +110,10 @@ impl Account {
     pub fn is_recalled(&self, group: GroupId) -> bool {
         let ledger = self.ledger.lock();
         self.is_recalling(&ledger)
-            && loans_of(&ledger, group).any(|(_, entry)| self.recalls(&ledger, entry))
+            && loans_of(&ledger, group).any(|(_, entry)| self.is_entry_recalled(&ledger, entry))
     }
 
-    pub(super) fn recalls(&self, ledger: &Ledger, entry: &Entry) -> bool {
+    pub(super) fn is_entry_recalled(&self, ledger: &Ledger, entry: &Entry) -> bool {
         // Many small loans, which were granted while space was ample, together count as a large one.
         let bytes = entry
             .bytes()
@@ -125,29 +125,32 @@ impl Account {
         ledger.free_bytes() < self.floor(Priority::Entries) / 8 * 3
     }
 
-    fn small_bytes(&self) -> u64 {
+    fn max_small_loan_bytes(&self) -> u64 {
         self.floor(Priority::Entries) / 32
     }
 
     fn is_large(&self, bytes: u64) -> bool {
-        bytes > self.small_bytes()
+        bytes > self.max_small_loan_bytes()
     }
 
     fn lendable_bytes(&self, ledger: &Ledger, purpose: Purpose) -> u64 {
         let totals = ledger.claims.totals();
-        let above = |floor| ledger.unclaimed_bytes().saturating_sub(floor);
-        let small = self.small_bytes().saturating_sub(totals.small_loan_bytes);
-        let small = small.min(above(self.floor(Priority::Freeing)));
+        let bytes_above = |floor| ledger.unclaimed_bytes().saturating_sub(floor);
+        let small_loan_bytes_left = self
+            .max_small_loan_bytes()
+            .saturating_sub(totals.small_loan_bytes);
+        let small_loan_bytes_left =
+            small_loan_bytes_left.min(bytes_above(self.floor(Priority::Freeing)));
         let half_reserve = self.floor(Priority::Entries) / 2;
         match purpose {
-            Purpose::NewFallback => above(self.floor(Priority::Spare)),
+            Purpose::NewFallback => bytes_above(self.floor(Priority::Spare)),
             Purpose::Transfer
                 if totals.large_loans == 0 && !self.is_large(totals.small_loan_bytes) =>
             {
-                above(half_reserve).max(small)
+                bytes_above(half_reserve).max(small_loan_bytes_left)
             }
             Purpose::Transfer | Purpose::Fallback => {
-                above(self.floor(Priority::Optional)).max(small)
+                bytes_above(self.floor(Priority::Optional)).max(small_loan_bytes_left)
             }
         }
     }

@@ -40,11 +40,11 @@ impl Archive {
         folder: &str,
         after: Option<String>,
     ) -> Result<Vec<Listed<N>>, Error> {
-        let (own, after) = (self.path(""), after.map(|after| self.path(after)));
-        self.bucket.check_folder(&own)?;
+        let (cluster_folder, after) = (self.path(""), after.map(|after| self.path(after)));
+        self.bucket.check_folder(&cluster_folder)?;
         self.bucket
             .list(&self.path(folder), after.as_deref(), |name| {
-                N::parse(name.strip_prefix(&own)?)
+                N::parse(name.strip_prefix(&cluster_folder)?)
             })
     }
 
@@ -152,23 +152,27 @@ impl Archive {
     /// One flipped bit can look like an unknown key or format, so one such copy is skipped. Two in a row end the search, because
     /// they mean that this reader really lacks the key or the format.
     pub fn last_records(&self, copies: &[Listed<RecordsName>]) -> Result<(usize, Records), Error> {
-        let (mut first, mut unsupported) = (None, 0);
+        let (mut first_error, mut unsupported_in_a_row) = (None, 0);
         for (at, copy) in copies.iter().enumerate().rev() {
             match self.message(copy) {
                 Ok(records) => return Ok((at, records)),
                 Err(error) if !error.is_unreadable() => return Err(error),
                 Err(error) => {
                     let is_damage = matches!(error, Error::Damaged { .. } | Error::Missing { .. });
-                    unsupported = if is_damage { 0 } else { unsupported + 1 };
-                    first.get_or_insert(error);
+                    unsupported_in_a_row = if is_damage {
+                        0
+                    } else {
+                        unsupported_in_a_row + 1
+                    };
+                    first_error.get_or_insert(error);
                 }
             }
-            if unsupported == RECORDS_COPIES {
+            if unsupported_in_a_row == RECORDS_COPIES {
                 break;
             }
         }
         let directory = self.directory;
-        Err(first.unwrap_or(Error::NoRecords { directory }))
+        Err(first_error.unwrap_or(Error::NoRecords { directory }))
     }
 
     #[cfg(test)]

@@ -30,7 +30,7 @@ pub struct Bucket {
     runtime: Handle,
     is_closed: watch::Receiver<()>,
     /// The newest upload time that any listing has shown, in milliseconds by the bucket's clock.
-    latest: AtomicU64,
+    newest_upload_millis: AtomicU64,
     /// The number of requests made. Retries and further pages of a listing are not counted.
     pub requests: AtomicU64,
     pub uploaded_bytes: AtomicU64,
@@ -57,7 +57,7 @@ impl Bucket {
             keys,
             runtime: Handle::current(),
             is_closed,
-            latest: AtomicU64::new(0),
+            newest_upload_millis: AtomicU64::new(0),
             requests: AtomicU64::new(0),
             uploaded_bytes: AtomicU64::new(0),
         };
@@ -72,7 +72,7 @@ impl Bucket {
 
     /// Returns the earlier of this machine's time and the bucket's, so that one wrong clock cannot cause a deletion.
     pub(crate) fn now(&self) -> Time {
-        Time::now().min(Time(self.latest.load(Ordering::Relaxed)))
+        Time::now().min(Time(self.newest_upload_millis.load(Ordering::Relaxed)))
     }
 
     fn path(&self, name: &str) -> Path {
@@ -102,7 +102,7 @@ impl Bucket {
         })
     }
 
-    fn in_directory(
+    fn with_local_folder(
         &self,
         folder: &str,
         call: fn(&std::path::Path) -> std::io::Result<()>,
@@ -116,11 +116,11 @@ impl Bucket {
     /// Fails if a folder of a `file://` bucket does not exist. An unmounted volume would otherwise look like an empty bucket, and
     /// uploads would fill the disk below its mount point.
     pub(crate) fn check_folder(&self, folder: &str) -> Result<(), Error> {
-        self.in_directory(folder, |path| path.metadata().map(drop))
+        self.with_local_folder(folder, |path| path.metadata().map(drop))
     }
 
     pub(crate) fn create_folder(&self, folder: &str) -> Result<(), Error> {
-        self.in_directory(folder, |path| std::fs::create_dir_all(path))
+        self.with_local_folder(folder, |path| std::fs::create_dir_all(path))
     }
 
     /// Returns the numeric names of a folder's subfolders, in order.
@@ -163,7 +163,8 @@ impl Bucket {
                             .try_into()
                             .unwrap_or(0),
                     );
-                    self.latest.fetch_max(stored.0, Ordering::Relaxed);
+                    self.newest_upload_millis
+                        .fetch_max(stored.0, Ordering::Relaxed);
                     found.push(Listed {
                         name,
                         bytes: object.size,
@@ -195,7 +196,7 @@ impl Bucket {
     pub(crate) fn erase(&self, folder: &str) -> Result<usize, Error> {
         let objects = self.list(folder, None, |name| Some(name.to_owned()))?;
         self.delete(objects.iter().map(|object| object.name.clone()))?;
-        self.in_directory(folder, |path| match std::fs::remove_dir_all(path) {
+        self.with_local_folder(folder, |path| match std::fs::remove_dir_all(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed,
         })?;

@@ -50,8 +50,8 @@ impl<N: Stamped> Listed<N> {
     }
 
     fn is_skewed(&self) -> bool {
-        let upload = TOLERANCE + Duration::from_secs(self.bytes / BYTES_PER_SECOND);
-        self.name.stamp() != self.capped() || self.name.stamp() < self.stored.minus(upload)
+        let max_upload_time = TOLERANCE + Duration::from_secs(self.bytes / BYTES_PER_SECOND);
+        self.name.stamp() != self.capped() || self.name.stamp() < self.stored.minus(max_upload_time)
     }
 }
 
@@ -71,11 +71,15 @@ pub(crate) fn ends<N: Stamped>(history: &[Listed<N>]) -> Vec<Time> {
     history.iter().map(end).collect()
 }
 
-/// Removes the marks whose times precede an earlier mark or the object `before`, or follow `end`. Returns whether it removed any.
-pub(crate) fn keep_ordered(marks: &mut Vec<Mark>, before: Option<&Listed>, end: Time) -> bool {
+/// Removes the marks whose times precede an earlier mark or the object `previous_object`, or follow `end`. Returns whether it removed any.
+pub(crate) fn keep_ordered(
+    marks: &mut Vec<Mark>,
+    previous_object: Option<&Listed>,
+    end: Time,
+) -> bool {
     let (mut latest, mut is_disordered) = (Time::default(), false);
     marks.retain(|mark| {
-        let earlier = before.filter(|it| it.name.revision < mark.revision);
+        let earlier = previous_object.filter(|it| it.name.revision < mark.revision);
         latest = latest.max(earlier.map_or(latest, Listed::capped));
         let time = Time(mark.millis);
         let is_ordered =
@@ -112,12 +116,13 @@ pub(crate) fn clock_warning<N: Stamped>(
             "{WRONG_CLOCK}: an upload of {stamp} follows one of {latest}"
         ));
     }
-    let is_disputed = |(at, object): &(usize, &Listed<N>)| {
+    let clocks_disagree = |(at, object): &(usize, &Listed<N>)| {
         let has_ended = object.name.stamp() <= time;
-        let matters = *at == next || has_ended != (object.stored <= time);
-        (has_ended && ends[*at] > time) || (matters && object.is_skewed() && first_upload <= time)
+        let affects_choice = *at == next || has_ended != (object.stored <= time);
+        (has_ended && ends[*at] > time)
+            || (affects_choice && object.is_skewed() && first_upload <= time)
     };
-    let (_, object) = history.iter().enumerate().find(is_disputed)?;
+    let (_, object) = history.iter().enumerate().find(clocks_disagree)?;
     Some(format!(
         "{WRONG_CLOCK}: an upload is from {} by its node, and from {} by the bucket",
         object.name.stamp(),

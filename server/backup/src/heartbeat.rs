@@ -102,7 +102,7 @@ impl Heartbeats {
     }
 
     /// Whether the cluster is running, and only looks stopped because its clock is behind the bucket's.
-    pub(crate) fn runs_behind(&self, now: Time) -> bool {
+    pub(crate) fn is_running_with_slow_clock(&self, now: Time) -> bool {
         self.last() < Some(self.stored.minus(TOLERANCE)) && !self.is_overdue(self.stored, now)
     }
 
@@ -115,8 +115,8 @@ impl Heartbeats {
     pub fn is_overdue(&self, complete: Time, now: Time) -> bool {
         self.newest.as_ref().is_some_and(|newest| {
             let interval = Duration::from_millis(newest.interval_millis);
-            let silence = interval.saturating_mul(IDLE_INTERVALS + 3);
-            complete < now.minus(silence).minus(GRACE)
+            let max_silence = interval.saturating_mul(IDLE_INTERVALS + 3);
+            complete < now.minus(max_silence).minus(GRACE)
         })
     }
 

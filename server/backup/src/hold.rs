@@ -11,7 +11,7 @@ use crate::time::Time;
 /// The smallest clock jump that counts. A smaller one may be a pause between the readings of the two clocks.
 const MIN_CLOCK_JUMP: Duration = Duration::from_secs(60);
 /// The time after its boot within which a machine has synchronised its clock.
-const AFTER_START: Duration = Duration::from_secs(3600);
+const HOLD_AFTER_START: Duration = Duration::from_secs(3600);
 
 pub struct Hold {
     keep: Keep,
@@ -36,7 +36,7 @@ impl Hold {
     pub fn look(&mut self, wall: Time, monotonic: Duration) -> Option<Duration> {
         let origin = wall.minus(monotonic);
         match self.origin.replace(origin) {
-            None => self.end = monotonic + self.keep.period().min(AFTER_START),
+            None => self.end = monotonic + self.keep.period().min(HOLD_AFTER_START),
             Some(last) if last < origin.minus(self.keep.margin().max(MIN_CLOCK_JUMP)) => {
                 tracing::warn!(
                     "the clock has jumped ahead, so this node deletes no backup for the time of --backup-keep"

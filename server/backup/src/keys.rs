@@ -57,7 +57,7 @@ fn parse_lines(text: &str) -> io::Result<Vec<Key>> {
     keys.collect()
 }
 
-fn at_file(path: &Path) -> impl FnOnce(io::Error) -> Error {
+fn key_file_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
     |cause| Error::KeyFile {
         path: path.to_owned(),
         cause,
@@ -68,7 +68,7 @@ impl Keyring {
     pub fn read(path: &Path) -> Result<Self, Error> {
         fs::read_to_string(path)
             .and_then(|text| Self::parse(&text))
-            .map_err(at_file(path))
+            .map_err(key_file_error(path))
     }
 
     pub fn parse(text: &str) -> io::Result<Self> {
@@ -99,16 +99,16 @@ pub fn generate(path: &Path) -> Result<(u64, usize), Error> {
             .open(path)?;
         let mut text = String::new();
         file.read_to_string(&mut text)?;
-        let (earlier, key) = (parse_lines(&text)?.len(), Key::new(rand::random()));
-        let start = if text.is_empty() || text.ends_with('\n') {
+        let (earlier_key_count, key) = (parse_lines(&text)?.len(), Key::new(rand::random()));
+        let separator = if text.is_empty() || text.ends_with('\n') {
             ""
         } else {
             "\n"
         };
-        file.write_all(format!("{start}{}\n", STANDARD.encode(key.secret)).as_bytes())?;
+        file.write_all(format!("{separator}{}\n", STANDARD.encode(key.secret)).as_bytes())?;
         file.sync_all()?;
         File::open(path.canonicalize()?.with_file_name(""))?.sync_all()?;
-        Ok((key.id, earlier))
+        Ok((key.id, earlier_key_count))
     };
-    append().map_err(at_file(path))
+    append().map_err(key_file_error(path))
 }

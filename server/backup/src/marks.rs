@@ -37,13 +37,13 @@ impl Marks {
             millis: now.0,
             revision,
         };
-        let before = self.last.replace(mark);
+        let previous_mark = self.last.replace(mark);
         if Some(revision) == known {
             return;
         }
         if self.list.is_empty() {
             // Keep the last mark of an idle period. That period can then be restored even if a gap in the backup follows.
-            self.list.extend(before);
+            self.list.extend(previous_mark);
         } else if self.list.len() >= MAX_MARKS {
             self.thin();
         }

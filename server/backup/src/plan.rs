@@ -84,7 +84,7 @@ pub struct Plan {
 impl Plan {
     /// Returns the plan for the end of a run's chain.
     pub(crate) fn of_run(run: &[Listed]) -> Self {
-        let (last, objects) = (reach(run), chain(run).copied().collect::<Vec<_>>());
+        let (last, objects) = (chain_end(run), chain(run).copied().collect::<Vec<_>>());
         Self {
             timeline: last.timeline,
             moment: Moment::end_of(last),
@@ -140,15 +140,18 @@ pub(crate) fn parts(history: &[Listed]) -> impl Iterator<Item = (bool, &[Listed]
             lacks_base
         };
         std::iter::from_fn(move || {
-            let kind = lacks_base(line.first()?);
-            let count = line.iter().take_while(|it| lacks_base(it) == kind).count();
-            Some((kind, line.split_off(..count)?))
+            let is_detached = lacks_base(line.first()?);
+            let count = line
+                .iter()
+                .take_while(|it| lacks_base(it) == is_detached)
+                .count();
+            Some((is_detached, line.split_off(..count)?))
         })
     })
 }
 
 /// Returns the last object of a run's chain.
-pub(crate) fn reach(run: &[Listed]) -> Piece {
+pub(crate) fn chain_end(run: &[Listed]) -> Piece {
     chain(run).last().expect("a run has a base").name
 }
 
@@ -162,7 +165,7 @@ pub fn ranges(line: &[Listed]) -> Vec<Range> {
                 revision: base.from.max(1),
                 time: base.time,
             },
-            Moment::end_of(reach(run)),
+            Moment::end_of(chain_end(run)),
         );
         while let Some(earlier) =
             ranges.pop_if(|earlier| earlier.last.revision + 1 >= first.revision)
@@ -233,29 +236,34 @@ pub fn plan(
                 Resolved::Found(moment, ended) if moment.revision >= first.revision => {
                     Some((moment, ended))
                 }
-                Resolved::Found(moment, _) => return Err(gap(line, point, moment.revision)),
+                Resolved::Found(moment, _) => return Err(gap_error(line, point, moment.revision)),
                 Resolved::Approximate(moment, ended) => {
-                    let plan = collect(line, point, moment, ended)
-                        .ok_or_else(|| gap(line, point, moment.revision))?;
+                    let plan = plan_from_chain(line, point, moment, ended)
+                        .ok_or_else(|| gap_error(line, point, moment.revision))?;
                     return Ok(Plan {
                         is_approximate: true,
                         ..plan
                     });
                 }
-                Resolved::Unknown(revision) => return Err(gap(line, point, revision)),
+                Resolved::Unknown(revision) => return Err(gap_error(line, point, revision)),
             },
         };
         if let Some((moment, ended)) = found.filter(|(moment, _)| moment.revision >= first.revision)
         {
-            return collect(line, point, moment, ended)
-                .ok_or_else(|| gap(line, point, moment.revision));
+            return plan_from_chain(line, point, moment, ended)
+                .ok_or_else(|| gap_error(line, point, moment.revision));
         }
         above = Some(first);
     }
-    Err(outside(group, point, below, above))
+    Err(out_of_range_error(group, point, below, above))
 }
 
-fn outside(group: u32, point: Point, below: Option<Moment>, above: Option<Moment>) -> Error {
+fn out_of_range_error(
+    group: u32,
+    point: Point,
+    below: Option<Moment>,
+    above: Option<Moment>,
+) -> Error {
     match (below, above) {
         (Some(before), Some(after)) => Error::Gap {
             point,
@@ -269,7 +277,7 @@ fn outside(group: u32, point: Point, below: Option<Moment>, above: Option<Moment
 }
 
 /// Returns the error for a revision that a line spans but cannot restore.
-fn gap(line: &[Listed], point: Point, revision: i64) -> Error {
+fn gap_error(line: &[Listed], point: Point, revision: i64) -> Error {
     let (ranges, group) = (ranges(line), line[0].name.timeline.group);
     let (below, above) =
         ranges.split_at(ranges.partition_point(|range| range.last.revision < revision));
@@ -278,7 +286,7 @@ fn gap(line: &[Listed], point: Point, revision: i64) -> Error {
             group,
             last: range.last,
         },
-        (below, above) => outside(
+        (below, above) => out_of_range_error(
             group,
             point,
             below.map(|range| range.last),
@@ -310,7 +318,7 @@ fn resolve(
         .iter()
         .rposition(|end| *end <= time)
         .map_or(0, |last| last + 1);
-    let before = line[..ended]
+    let previous_end = line[..ended]
         .last()
         .map(|object| Moment::end_of(object.name));
     let next = line.get(ended);
@@ -325,13 +333,13 @@ fn resolve(
         }
         is_thinned |= dates::keep_ordered(&mut marks, line[..ended].last(), next.name.time);
     }
-    let reached = marks
+    let last_reached_mark = marks
         .iter()
         .filter(|mark| mark.millis <= time.0)
         .max_by_key(|mark| mark.revision);
-    if let Some(mark) =
-        reached.filter(|mark| before.is_none_or(|before| mark.revision > before.revision))
-    {
+    if let Some(mark) = last_reached_mark.filter(|mark| {
+        previous_end.is_none_or(|previous_end| mark.revision > previous_end.revision)
+    }) {
         let moment = Moment {
             revision: mark.revision,
             time: Time(mark.millis),
@@ -342,56 +350,57 @@ fn resolve(
         }
         return Ok(Resolved::Found(moment, ended));
     }
-    let Some(before) = before else {
+    let Some(previous_end) = previous_end else {
         return Ok(Resolved::Earlier);
     };
-    let continues = next
-        .is_none_or(|Listed { name, .. }| name.from <= before.revision + i64::from(name.is_base()));
+    let continues = next.is_none_or(|Listed { name, .. }| {
+        name.from <= previous_end.revision + i64::from(name.is_base())
+    });
     let was_idle = marks
         .iter()
-        .any(|mark| mark.millis >= time.0 && mark.revision <= before.revision);
-    let has_changed = next.is_some_and(|next| next.name.revision > before.revision);
+        .any(|mark| mark.millis >= time.0 && mark.revision <= previous_end.revision);
+    let has_changed = next.is_some_and(|next| next.name.revision > previous_end.revision);
     if continues
         && has_changed
         && !was_idle
-        && (reached.is_none() || is_thinned)
-        && time.minus(PRECISION) > before.time
+        && (last_reached_mark.is_none() || is_thinned)
+        && time.minus(PRECISION) > previous_end.time
     {
-        return Ok(Resolved::Approximate(before, ended));
+        return Ok(Resolved::Approximate(previous_end, ended));
     }
     if continues || was_idle {
-        return Ok(Resolved::Found(before, ended));
+        return Ok(Resolved::Found(previous_end, ended));
     }
     match next.filter(|next| !next.name.is_base()) {
         Some(slice)
             if ranges(&line[..ended])
                 .last()
-                .is_some_and(|range| range.last.revision == before.revision) =>
+                .is_some_and(|range| range.last.revision == previous_end.revision) =>
         {
             Err(Error::Hole {
                 group: slice.name.timeline.group,
-                last: before,
+                last: previous_end,
             })
         }
-        Some(_) | None => Ok(Resolved::Unknown(before.revision + 1)),
+        Some(_) | None => Ok(Resolved::Unknown(previous_end.revision + 1)),
     }
 }
 
 /// Returns the plan with the chain from the newest base before the point. If that chain ends too early, uses a later base whose
 /// own history has the revision.
-fn collect(line: &[Listed], point: Point, moment: Moment, ended: usize) -> Option<Plan> {
+fn plan_from_chain(line: &[Listed], point: Point, moment: Moment, ended: usize) -> Option<Plan> {
     let (timeline, (before, after)) = (line[0].name.timeline, line.split_at(ended));
     if let Some(base) = before.iter().rposition(|object| object.name.is_base()) {
         let mut objects: Vec<Listed> = chain(&before[base..]).copied().collect();
         let (ended, mut later) = (objects.len(), chain(&line[base..]).skip(objects.len()));
-        let is_short =
+        let ends_too_early =
             |objects: &[Listed]| objects[objects.len() - 1].name.revision < moment.revision;
-        while is_short(&objects)
+        while ends_too_early(&objects)
             && let Some(object) = later.next()
         {
             objects.push(*object);
         }
-        if !is_short(&objects) {
+        if !ends_too_early(&objects) {
             return Some(Plan {
                 timeline,
                 moment,

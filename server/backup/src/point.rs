@@ -102,7 +102,7 @@ impl Tenants {
     fn completeness_warning(&self, group: u32, history: &[Listed], point: Point) -> Option<String> {
         let (heartbeats, end) = (&self.heartbeats, history.last()?.capped());
         let complete = heartbeats.complete_until(group, history);
-        let asked = match point {
+        let requested_time = match point {
             Point::Newest => heartbeats.last()?,
             Point::At(time) if time > end => time,
             Point::At(_) | Point::Revision(_) => return None,
@@ -110,12 +110,12 @@ impl Tenants {
         let Some(complete) = complete else {
             return Some("the bucket has lost the group's newest objects".to_owned());
         };
-        let is_short = match point {
-            Point::Newest => heartbeats.is_overdue(complete, asked),
-            Point::At(_) | Point::Revision(_) => complete < asked,
+        let may_lack_writes = match point {
+            Point::Newest => heartbeats.is_overdue(complete, requested_time),
+            Point::At(_) | Point::Revision(_) => complete < requested_time,
         };
-        is_short.then(|| {
-            format!("the bucket is complete until {complete}, and may lack the writes from then until {asked}")
+        may_lack_writes.then(|| {
+            format!("the bucket is complete until {complete}, and may lack the writes from then until {requested_time}")
         })
     }
 
@@ -127,13 +127,13 @@ impl Tenants {
         progress: &AtomicU64,
     ) -> Result<(Plan, Snapshot, Vec<String>), Error> {
         let (archive, group) = (&self.archive, wanted.groups[wanted.groups.len() - 1]);
-        let (mut losses, mut first, mut is_older) = (Vec::new(), None, false);
+        let (mut losses, mut first_planned_end, mut is_older) = (Vec::new(), None, false);
         while losses.len() <= MAX_LOSSES {
             let read = archive
                 .plan(group, &history, wanted.point)
                 .and_then(|plan| {
                     let end = (plan.timeline, plan.moment.revision);
-                    is_older |= *first.get_or_insert(end) != end;
+                    is_older |= *first_planned_end.get_or_insert(end) != end;
                     Ok((archive.fetch(&plan, progress)?, plan))
                 });
             let error = match read {
@@ -149,15 +149,15 @@ impl Tenants {
                 }
                 Err(error) => error,
             };
-            let is_culprit = |object: &Listed| match &error {
+            let caused_error = |object: &Listed| match &error {
                 Error::Hole { last, .. } => Moment::end_of(object.name) == *last,
                 other => other.object() == Some(&archive.path(object.name)),
             };
-            let (at, count) = (history.iter().position(is_culprit), history.len());
+            let (at, count) = (history.iter().position(caused_error), history.len());
             match (at, error.is_unreadable()) {
                 (Some(at), true) if history[at].name.is_base() => {
                     history.remove(at);
-                    is_older |= first.is_none();
+                    is_older |= first_planned_end.is_none();
                 }
                 (Some(at), is_unreadable) if wanted.accepts_older => {
                     history.truncate(at + usize::from(!is_unreadable));
@@ -174,7 +174,7 @@ impl Tenants {
     }
 
     /// Whether a group's backup had begun by this time. Other errors of the plan are left for its restore to report.
-    pub fn began_by(&self, group: u32, time: Time) -> Result<bool, Error> {
+    pub fn had_backup_at(&self, group: u32, time: Time) -> Result<bool, Error> {
         let history = self.archive.pieces(group)?;
         let plan = self.archive.plan(group, &history, Point::At(time));
         Ok(!history.is_empty() && !matches!(plan, Err(Error::TooOld { .. })))

@@ -13,7 +13,7 @@ use crate::archive::Archive;
 use crate::error::{Error, invalid};
 use crate::heartbeat::Heartbeats;
 use crate::name::Listed;
-use crate::plan::{self, Moment, Plan, Point, lines, parts, reach, runs};
+use crate::plan::{self, Moment, Plan, Point, chain_end, lines, parts, runs};
 use crate::time::Time;
 
 /// The number of objects whose downloads start ahead of the reader. A chain may have thousands of small slices.
@@ -150,11 +150,13 @@ impl Archive {
                 return Ok(verdict);
             }
             // A listing is not atomic, so it can also miss one upload and show the next one.
-            let again = self.pieces(group)?;
-            if again.starts_with(&objects) || (is_repeated && again.first() == objects.first()) {
+            let new_listing = self.pieces(group)?;
+            if new_listing.starts_with(&objects)
+                || (is_repeated && new_listing.first() == objects.first())
+            {
                 return Ok(verdict);
             }
-            (objects, is_repeated) = (again, true);
+            (objects, is_repeated) = (new_listing, true);
         }
     }
 
@@ -173,10 +175,12 @@ impl Archive {
         }
         for line in lines(objects).filter(|_| extent == Extent::All) {
             runs(line).for_each(|run| self.verify_run(run, &mut verdict, progress));
-            let joints = runs(line).zip(runs(line).skip(1));
+            let consecutive_runs = runs(line).zip(runs(line).skip(1));
             verdict
                 .errors
-                .extend(joints.filter_map(|(run, next)| self.verify_joint(run, &next[0]).err()));
+                .extend(consecutive_runs.filter_map(|(run, next)| {
+                    self.verify_no_hole_before_base(run, &next[0]).err()
+                }));
         }
         if let Some(last) = objects.last().map(|object| object.name) {
             verdict.complete = heartbeats.complete_until(group, objects);
@@ -208,7 +212,7 @@ impl Archive {
     }
 
     fn verify_run(&self, run: &[Listed], verdict: &mut Verdict, progress: &AtomicU64) {
-        let (last, plan) = (reach(run), Plan::of_run(run));
+        let (last, plan) = (chain_end(run), Plan::of_run(run));
         self.verify_plan(&plan, verdict, progress);
         for object in run.iter().filter(|object| {
             plan.chain
@@ -226,8 +230,8 @@ impl Archive {
     }
 
     /// Fails if a slice is missing between a run and the next base. A gap that a compaction has caused is not an error.
-    fn verify_joint(&self, run: &[Listed], base: &Listed) -> Result<(), Error> {
-        let last = reach(run);
+    fn verify_no_hole_before_base(&self, run: &[Listed], base: &Listed) -> Result<(), Error> {
+        let last = chain_end(run);
         if last.revision < base.name.revision && self.header(base)?.follows_slices {
             return Err(Error::Hole {
                 group: last.timeline.group,

@@ -33,7 +33,7 @@ impl Keep {
     ///
     /// The test adds a margin. Otherwise: 1. a restore plans the oldest kept point; 2. a later base becomes old enough; 3. the
     /// objects that the restore is reading are deleted.
-    fn has_passed(self, written: Time, stored: Time, now: Time) -> bool {
+    fn is_expired(self, written: Time, stored: Time, now: Time) -> bool {
         written.max(stored) < now.minus(self.0 + self.margin())
     }
 
@@ -46,7 +46,7 @@ impl Keep {
     fn old<N: Stamped>(self, objects: &[Listed<N>], now: Time) -> &[Listed<N>] {
         let is_old = |it: &&Listed<N>| {
             let earlier = it.name.stamp().min(it.stored);
-            self.has_passed(earlier, earlier, now)
+            self.is_expired(earlier, earlier, now)
         };
         &objects[..objects.iter().take_while(is_old).count()]
     }
@@ -57,7 +57,7 @@ impl Keep {
         self.old(objects, now)
             .iter()
             .rposition(|Listed { name, stored, .. }| {
-                name.is_base() && name.timeline <= own && self.has_passed(name.time, *stored, now)
+                name.is_base() && name.timeline <= own && self.is_expired(name.time, *stored, now)
             })
     }
 }
@@ -94,11 +94,14 @@ impl Archive {
     pub fn thin_records(&self, keep: Keep) -> Result<(), Error> {
         let objects = self.list_records(None)?;
         let now = self.now(keep)?;
-        let has_passed = |it: &Listed<RecordsName>| keep.has_passed(it.name.time, it.stored, now);
-        let Some(passed) = keep.old(&objects, now).iter().rposition(has_passed) else {
+        let is_expired = |it: &Listed<RecordsName>| keep.is_expired(it.name.time, it.stored, now);
+        let Some(last_expired) = keep.old(&objects, now).iter().rposition(is_expired) else {
             return Ok(());
         };
-        let ((anchor, records), stored) = (self.last_records(&objects[..=passed])?, self.groups()?);
+        let ((anchor, records), stored) = (
+            self.last_records(&objects[..=last_expired])?,
+            self.groups()?,
+        );
         let current = objects[objects.len() - 1].name.timeline();
         let first = objects.partition_point(|it| it.name.timeline() < current);
         let (_, newest) = self.last_records(&objects[first..])?;
@@ -111,12 +114,12 @@ impl Archive {
                 .collect()
         };
         let mut erased = &purged(&records.groups) & &purged(&newest.groups);
-        let mut spared = BTreeSet::new();
+        let mut positions_to_keep = BTreeSet::new();
         for Dropped { group, copy } in self.dropped_groups(&objects, &newest)? {
             if is_purged(&&group) && copy <= objects[anchor].name {
                 erased.insert(group.group_id);
             } else if stored.binary_search(&group.group_id).is_ok() {
-                spared.insert(copy.position);
+                positions_to_keep.insert(copy.position);
             }
         }
         for group in stored.into_iter().filter(|it| erased.contains(it)) {
@@ -125,7 +128,7 @@ impl Archive {
         self.bucket.delete(
             objects[..(anchor + 1).saturating_sub(RECORDS_COPIES)]
                 .iter()
-                .filter(|object| !spared.contains(&object.name.position))
+                .filter(|object| !positions_to_keep.contains(&object.name.position))
                 .map(|object| self.path(object.name)),
         )
     }

@@ -14,16 +14,19 @@ use crate::Error;
 use crate::archive::Archive;
 use crate::name::{Listed, RecordsName};
 
-/// Whether the records `own` can be a later version of the `stored` ones.
+/// Whether the records `current` can be a later version of the `stored` ones.
 ///
 /// The check relies on three rules: no record is ever removed, no purge is undone, and each change gives a record the directory's
 /// next revision. It does not compare whole records, because a node of an earlier release drops the fields that it does not know.
-pub fn descends(own: &Records, stored: &Records) -> bool {
-    let [now, then] = [own, stored].map(|it| position(&it.cluster.unwrap_or_default()));
-    let mut former: BTreeMap<_, _> = stored.groups.iter().map(|it| (it.group_id, it)).collect();
-    let follows = |new: &GroupRecord| {
-        let has_changed = now.0 > then.0 || new.revision > then.1;
-        match former.remove(&new.group_id) {
+pub fn descends(current: &Records, stored: &Records) -> bool {
+    let [current_position, stored_position] =
+        [current, stored].map(|it| position(&it.cluster.unwrap_or_default()));
+    let mut unmatched_groups: BTreeMap<_, _> =
+        stored.groups.iter().map(|it| (it.group_id, it)).collect();
+    let is_valid_successor = |new: &GroupRecord| {
+        let has_changed =
+            current_position.0 > stored_position.0 || new.revision > stored_position.1;
+        match unmatched_groups.remove(&new.group_id) {
             None => has_changed,
             Some(old) if has_changed => {
                 old.state() != State::Purged || new.state() == State::Purged
@@ -34,14 +37,18 @@ pub fn descends(own: &Records, stored: &Records) -> bool {
             }
         }
     };
-    now >= then && own.groups.iter().all(follows) && former.is_empty()
+    current_position >= stored_position
+        && current.groups.iter().all(is_valid_successor)
+        && unmatched_groups.is_empty()
 }
 
 /// Whether the `stored` records are from a recovery of the directory that has declared this node lost.
-pub fn is_left_out(node: u32, own: &Records, stored: &Records) -> bool {
-    let [now, then] = [own, stored].map(|it| it.cluster.unwrap_or_default().generation);
+pub fn is_left_out(node: u32, current: &Records, stored: &Records) -> bool {
+    let [current_generation, stored_generation] =
+        [current, stored].map(|it| it.cluster.unwrap_or_default().generation);
     let mut nodes = stored.nodes.iter();
-    now < then && nodes.any(|it| it.node_id == node && it.wish() == Wish::Retired)
+    current_generation < stored_generation
+        && nodes.any(|it| it.node_id == node && it.wish() == Wish::Retired)
 }
 
 pub(crate) fn timelines(

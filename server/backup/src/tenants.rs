@@ -220,9 +220,10 @@ impl Tenants {
 
     /// Returns the groups in the copy with index `at`, or in the nearest copy that is readable.
     fn groups_in(&self, at: usize) -> Result<Vec<GroupRecord>, Error> {
-        let twin = self.copies.get(at + 1);
-        let has_twin = twin.is_some_and(|it| it.name.position == self.copies[at].name.position);
-        let copies = &self.copies[..=at + usize::from(has_twin)];
+        let next_copy = self.copies.get(at + 1);
+        let next_is_same_version =
+            next_copy.is_some_and(|it| it.name.position == self.copies[at].name.position);
+        let copies = &self.copies[..=at + usize::from(next_is_same_version)];
         Ok(self.archive.last_records(copies)?.1.groups)
     }
 
@@ -244,7 +245,7 @@ impl Tenants {
         let is_later = |later: &usize| copies[*later].name.position > copies[at].name.position;
         if let Some((time, next)) = time.zip((at..copies.len()).find(is_later)) {
             for new in self.groups_in(next)?.into_iter().filter(is_served) {
-                if !known.contains(&tenant(&new)) && self.began_by(new.group_id, time)? {
+                if !known.contains(&tenant(&new)) && self.had_backup_at(new.group_id, time)? {
                     groups.push(new);
                 }
             }

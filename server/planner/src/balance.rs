@@ -5,7 +5,7 @@
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use crate::choice::tie;
+use crate::choice::tie_breaker;
 use crate::config::{BALANCE_END, BALANCE_START};
 use crate::disk::FreeSpace;
 use crate::host::Host;
@@ -27,7 +27,7 @@ impl Planner {
     /// and in the node's cell.
     pub(crate) fn movable_groups(&self, node: u32) -> Groups {
         let host = &self.hosts[&node];
-        let is_sound =
+        let is_usable =
             |voter: &Host| voter.is_live() && voter.is_wanted() && voter.cell() == host.cell();
         let groups = host.groups.iter().map(|id| (*id, &self.groups[id].group));
         let movable = groups.filter(|(_, group)| {
@@ -38,7 +38,7 @@ impl Planner {
                 && group
                     .voters
                     .iter()
-                    .all(|voter| is_sound(&self.hosts[voter]))
+                    .all(|voter| is_usable(&self.hosts[voter]))
         });
         movable.map(|(id, group)| (id, group.bytes)).collect()
     }
@@ -46,41 +46,46 @@ impl Planner {
     /// Starts moves that even out the replica counts. Returns whether no further move could improve them.
     fn balance_replicas(&mut self, nodes: &[u32], round: &mut Round) -> bool {
         let shares = Shares::new(self, nodes, Measure::Replicas);
-        let mut lists = FxHashMap::<u32, Groups>::default();
-        let mut spent = FxHashSet::default();
+        let mut groups_by_node = FxHashMap::<u32, Groups>::default();
+        let mut exhausted_pairs = FxHashSet::default();
         // The receivers that are at their limit of concurrent moves, and the nodes that keep their surplus for those receivers.
-        let (mut busy, mut promised) = (FxHashSet::default(), FxHashSet::default());
+        let (mut busy_targets, mut waiting_sources) = (FxHashSet::default(), FxHashSet::default());
         let mut is_even = true;
         'moves: loop {
             for (from, to) in self.pairs(nodes, &shares) {
                 let (source, target) = (&self.hosts[&from], &self.hosts[&to]);
-                let is_gain = (target.replicas as f64 + 0.5) / target.weight
+                let improves_balance = (target.replicas as f64 + 0.5) / target.weight
                     < (source.replicas as f64 - 0.5) / source.weight;
-                let is_kept =
-                    promised.contains(&from) && !target.is_uneven[Measure::Replicas as usize];
-                let is_allowed = source.zone == target.zone || shares.may_cross(source, target);
-                if !is_gain || is_kept || !is_allowed || spent.contains(&(from, to)) {
+                let is_saved_for_busy_target = waiting_sources.contains(&from)
+                    && !target.is_uneven[Measure::Replicas as usize];
+                let is_allowed =
+                    source.zone == target.zone || shares.may_move_between_zones(source, target);
+                if !improves_balance
+                    || is_saved_for_busy_target
+                    || !is_allowed
+                    || exhausted_pairs.contains(&(from, to))
+                {
                     continue;
                 }
-                if busy.contains(&to) {
-                    promised.insert(from);
+                if busy_targets.contains(&to) {
+                    waiting_sources.insert(from);
                     continue;
                 }
-                let list = lists
+                let list = groups_by_node
                     .entry(from)
                     .or_insert_with(|| self.sorted_groups(from, |_| 0));
-                let Some(&(id, bytes)) = list.iter().find(|(id, _)| self.may_shift(*id, from, to))
+                let Some(&(id, bytes)) = list.iter().find(|(id, _)| self.may_move(*id, from, to))
                 else {
-                    spent.insert((from, to));
+                    exhausted_pairs.insert((from, to));
                     continue;
                 };
                 is_even = false;
                 if target.has_slot(bytes) {
-                    self.shift(id, from, to, round);
+                    self.start_balancing_move(id, from, to, round);
                     continue 'moves;
                 }
-                busy.insert(to);
-                promised.insert(from);
+                busy_targets.insert(to);
+                waiting_sources.insert(from);
             }
             return is_even;
         }
@@ -89,24 +94,26 @@ impl Planner {
     /// Exchanges a large group for a small one within a zone, so that the numbers of replicas stay even.
     fn balance_bytes(&mut self, nodes: &[u32], round: &mut Round) {
         let shares = Shares::new(self, nodes, Measure::Bytes);
-        let mut lists = FxHashMap::<u32, Groups>::default();
-        let mut spent = FxHashSet::default();
+        let mut groups_by_node = FxHashMap::<u32, Groups>::default();
+        let mut exhausted_pairs = FxHashSet::default();
         'exchanges: loop {
             for (from, to) in self.pairs(nodes, &shares) {
-                if self.hosts[&from].zone != self.hosts[&to].zone || spent.contains(&(from, to)) {
+                if self.hosts[&from].zone != self.hosts[&to].zone
+                    || exhausted_pairs.contains(&(from, to))
+                {
                     continue;
                 }
                 for node in [from, to] {
-                    lists
+                    groups_by_node
                         .entry(node)
                         .or_insert_with(|| self.sorted_groups(node, |bytes| bytes));
                 }
-                if let Some((large, small)) = self.exchange(from, to, &lists) {
-                    self.shift(large, from, to, round);
-                    self.shift(small, to, from, round);
+                if let Some((large, small)) = self.exchange(from, to, &groups_by_node) {
+                    self.start_balancing_move(large, from, to, round);
+                    self.start_balancing_move(small, to, from, round);
                     continue 'exchanges;
                 }
-                spent.insert((from, to));
+                exhausted_pairs.insert((from, to));
             }
             return;
         }
@@ -114,19 +121,24 @@ impl Planner {
 
     /// Chooses two groups to exchange: the largest group of `from` that narrows the gap between the nodes and is worth both
     /// copies, and the smallest group of `to`.
-    fn exchange(&self, from: u32, to: u32, lists: &FxHashMap<u32, Groups>) -> Option<(u32, u32)> {
+    fn exchange(
+        &self,
+        from: u32,
+        to: u32,
+        groups_by_node: &FxHashMap<u32, Groups>,
+    ) -> Option<(u32, u32)> {
         let (source, target) = (&self.hosts[&from], &self.hosts[&to]);
         let gap = (source.bytes as f64 * target.weight - target.bytes as f64 * source.weight)
             / (source.weight + target.weight);
-        let &(small, small_bytes) = lists[&to]
+        let &(small, small_bytes) = groups_by_node[&to]
             .iter()
-            .find(|(id, _)| self.may_shift(*id, to, from))?;
-        let larger = lists[&from]
+            .find(|(id, _)| self.may_move(*id, to, from))?;
+        let larger = groups_by_node[&from]
             .iter()
             .rev()
             .take_while(|(_, bytes)| bytes / 2 > small_bytes);
         let mut fitting = larger.filter(|(_, bytes)| (bytes - small_bytes) as f64 <= gap * 1.5);
-        let &(large, large_bytes) = fitting.find(|(id, _)| self.may_shift(*id, from, to))?;
+        let &(large, large_bytes) = fitting.find(|(id, _)| self.may_move(*id, from, to))?;
         let is_worthwhile = (large_bytes - small_bytes) as f64 >= gap / 1000.0;
         (is_worthwhile && target.has_slot(large_bytes) && source.has_slot(small_bytes))
             .then_some((large, small))
@@ -138,17 +150,21 @@ impl Planner {
         let measure = shares.measure;
         let mut levels = Vec::new();
         for node in nodes {
-            let Some(host) = self.hosts.get_mut(node).filter(|host| host.is_receiver()) else {
+            let Some(host) = self
+                .hosts
+                .get_mut(node)
+                .filter(|host| host.accepts_replicas())
+            else {
                 continue;
             };
             let (load, share) = (measure.of(host), shares.of(host));
             let is_uneven = &mut host.is_uneven[measure as usize];
-            let band = if *is_uneven {
+            let tolerance = if *is_uneven {
                 BALANCE_END
             } else {
                 BALANCE_START
             };
-            *is_uneven = (load - share).abs() > (share * band).max(measure.grain());
+            *is_uneven = (load - share).abs() > (share * tolerance).max(measure.min_imbalance());
             levels.push((
                 load / host.weight,
                 *node,
@@ -157,11 +173,11 @@ impl Planner {
         }
         levels.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
         let mut pairs = Vec::new();
-        for (position, &(_, to, lack)) in levels.iter().enumerate() {
+        for (position, &(_, to, target_surplus)) in levels.iter().enumerate() {
             let sources = levels[position + 1..]
                 .iter()
                 .rev()
-                .filter(|(.., surplus)| *surplus > 0.0 || lack < 0.0);
+                .filter(|(.., surplus)| *surplus > 0.0 || target_surplus < 0.0);
             pairs.extend(sources.map(|(_, from, _)| (*from, to)));
         }
         pairs
@@ -169,24 +185,24 @@ impl Planner {
 
     fn sorted_groups(&self, node: u32, key: fn(u64) -> u64) -> Groups {
         let mut groups = self.movable_groups(node);
-        groups.sort_unstable_by_key(|(id, bytes)| (key(*bytes), tie(*id, !node)));
+        groups.sort_unstable_by_key(|(id, bytes)| (key(*bytes), tie_breaker(*id, !node)));
         groups
     }
 
     /// Whether the group may move from `from` to `to`. The move must keep the group's spread over zones, and leave its leader a
     /// slot for the other half of an exchange.
-    fn may_shift(&self, id: u32, from: u32, to: u32) -> bool {
+    fn may_move(&self, id: u32, from: u32, to: u32) -> bool {
         let group = &self.groups[&id].group;
         group.moving.is_none()
             && self.zone_peers(group, Some(from), to) <= self.zone_peers(group, Some(from), from)
             && self.may_join(group, Some(from), to)
             && !self.has_failed(id, to)
             && self.sending_slots(id, group, None) >= 2
-            && self.hosts[&to].free_space(group.bytes, || self.emptiest(group, &[]))
+            && self.hosts[&to].free_space(group.bytes, || self.lowest_fill(group, &[]))
                 == FreeSpace::Ample
     }
 
-    fn shift(&mut self, id: u32, from: u32, to: u32, round: &mut Round) {
+    fn start_balancing_move(&mut self, id: u32, from: u32, to: u32, round: &mut Round) {
         self.start(
             id,
             Move {

@@ -23,26 +23,26 @@ impl Planner {
             return cell;
         }
         let is_unzoned = zone.is_empty() && self.zone_count <= 1;
-        let part = if is_unzoned {
+        let zone_quota = if is_unzoned {
             CELL_NODES
         } else {
             CELL_NODES.div_ceil(self.zone_count.max(EXPECTED_ZONES))
         };
-        let open = self.cells.iter().filter(|(_, cell)| cell.size < CELL_NODES);
-        let ranked = open.filter_map(|(id, cell)| {
+        let cells_with_space = self.cells.iter().filter(|(_, cell)| cell.size < CELL_NODES);
+        let ranked = cells_with_space.filter_map(|(id, cell)| {
             let hosts = || self.hosts_of(cell).map(|(_, host)| host);
-            let gone = || hosts().filter(|host| !host.is_staying());
+            let departing = || hosts().filter(|host| !host.is_staying());
             let zone_peers = hosts()
                 .filter(|host| host.is_staying() && host.node.zone == zone)
                 .count();
-            let claims = [
-                gone().any(|host| host.voters > 0 && host.node.zone == zone),
-                gone().any(|host| host.voters > 0),
-                gone().any(|host| host.node.zone == zone),
-                zone_peers < part && gone().next().is_some(),
-                zone_peers < part || self.cells.len() == 1,
+            let preferences = [
+                departing().any(|host| host.voters > 0 && host.node.zone == zone),
+                departing().any(|host| host.voters > 0),
+                departing().any(|host| host.node.zone == zone),
+                zone_peers < zone_quota && departing().next().is_some(),
+                zone_peers < zone_quota || self.cells.len() == 1,
             ];
-            Some((claims.iter().position(|claim| *claim)?, *id))
+            Some((preferences.iter().position(|is_met| *is_met)?, *id))
         });
         let unused = || {
             (0..u32::MAX)
@@ -69,10 +69,11 @@ impl Planner {
     }
 
     /// Returns the cell that has most of these voters.
-    pub(crate) fn home(&self, voters: &[u32]) -> Option<&Cell> {
+    pub(crate) fn majority_cell(&self, voters: &[u32]) -> Option<&Cell> {
         let cells = || voters.iter().filter_map(|voter| self.hosts[voter].cell());
-        let home = cells().max_by_key(|cell| cells().filter(|other| other == cell).count())?;
-        self.cells.get(&home)
+        let majority_cell =
+            cells().max_by_key(|cell| cells().filter(|other| other == cell).count())?;
+        self.cells.get(&majority_cell)
     }
 
     /// Returns the strictest guard among the cells of these voters.
@@ -85,9 +86,9 @@ impl Planner {
     }
 
     /// Makes the next round examine the loads of a cell.
-    pub(crate) fn touch_cell(&mut self, id: u32) {
-        self.is_due = true;
-        self.cells.entry(id).or_default().is_touched = true;
+    pub(crate) fn mark_load_changed(&mut self, id: u32) {
+        self.needs_round = true;
+        self.cells.entry(id).or_default().has_load_changed = true;
     }
 
     /// Recomputes a cell's totals from its nodes, and makes the next round examine all its groups.
@@ -97,8 +98,8 @@ impl Planner {
             .hosts_of(&cell)
             .map(|(_, host)| host.node.capacity_bytes)
             .filter(|bytes| *bytes > 0);
-        let known = capacities.clone().count().max(1);
-        let mean = capacities.map(|bytes| bytes as f64).sum::<f64>().max(1.0) / known as f64;
+        let known_count = capacities.clone().count().max(1);
+        let mean = capacities.map(|bytes| bytes as f64).sum::<f64>().max(1.0) / known_count as f64;
         let mut receivers = BTreeMap::new();
         (cell.size, cell.replicas, cell.weight) = (0, 0, 0.0);
         for node in &cell.nodes {
@@ -113,13 +114,13 @@ impl Planner {
             if host.is_staying() {
                 cell.weight += host.weight;
             }
-            if host.is_receiver() {
+            if host.accepts_replicas() {
                 *receivers.entry(host.zone).or_default() += 1;
             }
         }
         cell.receivers_by_zone = receivers.into_values().collect();
         cell.invalidate();
-        self.is_due = true;
+        self.needs_round = true;
         self.cells.insert(id, cell);
         self.refresh_guard(id);
     }
@@ -128,9 +129,9 @@ impl Planner {
         let cell = &self.cells[&id];
         let is_mass_failure = |health| {
             let failed = self.hosts_of(cell).filter(|(_, host)| {
-                let is_explained = host.node.is_confirmed_down
+                let is_expected_down = host.node.is_confirmed_down
                     || matches!(host.node.wish, Wish::Maintenance | Wish::Retired);
-                host.node.health >= health && host.voters > 0 && !is_explained
+                host.node.health >= health && host.voters > 0 && !is_expected_down
             });
             let failed = failed.count();
             failed >= 2 && failed * 4 > cell.size
@@ -163,14 +164,14 @@ pub(crate) struct Cell {
     pub receivers_by_zone: Vec<usize>,
     pub guard: Guard,
     /// Whether a node's load has changed since the last round.
-    pub is_touched: bool,
+    pub has_load_changed: bool,
     /// Whether a node has changed since the last round, so that any group of the cell may need a move.
     pub is_stale: bool,
 }
 
 impl Cell {
     pub fn invalidate(&mut self) {
-        (self.is_touched, self.is_stale) = (true, true);
+        (self.has_load_changed, self.is_stale) = (true, true);
     }
 }
 

@@ -20,7 +20,7 @@ impl Planner {
                 .copied()
                 .collect()
         } else {
-            self.home(&group.voters)
+            self.majority_cell(&group.voters)
                 .map_or_else(Vec::new, |cell| cell.nodes.clone())
         }
     }
@@ -34,19 +34,20 @@ impl Planner {
         nodes: &[u32],
     ) -> impl Iterator<Item = Offer> {
         let zones = self.zones_without(group, from);
-        let emptiest = std::cell::LazyCell::new(move || self.emptiest(group, nodes));
+        let lowest_fill = std::cell::LazyCell::new(move || self.lowest_fill(group, nodes));
         nodes.iter().filter_map(move |node| {
             let host = &self.hosts[node];
-            (host.is_receiver() && self.may_join(group, from, *node)).then(|| {
-                let tie = tie(id, *node);
+            (host.accepts_replicas() && self.may_join(group, from, *node)).then(|| {
+                let tie_breaker = tie_breaker(id, *node);
                 Offer {
                     node: *node,
                     has_failed: self.has_failed(id, *node),
-                    free_space: host.free_space(group.bytes, || *emptiest),
+                    free_space: host.free_space(group.bytes, || *lowest_fill),
                     zone_peers: zones.iter().filter(|zone| **zone == host.zone).count(),
-                    level: ((host.replicas + jitter(host.replicas, tie)) as f64 + 0.5)
+                    relative_load: ((host.replicas + jitter(host.replicas, tie_breaker)) as f64
+                        + 0.5)
                         / host.weight,
-                    tie,
+                    tie_breaker,
                 }
             })
         })
@@ -70,14 +71,14 @@ impl Planner {
         let mut offers: Vec<_> = offers
             .filter(|offer| offer.zone_peers <= search.max_zone_peers)
             .collect();
-        let lack = if offers.is_empty() {
+        let failure = if offers.is_empty() {
             Choice::NoNode
         } else {
             Choice::NoSpace
         };
         offers.retain(|offer| offer.free_space >= min_space);
         let Some(best) = offers.iter().copied().min_by(Offer::compare) else {
-            return lack;
+            return failure;
         };
         if group.is_essential {
             return Choice::Node(best.node);
@@ -91,21 +92,27 @@ impl Planner {
             return Choice::Busy(None);
         }
         // A group waits for a busy node rather than accept a worse zone. Only an urgent move accepts a fuller node.
-        let free = offers.into_iter().filter(|offer| {
+        let available = offers.into_iter().filter(|offer| {
             offer.class() == best.class()
-                && (is_urgent || offer.level <= best.level * (1.0 + BALANCE_END))
+                && (is_urgent || offer.relative_load <= best.relative_load * (1.0 + BALANCE_END))
                 && self.hosts[&offer.node].has_slot(group.bytes)
                 && !reserved.contains(&offer.node)
         });
-        free.min_by(Offer::compare)
+        available
+            .min_by(Offer::compare)
             .map_or(Choice::Busy(Some(best.node)), |offer| {
                 Choice::Node(offer.node)
             })
     }
 
     /// Returns how many more snapshots the group's leader may send.
-    pub(crate) fn sending_slots(&self, id: u32, group: &Group, lost: Option<u32>) -> usize {
-        let leader = leader(id, group, lost).map(|leader| &self.hosts[&leader]);
+    pub(crate) fn sending_slots(
+        &self,
+        id: u32,
+        group: &Group,
+        replaced_voter: Option<u32>,
+    ) -> usize {
+        let leader = leader(id, group, replaced_voter).map(|leader| &self.hosts[&leader]);
         SENDING_MOVES.saturating_sub(
             leader
                 .filter(|host| host.is_live())
@@ -181,8 +188,8 @@ pub(crate) struct Offer {
     /// The number of other voters in the node's zone.
     pub zone_peers: usize,
     /// The node's replicas per byte of capacity.
-    level: f64,
-    tie: u64,
+    relative_load: f64,
+    tie_breaker: u64,
 }
 
 impl Offer {
@@ -197,17 +204,17 @@ impl Offer {
 
     /// Orders offers so that the better one comes first.
     pub fn compare(&self, other: &Self) -> Ordering {
-        let level = self.level.total_cmp(&other.level);
+        let relative_load = self.relative_load.total_cmp(&other.relative_load);
         self.class()
             .cmp(&other.class())
-            .then(level)
-            .then(self.tie.cmp(&other.tie))
+            .then(relative_load)
+            .then(self.tie_breaker.cmp(&other.tie_breaker))
     }
 }
 
 /// Returns a hash that breaks ties, using the finaliser of `SplitMix64`. Breaking ties by node id would put all leaders on a few
 /// nodes.
-pub(crate) fn tie(group: u32, node: u32) -> u64 {
+pub(crate) fn tie_breaker(group: u32, node: u32) -> u64 {
     let mut bits = (u64::from(group) << 32 | u64::from(node)).wrapping_add(0x9e37_79b9_7f4a_7c15);
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -218,6 +225,6 @@ pub(crate) fn tie(group: u32, node: u32) -> u64 {
 ///
 /// Unequal capacities cause few ties. Without jitter, nodes would be chosen in a fixed cycle, which would correlate with the
 /// group ids that determine the leaders.
-pub(crate) fn jitter(load: usize, tie: u64) -> usize {
-    usize::from(tie.to_le_bytes()[0]) % (load / 50 + 1).min(8)
+pub(crate) fn jitter(load: usize, tie_breaker: u64) -> usize {
+    usize::from(tie_breaker.to_le_bytes()[0]) % (load / 50 + 1).min(8)
 }

@@ -33,7 +33,7 @@ pub(crate) const UNEVEN_REPLICAS: f64 = 0.999;
 /// A node within this many bytes of its share counts as balanced.
 pub(crate) const UNEVEN_BYTES: f64 = (64u64 << 20) as f64;
 /// The maximum number of voter sets that are tried for a new group, to find a preferred leader that leads few groups.
-pub(crate) const LEADER_DRAWS: u32 = 4;
+pub(crate) const LEADER_ATTEMPTS: u32 = 4;
 /// A node that leads this fraction more than its share is still accepted as the leader of a new group.
 pub(crate) const LEADER_SLACK: f64 = 0.02;
 /// Groups with more voters do not count when the shares of zones are computed.

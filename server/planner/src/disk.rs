@@ -8,7 +8,7 @@
 
 use std::cmp::Reverse;
 
-use crate::choice::{Offer, tie};
+use crate::choice::{Offer, tie_breaker};
 use crate::config::{
     BALANCE_FILL, CLEARLY_EMPTIER, EQUALLY_FULL, MAX_FILL, NEGLIGIBLE_FILL, RELIEF_FILL,
     RESERVE_BYTES,
@@ -29,14 +29,14 @@ pub(crate) enum FreeSpace {
 }
 
 impl Host {
-    /// Rates the disk's free space after it has taken `bytes`. `emptiest` returns the fill of the emptiest disk in the cell.
-    pub fn free_space(&self, bytes: u64, emptiest: impl FnOnce() -> f64) -> FreeSpace {
+    /// Rates the disk's free space after it has taken `bytes`. `lowest_fill` returns the fill of the emptiest disk in the cell.
+    pub fn free_space(&self, bytes: u64, lowest_fill: impl FnOnce() -> f64) -> FreeSpace {
         let fill = self.fill(bytes.into());
         if fill <= BALANCE_FILL {
             return FreeSpace::Ample;
         }
         let capacity = self.node.capacity_bytes as f64;
-        let is_as_empty_as_any = fill <= emptiest() + EQUALLY_FULL;
+        let is_as_empty_as_any = fill <= lowest_fill() + EQUALLY_FULL;
         let is_filled_by_others =
             (self.bytes + i128::from(bytes)) as f64 <= capacity * NEGLIGIBLE_FILL;
         if fill <= MAX_FILL {
@@ -69,9 +69,9 @@ impl Host {
 
 impl Planner {
     /// Returns the lowest fill among `nodes` and the group's cell. Only nodes that keep their replicas count.
-    pub(crate) fn emptiest(&self, group: &Group, nodes: &[u32]) -> f64 {
+    pub(crate) fn lowest_fill(&self, group: &Group, nodes: &[u32]) -> f64 {
         let cell = self
-            .home(&group.voters)
+            .majority_cell(&group.voters)
             .into_iter()
             .flat_map(|cell| &cell.nodes);
         let hosts = nodes.iter().chain(cell).map(|node| &self.hosts[node]);
@@ -86,16 +86,16 @@ impl Planner {
             let fill = host.fill(-host.leaving_bytes);
             let is_emptier = |node: &u32| {
                 let other = &self.hosts[node];
-                other.is_receiver() && other.fill(0) + CLEARLY_EMPTIER <= fill
+                other.accepts_replicas() && other.fill(0) + CLEARLY_EMPTIER <= fill
             };
-            if !host.is_receiver() || fill <= RELIEF_FILL || !nodes.iter().any(is_emptier) {
+            if !host.accepts_replicas() || fill <= RELIEF_FILL || !nodes.iter().any(is_emptier) {
                 continue;
             }
             let mut groups = self.movable_groups(from);
             // Moving a group of unknown size frees nothing, but its replica is useless on a disk that refuses writes.
             let is_full = host.node.used_bytes >= host.node.capacity_bytes;
             groups.retain(|(_, bytes)| *bytes > 0 || is_full);
-            groups.sort_unstable_by_key(|(id, bytes)| (Reverse(*bytes), tie(*id, from)));
+            groups.sort_unstable_by_key(|(id, bytes)| (Reverse(*bytes), tie_breaker(*id, from)));
             for (id, bytes) in groups {
                 let Some(to) = self.relief_target(id, from, nodes) else {
                     continue;
@@ -121,15 +121,15 @@ impl Planner {
     fn relief_target(&self, id: u32, from: u32, nodes: &[u32]) -> Option<u32> {
         let (group, host) = (&self.groups[&id].group, &self.hosts[&from]);
         let bytes = i128::from(group.bytes);
-        let before = host.fill(-host.leaving_bytes);
-        if before <= RELIEF_FILL || self.sending_slots(id, group, None) == 0 {
+        let source_fill = host.fill(-host.leaving_bytes);
+        if source_fill <= RELIEF_FILL || self.sending_slots(id, group, None) == 0 {
             return None;
         }
         // The target must not end up fuller than the source, unless it stays below the threshold for relief.
         let limit = host
             .fill(-host.leaving_bytes - bytes)
             .clamp(RELIEF_FILL, MAX_FILL)
-            .min(before - CLEARLY_EMPTIER);
+            .min(source_fill - CLEARLY_EMPTIER);
         let zone_peers = self.zone_peers(group, Some(from), from);
         let offers = self.offers(id, group, Some(from), nodes);
         let fitting = offers.filter(|offer| {

@@ -63,12 +63,12 @@ impl Host {
     }
 
     /// Whether the node may take a new replica.
-    pub fn is_receiver(&self) -> bool {
+    pub fn accepts_replicas(&self) -> bool {
         self.node.health == Health::Up && self.node.wish == Wish::Active
     }
 
     /// Whether the node's replicas must be replaced.
-    pub fn is_lost(&self) -> bool {
+    pub fn needs_replacement(&self) -> bool {
         match self.node.wish {
             Wish::Retired => true,
             Wish::Maintenance => false,
@@ -83,6 +83,6 @@ impl Host {
 
     /// Whether the node keeps its replicas, although it may be temporarily down.
     pub fn is_staying(&self) -> bool {
-        self.is_wanted() && !self.is_lost()
+        self.is_wanted() && !self.needs_replacement()
     }
 }

@@ -15,7 +15,7 @@ impl Planner {
             let noise = DISK_NOISE_BYTES.min(node.capacity_bytes / 1000);
             if node.capacity_bytes > 0 && used_bytes.abs_diff(node.used_bytes) > noise {
                 host.node.used_bytes = used_bytes;
-                self.touch_cell(node.cell);
+                self.mark_load_changed(node.cell);
             }
             return;
         }
@@ -68,7 +68,7 @@ impl Planner {
         let is_minor = is_same && size_class(bytes) == size_class(group.bytes);
         let old_voters = old.group.voters.clone();
         group.bytes = bytes;
-        self.anticipate_reports(&old_voters, &group);
+        self.estimate_disk_use_after_move(&old_voters, &group);
         let entry = Some(Entry { group, is_undoing });
         if is_minor {
             self.store(id, entry);
@@ -82,8 +82,8 @@ impl Planner {
     #[doc(hidden)]
     pub fn set_awaited(&mut self, id: u32, is_awaited: bool) {
         if !is_awaited {
-            self.awaited.remove(&id);
-        } else if self.awaited.insert(id) {
+            self.needed_by_restore.remove(&id);
+        } else if self.needed_by_restore.insert(id) {
             self.replace(id, self.groups.get(&id).cloned());
         }
     }
@@ -105,7 +105,7 @@ impl Planner {
 
     /// Removes a group.
     pub fn remove_group(&mut self, id: u32) {
-        self.awaited.remove(&id);
+        self.needed_by_restore.remove(&id);
         self.replace(id, None);
     }
 
@@ -119,7 +119,7 @@ impl Planner {
     /// Stores a group, and makes the next round examine it and its cells.
     pub(crate) fn replace(&mut self, id: u32, entry: Option<Entry>) {
         let mut nodes: Vec<u32> = entry.iter().flat_map(Entry::nodes).collect();
-        self.parked.remove(&id);
+        self.blocked_groups.remove(&id);
         if entry
             .as_ref()
             .is_some_and(|entry| entry.group.hold != Some(Hold::Creating))
@@ -129,14 +129,14 @@ impl Planner {
             self.queued.remove(&id);
         }
         nodes.extend(self.store(id, entry).iter().flat_map(Entry::nodes));
-        self.is_due = true;
+        self.needs_round = true;
         for node in nodes {
             let host = &self.hosts[&node];
             let Some(cell) = host.cell() else { continue };
             if !host.is_live() {
                 self.refresh_guard(cell);
             }
-            self.touch_cell(cell);
+            self.mark_load_changed(cell);
         }
     }
 
@@ -144,27 +144,29 @@ impl Planner {
     fn store(&mut self, id: u32, entry: Option<Entry>) -> Option<Entry> {
         let old = self.groups.remove(&id);
         if let Some(old) = &old {
-            self.account(id, old, -1);
+            self.adjust_loads(id, old, -1);
         }
         if let Some(entry) = entry {
-            self.account(id, &entry, 1);
+            self.adjust_loads(id, &entry, 1);
             self.groups.insert(id, entry);
         }
         old
     }
 
     /// Adds a group's load to its nodes if `sign` is 1, and subtracts it if `sign` is -1.
-    fn account(&mut self, id: u32, entry: &Entry, sign: isize) {
-        let count = |value: &mut usize| {
+    fn adjust_loads(&mut self, id: u32, entry: &Entry, sign: isize) {
+        let adjust_count = |value: &mut usize| {
             *value = value
                 .checked_add_signed(sign)
                 .expect("a load is subtracted only after it was added");
         };
-        let weigh = |value: &mut i128| *value += sign as i128 * i128::from(entry.group.bytes);
+        let adjust_bytes =
+            |value: &mut i128| *value += sign as i128 * i128::from(entry.group.bytes);
         let group = &entry.group;
         let voters = entry.planned().count();
-        let is_placed = group.hold == Some(Hold::Pinned) || !group.destination.is_empty();
-        let is_fixed = group.is_essential || is_placed || voters > MAX_SHARED_VOTERS;
+        let is_placed_by_operator =
+            group.hold == Some(Hold::Pinned) || !group.destination.is_empty();
+        let is_fixed = group.is_essential || is_placed_by_operator || voters > MAX_SHARED_VOTERS;
         let (preferred, sender) = (leader(id, group, None), sender(id, group));
         for node in entry.nodes() {
             let host = self.hosts.entry(node).or_insert_with(Host::unknown);
@@ -178,33 +180,33 @@ impl Planner {
             }
             let is_voter = group.voters.contains(&node);
             if is_voter {
-                count(&mut host.voters);
+                adjust_count(&mut host.voters);
             }
             if entry.planned().any(|planned| planned == node) {
-                count(&mut host.replicas);
-                count(&mut host.replicas_by_size[if is_fixed { 0 } else { voters }]);
-                weigh(&mut host.bytes);
+                adjust_count(&mut host.replicas);
+                adjust_count(&mut host.replicas_by_size[if is_fixed { 0 } else { voters }]);
+                adjust_bytes(&mut host.bytes);
                 if let Some(cell) = host.cell().and_then(|cell| self.cells.get_mut(&cell)) {
-                    count(&mut cell.replicas);
+                    adjust_count(&mut cell.replicas);
                 }
             } else if is_voter {
-                weigh(&mut host.leaving_bytes);
+                adjust_bytes(&mut host.leaving_bytes);
             }
             if group.moving.is_some_and(|moving| moving.to == Some(node)) {
-                count(&mut host.receiving);
-                weigh(&mut host.receiving_bytes);
+                adjust_count(&mut host.receiving);
+                adjust_bytes(&mut host.receiving_bytes);
             }
             if preferred == Some(node) {
-                count(&mut host.leads);
+                adjust_count(&mut host.leads);
             }
             if sender == Some(node) {
-                count(&mut host.sending);
+                adjust_count(&mut host.sending);
             }
         }
     }
 
     /// Adjusts the used bytes of both disks after a finished move. The nodes' next reports replace this estimate.
-    fn anticipate_reports(&mut self, old_voters: &[u32], group: &Group) {
+    fn estimate_disk_use_after_move(&mut self, old_voters: &[u32], group: &Group) {
         for node in old_voters.iter().chain(&group.voters) {
             let Some(host) = self.hosts.get_mut(node) else {
                 continue;
@@ -230,7 +232,7 @@ impl Planner {
     }
 
     fn rescan_all(&mut self) {
-        self.is_due = true;
+        self.needs_round = true;
         self.cells
             .values_mut()
             .for_each(crate::cell::Cell::invalidate);
@@ -284,11 +286,11 @@ fn sender(id: u32, group: &Group) -> Option<u32> {
     )
 }
 
-/// Returns the group's preferred leader, or the next voter if the preferred one is `lost`.
-pub(crate) fn leader(id: u32, group: &Group, lost: Option<u32>) -> Option<u32> {
+/// Returns the group's preferred leader, or the next voter if the preferred one is `replaced_voter`.
+pub(crate) fn leader(id: u32, group: &Group, replaced_voter: Option<u32>) -> Option<u32> {
     let count = group.voters.len();
     let mut voters = (0..count).map(|step| group.voters[(id as usize % count + step) % count]);
-    voters.find(|voter| Some(*voter) != lost)
+    voters.find(|voter| Some(*voter) != replaced_voter)
 }
 
 /// Rounds a size down to its class. Sizes of one class differ by less than 1 MiB or an eighth, and a change within a class causes

@@ -58,12 +58,12 @@ pub struct Planner {
     /// The groups that the next round examines.
     queued: FxHashSet<u32>,
     /// The blocked groups. They are examined again only when the group, a node or the pause changes.
-    parked: FxHashSet<u32>,
+    blocked_groups: FxHashSet<u32>,
     /// The groups that a restore waits for.
-    awaited: FxHashSet<u32>,
+    needed_by_restore: FxHashSet<u32>,
     /// The (group, node) pairs in which the replica does not work.
     failed: BTreeSet<(u32, u32)>,
     /// Whether anything has changed since the last round.
-    is_due: bool,
+    needs_round: bool,
     is_paused: bool,
 }

@@ -2,13 +2,13 @@
 
 use std::cmp::Reverse;
 
-use crate::choice::{Choice, Search, tie};
+use crate::choice::{Choice, Search, tie_breaker};
 use crate::disk::FreeSpace;
 use crate::host::Host;
 use crate::{Group, Planner, Reason, Wish};
 
 /// A group under examination.
-pub(crate) struct Case<'a> {
+pub(crate) struct GroupCheck<'a> {
     pub planner: &'a Planner,
     pub id: u32,
     pub group: &'a Group,
@@ -31,7 +31,7 @@ impl Need {
     }
 }
 
-impl Case<'_> {
+impl GroupCheck<'_> {
     /// Returns the group's needs, the most urgent first.
     pub fn needs(&self) -> impl Iterator<Item = Need> {
         let finders = [
@@ -46,17 +46,17 @@ impl Case<'_> {
 
     /// Returns the voters that must be replaced. A failed voter on a live node counts only if another voter works, because it may
     /// hold the last copy of the data.
-    pub fn lost(&self) -> impl Iterator<Item = u32> {
+    pub fn voters_to_replace(&self) -> impl Iterator<Item = u32> {
         let has_failed = |voter| self.planner.has_failed(self.id, voter);
-        let has_source = move || !self.voters(Host::is_live).all(has_failed);
+        let has_working_voter = move || !self.voters(Host::is_live).all(has_failed);
         let up = self.voters(|host| host.is_live() && host.node.wish != Wish::Maintenance);
-        let failed = up.filter(move |voter| has_failed(*voter) && has_source());
-        self.voters(Host::is_lost).chain(failed)
+        let failed = up.filter(move |voter| has_failed(*voter) && has_working_voter());
+        self.voters(Host::needs_replacement).chain(failed)
     }
 
     fn heal(&self) -> Option<Need> {
         let reason = Reason::Heal;
-        best(self.lost().map(|from| {
+        best(self.voters_to_replace().map(|from| {
             let from = Some(from);
             if self.group.voters.len() > self.size() {
                 return Need {
@@ -83,7 +83,7 @@ impl Case<'_> {
         if voters > size {
             return Some(Need {
                 reason,
-                from: self.spare(group.voters.iter().copied()),
+                from: self.least_useful_voter(group.voters.iter().copied()),
                 to: None,
             });
         }
@@ -134,31 +134,31 @@ impl Case<'_> {
                 .copied()
                 .filter(|voter| !destination.contains(voter))
         };
-        let spare = self.spare(extra());
+        let least_useful = self.least_useful_voter(extra());
         if missing.peek().is_none() {
             return Some(Need {
                 reason,
-                from: spare,
+                from: least_useful,
                 to: None,
             });
         }
-        if missing.any(|node| !self.planner.hosts[node].is_receiver()) {
+        if missing.any(|node| !self.planner.hosts[node].accepts_replicas()) {
             return Some(Need {
                 reason,
-                from: spare,
+                from: least_useful,
                 to: Some(Choice::NoNode),
             });
         }
         // A voter that is down is replaced first, because it blocks the move of any other voter.
         let down = extra().find(|voter| !self.planner.hosts[voter].is_live());
-        let froms = std::iter::once(down.or(spare)).chain(extra().map(Some));
-        best(froms.map(|from| self.need(reason, from, destination, usize::MAX)))
+        let removal_candidates = std::iter::once(down.or(least_useful)).chain(extra().map(Some));
+        best(removal_candidates.map(|from| self.need(reason, from, destination, usize::MAX)))
     }
 
     fn spread(&self) -> Option<Need> {
         let (planner, group) = (self.planner, self.group);
         let zone_peers = |voter: u32| planner.zone_peers(group, Some(voter), voter);
-        let crowded = || {
+        let voters_sharing_a_zone = || {
             group
                 .voters
                 .iter()
@@ -168,8 +168,10 @@ impl Case<'_> {
         if planner.zone_count < 2 || !group.destination.is_empty() {
             return None;
         }
-        let max_zone_peers = crowded().map(zone_peers).max()?;
-        let from = self.spare(crowded().filter(|voter| zone_peers(*voter) == max_zone_peers))?;
+        let max_zone_peers = voters_sharing_a_zone().map(zone_peers).max()?;
+        let from = self.least_useful_voter(
+            voters_sharing_a_zone().filter(|voter| zone_peers(*voter) == max_zone_peers),
+        )?;
         let nodes = self.candidate_nodes();
         let is_majority = (max_zone_peers + 1) * 2 > group.voters.len();
         let can_improve = self
@@ -236,17 +238,17 @@ impl Case<'_> {
     }
 
     /// Returns the voter whose removal costs the group least.
-    fn spare(&self, voters: impl Iterator<Item = u32>) -> Option<u32> {
+    fn least_useful_voter(&self, voters: impl Iterator<Item = u32>) -> Option<u32> {
         voters.min_by_key(|voter| {
             let host = &self.planner.hosts[voter];
             let zone_peers = self.planner.zone_peers(self.group, Some(*voter), *voter);
-            let level = (host.replicas as f64 / host.weight).to_bits();
+            let relative_load = (host.replicas as f64 / host.weight).to_bits();
             (
                 host.is_staying(),
                 Reverse(zone_peers),
                 host.node.wish == Wish::Maintenance,
-                Reverse(level),
-                tie(self.id, *voter),
+                Reverse(relative_load),
+                tie_breaker(self.id, *voter),
             )
         })
     }

@@ -1,11 +1,11 @@
 //! Chooses the initial voters of a new group.
 
 use crate::cell::Cell;
-use crate::choice::{Offer, jitter, tie};
-use crate::config::{LEADER_DRAWS, LEADER_SLACK};
+use crate::choice::{Offer, jitter, tie_breaker};
+use crate::config::{LEADER_ATTEMPTS, LEADER_SLACK};
 use crate::disk::FreeSpace;
 use crate::index::leader;
-use crate::shares::even_level;
+use crate::shares::spread_over_zones;
 use crate::{Group, Hold, PlaceError, Planner};
 
 impl Planner {
@@ -14,12 +14,13 @@ impl Planner {
     /// The group goes to the cell with the best spread over zones, and among equal cells to the emptiest.
     pub fn place(&mut self, id: u32, voters: usize) -> Result<Vec<u32>, PlaceError> {
         let rank = |(number, cell): (&u32, &'_ Cell)| {
-            let tie = tie(id, !*number);
-            let replicas = cell.replicas + jitter(cell.replicas / voters.max(1), tie) * voters;
+            let tie_breaker = tie_breaker(id, !*number);
+            let replicas =
+                cell.replicas + jitter(cell.replicas / voters.max(1), tie_breaker) * voters;
             (
-                crowding(&cell.receivers_by_zone, voters),
+                same_zone_pairs(&cell.receivers_by_zone, voters),
                 (replicas as f64 / cell.weight).to_bits(),
-                tie,
+                tie_breaker,
                 *number,
             )
         };
@@ -28,7 +29,8 @@ impl Planner {
         let mut usable = 0;
         for min_space in [FreeSpace::Tight, FreeSpace::Reserve] {
             for (.., cell) in &cells {
-                let group = self.draw(id, voters, &self.cells[cell], min_space);
+                let group =
+                    self.pick_voters_with_fair_leader(id, voters, &self.cells[cell], min_space);
                 usable = usable.max(group.voters.len());
                 if usable == voters {
                     self.set_group(id, group);
@@ -44,19 +46,25 @@ impl Planner {
 
     /// Chooses voters in a cell. Retries a few times with other tie-breaks, until the preferred leader does not lead more than
     /// its share.
-    fn draw(&self, id: u32, wanted: usize, cell: &Cell, min_space: FreeSpace) -> Group {
+    fn pick_voters_with_fair_leader(
+        &self,
+        id: u32,
+        wanted: usize,
+        cell: &Cell,
+        min_space: FreeSpace,
+    ) -> Group {
         let leads: usize = self.hosts_of(cell).map(|(_, host)| host.leads).sum();
-        let is_fair = |group: &Group| {
+        let leader_is_within_share = |group: &Group| {
             let host = leader(id, group, None).map(|node| &self.hosts[&node]);
             host.is_none_or(|host| {
                 host.leads as f64 <= leads as f64 * host.weight / cell.weight * (1.0 + LEADER_SLACK)
             })
         };
         let pick_voters =
-            |draw: u32| self.pick_voters(id ^ draw.reverse_bits(), wanted, cell, min_space);
-        (1..LEADER_DRAWS)
+            |attempt: u32| self.pick_voters(id ^ attempt.reverse_bits(), wanted, cell, min_space);
+        (1..LEADER_ATTEMPTS)
             .map(pick_voters)
-            .find(is_fair)
+            .find(leader_is_within_share)
             .unwrap_or_else(|| pick_voters(0))
     }
 
@@ -83,8 +91,8 @@ impl Planner {
 }
 
 /// Counts the pairs of voters that share a zone when a group is spread as well as possible.
-fn crowding(nodes_by_zone: &[usize], voters: usize) -> usize {
-    let (level, remainder) = even_level(nodes_by_zone, voters);
+fn same_zone_pairs(nodes_by_zone: &[usize], voters: usize) -> usize {
+    let (level, remainder) = spread_over_zones(nodes_by_zone, voters);
     let pairs = |voters: usize| voters * voters.saturating_sub(1) / 2;
     nodes_by_zone
         .iter()

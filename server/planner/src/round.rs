@@ -3,7 +3,7 @@
 use rustc_hash::FxHashSet;
 
 use crate::cell::Guard;
-use crate::choice::tie;
+use crate::choice::tie_breaker;
 use crate::config::{PLAN_ROUNDS, PLAN_ROUNDS_PER_GROUP};
 use crate::index::Entry;
 use crate::verdict::Verdict;
@@ -30,7 +30,7 @@ impl Round {
 impl Planner {
     /// Returns the steps that are due. The planner assumes that the caller takes them, until `set_group` says otherwise.
     pub fn round(&mut self) -> Vec<Step> {
-        if !std::mem::take(&mut self.is_due) {
+        if !std::mem::take(&mut self.needs_round) {
             return Vec::new();
         }
         let mut round = Round::default();
@@ -39,11 +39,11 @@ impl Planner {
         self.cells
             .values_mut()
             .for_each(|cell| cell.is_stale = false);
-        let mut needy = Vec::new();
+        let mut groups_to_move = Vec::new();
         for id in changed {
             match self.verdict(id, &[]) {
                 Verdict::Start(Move { reason, .. }) | Verdict::Wait(reason, _) => {
-                    needy.push(self.urgency(id, reason));
+                    groups_to_move.push(self.urgency(id, reason));
                 }
                 verdict @ (Verdict::Idle
                 | Verdict::Undo
@@ -51,15 +51,15 @@ impl Planner {
                 | Verdict::BlockedBySpace(_)) => self.apply(id, verdict, &mut round),
             }
         }
-        needy.sort_unstable();
-        for (.., id) in needy {
+        groups_to_move.sort_unstable();
+        for (.., id) in groups_to_move {
             let verdict = self.verdict(id, &round.reserved);
             self.apply(id, verdict, &mut round);
         }
         let touched = self
             .cells
             .iter_mut()
-            .filter_map(|(id, cell)| std::mem::take(&mut cell.is_touched).then_some(*id));
+            .filter_map(|(id, cell)| std::mem::take(&mut cell.has_load_changed).then_some(*id));
         for cell in touched.collect::<Vec<_>>() {
             self.even_out(cell, &mut round);
         }
@@ -110,7 +110,7 @@ impl Planner {
     /// Returns the groups that need a move now and cannot get one, ordered by id.
     pub fn blocked(&self) -> Vec<Blocked> {
         let mut groups = self.changed_groups();
-        groups.extend(&self.parked);
+        groups.extend(&self.blocked_groups);
         groups.sort_unstable();
         groups.dedup();
         let report = |id| match self.verdict(id, &[]) {
@@ -158,13 +158,13 @@ impl Planner {
             !group.is_essential,
             reason,
             self.live_voters(group),
-            tie(id, 0),
+            tie_breaker(id, 0),
             id,
         )
     }
 
     fn apply(&mut self, id: u32, verdict: Verdict, round: &mut Round) {
-        self.parked.remove(&id);
+        self.blocked_groups.remove(&id);
         // An essential group is examined in every round, because it depends on the nodes of all cells.
         if self.groups[&id].group.is_essential
             || matches!(verdict, Verdict::Wait(..) | Verdict::BlockedBySpace(_))
@@ -175,7 +175,7 @@ impl Planner {
             Verdict::Idle | Verdict::BlockedBySpace(_) => {}
             Verdict::Wait(_, None) => round.delayed.extend(&self.groups[&id].group.voters),
             Verdict::Wait(_, Some(node)) => round.reserve(node),
-            Verdict::Blocked(_) => _ = self.parked.insert(id),
+            Verdict::Blocked(_) => _ = self.blocked_groups.insert(id),
             Verdict::Start(moving) => self.start(id, moving, round),
             Verdict::Undo => {
                 let group = self.groups[&id].group.clone();
@@ -195,7 +195,7 @@ impl Planner {
     fn even_out(&mut self, id: u32, round: &mut Round) {
         let cell = &self.cells[&id];
         let nodes = cell.nodes.clone();
-        let is_awaited = |round: &Round| {
+        let has_waiting_move = |round: &Round| {
             nodes
                 .iter()
                 .any(|node| round.reserved.contains(node) || round.delayed.contains(node))
@@ -205,11 +205,11 @@ impl Planner {
         }
         // Balancing waits while a node is temporarily down. That node will either return with its load or be replaced, and either
         // outcome changes the shares.
-        let is_in_doubt = self
-            .hosts_of(cell)
-            .any(|(_, host)| host.node.wish == Wish::Active && !host.is_live() && !host.is_lost());
+        let has_node_temporarily_down = self.hosts_of(cell).any(|(_, host)| {
+            host.node.wish == Wish::Active && !host.is_live() && !host.needs_replacement()
+        });
         self.relieve(&nodes, round);
-        if !is_in_doubt && !is_awaited(round) {
+        if !has_node_temporarily_down && !has_waiting_move(round) {
             self.balance(&nodes, round);
         }
     }

@@ -25,7 +25,7 @@ impl Measure {
     }
 
     /// Returns the minimum distance from a share that is worth a move.
-    pub fn grain(self) -> f64 {
+    pub fn min_imbalance(self) -> f64 {
         match self {
             Self::Replicas => UNEVEN_REPLICAS,
             Self::Bytes => UNEVEN_BYTES,
@@ -70,7 +70,7 @@ impl Shares {
         if matches!(measure, Measure::Replicas) {
             for voters in 1..=MAX_SHARED_VOTERS {
                 let replicas: usize = hosts().map(|host| host.replicas_by_size[voters]).sum();
-                shares.bound(voters, replicas as f64 / voters as f64);
+                shares.add_to_bounds(voters, replicas as f64 / voters as f64);
             }
             shares.level();
         }
@@ -84,7 +84,7 @@ impl Shares {
     }
 
     /// Whether a replica may move from one node's zone to the other's.
-    pub fn may_cross(&self, from: &Host, to: &Host) -> bool {
+    pub fn may_move_between_zones(&self, from: &Host, to: &Host) -> bool {
         let (source, target) = (&self.zones[&from.zone], &self.zones[&to.zone]);
         source.min_replicas < source.max_replicas
             && target.min_replicas < target.max_replicas
@@ -93,9 +93,9 @@ impl Shares {
     }
 
     /// Adds groups of one size to the bounds of each zone.
-    fn bound(&mut self, voters: usize, groups: f64) {
+    fn add_to_bounds(&mut self, voters: usize, groups: f64) {
         let nodes: Vec<usize> = self.zones.values().map(|zone| zone.nodes).collect();
-        let (level, remainder) = even_level(&nodes, voters);
+        let (level, remainder) = spread_over_zones(&nodes, voters);
         for zone in self.zones.values_mut() {
             zone.min_replicas += groups * zone.nodes.min(level) as f64;
             zone.max_replicas += groups * zone.nodes.min(level + usize::from(remainder > 0)) as f64;
@@ -128,7 +128,7 @@ impl Shares {
 
 /// Spreads a group's voters evenly over zones. Returns the number of voters in each zone that has enough nodes, and the number
 /// that is left over.
-pub(crate) fn even_level(nodes_by_zone: &[usize], voters: usize) -> (usize, usize) {
+pub(crate) fn spread_over_zones(nodes_by_zone: &[usize], voters: usize) -> (usize, usize) {
     let (mut level, mut remainder) = (0, voters);
     loop {
         let zones = nodes_by_zone.iter().filter(|nodes| **nodes > level).count();

@@ -5,7 +5,7 @@
 
 use crate::cell::Guard;
 use crate::choice::Choice;
-use crate::needs::{Case, Need};
+use crate::needs::{GroupCheck, Need};
 use crate::{Blocked, Group, Health, Hold, Move, Obstacle, Planner, Reason, Wish};
 
 /// A round's decision for one group.
@@ -32,7 +32,7 @@ impl Planner {
         else {
             return Verdict::Idle;
         };
-        let case = Case {
+        let case = GroupCheck {
             planner: self,
             id,
             group: &entry.group,
@@ -79,20 +79,20 @@ impl Planner {
     /// Whether a move should be undone, because its target has failed or the voter that it heals has returned.
     fn should_undo(&self, id: u32, moving: Move) -> bool {
         let host = |node: Option<u32>| node.map(|node| &self.hosts[&node]);
-        let failed = if self.awaited.contains(&id) {
+        let undo_threshold = if self.needed_by_restore.contains(&id) {
             Health::Late
         } else {
             Health::Absent
         };
-        let has_failed =
-            host(moving.to).is_some_and(|to| to.node.health >= failed || !to.is_wanted());
+        let target_has_failed =
+            host(moving.to).is_some_and(|to| to.node.health >= undo_threshold || !to.is_wanted());
         let has_returned = host(moving.from).is_some_and(|from| from.is_live() && from.is_wanted());
-        let is_fit = moving.from.is_none_or(|from| !self.has_failed(id, from));
-        has_failed || (moving.reason == Reason::Heal && has_returned && is_fit)
+        let replica_works = moving.from.is_none_or(|from| !self.has_failed(id, from));
+        target_has_failed || (moving.reason == Reason::Heal && has_returned && replica_works)
     }
 }
 
-impl Case<'_> {
+impl GroupCheck<'_> {
     fn verdict(&self) -> Verdict {
         if let Some(blocked) = self.planner.lack_of_quorum(self.id) {
             return Verdict::Blocked(blocked);
@@ -101,11 +101,11 @@ impl Case<'_> {
             return Verdict::Idle;
         }
         if self.group.hold == Some(Hold::Pinned) {
-            let lost = self.lost().map(|voter| (Reason::Heal, voter));
+            let voters_to_replace = self.voters_to_replace().map(|voter| (Reason::Heal, voter));
             let leaving = self
                 .voters(|host| !host.is_wanted())
                 .map(|voter| (Reason::Drain, voter));
-            let first = lost.chain(leaving).next();
+            let first = voters_to_replace.chain(leaving).next();
             return first.map_or(Verdict::Idle, |(reason, from)| {
                 Verdict::Blocked(self.blocked(reason, Some(from), Obstacle::Pinned))
             });
@@ -132,13 +132,13 @@ impl Case<'_> {
         let Need { reason, from, to } = need;
         let (planner, group) = (self.planner, self.group);
         let blocked = |obstacle| self.blocked(reason, from, obstacle);
-        let is_awaited = planner.awaited.contains(&self.id);
-        let guard = if group.is_essential || is_awaited {
+        let is_needed_by_restore = planner.needed_by_restore.contains(&self.id);
+        let guard = if group.is_essential || is_needed_by_restore {
             Guard::Clear
         } else {
             planner.guard(&group.voters)
         };
-        let lack = if reason == Reason::Zones {
+        let no_target_obstacle = if reason == Reason::Zones {
             Obstacle::NoZone
         } else if reason == Reason::Requested {
             Obstacle::Destination
@@ -146,10 +146,10 @@ impl Case<'_> {
             Obstacle::NoNode
         };
         // A move for a better zone spread also waits for the voter that it removes, so that a brief outage causes no such move.
-        let excused = from.filter(|_| reason != Reason::Zones);
+        let may_be_down = from.filter(|_| reason != Reason::Zones);
         let is_voter_down = self
             .voters(|host| !host.is_live())
-            .any(|voter| Some(voter) != excused);
+            .any(|voter| Some(voter) != may_be_down);
         let live = planner.live_voters(group);
         // A failed voter may still vote, so its removal can cost the quorum.
         let costs_vote = to.is_none() && from.is_some_and(|it| planner.hosts[&it].is_live());
@@ -157,15 +157,17 @@ impl Case<'_> {
             _ if guard == Guard::Tripped && (reason == Reason::Heal || need.has_node()) => {
                 Verdict::Blocked(blocked(Obstacle::MassFailure))
             }
-            Some(Choice::NoNode) => Verdict::Blocked(blocked(lack)),
-            Some(Choice::NoSpace) => Verdict::BlockedBySpace(blocked(lack)),
+            Some(Choice::NoNode) => Verdict::Blocked(blocked(no_target_obstacle)),
+            Some(Choice::NoSpace) => Verdict::BlockedBySpace(blocked(no_target_obstacle)),
             // Late nodes soon become up or silent, and either change makes the planner examine the group again.
             _ if guard == Guard::Suspected || live * 2 <= group.voters.len() => Verdict::Idle,
             _ if (reason != Reason::Heal || costs_vote) && is_voter_down => {
                 Verdict::Blocked(blocked(Obstacle::VoterDown))
             }
             _ if group.hold == Some(Hold::Stalled) => Verdict::Blocked(blocked(Obstacle::Stalled)),
-            _ if planner.is_paused && !is_awaited => Verdict::Blocked(blocked(Obstacle::Paused)),
+            _ if planner.is_paused && !is_needed_by_restore => {
+                Verdict::Blocked(blocked(Obstacle::Paused))
+            }
             Some(Choice::Busy(node)) => Verdict::Wait(reason, node),
             Some(Choice::Node(to)) => Verdict::Start(Move {
                 from,

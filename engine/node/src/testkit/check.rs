@@ -54,8 +54,8 @@ pub fn check_state_machine<M, V, C>(
     let dir = || tempfile::tempdir().expect("there is a directory for tests");
     let check = Check { open, inspect };
 
-    let (alone, together) = (dir(), dir());
-    let machine = (check.open)(alone.path());
+    let (single_group_dir, two_groups_dir) = (dir(), dir());
+    let machine = (check.open)(single_group_dir.path());
     let empty = (check.inspect)(&machine, GROUP);
     assert_eq!(
         applied(&machine, GROUP),
@@ -65,15 +65,19 @@ pub fn check_state_machine<M, V, C>(
     let outputs = apply(&machine, GROUP, &entries, 1);
     let state = (check.inspect)(&machine, GROUP);
     // Outputs and states may name their group, so the other group has a run of its own.
-    let apart = dir();
-    let second = (check.open)(apart.path());
-    let other_outputs = apply(&second, OTHER, &entries, 1);
-    let other_state = (check.inspect)(&second, OTHER);
+    let other_group_dir = dir();
+    let other_machine = (check.open)(other_group_dir.path());
+    let other_outputs = apply(&other_machine, OTHER, &entries, 1);
+    let other_state = (check.inspect)(&other_machine, OTHER);
     let expected = [(&outputs, &state), (&other_outputs, &other_state)];
-    check.batches(together.path(), &entries, expected);
+    check.batches(two_groups_dir.path(), &entries, expected);
     check.snapshots(&dir, &entries, (&outputs, &state));
-    check.restarts(alone.path(), machine, &entries, &state);
-    check.removal(together.path(), &entries, [&empty, &state, &other_state]);
+    check.restarts(single_group_dir.path(), machine, &entries, &state);
+    check.removal(
+        two_groups_dir.path(),
+        &entries,
+        [&empty, &state, &other_state],
+    );
 }
 
 struct Check<O, L> {
@@ -93,26 +97,29 @@ where
     fn batches(&self, dir: &Path, entries: &[Entry], expected: [(&Vec<M::Output>, &V); 2]) {
         let [(outputs, state), (other_outputs, other_state)] = expected;
         let machine = (self.open)(dir);
-        let both = entries
+        let interleaved = entries
             .iter()
             .flat_map(|entry| [(GROUP, entry.clone()), (OTHER, entry.clone())]);
-        let both: Vec<(GroupId, Entry)> = both.collect();
-        let (mut own, mut others) = (Vec::new(), Vec::new());
-        for part in both.chunks(3) {
+        let interleaved: Vec<(GroupId, Entry)> = interleaved.collect();
+        let (mut group_outputs, mut other_group_outputs) = (Vec::new(), Vec::new());
+        for part in interleaved.chunks(3) {
             let results = machine.apply(part).expect("it applies");
             for ((group, _), output) in part.iter().zip(results) {
                 let output = output.expect("it applies");
                 let results = if *group == GROUP {
-                    &mut own
+                    &mut group_outputs
                 } else {
-                    &mut others
+                    &mut other_group_outputs
                 };
                 results.push(output);
             }
         }
-        assert_eq!(&own, outputs, "another order of batches, other outputs");
         assert_eq!(
-            &others, other_outputs,
+            &group_outputs, outputs,
+            "another order of batches, other outputs"
+        );
+        assert_eq!(
+            &other_group_outputs, other_outputs,
             "groups share something: other outputs"
         );
         for (group, state) in [(GROUP, state), (OTHER, other_state)] {
@@ -136,7 +143,7 @@ where
             let (from, to) = (dir(), dir());
             let machine = (self.open)(from.path());
             apply(&machine, GROUP, &entries[..split], split);
-            let then = (self.inspect)(&machine, GROUP);
+            let state_at_snapshot = (self.inspect)(&machine, GROUP);
             let view = machine.snapshot(GROUP).expect("it gives a snapshot");
             apply(&machine, GROUP, &entries[split..], 2); // while the snapshot is written
             let mut snapshot = Snapshot::of(view);
@@ -153,11 +160,15 @@ where
             );
             assert_eq!(
                 (self.inspect)(&fresh, GROUP),
-                then,
+                state_at_snapshot,
                 "a snapshot has another state than that of its moment"
             );
-            let rest = apply(&fresh, GROUP, &entries[split..], 2);
-            assert_eq!(rest, outputs[split..], "other outputs after a snapshot");
+            let later_outputs = apply(&fresh, GROUP, &entries[split..], 2);
+            assert_eq!(
+                later_outputs,
+                outputs[split..],
+                "other outputs after a snapshot"
+            );
             assert_eq!(
                 &(self.inspect)(&fresh, GROUP),
                 state,
@@ -171,10 +182,18 @@ where
         let last = applied(&machine, GROUP);
         drop(machine); // nothing was flushed
         let machine = (self.open)(dir);
-        let kept = applied(&machine, GROUP);
-        assert!(kept <= last, "after a restart more is applied than before");
-        let rest = entries.iter().filter(|entry| entry.index > kept);
-        apply(&machine, GROUP, &rest.cloned().collect::<Vec<_>>(), 2);
+        let surviving_index = applied(&machine, GROUP);
+        assert!(
+            surviving_index <= last,
+            "after a restart more is applied than before"
+        );
+        let lost_entries = entries.iter().filter(|entry| entry.index > surviving_index);
+        apply(
+            &machine,
+            GROUP,
+            &lost_entries.cloned().collect::<Vec<_>>(),
+            2,
+        );
         assert_eq!(
             &(self.inspect)(&machine, GROUP),
             state,
@@ -202,9 +221,14 @@ where
     fn removal(&self, dir: &Path, entries: &[Entry], [empty, state, other_state]: [&V; 3]) {
         let machine = (self.open)(dir);
         for group in [GROUP, OTHER] {
-            let kept = applied(&machine, group);
-            let rest = entries.iter().filter(|entry| entry.index > kept);
-            apply(&machine, group, &rest.cloned().collect::<Vec<_>>(), 2);
+            let surviving_index = applied(&machine, group);
+            let lost_entries = entries.iter().filter(|entry| entry.index > surviving_index);
+            apply(
+                &machine,
+                group,
+                &lost_entries.cloned().collect::<Vec<_>>(),
+                2,
+            );
         }
         machine.flush().expect("it flushes");
         machine.remove(GROUP).expect("it removes a group");
@@ -293,7 +317,7 @@ fn apply<M: StateMachine>(
 /// A snapshot in memory: the machine's state, and the files that accompany it.
 struct Snapshot {
     parts: std::vec::IntoIter<(String, Vec<u8>)>,
-    present: io::Cursor<Vec<u8>>,
+    current_part: io::Cursor<Vec<u8>>,
 }
 
 #[derive(Default)]
@@ -331,14 +355,14 @@ impl Snapshot {
         let state = parts.next().unwrap_or_default().1;
         Self {
             parts,
-            present: io::Cursor::new(state),
+            current_part: io::Cursor::new(state),
         }
     }
 }
 
 impl Read for Snapshot {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        self.present.read(into)
+        self.current_part.read(into)
     }
 }
 
@@ -346,7 +370,7 @@ impl SnapshotIn for Snapshot {
     fn next_file(&mut self) -> io::Result<Option<String>> {
         let next = self.parts.next();
         Ok(next.map(|(name, bytes)| {
-            self.present = io::Cursor::new(bytes);
+            self.current_part = io::Cursor::new(bytes);
             name
         }))
     }

@@ -69,7 +69,7 @@ pub(super) struct Cluster<'a, M: StateMachine, V> {
     oracle: Oracle<'a, M, V>,
     report: &'a mut Report,
     /// The generator for faults and commands. They stay the same even if a machine's own threads change the rest of the run.
-    plan: SmallRng,
+    fault_rng: SmallRng,
     /// The generator for delays and losses.
     rng: SmallRng,
     tick: u32,
@@ -92,10 +92,10 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         let nodes: Vec<_> = (1..=settings.nodes).filter_map(NodeId::new).collect();
         let groups: Vec<_> = (1..=settings.groups).map(GroupId).collect();
         let new_disks = |&node| (node, [SimDisk::new(), SimDisk::new()]);
-        let mut plan = SmallRng::seed_from_u64(settings.seed);
+        let mut fault_rng = SmallRng::seed_from_u64(settings.seed);
         Self {
             oracle: Oracle::new(subject.open_in("reference"), subject.inspect, &groups),
-            rng: SmallRng::from_rng(&mut plan),
+            rng: SmallRng::from_rng(&mut fault_rng),
             tick: 0,
             end: settings.ticks,
             disks: nodes.iter().map(new_disks).collect(),
@@ -105,7 +105,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             partition: (BTreeSet::new(), 0),
             subject,
             report,
-            plan,
+            fault_rng,
             nodes,
             groups,
         }
@@ -120,7 +120,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
                 self.inject_fault();
             }
             self.propose();
-            self.pass_tick()?;
+            self.run_tick()?;
         }
         if self.report.acknowledged == 0 {
             return Err((Rule::Settings, "no command was acknowledged".to_owned()));
@@ -136,7 +136,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             self.crash(node, self.tick);
         }
         loop {
-            self.pass_tick()?;
+            self.run_tick()?;
             let progress = self.oracle.check_progress(&committed);
             if progress.is_ok() || self.tick - self.end > RECOVERY_TICKS {
                 return progress;
@@ -159,16 +159,16 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         }
     }
 
-    fn draw_replica(&mut self) -> Replica {
-        let node = self.nodes.choose(&mut self.plan).expect("not empty");
-        let group = self.groups.choose(&mut self.plan).expect("not empty");
+    fn random_replica(&mut self) -> Replica {
+        let node = self.nodes.choose(&mut self.fault_rng).expect("not empty");
+        let group = self.groups.choose(&mut self.fault_rng).expect("not empty");
         Replica(*node, *group)
     }
 
     fn propose(&mut self) {
-        for _ in 0..self.plan.random_range(0..=2) {
-            let Replica(node, group) = self.draw_replica();
-            let command = (self.subject.workload)(group, self.plan.random());
+        for _ in 0..self.fault_rng.random_range(0..=2) {
+            let Replica(node, group) = self.random_replica();
+            let command = (self.subject.workload)(group, self.fault_rng.random());
             self.push(node, proposal((group, command)));
         }
         if !self.tick.is_multiple_of(ON_TIME_TICKS) {
@@ -183,13 +183,15 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     }
 
     fn inject_fault(&mut self) {
-        let Replica(node, group) = self.draw_replica();
-        let until = self.tick + self.plan.random_range(1..80);
-        match self.plan.random_range(0..100) {
+        let Replica(node, group) = self.random_replica();
+        let until = self.tick + self.fault_rng.random_range(1..80);
+        match self.fault_rng.random_range(0..100) {
             0 => self.crash(node, until),
             1 if self.partition.1 <= self.tick => {
-                let count = self.plan.random_range(1..=(self.nodes.len() / 2).max(1));
-                let side = self.nodes.choose_multiple(&mut self.plan, count);
+                let count = self
+                    .fault_rng
+                    .random_range(1..=(self.nodes.len() / 2).max(1));
+                let side = self.nodes.choose_multiple(&mut self.fault_rng, count);
                 self.partition = (side.copied().collect(), until);
                 self.report.partitions += 1;
                 for node in self.partition.0.clone() {
@@ -235,7 +237,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         };
         let disks = self.disks[&node].clone();
         let process = Process::start(config, disks, Recorder::new(machine), self.rng.random());
-        let mut process = process.map_err(broken(Rule::NoFailure, node))?;
+        let mut process = process.map_err(to_violation(Rule::NoFailure, node))?;
         self.oracle.check_calls(node, &process.machine)?;
         let member = |id: &NodeId| (id.get(), format!("node-{id}:1"));
         let members = membership(self.nodes.iter().map(member)).expect("valid addresses");
@@ -252,7 +254,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         Ok(())
     }
 
-    fn pass_tick(&mut self) -> Result<(), Violation> {
+    fn run_tick(&mut self) -> Result<(), Violation> {
         let (nodes, tick) = (self.nodes.clone(), self.tick);
         for &node in &nodes {
             if self.starts.get(&node).is_some_and(|&at| at <= tick) {
@@ -261,8 +263,8 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             self.push(node, ShardInput::Tick);
         }
         for _ in 0..TURNS {
-            let due: Vec<_> = self.network.extract_if(.., |sent| sent.0 <= tick).collect();
-            for (_, envelope) in due {
+            let arrived: Vec<_> = self.network.extract_if(.., |sent| sent.0 <= tick).collect();
+            for (_, envelope) in arrived {
                 self.deliver(envelope);
             }
             for &node in &nodes {
@@ -278,13 +280,13 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
 
     fn deliver(&mut self, envelope: Envelope) {
         let (group, from, to) = (envelope.group, envelope.from, envelope.to);
-        let (side, heals) = &self.partition;
-        let is_cut = self.tick < *heals && side.contains(&from) != side.contains(&to);
-        let is_lost = is_cut || (self.has_faults() && self.rng.random_bool(0.02));
+        let (side, heal_tick) = &self.partition;
+        let is_cut = self.tick < *heal_tick && side.contains(&from) != side.contains(&to);
+        let is_dropped = is_cut || (self.has_faults() && self.rng.random_bool(0.02));
         if let Message::InstallSnapshot { snapshot } = &envelope.message {
             let index = snapshot.index;
-            let ends = self.running.get(&from).zip(self.running.get(&to));
-            let outcome = match ends.filter(|_| !is_lost) {
+            let endpoints = self.running.get(&from).zip(self.running.get(&to));
+            let outcome = match endpoints.filter(|_| !is_dropped) {
                 Some((from, to)) => from.process.send_snapshot(&to.process, group, snapshot),
                 None => SnapshotSending::Aborted,
             };
@@ -293,7 +295,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             }
             let sent = Travelling { group, to, index };
             self.push(from, ShardInput::SnapshotSending(sent, outcome));
-        } else if !is_lost {
+        } else if !is_dropped {
             self.push(to, ShardInput::Messages(vec![envelope]));
         }
     }
@@ -302,20 +304,20 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     /// before a snapshot's view is written.
     fn turn(&mut self, node: NodeId, running: &mut Running<M>) -> Result<(), Violation> {
         let turn = running.process.turn_shard(self.tick.into());
-        let effects = turn.map_err(broken(Rule::Replication, node))?;
+        let effects = turn.map_err(to_violation(Rule::Replication, node))?;
         running.apply_tasks.extend(effects.apply);
         running.snapshot_tasks.extend(effects.snapshot_tasks);
         for mut envelope in effects.send {
             envelope.incarnation = INCARNATION;
-            let is_late = self.has_faults() && self.rng.random_bool(0.05);
-            let delay = u32::from(is_late) * self.rng.random_range(1..8);
+            let is_delayed = self.has_faults() && self.rng.random_bool(0.05);
+            let delay = u32::from(is_delayed) * self.rng.random_range(1..8);
             self.network.push((self.tick + delay, envelope));
         }
         for event in effects.events {
             self.on_event(node, running, &event)?;
         }
         if self.rng.random_bool(0.7) {
-            (running.process.turn_writer()).map_err(broken(Rule::Replication, node))?;
+            (running.process.turn_writer()).map_err(to_violation(Rule::Replication, node))?;
         }
         if self.rng.random_bool(0.4) {
             self.apply(node, running)?;
@@ -341,7 +343,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             }
             GroupEvent::LeaderUpdated { group, .. } => drop(running.leading.remove(&group)),
             GroupEvent::Halted { group, ref error } => {
-                return Err(Replica(node, group).breaks(Rule::NoFailure, error));
+                return Err(Replica(node, group).violation(Rule::NoFailure, error));
             }
             GroupEvent::Snapshot {
                 group,
@@ -362,13 +364,13 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     fn apply(&mut self, node: NodeId, running: &mut Running<M>) -> Result<(), Violation> {
         let (process, tasks) = (&mut running.process, &mut running.apply_tasks);
         let round = process.applier.run(std::mem::take(tasks));
-        let round = round.map_err(broken(Rule::NoFailure, node))?;
+        let round = round.map_err(to_violation(Rule::NoFailure, node))?;
         self.oracle.check_calls(node, &process.machine)?;
         for ((group, command), result) in round.completions {
             let Ok(entry) = result else { continue };
             if entry.payload != command {
                 let what = format!("the client of {command:?} gets the output of {entry:?}");
-                return Err(Replica(node, group).breaks(Rule::Replication, what));
+                return Err(Replica(node, group).violation(Rule::Replication, what));
             }
             self.report.acknowledged += 1;
         }
@@ -387,7 +389,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         let process = &mut running.process;
         let (group, is_save) = (task.group(), matches!(task, SnapshotTask::Save(..)));
         let done = task.run(&*process.machine, &*process.store);
-        let done = done.map_err(broken(Rule::NoFailure, node))?;
+        let done = done.map_err(to_violation(Rule::NoFailure, node))?;
         self.oracle.check_calls(node, &process.machine)?;
         if let SnapshotDone::Saved { snapshot, .. } = &done {
             let index = snapshot.index;
@@ -395,7 +397,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             self.report.snapshots += 1;
         } else if is_save {
             let what = format!("`SnapshotView::write_to` fails: {done:?}");
-            return Err(Replica(node, group).breaks(Rule::NoFailure, what));
+            return Err(Replica(node, group).violation(Rule::NoFailure, what));
         }
         self.report.installs += u64::from(matches!(done, SnapshotDone::Restored { .. }));
         process.inbox.push(ShardInput::SnapshotDone(group, done));
@@ -407,6 +409,6 @@ fn proposal((group, command): Client) -> ShardInput<Client, ()> {
     ShardInput::Propose(group, command.clone(), (group, command))
 }
 
-fn broken<E: Display>(rule: Rule, node: NodeId) -> impl Fn(E) -> Violation {
+fn to_violation<E: Display>(rule: Rule, node: NodeId) -> impl Fn(E) -> Violation {
     move |error| (rule, format!("node {node}: {error}"))
 }

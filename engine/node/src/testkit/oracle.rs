@@ -15,7 +15,7 @@ use super::simulation::{Rule, Violation};
 pub(super) struct Replica(pub NodeId, pub GroupId);
 
 impl Replica {
-    pub fn breaks(self, rule: Rule, what: impl Display) -> Violation {
+    pub fn violation(self, rule: Rule, what: impl Display) -> Violation {
         (rule, format!("node {}, group {}: {what}", self.0, self.1))
     }
 }
@@ -54,13 +54,16 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         self.last.clone()
     }
 
-    /// Checks that each replica has applied all committed entries, and at least one entry after the index in `before`.
-    pub fn check_progress(&self, before: &BTreeMap<GroupId, Index>) -> Result<(), Violation> {
+    /// Checks that each replica has applied all committed entries, and at least one entry after the index in `committed_before`.
+    pub fn check_progress(
+        &self,
+        committed_before: &BTreeMap<GroupId, Index>,
+    ) -> Result<(), Violation> {
         for (replica, Position { applied, .. }) in &self.positions {
-            let needed = self.last[&replica.1].max(before[&replica.1].next());
-            if *applied < needed {
-                let what = format!("the replica stays at entry {applied} of {needed}");
-                return Err(replica.breaks(Rule::Replication, what));
+            let min_applied = self.last[&replica.1].max(committed_before[&replica.1].next());
+            if *applied < min_applied {
+                let what = format!("the replica stays at entry {applied} of {min_applied}");
+                return Err(replica.violation(Rule::Replication, what));
             }
         }
         Ok(())
@@ -70,17 +73,19 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
     pub fn check_opened(&mut self, node: NodeId, machine: &M) -> Result<(), Violation> {
         for group in self.committed().into_keys() {
             let replica = Replica(node, group);
-            let kept = applied(replica, machine)?;
+            let surviving_index = applied(replica, machine)?;
             let Position { applied, flushed } = self.positions.entry(replica).or_default();
-            if kept > *applied {
-                let what = format!("`applied` is {kept} at a start, but was only {applied}");
-                return Err(replica.breaks(Rule::Applied, what));
+            if surviving_index > *applied {
+                let what =
+                    format!("`applied` is {surviving_index} at a start, but was only {applied}");
+                return Err(replica.violation(Rule::Applied, what));
             }
-            if machine.keeps_state() && kept < *flushed {
-                let what = format!("`applied` is {kept} at a start, but {flushed} was durable");
-                return Err(replica.breaks(Rule::Durability, what));
+            if machine.keeps_state() && surviving_index < *flushed {
+                let what =
+                    format!("`applied` is {surviving_index} at a start, but {flushed} was durable");
+                return Err(replica.violation(Rule::Durability, what));
             }
-            *applied = kept;
+            *applied = surviving_index;
             self.check_state(replica, machine, (Rule::Applied, "a start"))?;
         }
         Ok(())
@@ -100,7 +105,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
                 Call::Restore(group, index, result) => {
                     let replica = Replica(node, group);
                     result.map_err(|error| {
-                        replica.breaks(Rule::Snapshot, format!("`restore` at {index}: {error}"))
+                        replica.violation(Rule::Snapshot, format!("`restore` at {index}: {error}"))
                     })?;
                     let position = self.positions.entry(replica).or_default();
                     (position.applied, position.flushed) = (index, index);
@@ -128,7 +133,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         let previous = std::mem::replace(&mut position.applied, index);
         if index != previous.next() {
             let what = format!("entry {index} is applied after entry {previous}");
-            return Err(replica.breaks(Rule::Replication, what));
+            return Err(replica.violation(Rule::Replication, what));
         }
         if index > self.last[&group] {
             self.commit(replica, entry)?;
@@ -136,15 +141,15 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         let (committed, expected) = &self.entries[&(group, index)];
         if entry != committed {
             let what = format!("{entry:?} is applied in the place of {committed:?}");
-            return Err(replica.breaks(Rule::Replication, what));
+            return Err(replica.violation(Rule::Replication, what));
         }
         if output != expected {
             let what = format!(
                 "the output of entry {index}, {:?}, differs{}",
                 entry.payload,
-                both(output, expected)
+                format_difference(output, expected)
             );
-            return Err(replica.breaks(Rule::Determinism, what));
+            return Err(replica.violation(Rule::Determinism, what));
         }
         Ok(())
     }
@@ -174,13 +179,13 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         let claimed = applied(replica, machine)?;
         if claimed != index {
             let what = format!("`applied` is {claimed} after {cause} up to entry {index}");
-            return Err(replica.breaks(Rule::Applied, what));
+            return Err(replica.violation(Rule::Applied, what));
         }
         let expected = &self.states[&(replica.1, index)];
         if state != *expected {
-            let both = both(&state, expected);
-            let what = format!("the state at entry {index} differs after {cause}{both}");
-            return Err(replica.breaks(rule, what));
+            let difference = format_difference(&state, expected);
+            let what = format!("the state at entry {index} differs after {cause}{difference}");
+            return Err(replica.violation(rule, what));
         }
         Ok(())
     }
@@ -188,14 +193,14 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
 
 fn applied(replica: Replica, machine: &impl StateMachine) -> Result<Index, Violation> {
     let applied = machine.applied(replica.1);
-    applied.map_err(|error| replica.breaks(Rule::NoFailure, format!("`applied`: {error}")))
+    applied.map_err(|error| replica.violation(Rule::NoFailure, format!("`applied`: {error}")))
 }
 
 fn failed(replica: Replica, entry: &Entry, error: impl Display) -> Violation {
     let what = format!("entry {}, {:?}: {error}", entry.index, entry.payload);
-    replica.breaks(Rule::NoFailure, what)
+    replica.violation(Rule::NoFailure, what)
 }
 
-fn both<T: Debug>(found: &T, expected: &T) -> String {
+fn format_difference<T: Debug>(found: &T, expected: &T) -> String {
     format!("\n    replica: {found:?}\n  reference: {expected:?}")
 }

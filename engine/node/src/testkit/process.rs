@@ -33,7 +33,7 @@ pub struct Process<M: StateMachine, P, R> {
     pub left: BTreeSet<GroupId>,
     log: Arc<LogDb>,
     writer: Writer,
-    marks: Arc<Marks>,
+    log_notifications: Arc<Marks>,
 }
 
 impl<M: StateMachine, P, R> Process<M, P, R> {
@@ -51,8 +51,8 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
             ..Options::new("", Identity { cluster_id, node })
         };
         let (log, writer) = LogDb::open_on(log, config.incarnation, options)?;
-        let (marks, machine) = (Arc::new(Marks::default()), Arc::new(machine));
-        log.set_observer(marks.clone());
+        let (log_notifications, machine) = (Arc::new(Marks::default()), Arc::new(machine));
+        log.set_observer(log_notifications.clone());
         let store = SnapshotDir::open(snapshots, config.incarnation)?;
         let mut shard = Shard::new(0, config, log.clone(), machine.keeps_state(), seed);
         let mut left = BTreeSet::new();
@@ -75,7 +75,7 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
             left,
             log,
             writer,
-            marks,
+            log_notifications,
         })
     }
 
@@ -98,10 +98,12 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
     /// Lets the log write one batch. Returns whether a batch became durable.
     pub fn turn_writer(&mut self) -> Result<bool, LogError> {
         let has_worked = matches!(self.writer.turn(), Turn::Worked);
-        for (_, ticket) in self.marks.take_durable() {
+        for (_, ticket) in self.log_notifications.take_durable() {
             self.inbox.push(ShardInput::Durable(ticket));
         }
-        self.marks.take_fenced().map_or(Ok(has_worked), Err)
+        self.log_notifications
+            .take_fenced()
+            .map_or(Ok(has_worked), Err)
     }
 
     /// Copies the file of a snapshot to a peer. A newer snapshot may have replaced the file.

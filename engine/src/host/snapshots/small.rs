@@ -28,16 +28,20 @@ impl<M: StateMachine> Inner<M> {
         let (done_sender, done_receiver) = mpsc::channel();
         let mut running = 0;
         thread::scope(|scope| {
-            self.sort_work(&mut |work| {
+            self.dispatch_by_size(&mut |work| {
                 if running == MAX_THREADS && done_receiver.recv().is_ok() {
                     running -= 1;
                 }
                 let ((work_sender, work_receiver), done_sender) = (mpsc::channel(), &done_sender);
                 let thread = thread::Builder::new().name(Thread::SmallSnapshots.to_string());
                 let spawned = thread.spawn_scoped(scope, move || {
-                    let run = || work_receiver.recv().map(|work| self.work_on(work));
+                    let run = || {
+                        work_receiver
+                            .recv()
+                            .map(|work| self.run_snapshot_work(work))
+                    };
                     if catch_unwind(AssertUnwindSafe(run)).is_err() {
-                        self.on_death(Thread::SmallSnapshots);
+                        self.on_thread_panic(Thread::SmallSnapshots);
                     }
                     done_sender.send(()).ok();
                 });
@@ -55,16 +59,18 @@ impl<M: StateMachine> Inner<M> {
     ///
     /// Snapshots arrive one at a time, so each restore would finish before the next one starts, and they would share no journal
     /// commit. While many groups are joining, restores are therefore collected and started together, as a *wave*.
-    fn sort_work(&self, start: &mut dyn FnMut(Work)) {
+    fn dispatch_by_size(&self, start: &mut dyn FnMut(Work)) {
         let SnapshotQueues {
-            unsorted, large, ..
+            unclassified,
+            large,
+            ..
         } = &self.snapshot_queues;
-        let is_awaited = |group| self.membership_calls.lock().contains_key(&group);
+        let has_membership_call = |group| self.membership_calls.lock().contains_key(&group);
         let (mut wave, mut deadline) = (Vec::new(), Instant::now());
-        while let Some(work) = unsorted.take() {
+        while let Some(work) = unclassified.take() {
             match work {
                 _ if !self.is_small(&work) => drop(work.enqueue(large)),
-                Work::Task(SnapshotTask::Restore(group, _)) if is_awaited(group) => {
+                Work::Task(SnapshotTask::Restore(group, _)) if has_membership_call(group) => {
                     if wave.is_empty() {
                         deadline = Instant::now() + WAVE_TIMEOUT;
                     }
@@ -74,8 +80,8 @@ impl<M: StateMachine> Inner<M> {
             }
             // Half of the joining groups receive their snapshots while the other half is being restored.
             let joins = self.membership_calls.lock().len().saturating_sub(FEW_JOINS);
-            let expected = (joins / 2).min(MAX_THREADS);
-            if wave.len() >= expected || !unsorted.wait_until(deadline) {
+            let wave_size = (joins / 2).min(MAX_THREADS);
+            if wave.len() >= wave_size || !unclassified.wait_until(deadline) {
                 wave.drain(..).for_each(&mut *start);
             }
         }

@@ -38,12 +38,12 @@ impl FromStr for Location {
         const FORM: &str = "write s3://BUCKET/PREFIX, or file:///DIR with an absolute path";
         let (scheme, rest) = text.trim().split_once("://").ok_or(FORM)?;
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-        let is_name = !bucket.is_empty()
+        let is_valid_bucket_name = !bucket.is_empty()
             && bucket
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
         match &*scheme.to_ascii_lowercase() {
-            "s3" if is_name && !prefix.contains('?') => Ok(Self::S3 {
+            "s3" if is_valid_bucket_name && !prefix.contains('?') => Ok(Self::S3 {
                 bucket: bucket.to_owned(),
                 prefix: Path::parse(prefix).map_err(|_| FORM)?,
             }),
@@ -99,8 +99,11 @@ fn from_env() -> AmazonS3Builder {
     let default = (Setting::Checksum, "sha256".to_owned());
     let mut settings: HashMap<_, _> = std::iter::once(default).chain(variables).collect();
     settings.retain(|setting, value| *setting != Setting::Checksum || value.trim() != NO_CHECKSUM);
-    let with = |builder: AmazonS3Builder, (setting, value)| builder.with_config(setting, value);
-    settings.into_iter().fold(AmazonS3Builder::new(), with)
+    let add_setting =
+        |builder: AmazonS3Builder, (setting, value)| builder.with_config(setting, value);
+    settings
+        .into_iter()
+        .fold(AmazonS3Builder::new(), add_setting)
 }
 
 /// Whether the library would ask the cloud's link-local metadata service, as it does without an access key or a web identity.
@@ -136,7 +139,7 @@ fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectSt
     ] {
         if let Some(value) = builder.get_config_value(&setting) {
             let value = value.trim();
-            let is_sound = match setting {
+            let is_well_formed = match setting {
                 Setting::SecretAccessKey => true,
                 Setting::Region => value
                     .chars()
@@ -144,7 +147,7 @@ fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectSt
                 Setting::Endpoint | Setting::S3Endpoint => is_endpoint(value),
                 _ => !value.contains(char::is_control),
             };
-            if !is_sound {
+            if !is_well_formed {
                 return Err(refused(format!(
                     "{} is malformed",
                     setting.as_ref().to_uppercase()
@@ -181,11 +184,11 @@ fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectSt
 }
 
 fn is_endpoint(text: &str) -> bool {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.~:/[]".contains(c);
+    let is_allowed_char = |c: char| c.is_ascii_alphanumeric() || "-_.~:/[]".contains(c);
     let rest = text
         .strip_prefix("http://")
         .or(text.strip_prefix("https://"));
-    rest.is_some_and(|rest| !rest.starts_with('/') && rest.chars().all(is_plain))
+    rest.is_some_and(|rest| !rest.starts_with('/') && rest.chars().all(is_allowed_char))
         && reqwest::Url::parse(text).is_ok()
 }
 

@@ -13,7 +13,7 @@ use multiraft_server_client::{Error, Options};
 use tokio::sync::Semaphore;
 
 use super::former_ids;
-use super::group_restore::{all_groups, directory_id, identity, revision_gap, send};
+use super::group_restore::{all_groups, directory_id, restored_record, revision_gap, send};
 use super::source::{Fallback, Location, Source, TOGETHER};
 use crate::plan::Point;
 use crate::point::Choice;
@@ -46,9 +46,9 @@ pub struct Restore {
     request: Request,
     pub source: Source,
     pub wanted: Vec<GroupRecord>,
-    /// The target cluster's directory id. `present` has that cluster's groups before the restore.
-    own: u64,
-    present: Vec<GroupRecord>,
+    /// The target cluster's directory id. `existing_groups` has that cluster's groups before the restore.
+    target_directory_id: u64,
+    existing_groups: Vec<GroupRecord>,
     /// The backups of the source cluster, and of the clusters that kept running after it had stopped.
     later_clusters: Vec<Arc<Tenants>>,
     /// Limits the groups that have a scratch file at the same time.
@@ -58,8 +58,8 @@ pub struct Restore {
 /// Opens the backup, and finds the tenants to restore.
 pub async fn prepare(request: Request, location: Location) -> Result<Restore, Error> {
     let directory = Directory::connect(WHAT, &request.options).await?;
-    let (own, at) = (directory_id(&directory), request.at);
-    let source = Source::open(WHAT, location, Fallback::OtherThan(own)).await?;
+    let (target_directory_id, at) = (directory_id(&directory), request.at);
+    let source = Source::open(WHAT, location, Fallback::OtherThan(target_directory_id)).await?;
     let wanted = source
         .work(move |tenants| tenants.live_at(at))
         .await?
@@ -79,36 +79,41 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
     }
     let mut later_clusters = vec![Arc::clone(&source.tenants)];
     for other in source.work(Tenants::others).await? {
-        warn_of_left_behind(&source, &other);
+        warn_of_unrestored_tenants(&source, &other);
         if other.has_outlived(&source.tenants) {
             later_clusters.push(other.into());
         }
     }
-    let present = all_groups(&directory).await?;
-    former_ids::warn_of_taken(&source, &directory, &present);
+    let existing_groups = all_groups(&directory).await?;
+    former_ids::warn_of_reused_ids(&source, &directory, &existing_groups);
     if !request.dry_run {
-        former_ids::skip(&source, &directory).await?;
+        former_ids::skip_source_ids(&source, &directory).await?;
     }
     Ok(Restore {
         request,
         source,
         wanted,
-        own,
-        present,
+        target_directory_id,
+        existing_groups,
         later_clusters,
         transfers: Semaphore::new(TOGETHER),
     })
 }
 
 /// Warns if the source was itself restored from the cluster `other`, but lacks some of that cluster's tenants.
-fn warn_of_left_behind(source: &Source, other: &Tenants) {
-    let (own, id) = (&source.tenants, other.archive.directory);
-    let is_left = |it: &&GroupRecord| is_served(it) && own.of(tenant_of(it, id)).is_empty();
-    let left = other.groups().filter(is_left).count();
-    if left > 0 && own.groups().any(|it| it.tenant_directory_id == id) {
-        let left = groups(left);
+fn warn_of_unrestored_tenants(source: &Source, other: &Tenants) {
+    let (source_tenants, id) = (&source.tenants, other.archive.directory);
+    let was_not_restored =
+        |it: &&GroupRecord| is_served(it) && source_tenants.of(tenant_of(it, id)).is_empty();
+    let unrestored = other.groups().filter(was_not_restored).count();
+    if unrestored > 0
+        && source_tenants
+            .groups()
+            .any(|it| it.tenant_directory_id == id)
+    {
+        let unrestored = groups(unrestored);
         source.warn(&format!(
-            "the source lacks {left} of its origin: `--directory {id}` restores them"
+            "the source lacks {unrestored} of its origin: `--directory {id}` restores them"
         ));
     }
 }
@@ -117,15 +122,21 @@ impl Restore {
     /// Restores the wanted tenants, and yields each when it is done.
     pub fn run(&self) -> impl Stream<Item = (&GroupRecord, Result<Outcome, Error>)> {
         stream::iter(self.wanted.iter().enumerate())
-            .map(move |(turn, group)| async move { (group, self.one(group, turn).await) })
+            .map(move |(node_index, group)| async move {
+                (group, self.restore_tenant(group, node_index).await)
+            })
             .buffer_unordered(MAX_IN_PROGRESS)
     }
 
-    async fn one(&self, group: &GroupRecord, turn: usize) -> Result<Outcome, Error> {
+    async fn restore_tenant(
+        &self,
+        group: &GroupRecord,
+        node_index: usize,
+    ) -> Result<Outcome, Error> {
         let source = &self.source;
         let tenant = tenant_of(group, source.directory());
-        let mut present = self.present.iter();
-        match present.rfind(|it| tenant_of(it, self.own) == tenant) {
+        let mut existing_groups = self.existing_groups.iter();
+        match existing_groups.rfind(|it| tenant_of(it, self.target_directory_id) == tenant) {
             Some(last) if last.state() == State::Purged => return Ok(Outcome::Erased),
             Some(_) => return Ok(Outcome::Exists),
             None => {}
@@ -140,14 +151,15 @@ impl Restore {
             target: Target::Absent(self.record(group).await?),
             is_forced: false,
         };
-        for turn in turn..turn + ATTEMPTS - 1 {
-            let cause = match self.attempt(group, &takeover, turn).await? {
+        for node_index in node_index..node_index + ATTEMPTS - 1 {
+            let cause = match self.attempt(group, &takeover, node_index).await? {
                 Err(cause) => cause,
                 outcome => return outcome,
             };
             source.warn(&format!("{} is tried again: {cause}", group_title(group)));
         }
-        self.attempt(group, &takeover, turn + ATTEMPTS - 1).await?
+        self.attempt(group, &takeover, node_index + ATTEMPTS - 1)
+            .await?
     }
 
     /// Returns the record for a restored tenant: its newest settings and revocations, with its name and port at the chosen time.
@@ -156,58 +168,60 @@ impl Restore {
     /// this data.
     async fn record(&self, group: &GroupRecord) -> Result<GroupRecord, Error> {
         let (source, title) = (&self.source, group_title(group));
-        let mut wanted = identity(source, group).await?;
+        let mut record = restored_record(source, group).await?;
         let port = |group: &GroupRecord| group.policy.unwrap_or_default().port;
-        wanted.name.clone_from(&group.name);
-        wanted.policy.get_or_insert_default().port = port(group);
+        record.name.clone_from(&group.name);
+        record.policy.get_or_insert_default().port = port(group);
         let tenant = |group| tenant_of(group, source.directory());
         let others = source.tenants.groups().filter(|it| is_live(it));
         let others = others.filter(|it| self.request.at.is_some() && tenant(it) != tenant(group));
         for other in others {
             let new_owner = || group_title(other);
             if other.name == group.name && !group.name.is_empty() {
-                wanted.name = format!("restored-{}", group.group_id);
-                let (name, new_owner) = (&wanted.name, new_owner());
+                record.name = format!("restored-{}", group.group_id);
+                let (name, new_owner) = (&record.name, new_owner());
                 source.warn(&format!(
                     "{title} is named {name}: its name went to {new_owner}"
                 ));
             }
             if port(other) == port(group) && port(group) != 0 {
-                wanted.policy.get_or_insert_default().port = 0;
+                record.policy.get_or_insert_default().port = 0;
                 source.warn(&format!("{title} has no port: it went to {}", new_owner()));
             }
         }
-        Ok(wanted)
+        Ok(record)
     }
 
-    /// Tries to restore one tenant on the node that `turn` selects. An outer error is final. After an inner error, another node
+    /// Tries to restore one tenant on the node that `node_index` selects. An outer error is final. After an inner error, another node
     /// may succeed.
     async fn attempt(
         &self,
         group: &GroupRecord,
         takeover: &Takeover,
-        turn: usize,
+        node_index: usize,
     ) -> Result<Result<Outcome, Error>, Error> {
         let (source, permit) = (&self.source, self.transfers.acquire().await);
         let point = (self.request.at.map_or(Point::Newest, Point::At), None);
         let lineage = source.tenants.lineage(group);
         let (choice, snapshot) = source.fetch(lineage, point, true).await?;
         let mut directory = Directory::connect(WHAT, &self.request.options).await?;
-        takeover.check(&directory, &self.present)?;
+        takeover.check(&directory, &self.existing_groups)?;
         if self.request.dry_run {
             return Ok(Ok(Outcome::Planned(choice)));
         }
         let gap = revision_gap(source, &directory, &choice);
         let options = takeover.options(&directory, gap, choice.highest).await?;
         let nodes = usable_nodes(&directory);
-        let node = nodes[turn % nodes.len()];
+        let node = nodes[node_index % nodes.len()];
         let running = async {
             let importer = &Importer::at(directory.client().via(node)).await?;
-            let fill = |id| async move {
+            let import_data = |id| async move {
                 let _permit = permit;
                 importer.import(id, options, |to| send(snapshot, to)).await
             };
-            takeover.run(&mut directory, node, fill, |_| {}).await
+            takeover
+                .run(&mut directory, node, import_data, |_| {})
+                .await
         };
         Ok(running.await.map(|mut changed| {
             changed.warnings.iter().for_each(|text| source.warn(text));

@@ -11,28 +11,30 @@ use crate::tenants::{Tenants, tenant_of};
 /// The tenant must be purged, because its leader would otherwise upload it again. A cluster that has stopped never records the
 /// purge. Its folder may be erased if a cluster that was restored from it shows the tenant as purged.
 pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
-    let (lineage, own) = (source.lineage(group)?, source.directory());
-    let tenant = tenant_of(&lineage[0], own);
+    let (lineage, directory_id) = (source.lineage(group)?, source.directory());
+    let tenant = tenant_of(&lineage[0], directory_id);
     let others = source.work(Tenants::others).await?;
-    let is_purged = |it: &Tenants| it.is_purged(tenant) && it.has_outlived(&source.tenants);
+    let is_purged_in_later_cluster =
+        |it: &Tenants| it.is_purged(tenant) && it.has_outlived(&source.tenants);
     let (heartbeats, now) = (
         &source.tenants.heartbeats,
         source.tenants.archive.bucket.now(),
     );
-    let has_ended =
-        heartbeats.last().is_some() && !heartbeats.runs_behind(now) && others.iter().any(is_purged);
-    if let Some(kept) = lineage
+    let was_purged_elsewhere = heartbeats.last().is_some()
+        && !heartbeats.is_running_with_slow_clock(now)
+        && others.iter().any(is_purged_in_later_cluster);
+    if let Some(unpurged) = lineage
         .iter()
-        .rfind(|it| !source.tenants.is_gone(it) && !has_ended)
+        .rfind(|it| !source.tenants.is_gone(it) && !was_purged_elsewhere)
     {
-        let (title, id) = (group_title(kept), kept.group_id);
+        let (title, id) = (group_title(unpurged), unpurged.group_id);
         return Err(source.refusal(format!(
-            "directory {own} does not show {title} as purged. If its cluster runs, use `multiraft group delete {id} --now` and \
+            "directory {directory_id} does not show {title} as purged. If its cluster runs, use `multiraft group delete {id} --now` and \
              `multiraft backup now` there. If it has stopped, purge the tenant in its successor, or delete its whole folder"
         )));
     }
-    let is_whole = lineage == source.tenants.of(tenant);
-    let undone = source.tenants.undone(tenant).filter(|_| is_whole);
+    let is_whole_lineage = lineage == source.tenants.of(tenant);
+    let undone = source.tenants.undone(tenant).filter(|_| is_whole_lineage);
     let ids: Vec<u32> = lineage
         .iter()
         .chain(undone)

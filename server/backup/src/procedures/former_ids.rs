@@ -21,12 +21,12 @@ const UNRECORDED_IDS: u32 = 1_000_000;
 const SPREAD_IDS: u64 = 10_000_000;
 
 /// Raises the cluster's next group id above all ids of the source. The call is idempotent.
-pub(super) async fn skip(source: &Source, directory: &Directory) -> Result<(), Error> {
-    let own = directory_id(directory);
-    if own == source.directory() {
+pub(super) async fn skip_source_ids(source: &Source, directory: &Directory) -> Result<(), Error> {
+    let target_directory_id = directory_id(directory);
+    if target_directory_id == source.directory() {
         return Ok(());
     }
-    let spread = u32::try_from(own % SPREAD_IDS).expect("the remainder is small");
+    let spread = u32::try_from(target_directory_id % SPREAD_IDS).expect("the remainder is small");
     let least_group_id = source
         .tenants
         .next_group_id
@@ -44,14 +44,18 @@ pub(super) async fn skip(source: &Source, directory: &Directory) -> Result<(), E
     Ok(())
 }
 
-/// Warns of the `present` groups that already have one of the source's ids.
-pub(super) fn warn_of_taken(source: &Source, directory: &Directory, present: &[GroupRecord]) {
+/// Warns of the `existing_groups` groups that already have one of the source's ids.
+pub(super) fn warn_of_reused_ids(
+    source: &Source,
+    directory: &Directory,
+    existing_groups: &[GroupRecord],
+) {
     let former: BTreeSet<u32> = source
         .tenants
         .groups()
         .flat_map(|group| [group.group_id, group.tenant_id])
         .collect();
-    let live = present.iter().filter(|group| is_live(group));
+    let live = existing_groups.iter().filter(|group| is_live(group));
     let taken: Vec<u32> = live
         .map(|group| group.group_id)
         .filter(|id| former.contains(id))

@@ -87,8 +87,8 @@ pub async fn restore(
 ) -> Result<(Choice, Option<GroupRecord>), Error> {
     let mut directory = Directory::connect(WHAT, options).await?;
     let note = location.note;
-    let (own, present) = (directory_id(&directory), all_groups(&directory).await?);
-    let named = present.iter().filter(|group| match &request.group {
+    let (target_id, existing_groups) = (directory_id(&directory), all_groups(&directory).await?);
+    let named = existing_groups.iter().filter(|group| match &request.group {
         GroupRef::Name(name) => group.name == *name,
         GroupRef::Id(id) => group.group_id == id.0,
     });
@@ -97,27 +97,30 @@ pub async fn restore(
         .max_by_key(|group| (is_live(group), group.purge_at_millis))
         .cloned();
     let uploaded = match location.directory {
-        Some(other) if other != own => Ok(0),
+        Some(other) if other != target_id => Ok(0),
         Some(_) | None => upload(&directory, named.as_slice(), note).await,
     };
-    let source = Source::open(WHAT, location, Fallback::Prefer(own)).await?;
+    let source = Source::open(WHAT, location, Fallback::Prefer(target_id)).await?;
     let lineage = source.lineage(&request.group)?;
     let tenant = tenant_of(&lineage[0], source.directory());
     // In old records, or in those of another cluster, the name may belong to a different tenant.
-    let is_foreign_clone = source.directory() != own && request.clone.is_some();
-    if let Some(other) =
-        named.filter(|group| is_live(group) && tenant_of(group, own) != tenant && !is_foreign_clone)
-    {
+    let is_foreign_clone = source.directory() != target_id && request.clone.is_some();
+    if let Some(other) = named.filter(|group| {
+        is_live(group) && tenant_of(group, target_id) != tenant && !is_foreign_clone
+    }) {
         return Err(source.refusal(format!(
             "{} is not the tenant that the backup knows as {}",
             group_title(&other),
             request.group
         )));
     }
-    let live = present
+    let live = existing_groups
         .iter()
-        .find(|group| is_live(group) && tenant_of(group, own) == tenant);
-    let is_unknown = tenant.0 == own && present.iter().all(|it| tenant_of(it, own) != tenant);
+        .find(|group| is_live(group) && tenant_of(group, target_id) == tenant);
+    let is_unknown = tenant.0 == target_id
+        && existing_groups
+            .iter()
+            .all(|it| tenant_of(it, target_id) != tenant);
     if is_unknown && request.clone.is_none() {
         return Err(source.refusal(format!(
             "a rollback has dropped {} from the directory: restore it with --as, and issue new credentials",
@@ -129,40 +132,40 @@ pub async fn restore(
         target,
         is_forced: request.force,
     };
-    takeover.check(&directory, &present)?;
+    takeover.check(&directory, &existing_groups)?;
     let fetching = source.fetch(lineage, request.point, false);
     let (choice, snapshot) = source.reading(fetching).await?;
-    if source.directory() == own {
+    if source.directory() == target_id {
         check_uploaded(&request, &source, &takeover, uploaded, choice.highest)?;
     }
-    former_ids::warn_of_taken(&source, &directory, &present);
+    former_ids::warn_of_reused_ids(&source, &directory, &existing_groups);
     // A clone keeps the backup's revision, unless an earlier group with its name has already used revisions.
-    let is_former = |group: &&GroupRecord| match &request.clone {
+    let is_predecessor = |group: &&GroupRecord| match &request.clone {
         Some(name) => group.name == *name,
-        None => tenant_of(group, own) == tenant,
+        None => tenant_of(group, target_id) == tenant,
     };
-    let former = present.iter().chain(lineage).filter(is_former);
-    let known = former.map(|group| group.first_revision).max();
+    let predecessors = existing_groups.iter().chain(lineage).filter(is_predecessor);
+    let highest_first_revision = predecessors.map(|group| group.first_revision).max();
     let gap = revision_gap(&source, &directory, &choice);
-    let highest = choice.highest.max(known.unwrap_or(0));
+    let highest = choice.highest.max(highest_first_revision.unwrap_or(0));
     let mut options = takeover.options(&directory, gap, highest).await?;
-    if request.clone.is_some() && known.is_none() {
+    if request.clone.is_some() && highest_first_revision.is_none() {
         (options.bump_revision, options.least_revision) = (0, 0);
     }
     if request.dry_run {
         return Ok((choice, None));
     }
-    former_ids::skip(&source, &directory).await?;
+    former_ids::skip_source_ids(&source, &directory).await?;
     note(&format!("restoring {}", choice.text()));
     let mut importer = Importer::at(directory.client().clone()).await?;
     let usable = usable_nodes(&directory);
     if !usable.contains(&importer.node()) {
         importer = Importer::at(directory.client().via(usable[0])).await?;
     }
-    let fill = |id| importer.import(id, options, |to| send(snapshot, to));
-    let running = takeover.run(&mut directory, importer.node(), fill, |_| {});
-    let doing = || "copying the group to its nodes".to_owned();
-    let mut changed = with_progress(note, doing, running).await?;
+    let import_data = |id| importer.import(id, options, |to| send(snapshot, to));
+    let running = takeover.run(&mut directory, importer.node(), import_data, |_| {});
+    let progress_line = || "copying the group to its nodes".to_owned();
+    let mut changed = with_progress(note, progress_line, running).await?;
     let new = changed.groups.pop().unwrap_or_default();
     // Upload both groups. The old group's last writes make the restore undoable, and the new group's first base marks the time
     // from which the old group no longer applies.
@@ -171,9 +174,10 @@ pub async fn restore(
             Target::Live(old) if !request.force => vec![new.clone(), old],
             Target::Live(_) | Target::Absent(_) => vec![new.clone()],
         };
-        let late = upload(&directory, &groups, note).await.err();
+        let upload_error = upload(&directory, &groups, note).await.err();
         changed.warnings.extend(
-            late.map(|cause| format!("the bucket does not have the replacement yet: {cause}")),
+            upload_error
+                .map(|cause| format!("the bucket does not have the replacement yet: {cause}")),
         );
     }
     changed.warnings.iter().for_each(|text| source.warn(text));
@@ -216,7 +220,7 @@ async fn target(
     let (Some(name), group) = (&request.clone, group.clone()) else {
         return Ok(match live {
             Some(live) => Target::Live(live.clone()),
-            None => Target::Absent(identity(source, group).await?),
+            None => Target::Absent(restored_record(source, group).await?),
         });
     };
     let settings = source
@@ -242,7 +246,10 @@ async fn target(
 }
 
 /// Returns the record, with settings and revocations, under which a tenant is restored.
-pub(super) async fn identity(source: &Source, group: &GroupRecord) -> Result<GroupRecord, Error> {
+pub(super) async fn restored_record(
+    source: &Source,
+    group: &GroupRecord,
+) -> Result<GroupRecord, Error> {
     let (tenant_directory_id, _) = tenant_of(group, source.directory());
     let (title, group) = (group_title(group), group.clone());
     let settings = source.work(move |tenants| tenants.settings(&group)).await?;

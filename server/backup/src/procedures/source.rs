@@ -236,8 +236,8 @@ impl Source {
         let read = Arc::clone(&self.read);
         let reading = self.work(move |tenants| tenants.read_point(&wanted, &read));
         let (mut choice, snapshot) = reading.await?;
-        let began = lineage.iter().map(|group| group.first_revision);
-        choice.highest = began.fold(choice.highest, i64::max);
+        let first_revisions = lineage.iter().map(|group| group.first_revision);
+        choice.highest = first_revisions.fold(choice.highest, i64::max);
         // A rollback may have undone a replacement of this tenant. The revisions of that group must not be used again either.
         if self.tenants.undone(tenant).next().is_some() {
             let highest = self.work(move |it| it.highest_revision(tenant)).await?;

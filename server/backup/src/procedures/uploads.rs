@@ -50,7 +50,7 @@ impl<'a> Uploads<'a> {
                 .directory
                 .peers()
                 .into_iter()
-                .map(|peer| self.ask(peer.node_id, groups));
+                .map(|peer| self.request_uploads(peer.node_id, groups));
             let mut nodes: FuturesUnordered<_> = nodes.collect();
             // A hanging node does not delay the command once other nodes have uploaded its groups.
             while nodes.next().await.is_some() && !self.pending(groups).is_empty() {}
@@ -80,12 +80,12 @@ impl<'a> Uploads<'a> {
             .collect()
     }
 
-    async fn ask(&self, node: u32, groups: &[GroupRecord]) {
+    async fn request_uploads(&self, node: u32, groups: &[GroupRecord]) {
         let client = self.directory.client().via(node).for_work();
-        let (mut left, mut since) = (groups.len(), Instant::now());
-        while left > 0 && since.elapsed() < ELECTION_TIMEOUT {
+        let (mut pending_count, mut last_progress_at) = (groups.len(), Instant::now());
+        while pending_count > 0 && last_progress_at.elapsed() < ELECTION_TIMEOUT {
             // After a while, ask for all groups: a group for which no node responds may have moved.
-            let asks_for_all = since.elapsed() > ELECTION_TIMEOUT / 10;
+            let asks_for_all = last_progress_at.elapsed() > ELECTION_TIMEOUT / 10;
             let hosted = self
                 .pending(groups)
                 .into_iter()
@@ -128,8 +128,8 @@ impl<'a> Uploads<'a> {
                 }
             }
             let pending = self.pending(groups).len();
-            if pending < left {
-                (left, since) = (pending, Instant::now());
+            if pending < pending_count {
+                (pending_count, last_progress_at) = (pending, Instant::now());
             } else {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }

@@ -26,8 +26,8 @@ async fn restore(clusters: &Clusters, at: Option<Time>) -> Restore {
             .await
             .unwrap(),
         wanted: Vec::new(),
-        own: 3,
-        present: Vec::new(),
+        target_directory_id: 3,
+        existing_groups: Vec::new(),
         later_clusters: Vec::new(),
         transfers: Semaphore::new(TOGETHER),
     }
@@ -95,7 +95,7 @@ fn a_tenant_is_read_unless_it_is_present_or_erased() {
         clusters.record(2, revision, &[group(8, 7, heir)]);
         let restore = Restore {
             wanted: wanted.to_vec(),
-            present: (9..)
+            existing_groups: (9..)
                 .zip(present)
                 .map(|(id, it)| group(id, 7, *it))
                 .collect(),
