@@ -1,8 +1,8 @@
 //! The apply stage: passes committed entries to the state machine, and matches its outputs with the waiting proposals.
 //!
-//! The stage works in rounds, each over a batch of tasks from one shard. Slow rounds run outside the shard's loop, so that
-//! the state machine delays no tick and no other shard. A group whose state fails is halted at once: none of its entries
-//! reaches the state machine until that state has been replaced.
+//! The stage works in rounds, each over a batch of tasks from one shard (an event loop that runs many groups). Slow rounds run
+//! outside the shard's loop, so that the state machine delays no tick and no other shard. A group whose state fails is halted at
+//! once: none of its entries reaches the state machine until that state has been replaced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub type Halted = (GroupId, Index, GroupError);
 
 /// The results of one round of the apply stage.
 pub struct Applied<P, O> {
-    /// The new applied index of each group, for the shard.
+    /// The new applied index of each group, to be reported to the shard.
     pub marks: Vec<(GroupId, Index)>,
     /// The groups that halted in this round. The shard must receive them after `marks`.
     pub halted: Vec<Halted>,
@@ -73,7 +73,7 @@ impl<P> Default for Place<P> {
     }
 }
 
-/// The state machine and the clients that wait for its outputs.
+/// The apply stage: the state machine, and the clients that wait for its outputs. `P` identifies the client of a proposal.
 pub struct Applier<M, P> {
     machine: Arc<M>,
     group_states: FxHashMap<GroupId, Place<P>>,
@@ -161,6 +161,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                 ApplyTask::Attach(group, group_state) => {
                     self.group_states.insert(group, group_state);
                 }
+                // No waiting proposal of any group will get its output here.
                 ApplyTask::GiveUp => {
                     for group_state in self.group_states.values_mut() {
                         group_state.abandon(&mut round.completions);
@@ -169,6 +170,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                 ApplyTask::Apply(group, blocks) => {
                     entries.extend(blocks.iter().flat_map(|b| b.entries().map(|e| (group, e))));
                 }
+                // The applied index advances without a call of the state machine.
                 ApplyTask::Pass(group, index) => round.marks.push((group, index)),
                 ApplyTask::Stop(group, error) => {
                     self.apply(&mut entries, &mut round)?;
@@ -194,6 +196,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                     let task = self.save(group, snapshot, &mut round)?;
                     round.snapshots.push(task);
                 }
+                // The state machine is flushed instead of writing a snapshot.
                 ApplyTask::Keep(group, index, keep_snapshots_from) => {
                     self.apply(&mut entries, &mut round)?;
                     let task = SnapshotTask::Keep(group, index, keep_snapshots_from);
@@ -213,6 +216,7 @@ impl<M: StateMachine, P> Applier<M, P> {
         Ok(round)
     }
 
+    /// Applies and removes all `entries`. Those of halted groups are dropped.
     fn apply(
         &mut self,
         entries: &mut Vec<(GroupId, Entry)>,
@@ -230,6 +234,7 @@ impl<M: StateMachine, P> Applier<M, P> {
         Ok(())
     }
 
+    /// Completes the proposals of applied entries, records the new applied indexes, and halts the groups whose entries failed.
     fn on_outputs(
         &mut self,
         entries: &[(GroupId, Entry)],
@@ -265,6 +270,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                 .last_mut()
                 .filter(|reported| reported.0 == group)
             {
+                // No entry of this group was applied, so there is no new index to report.
                 _ if round.entries == entry_count_before => {}
                 Some(reported) => reported.1 = applied,
                 None => round.marks.push((group, applied)),

@@ -9,6 +9,8 @@
 //!   of 4..   whole                                               each: u32 length, u8 kind, payload
 //! ```
 //! Integers are little endian. All entries of a block have the same term and consecutive indexes.
+//!
+//! A witness is a member that votes but stores no state. It keeps blocks without the payloads of commands.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -26,6 +28,7 @@ pub const ENTRY_HEADER_BYTES: usize = 5;
 pub const MAX_BLOCK_BYTES: usize = 64 << 20;
 /// A block up to this size shares one allocation, and its cache lines, with its reference count.
 const SMALL_BYTES: usize = 112;
+/// Set if the payloads of commands are omitted, as on a witness.
 const FLAG_HEADERS_ONLY: u32 = 1;
 /// Set if at least one entry is a configuration change, so that a receiver need not scan the entries.
 const FLAG_CONF_CHANGE: u32 = 2;
@@ -298,6 +301,7 @@ impl Block {
     }
 }
 
+/// Copies the bytes into a single allocation. Returns `None` if they exceed `SMALL_BYTES`.
 fn copy_small(bytes: &[u8]) -> Option<Bytes> {
     let mut buffer = [0; SMALL_BYTES];
     buffer.get_mut(..bytes.len())?.copy_from_slice(bytes);

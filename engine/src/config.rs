@@ -14,6 +14,7 @@ const MAX_THREADS: u64 = 1024;
 const MAX_TICK_SECONDS: u64 = 3600;
 /// Keeps election timeouts, which are sums and products of tick counts, within 32 bits.
 const MAX_TICKS: u64 = 1 << 20;
+/// The maximum election priority, which also multiplies an election timeout.
 const MAX_PRIORITY: u64 = 1000;
 const _: () = assert!(MAX_TICKS * (MAX_PRIORITY + 3) <= u32::MAX as u64);
 /// A follower forwards a proposal in one message, and peers reject messages of 8 MiB or more.
@@ -38,8 +39,8 @@ pub struct Config {
     pub limits: Limits,
     /// The maximum number of requests in a shard's inbox. Further requests are refused as busy.
     pub inbox_requests: usize,
-    /// The maximum number of peer messages in a shard's inbox. Further messages are dropped, and Raft resends them. Wake-up
-    /// calls for quiesced replicas wait for the next tick instead.
+    /// The maximum number of peer messages in a shard's inbox. Further messages are dropped, and Raft resends them. A message that
+    /// wakes a quiesced (idle) replica is not resent, so it is kept for the next tick instead.
     pub inbox_messages: usize,
     /// A memory limit in bytes for all groups of this node together. It applies separately to each of these:
     ///

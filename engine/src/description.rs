@@ -1,6 +1,7 @@
 //! The description of a replica: the metadata that a node's log stores for a group, besides its entries and its hard state.
 //!
-//! A description has the replica's lifecycle stage and the group's membership. A node restores its replicas from them at its start.
+//! A description has the replica's lifecycle stage (its `Standing`) and the group's membership. At startup, a node restores each of
+//! its replicas from its description.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -12,14 +13,15 @@ use crate::compat::notes::Note;
 use crate::raft::membership::{Member, Membership, MembershipError};
 use crate::types::NodeId;
 
-/// The first byte of a description. It differs from that of a bare membership, which older logs stored instead.
-/// A bare membership that is decoded as a description could mark a member as having left.
+/// The first byte of an encoded description. Older logs stored only a membership, which starts with a different byte. Without this
+/// check, such a membership could be misread as the description of a replica that has left.
 const ENCODING_VERSION: u8 = 1;
+// The encodings of the variants of `Standing`.
 const MEMBER: u8 = 1;
 const JOINING: u8 = 2;
 const LEFT: u8 = 3;
 const LOST: u8 = 4;
-/// The flag in the standing's byte for a witness, which votes but stores no state.
+/// The bit that marks a witness, which votes but stores no state. It shares a byte with the encoded `Standing`.
 const WITNESS: u8 = 0x10;
 
 /// The lifecycle stage of a replica.
@@ -29,14 +31,14 @@ pub enum Standing {
     Member,
     /// The replica waits for a leader's snapshot.
     ///
-    /// Its membership is the one from the call to join, with this node added. The membership's index is that of the change that
-    /// removed an earlier replica of this node, or zero.
+    /// The stored membership is the one that was passed to `Host::join`, including this node. If the group has removed an earlier
+    /// replica of this node, the membership's index is the log index of that removal. Otherwise it is zero.
     Joining,
     /// The replica has left the group. Only its term, its vote and the membership that removed it remain.
     ///
     /// The term and the vote keep the node from voting twice in one term if it joins again.
     Left,
-    /// The replica is quarantined: it may have lost votes or acknowledged entries, by a log repair or a rolled-back disk.
+    /// The replica is quarantined: a log repair or a rolled-back disk may have erased votes or entries that it acknowledged.
     ///
     /// Its term, vote and membership are the last readable ones, and may be outdated. It counts for no quorum until the group has
     /// removed it and it has joined again.
@@ -50,8 +52,8 @@ pub struct Description {
     pub standing: Standing,
     /// Whether the replica is a witness, which votes but stores no state.
     ///
-    /// The membership does not show the role of a removed replica. An empty state machine does not identify a witness either: a
-    /// crash may have erased unflushed state, which the log can restore.
+    /// The flag is stored because it cannot be derived. A removed replica is no longer in the membership. An empty state machine
+    /// may also belong to a full replica whose unflushed state was lost in a crash.
     pub is_witness: bool,
     /// The group's members.
     pub membership: Membership,
@@ -84,7 +86,7 @@ impl Description {
         self.encode_rejoining(None)
     }
 
-    /// Returns the role and address that [`Self::encode_rejoining`] has stored, if any.
+    /// Returns the role and address that [`Self::encode_rejoining`] has stored in these bytes, if any.
     pub(crate) fn rejoins_as(bytes: &[u8]) -> Option<Member> {
         let [_, _, membership @ ..] = bytes else {
             return None;
@@ -92,7 +94,8 @@ impl Description {
         Note::Rejoin.find(membership)
     }
 
-    /// Encodes like [`Self::encode`], and adds the role and address with which the replica rejoins automatically.
+    /// Encodes like [`Self::encode`]. A replica that rejoins its group automatically also stores its role and address, `rejoin_as`.
+    /// They go into a `Note`, which is an optional field of the encoded membership that earlier releases skip.
     pub(crate) fn encode_rejoining(&self, rejoin_as: Option<&Member>) -> Bytes {
         let membership_bytes = self.membership.encode();
         let with_rejoin_note =

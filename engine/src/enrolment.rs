@@ -4,7 +4,7 @@
 //! a data directory. A node that has stored this binding is *enrolled*. An enrolled node admits only peers that the same
 //! directory has bound. It therefore never counts a voter that has lost its disk, which is what Raft assumes.
 //!
-//! A group cannot establish this alone: two initial members that have lost their disks look exactly like two initial members
+//! A Raft group cannot detect this on its own: two initial members that have lost their disks look exactly like two initial members
 //! of a new group.
 //!
 //! Both ends of a connection check their peer in the handshake. `docs/internals/cluster.md#enrolment` lists which connections

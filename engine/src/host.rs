@@ -4,6 +4,8 @@
 //! two threads: one runs the turns over the inputs in the shard's mailbox, and one applies committed entries. A few more
 //! threads serve all shards. They write and restore snapshots, read old entries from the log, and call
 //! [`StateMachine::on_time`]. A proposal is submitted by one push into the mailbox of its group's shard.
+//!
+//! A node is *fenced* after a fatal error of its log or state machine: it serves nothing until it is restarted.
 
 mod addresses;
 mod applying;
@@ -64,11 +66,13 @@ use crate::traits::{
 };
 use crate::types::{GroupId, Index, Moment, NodeId};
 
-/// A turn with more messages than this is already a batch, so none of them is deferred.
+/// Under light load, the transport may delay messages briefly to batch them. A turn with more messages than this is already a
+/// batch, and is sent at once.
 const MAX_DEFERRED_MESSAGES: usize = 16;
 
 /// The client that waits for a proposal's result. The result is dropped if the client has gone.
 type Proposal<M> = requests::Client<<M as StateMachine>::Output>;
+/// The client that waits for a read index.
 type Read = oneshot::Sender<Result<Index, ReadError>>;
 type ShardMailbox<M> = Mailbox<ShardInput<Proposal<M>, Read>>;
 /// A callback through which a shard responds to a request.
@@ -76,11 +80,17 @@ type Reply<T> = Box<dyn FnOnce(T) + Send>;
 
 /// A request to a shard that has no response and can wait for the shard's next tick.
 enum TickTask {
+    /// See [`Host::shorten_log`].
     ShortenLog(GroupId, u64),
+    /// See [`Host::discard`].
     Discard(GroupId),
+    /// See [`Host::discard_exported`].
     DiscardExported(GroupId),
+    /// See [`Host::cast_out`].
     CastOut(GroupId),
+    /// A connection to this peer was established.
     PeerUp(NodeId),
+    /// See [`Host::decline_entries`].
     Decline(Arc<BTreeSet<GroupId>>),
 }
 
@@ -135,7 +145,9 @@ struct Inner<M: StateMachine> {
     parts: Parts<M>,
     /// The origin of the shards' clock.
     started_at: Instant,
+    /// The mailbox of each shard.
     shards: Vec<ShardMailbox<M>>,
+    /// Each shard's Raft state, and what is needed to run its turns.
     turns: Vec<Turns<M>>,
     shard_map: ShardMap,
     busy_times: Vec<BusyTime>,
@@ -146,12 +158,15 @@ struct Inner<M: StateMachine> {
     /// Pending reads of log entries that the shards do not have in memory.
     fetches: TaskQueue<Fetch>,
     addresses: AddressBook,
+    /// The groups that this node leads.
     leading: Leading,
     /// For each group, the number of calls that wait for this node to join or leave it.
     membership_calls: Mutex<BTreeMap<GroupId, usize>>,
     /// Limits the bytes of local clients' pending proposals.
     budget: Arc<Budget>,
+    /// Limits the disk space of log entries that are kept only for lagging peers.
     peer_budget: Arc<PeerBudget>,
+    /// The state that the shards share with a control plane.
     supervision: Arc<Supervision>,
     metrics: Metrics,
     /// The runtime of the clients' tasks, if the host was started inside a multi-threaded runtime.
@@ -178,6 +193,7 @@ impl<M: StateMachine> Host<M> {
         Self::start_with(config, parts, Uncounted::Stays)
     }
 
+    /// Starts the host. `uncounted` is the policy for a replica that has lost its data, and so no longer counts towards a quorum.
     fn start_with(
         config: Config,
         parts: Parts<M>,
@@ -311,7 +327,8 @@ impl<M: StateMachine> Host<M> {
     }
 
     /// Asks a group to make its state durable, and to keep at most `kept` applied entries in its log. Entries that a live peer
-    /// still needs are kept, within the node's budget for them. A group that is moving to another shard ignores the request.
+    /// still needs are also kept, up to the node's limit for such entries. A group that is moving to another shard ignores the
+    /// request.
     pub fn shorten_log(&self, group: GroupId, kept: u64) {
         self.add_tick_task(group, TickTask::ShortenLog(group, kept));
     }
@@ -322,7 +339,7 @@ impl<M: StateMachine> Host<M> {
         &self.inner.peer_budget
     }
 
-    /// The state that the shards share with a control plane.
+    /// The state that the shards share with a control plane, which is the layer that manages the groups of a cluster.
     #[doc(hidden)]
     pub fn supervision(&self) -> &Arc<Supervision> {
         &self.inner.supervision
@@ -492,10 +509,11 @@ impl<M: StateMachine> Inner<M> {
         for (node, address) in effects.learned {
             transport.introduce_peer(node, address);
         }
+        // A join request that would replace a member is dropped until the transport knows that this member's process is gone.
         effects.send.retain(|envelope| {
             let displaced = shard.displaced_by(envelope);
-            displaced.is_none_or(|(address, was_told_to_join)| {
-                transport.may_displace(address, was_told_to_join)
+            displaced.is_none_or(|(address, is_join_requested)| {
+                transport.may_displace(address, is_join_requested)
             })
         });
         let unsent = if effects.send.is_empty() {
@@ -526,6 +544,7 @@ impl<M: StateMachine> Inner<M> {
                         self.metrics.leader_changes.inc();
                     }
                     GroupEvent::Halted { .. } => drop(self.metrics.halted.inc()),
+                    // Other events have no metric.
                     _ => {}
                 }
             }

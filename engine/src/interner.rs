@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustc_hash::FxHashSet;
 
-/// The values in use, and at most as many unused ones as were in use at the last sweep.
+/// A set of shared values. Unused values are removed whenever the set has doubled in size since their last removal.
 #[derive(Debug)]
 pub(crate) struct Interner<T: ?Sized> {
     values: FxHashSet<Arc<T>>,

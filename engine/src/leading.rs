@@ -41,6 +41,7 @@ impl Leading {
                 GroupEvent::LeaderUpdated { group, .. } | GroupEvent::Left { group } => {
                     self.0.lock().remove(group);
                 }
+                // Other events do not change who leads.
                 _ => {}
             }
         }

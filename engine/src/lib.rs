@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Host::propose ─▶ inbox ─▶ Shard::turn ─▶ write (Log) ─▶ send (Transport) ─▶ apply (StateMachine)
-//!                    ▲                        │ durable marks, applied marks     │
+//!                    ▲                        │ durable and applied positions    │
 //!                    └────────────────────────┴──────────────────────────────────┘
 //! ```
 //! The engine keeps three invariants:

@@ -21,7 +21,7 @@ struct State<T> {
     /// The total weight of the queued items in each [`Lane`].
     weights: [Weight; 2],
     closed: bool,
-    /// Whether all queued items were pushed without waking the owner.
+    /// Whether all queued items came from [`Mailbox::push_quietly`], so that the owner has not been woken for them.
     is_quiet: bool,
     owner: Owner,
 }
@@ -47,7 +47,8 @@ pub struct Weight {
 }
 
 impl Weight {
-    /// Returns the sum of both weights if it is within `limit`. A lane without bytes accepts an item of any size.
+    /// Returns the sum of both weights if it is within `limit`. If `self` has no bytes, the byte limit is ignored, so that an
+    /// oversized item is not refused for ever.
     fn with(self, other: Self, limit: Self) -> Option<Self> {
         let sum = Self {
             count: self.count + other.count,
@@ -225,6 +226,7 @@ impl<T> Mailbox<T> {
             match (state.owner, deadline) {
                 (Owner::Awake, _) => break,
                 (Owner::Asleep, _) if deadline_passed => state.owner = Owner::Awake,
+                // The borrower wakes the owner when it returns the mailbox.
                 (Owner::Borrowed { .. }, _) if deadline_passed => {
                     state.owner = Owner::Borrowed { deadline_passed };
                     self.wake.wait(&mut state);

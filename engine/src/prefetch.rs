@@ -6,6 +6,7 @@
 use crate::block::Block;
 use crate::raft::message::Message;
 
+/// The size of a cache line.
 const LINE_BYTES: usize = 64;
 /// The prefetch distance: a loop handles about this many items in the time of one cache miss.
 const PREFETCH_DISTANCE: usize = 4;

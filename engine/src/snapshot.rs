@@ -215,8 +215,8 @@ pub struct Travelling {
 pub enum SnapshotTask {
     /// Writes the view to a file, and deletes older snapshots.
     Save(GroupId, Snapshot, Box<dyn SnapshotView>),
-    /// Flushes the state so that it is durable up to the first index, and deletes the snapshots before the second index.
-    /// A first index of zero needs no flush.
+    /// Replaces `Save` for a state machine that stores its own state. Flushes the state, which must then be durable up to the first
+    /// index. Then deletes the snapshots before the second index. If the first index is zero, nothing is flushed.
     Keep(GroupId, Index, Index),
     /// Restores the state machine from this snapshot.
     Restore(GroupId, Snapshot),
@@ -371,7 +371,7 @@ impl SnapshotTask {
     }
 }
 
-/// Whether a log is long enough to justify a snapshot of the whole state, which it is at about a quarter of the state's size.
+/// Whether a log is long enough to justify a snapshot of the whole state. The threshold is about a quarter of the state's size.
 /// Snapshots then write at most four bytes for each logged byte, plus 4 MiB each.
 #[doc(hidden)]
 pub fn is_worth_saving(log_bytes: u64, state_bytes: u64) -> bool {
@@ -433,6 +433,7 @@ fn load_and_restore<M: StateMachine>(
     loop {
         match attempt() {
             // A transient error must not make the file count as lost, because it may be the group's only copy.
+            // `pause_for_shortage` has slept, and the loop tries again.
             Err(RestoreError::Snapshot(error))
                 if (is_shortage(&error) || error.kind() == io::ErrorKind::ResourceBusy)
                     && machine.pause_for_shortage() => {}

@@ -1,11 +1,12 @@
-//! Accounts for a volume's free space. The log, the store, snapshot files, imports and exports all consult it before they write.
+//! Accounts for the free space of a disk volume. The log, the store (the state machine's files), snapshot files, imports and
+//! exports all consult the account before they write. "Room" in a name means free space.
 //!
-//! Each kind of work has a [`Priority`]. Each priority has a *floor*: the free bytes that it must leave for higher priorities.
-//! The floors are multiples of one figure, the *reserve*. A writer reserves its bytes with a [`Claim`], so that two writers do
-//! not count on the same free space.
+//! Each kind of work has a [`Priority`]. Each priority has a *floor*: the free bytes that it must leave for higher priorities. The
+//! floors are multiples of one amount, the *reserve*. A writer sets its bytes aside with a [`Claim`], so that two writers do not
+//! count on the same free space.
 //!
-//! The claim of a snapshot file is a *loan* (`loans.rs`). Its bytes still count as free for puts and log entries, so a temporary
-//! file does not cause them to be refused.
+//! The claim of a snapshot file is a *loan* (`loans.rs`). Its bytes still count as free for puts (clients' writes) and log entries,
+//! so a temporary file does not cause them to be refused.
 //!
 //! The account has no clock, and does I/O only through the probe that it is given. `docs/operations/resources.md` explains the
 //! figures.
@@ -63,6 +64,7 @@ pub struct Account {
     balance_bytes: AtomicU64,
 }
 
+/// The account's mutable state.
 struct Ledger {
     /// The last measurement, less the bytes that claims have written since.
     volume: Volume,
@@ -71,7 +73,7 @@ struct Ledger {
     claims: Claims,
     /// The loans that were granted for files whose writing has not started.
     unstarted_loans: BTreeMap<GroupId, Weak<Claim>>,
-    /// The groups that cannot commit without this volume.
+    /// The groups that cannot commit without this node, so that their entries may use the reserve.
     dependent_groups: Arc<BTreeSet<GroupId>>,
     /// The number of claims that were refused.
     refusals: u64,
@@ -83,11 +85,13 @@ impl Ledger {
         self.volume.free_bytes.saturating_sub(self.unstored_bytes)
     }
 
+    /// The free bytes that no claim has set aside.
     fn unclaimed_bytes(&self) -> u64 {
         let claimed = self.claims.totals().unwritten_bytes;
         self.free_bytes().saturating_sub(claimed)
     }
 
+    /// Fails, and counts a refusal, if more bytes are needed than are available.
     fn check(&mut self, needed_bytes: u64, available_bytes: u64) -> Result<(), NoRoom> {
         if needed_bytes <= available_bytes {
             return Ok(());
@@ -141,7 +145,8 @@ impl Account {
         // The reserve never shrinks. A volume in a shared pool reports a smaller size as its neighbours fill that pool.
         let reserve = ledger.volume.scale(self.full_reserve_bytes);
         let reserve = reserve.max(self.reserve_bytes.load(Ordering::Relaxed));
-        // The measurement may include a file that was deleted meanwhile.
+        // A loan may have ended during the measurement, which then still counts its file as used. The larger total is therefore
+        // taken.
         let lent = ledger.claims.totals().lent_bytes.max(lent_before);
         let balance = loans::balance(ledger.free_bytes(), lent, reserve);
         self.reserve_bytes.store(reserve, Ordering::Relaxed);
@@ -159,11 +164,13 @@ impl Account {
         self.ledger.lock().unstored_bytes = bytes;
     }
 
-    /// Sets the groups whose entries have [`Priority::Freeing`]. Every quorum of such a group includes a voter with a full disk.
+    /// Sets the groups that cannot commit without this node, because each of their quorums includes a voter with a full disk. Their
+    /// entries get [`Priority::Freeing`].
     pub fn set_needed(&self, groups: Arc<BTreeSet<GroupId>>) {
         self.ledger.lock().dependent_groups = groups;
     }
 
+    /// Whether the group is among those of [`Self::set_needed`].
     pub fn is_needed_by(&self, group: GroupId) -> bool {
         self.ledger.lock().dependent_groups.contains(&group)
     }
@@ -201,20 +208,20 @@ impl Account {
         }
     }
 
-    /// Measures the volume, and reserves `bytes` in addition to the existing claims.
+    /// Measures the volume, and claims `bytes` in addition to the existing claims.
     pub fn claim(self: &Arc<Self>, priority: Priority, bytes: u64) -> Result<Claim, NoRoom> {
         let claim = self.hold(0);
         claim.extend(priority, bytes)?;
         Ok(claim)
     }
 
-    /// Reserves bytes without a check, for a writer that limits itself by [`Self::room_to_rewrite`].
+    /// Claims bytes without checking that they are free, for a writer that limits itself by [`Self::room_to_rewrite`].
     pub fn hold(self: &Arc<Self>, bytes: u64) -> Claim {
         let id = self.ledger.lock().claims.open(bytes, None);
         Claim::new(self, id)
     }
 
-    /// Returns the bytes that a new claim of this priority can reserve.
+    /// Returns the bytes that are available to a new claim of this priority.
     fn claimable_bytes(&self, ledger: &Ledger, priority: Priority) -> u64 {
         let free_bytes = match priority {
             Priority::Accepted | Priority::Control => ledger.volume.free_bytes,
@@ -228,8 +235,9 @@ impl Account {
         free_bytes.saturating_sub(self.floor(priority))
     }
 
-    /// Returns the bytes that all rewrites of the store together may write before they free any. This is half of the space
-    /// available to puts, or a small part of the reserve if that is more.
+    /// Returns the bytes that the store may write in total while it rewrites files, before it deletes the old ones. This is half of
+    /// the space available to puts. On a nearly full volume it is a third of the free space, up to the floor of
+    /// [`Priority::Freeing`].
     pub fn room_to_rewrite(&self) -> u64 {
         let free = self.measure().free_bytes;
         let above_reserve = free.saturating_sub(self.floor(Priority::Puts));
@@ -237,7 +245,7 @@ impl Account {
         (above_reserve / 2).max(within_reserve)
     }
 
-    /// Whether spare segments and unused files should be deleted: free space is low, or a claim was refused since the caller's
+    /// Whether spare log segments and unused files should be deleted: free space is low, or a claim was refused since the caller's
     /// previous call. `refusals` holds the number of refusals at that call, and is updated.
     pub fn wants_spares(&self, refusals: &mut u64) -> bool {
         let current_refusals = self.ledger.lock().refusals;

@@ -1,4 +1,5 @@
-//! Startup: creates the shards, and reconciles each stored group's log with its state machine and its snapshots.
+//! Startup: creates the shards (the event loops that run the groups), and reconciles each stored group's log with its state machine
+//! and its snapshots.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +23,8 @@ pub(crate) struct Start<'a, M> {
 }
 
 impl<M: StateMachine> Start<'_, M> {
-    /// Creates the node's shards, without groups.
+    /// Creates the node's shards, without groups. `uncounted` is the policy for a replica that has lost its data. All shards share
+    /// `peer_budget`, which limits the entries kept for lagging peers, and `supervision`, the state of the control plane.
     pub fn new_shards<P, R>(
         &self,
         seed: u64,
@@ -32,6 +34,7 @@ impl<M: StateMachine> Start<'_, M> {
     ) -> Vec<Shard<P, R>> {
         let new_shard = |id: u32| {
             let log = Arc::clone(self.log);
+            // Each shard gets its own sequence of random numbers.
             let seed = seed.wrapping_add(u64::from(id) << 40);
             let keeps_state = self.machine.keeps_state();
             let machine = Arc::clone(self.machine);
@@ -46,6 +49,7 @@ impl<M: StateMachine> Start<'_, M> {
         for shard in &mut shards {
             shard.supervise(Arc::clone(supervision));
         }
+        // Let the shards share their counts of leaderships.
         Shard::form_node(&mut shards);
         shards
     }
@@ -93,7 +97,7 @@ impl<M: StateMachine> Start<'_, M> {
 ///   flush, or between the log's restart and the restore of a received snapshot.
 /// - If that snapshot is corrupt, the replica starts anyway, and the leader sends it another one.
 /// - A corrupt state is restored from the replica's own snapshot, or emptied if the log still has all entries.
-/// - A snapshot that the state includes may have a newer membership than the log's description of the group. That membership is
+/// - The state may include a snapshot whose membership is newer than the one in the log's description. That membership is
 ///   adopted, because the configuration changes that the snapshot covers are not applied again.
 /// - Snapshots that do not match the log, because of a crash before the log's restart, are deleted.
 ///
@@ -119,6 +123,7 @@ pub fn load<M: StateMachine>(
     }
     let group = stored.group;
     let compacted_index = stored.compacted.0;
+    // A witness stores no state, so there is nothing to reconcile.
     if description.is_witness {
         return Ok(Loaded {
             description,

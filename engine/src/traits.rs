@@ -1,4 +1,6 @@
 //! The engine's interfaces to the log and the network: [`Log`], [`Transport`], and the observers through which they call back.
+//!
+//! A *shard* is an event loop that runs many groups. A *quiesced* group is idle, and sends no heartbeats.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -156,7 +158,7 @@ pub trait Log: Send + Sync + 'static {
         self.room() != Room::Full
     }
 
-    /// Whether a full disk still takes a few small entries.
+    /// Whether a full disk still has reserved space for a few small entries.
     #[doc(hidden)]
     fn has_reserve(&self) -> bool {
         false
@@ -190,8 +192,8 @@ pub trait LogObserver: Send + Sync + 'static {
     /// indexes.
     fn on_reclaimed(&self, group: GroupId, index: Index);
 
-    /// The log must keep a run of the group's entries that ends at `index`, but cannot read it. While those entries are needed,
-    /// the log cannot free the space of later entries of any group. The call is repeated for as long as this lasts.
+    /// The log cannot read a range of the group's entries that ends at `index`, although it must keep them. Until they are
+    /// compacted, the log cannot free the space of later entries of any group. The call is repeated for as long as this lasts.
     fn on_unreadable(&self, group: GroupId, index: Index);
 }
 
@@ -252,7 +254,7 @@ impl Unsent {
     }
 }
 
-/// The maximum time between two frames from a peer that sends pings. See [`Transport::pulses`].
+/// The maximum time between two frames from a peer that sends pings ("pulses"). See [`Transport::pulses`].
 #[doc(hidden)]
 pub const PULSE_PERIOD: Duration = Duration::from_millis(200);
 
@@ -266,8 +268,9 @@ pub trait Transport: Send + Sync + 'static {
     /// - No message is delivered twice.
     /// - A full queue, an unknown peer or a broken connection drops messages, which Raft tolerates.
     ///
-    /// [`Message::AmIMember`] also wakes a quiesced replica, and is then sent once. A transport should lose it only with
-    /// its connection. The replica otherwise wakes at its next request, or at the end of its quiescence period.
+    /// [`Message::AmIMember`] is also used to wake a quiesced replica, and is not repeated in that case. A transport should
+    /// therefore drop it only when the connection breaks. If it is lost, the replica wakes only at its next request, or at the end
+    /// of its quiescence period.
     fn send(&self, envelopes: Vec<Envelope>) -> Vec<Unsent>;
 
     /// Like [`Self::send`], for a light load. The messages that `may_defer` accepts may wait a few milliseconds, and those of
@@ -281,11 +284,11 @@ pub trait Transport: Send + Sync + 'static {
         self.send(envelopes)
     }
 
-    /// Whether it is established that no other process with this node's id runs at `address`. Never blocks, so the caller
-    /// repeats the call after false. `was_told_to_join` means that the node was explicitly told to join; an address that does not
-    /// respond then counts as vacant.
+    /// Whether this node may replace the member with the same id at `address`, because no process with that id runs there. Never
+    /// blocks: false can also mean that the check is not finished, so the caller asks again later. If the node was explicitly told
+    /// to join, an address that does not respond also counts as vacant.
     #[doc(hidden)]
-    fn may_displace(&self, _address: &PeerAddress, _was_told_to_join: bool) -> bool {
+    fn may_displace(&self, _address: &PeerAddress, _is_join_requested: bool) -> bool {
         true
     }
 

@@ -58,6 +58,7 @@ pub struct InMemory<S> {
     groups: Mutex<FxHashMap<GroupId, Arc<Mutex<Group<S>>>>>,
 }
 
+/// The state of one group, and the index of its last applied entry.
 struct Group<S> {
     applied: Index,
     state: S,

@@ -121,7 +121,9 @@ pub struct Builder {
     trusts_network: bool,
     cluster: u64,
     events: Arc<dyn EventSink>,
+    /// The caller's changes to the engine's settings.
     configure_engine: Box<dyn FnOnce(&mut Config) + Send>,
+    /// The caller's changes to the log's settings.
     configure_log: Box<dyn FnOnce(&mut Options) + Send>,
 }
 
@@ -249,6 +251,7 @@ impl Builder {
     }
 }
 
+/// Parses `HOST:PORT`.
 fn address(text: &str) -> Result<PeerAddress, StartError> {
     let parts = text.rsplit_once(':');
     let parts = parts.and_then(|(host, port)| Some((host, port.parse().ok()?)));
@@ -481,6 +484,7 @@ impl<S: State> Node<InMemory<S>> {
     }
 }
 
+/// Builds a membership in which all these members are voters.
 pub(crate) fn membership<A: AsRef<str>>(
     members: impl IntoIterator<Item = (u32, A)>,
 ) -> Result<Membership, StartError> {
@@ -495,6 +499,7 @@ pub(crate) fn membership<A: AsRef<str>>(
     Ok(Membership::new(members?))
 }
 
+/// Pairs each group with a copy of the membership.
 fn batch(
     groups: impl IntoIterator<Item = u32>,
     members: &Membership,

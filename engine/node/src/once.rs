@@ -91,6 +91,7 @@ impl<S> Once<S> {
 }
 
 impl<S: State<Output = Vec<u8>>> Once<S> {
+    /// Applies a session's command unless it is a duplicate. `command` starts with the session's id and the sequence number.
     fn call(&mut self, mut command: &[u8]) -> Result<Told, TryGetError> {
         let (id, sequence) = (command.try_get_u64_le()?, command.try_get_u64_le()?);
         let now = self.tick();
@@ -110,6 +111,7 @@ impl<S: State<Output = Vec<u8>>> Once<S> {
         Ok(Told::Output(record.output.clone()))
     }
 
+    /// Decodes a snapshot that `save` has written. Returns `None` or an error if it is invalid.
     fn read(mut saved: &[u8]) -> Result<Option<Self>, TryGetError> {
         let Some(sessions) = saved.strip_prefix(&MAGIC) else {
             let state = S::load(saved); // a snapshot from before the state had sessions
@@ -266,6 +268,7 @@ impl<S: State<Output = Vec<u8>>> Session<'_, S> {
         Some(self.send().await)
     }
 
+    /// Proposes the pending command, and repeats that while the outcome is unknown and time remains.
     async fn send(&mut self) -> Result<Vec<u8>, SessionError> {
         let deadline = Instant::now() + 2 * self.node.request_timeout();
         loop {
@@ -284,6 +287,7 @@ impl<S: State<Output = Vec<u8>>> Session<'_, S> {
                     self.pending = None;
                     return Err(SessionError::Forgotten);
                 }
+                // Try again. The session makes a duplicate harmless.
                 Err(ProposeError::Unknown) if Instant::now() < deadline => {}
                 Ok(_) => return Err(SessionError::Unknown(ProposeError::Unknown)),
                 Err(error @ (ProposeError::Unknown | ProposeError::Stopped)) => {

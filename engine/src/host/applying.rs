@@ -54,6 +54,7 @@ impl<M: StateMachine> ApplyStage<M> {
         }
     }
 
+    /// Queues tasks for the stage's thread. Only urgent tasks wake it.
     fn queue(&self, tasks: Tasks<M>, is_urgent: bool) {
         self.queued.fetch_add(tasks.len(), Ordering::Relaxed);
         let pushed = if is_urgent {
@@ -87,6 +88,7 @@ impl<M: StateMachine> Inner<M> {
         let (mut entries, mut bytes, mut has_other_work) = (0, 0, false);
         tasks.retain(|task| {
             match task {
+                // No snapshot thread is ready for this group's view. The request is queued, and the shard repeats it when one is.
                 ApplyTask::Save(group, _) if !self.snapshot_queues.claim_view_request(*group) => {
                     if !self.push_snapshot_work(Work::Begin(*group)) {
                         tracing::debug!(%group, "a snapshot while stopping");
@@ -97,6 +99,7 @@ impl<M: StateMachine> Inner<M> {
                     entries += blocks.iter().map(|b| u64::from(b.count())).sum::<u64>();
                     bytes += blocks.iter().map(|b| b.bytes().len()).sum::<usize>();
                 }
+                // Registering a waiting proposal costs nothing.
                 ApplyTask::Await(..) => {}
                 _ => has_other_work = true,
             }
@@ -149,6 +152,7 @@ impl<M: StateMachine> Inner<M> {
         stage.abandon();
     }
 
+    /// Runs one round with `run`, measures it and reports its results. A failure of the state machine stops the node from serving.
     fn apply_round(
         &self,
         shard_id: usize,

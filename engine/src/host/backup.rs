@@ -55,7 +55,8 @@ impl<M: StateMachine> Host<M> {
             .await
     }
 
-    /// Like [`Host::import`], for one of several initial members. The caller guarantees that they all import the same state.
+    /// Like [`Host::import`], for one of several initial members ("founders"). The caller guarantees that they all import the same
+    /// state.
     #[doc(hidden)]
     pub async fn import_as_founder(
         &self,
@@ -64,6 +65,7 @@ impl<M: StateMachine> Host<M> {
         (index, term): (Index, Term),
         view: Box<dyn SnapshotView>,
     ) -> Result<(), ImportError> {
+        // The upper limit leaves the log enough indexes to grow.
         if index == Index::ZERO || term == Term::ZERO || index.0 >= u64::MAX / 2 {
             return Err(ImportError::NoPosition);
         }
@@ -84,6 +86,7 @@ impl<M: StateMachine> Host<M> {
 }
 
 impl<M: StateMachine> Inner<M> {
+    /// Writes the imported state as a snapshot file, and starts the group from it.
     async fn save_and_start(
         self: Arc<Self>,
         group: GroupId,
@@ -122,6 +125,7 @@ impl<M: StateMachine> Inner<M> {
 
     /// Returns true only if the group is certainly not on this node.
     async fn is_absent(&self, group: GroupId) -> bool {
+        // A group that moves between shards during the query can be missed.
         let moves = self.shard_map.moves();
         let response = self.call_shard(group, |reply| ShardInput::Status(vec![group], reply));
         let is_gone = response.await.is_some_and(|status| status.is_empty());

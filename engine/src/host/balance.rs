@@ -1,4 +1,4 @@
-//! Balances the load of the shards: a much busier shard moves a group to the least busy one.
+//! Balances the load of the shards (the event loops that run the groups): a much busier shard moves a group to the least busy one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};

@@ -51,6 +51,7 @@ impl<M: StateMachine> Inner<M> {
             balancer.rebalance(self);
             let (has_space, now) = (self.parts.log.has_room(), Instant::now());
             if now - interval_start > STALL_THRESHOLD || !has_space {
+                // Restart the leaders' timeouts, such as those of leases.
                 self.leading.begin_anew(); // clients could not write, as if there had been no leader
                 continue;
             }

@@ -17,7 +17,8 @@ const HEARTBEAT_RESPONSE_TICKS: u32 = 3;
 /// The polls after which a transfer is requested again, because a leader aborts a transfer after an election timeout.
 const POLLS_PER_ATTEMPT: u32 = 50;
 
-/// A reason for keeping a leadership that may be temporary: a single dropped message makes a follower look unreachable.
+/// The reason for keeping a leadership when no voter is reachable. It may be temporary, because a single dropped message makes a
+/// follower look unreachable.
 const NO_REACHABLE_VOTER: &str = "no other voter with data can be reached";
 
 /// The outcome of transferring ("handing over") all leaderships of a node.
@@ -75,6 +76,7 @@ impl<M: StateMachine> Host<M> {
         self.give_way();
         let mut attempt = 0;
         let mut moved = 0;
+        // The groups that are still led. The value is the reason why no transfer is possible, or `None` during a transfer.
         let mut kept = BTreeMap::new();
         let mut initially_led_count: Option<usize> = None;
         let mut polls = 0;
@@ -104,6 +106,7 @@ impl<M: StateMachine> Host<M> {
                     }
                     kept.insert(status.group, target.err());
                 }
+                // No transfer is in progress. Confirm that with a full scan, and give unreachable voters one chance to respond.
                 if kept.values().all(Option::is_some) {
                     let is_waiting = kept
                         .values()

@@ -119,7 +119,7 @@ impl<M: StateMachine> Host<M> {
         refused
     }
 
-    /// Sends each shard the requests for all its groups together, so that one turn handles them and writes one batch.
+    /// Sends each shard the requests for all its groups together, so that one loop iteration handles them and writes one batch.
     fn call_shards<T: Send + 'static>(
         &self,
         groups: Vec<(GroupId, Membership)>,

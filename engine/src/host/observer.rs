@@ -1,4 +1,5 @@
-//! The host's callbacks for the log and the transport. They turn notifications and messages into inputs for the shards.
+//! The host's callbacks for the log and the transport. They turn notifications and messages into inputs for the shards, which are
+//! the event loops that run the groups.
 
 use std::sync::{Weak, mpsc};
 use std::time::Duration;
@@ -24,6 +25,7 @@ const MAX_INLINE_MESSAGES: usize = 32;
 pub(super) struct Observer<M: StateMachine>(pub Weak<Inner<M>>);
 
 impl<M: StateMachine> Observer<M> {
+    /// Pushes an input to a group's shard. `what` names the input in the log if the host is stopping.
     fn push(&self, group: GroupId, input: ShardInput<Proposal<M>, Read>, what: &str) {
         if let Some(inner) = self.0.upgrade()
             && inner.push(group, input).is_err()
@@ -72,6 +74,7 @@ impl<M: StateMachine> LogObserver for Observer<M> {
 }
 
 impl<M: StateMachine> Inner<M> {
+    /// Splits messages by the shard of their group, and calls `push` once for each shard that has any.
     fn by_shard(&self, envelopes: Vec<Envelope>, mut push: impl FnMut(usize, Vec<Envelope>)) {
         let mut shards = envelopes
             .iter()
@@ -97,6 +100,7 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
+    /// Puts messages into a shard's mailbox. If it is full, they are dropped, except those that wake a quiesced replica.
     fn push_messages(&self, shard_id: usize, envelopes: Vec<Envelope>) {
         let limit = Weight {
             count: self.config.inbox_messages,

@@ -1,4 +1,5 @@
-//! Proposals and read index requests. Each enters its shard's mailbox at once, and returns a future for its response.
+//! Proposals and read index requests. Each enters the mailbox of its shard (the event loop that runs its group) at once, and
+//! returns a future for its response.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,6 +26,7 @@ pub(super) struct Client<O> {
 }
 
 impl<O> Client<O> {
+    /// Records the end of a stage, if the proposal's latency is being traced.
     pub fn stamp(&self, stage: Stage, at: Instant) {
         if let Some(timeline) = &self.timeline {
             timeline.stamp(stage, at);
@@ -97,6 +99,7 @@ impl<M: StateMachine> Host<M> {
         self.propose_once(group, command, None)
     }
 
+    /// Makes one attempt to propose, without retries.
     pub(super) fn propose_once(
         &self,
         group: GroupId,
@@ -121,6 +124,7 @@ impl<M: StateMachine> Host<M> {
     ) -> Result<Pending<M::Output, ProposeError>, ProposeError> {
         let inner = &self.inner;
         let log = &*inner.parts.log;
+        // `Room` says whether the log has the capacity for another entry of this group.
         match inner.supervision.room_of(group, log.room(), log) {
             Room::Free => {}
             Room::Busy => return Err(Refusal::Busy.into()),
@@ -175,6 +179,7 @@ impl<M: StateMachine> Inner<M> {
         &self,
         responses: Vec<(oneshot::Sender<T>, T)>,
     ) {
+        // Without a task, the responses are sent when this value is dropped at the end of the function.
         let responses = Responses(responses);
         if let Some(runtime) = self.runtime.as_ref().filter(|_| responses.0.len() > 1) {
             runtime.spawn(async move { drop(responses) });

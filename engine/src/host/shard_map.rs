@@ -1,4 +1,5 @@
-//! Maps each group to its shard. The shard is the group id modulo the number of shards, unless the group has been moved.
+//! Maps each group to its shard, the event loop that runs it. The shard is the group id modulo the number of shards, unless the
+//! group has been moved.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

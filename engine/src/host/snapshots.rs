@@ -1,4 +1,5 @@
-//! Schedules snapshot work. A snapshot's view of the state is taken only when a thread is free to write it.
+//! Schedules snapshot work. A snapshot is written from a *view*, which is a point-in-time copy of a group's state. The view is
+//! taken only when a thread is free to write it.
 //!
 //! ```text
 //! shard: a snapshot is due ─▶ queue ─▶ a thread requests the view from the shard ─▶ the apply stage takes the view
@@ -55,6 +56,7 @@ struct ViewRequest {
 pub(super) struct SnapshotQueues {
     /// Work that has not yet been classified as small or large.
     unclassified: TaskQueue<Work>,
+    /// Work for the regular snapshot threads.
     large: TaskQueue<Work>,
     /// The pending request of each group. `None` once the host is stopping.
     view_requests: Mutex<Option<BTreeMap<GroupId, ViewRequest>>>,
@@ -95,6 +97,7 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
+    /// Runs one work item, and reports its outcome to the group's shard.
     fn run_snapshot_work(&self, work: Work) {
         let task = match work {
             Work::Task(task) => Some(task),

@@ -1,4 +1,5 @@
-//! Detects a stalled disk. Each shard checks its log writes and its apply stage at every tick.
+//! Detects a stalled ("stuck") disk. At every tick, each shard checks how long its log writes and its calls of the state machine
+//! are taking. A shard is an event loop that runs many groups.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Collects the status of groups from all shards.
+//! Collects the status of groups from all shards, which are the event loops that run them.
 
 use tokio::sync::oneshot;
 

@@ -10,7 +10,7 @@ use crate::shard::ShardInput;
 use crate::state_machine::StateMachine;
 use crate::traits::LogError;
 
-/// The role of one of the host's threads.
+/// The role of one of the host's threads. A shard is an event loop that runs many groups.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Thread {
     /// Runs the groups of this shard.
@@ -57,6 +57,7 @@ impl<M: StateMachine> Drop for Guard<M> {
 }
 
 impl<M: StateMachine> Host<M> {
+    /// Starts a named thread, which fences the node if it panics.
     pub(super) fn spawn(
         &self,
         thread: Thread,
@@ -97,6 +98,7 @@ impl<M: StateMachine> Inner<M> {
                 self.parts.transport.shut_down();
             }
             Thread::Applier(shard_id) => self.appliers[shard_id].abandon(),
+            // These threads have no mailbox to close.
             Thread::Snapshots(_) | Thread::SmallSnapshots | Thread::Reader(_) | Thread::Clock => {}
         }
         let reason = io::Error::other(format!("the thread {thread} died"));

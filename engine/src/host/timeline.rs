@@ -1,6 +1,7 @@
 //! Breaks the latency of a proposal down into stages.
 //!
-//! The host records a timestamp in a proposal's [`Timeline`] at the end of each stage. The shard itself reads no clock.
+//! The host records a timestamp in a proposal's [`Timeline`] at the end of each stage. The shard, which is the event loop that runs
+//! the group, reads no clock itself. One iteration of that loop is a *turn*.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -83,6 +84,7 @@ impl Timeline {
     /// time after the last record is assigned to the next stage, so an abandoned request shows what it was waiting for.
     pub fn stages(&self, end: Instant) -> Vec<(&'static str, Duration)> {
         let mut stages = Vec::new();
+        // Walk backwards: each recorded end is also the start of the next stage.
         let (mut next_stage_name, mut next_stage_end) = (STAGES[0].1, end - self.begin);
         for &(stage, stage_name) in STAGES.iter().rev() {
             let nanos = self.ends[stage as usize].load(Relaxed);
@@ -106,7 +108,9 @@ impl Timeline {
 pub(super) struct Timelines {
     /// The sequence number of the shard's newest write batch.
     ticket: u64,
+    /// The proposals that wait for the local log's sync, each with the sequence number of its write batch.
     unsynced: VecDeque<(u64, Arc<Timeline>)>,
+    /// The proposals of each group that wait to be committed, each with its log index.
     uncommitted: FxHashMap<GroupId, VecDeque<(Index, Arc<Timeline>)>>,
 }
 

@@ -1,4 +1,5 @@
-//! Runs a shard's loop iterations ("turns"), either on the shard's own thread or on a caller's thread.
+//! Runs the loop iterations ("turns") of a shard, which is an event loop for many groups. A turn runs either on the shard's own
+//! thread or on a caller's thread.
 //!
 //! While the shard's thread sleeps, a caller with a small input *borrows* the shard and runs the turn itself, which saves a
 //! thread wake-up. Ticks, rare inputs and large batches are left to the shard's thread, where inputs form batches under load.
@@ -27,8 +28,9 @@ const MAX_BORROWED_TURNS: usize = 6;
 const MAX_BORROWED_WORK: usize = 64;
 /// With more client calls than this in flight, the shard is not borrowed: batching saves more than the thread handoff costs.
 const MAX_CALLS_TO_BORROW: usize = 4;
-/// With more calls than this in flight, the shard counts as busy until its next tick. The clients of one batch finish and return
-/// together, so the count drops briefly after each batch. The count alone would therefore split the next batch into small turns.
+/// With more calls than this in flight, the shard counts as busy until its next tick. The flag is needed because the clients of one
+/// batch finish together, so the count drops briefly after each batch. Without the flag, the first calls of the next batch would
+/// each borrow the shard.
 const BUSY_CALLS: usize = 12;
 
 type Input<M> = ShardInput<Proposal<M>, Read>;
@@ -39,14 +41,17 @@ pub(super) struct Turns<M: StateMachine> {
     running: Mutex<Option<Running<M>>>,
     /// The number of client calls in flight.
     calls: AtomicUsize,
+    /// Whether `BUSY_CALLS` was exceeded since the last tick.
     is_busy: AtomicBool,
     pub wake_ups: WakeUps,
 }
 
+/// A running shard, and the state that is carried from one turn to the next.
 struct Running<M: StateMachine> {
     shard: Shard<Proposal<M>, Read>,
     /// The appends that the transport dropped in the last turn.
     unsent: Vec<Unsent>,
+    /// The latency records of the shard's proposals.
     timelines: Timelines,
     /// The input buffer that borrowers reuse.
     inputs: Vec<Input<M>>,
@@ -83,6 +88,7 @@ impl Drop for Call<'_> {
     }
 }
 
+/// Whether these inputs are little enough work for a borrower.
 fn is_small<P, R>(inputs: &[ShardInput<P, R>]) -> bool {
     let message_work = |envelope: &Envelope| 1 + (envelope.message.payload_bytes() >> 10);
     let work = inputs.iter().map(|input| match input {
@@ -90,6 +96,7 @@ fn is_small<P, R>(inputs: &[ShardInput<P, R>]) -> bool {
         ShardInput::Propose(_, command, _) => 1 + (command.len() >> 10),
         ShardInput::Applied(applied_indexes) => applied_indexes.len(),
         ShardInput::Read(..) | ShardInput::Durable(_) => 1,
+        // Any other input is left to the shard's thread.
         _ => MAX_BORROWED_WORK + 1,
     });
     work.sum::<usize>() <= MAX_BORROWED_WORK
@@ -143,6 +150,7 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
+    /// Does the host's periodic work for one shard: queued tasks, the detection of stalls, and freeing unused memory.
     fn on_tick(&self, shard_id: usize, running: &mut Running<M>, stall: &mut Stall) {
         for task in std::mem::take(&mut *self.tick_tasks[shard_id].lock()) {
             match task {
@@ -154,7 +162,7 @@ impl<M: StateMachine> Inner<M> {
                 TickTask::Decline(groups) => running.shard.decline_entries(groups),
             }
         }
-        // Wake-up calls go through the mailbox, so that they do not overtake an earlier request to quiesce that waits there.
+        // Messages that wake a quiesced replica go through the mailbox, so that they do not overtake an earlier request to quiesce.
         let calls = self.turns[shard_id].wake_ups.take();
         if !calls.is_empty()
             && self.shards[shard_id]
@@ -163,6 +171,7 @@ impl<M: StateMachine> Inner<M> {
         {
             tracing::debug!("wake-up calls while stopping");
         }
+        // The transport's frame counters tell the shard which peers have fallen silent.
         running.shard.on_pulses(&self.parts.transport.pulses());
         self.check_stall(shard_id, running.shard.log_wait_ticks(), stall);
         self.turns[shard_id].is_busy.store(false, Ordering::Relaxed);

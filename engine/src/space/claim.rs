@@ -1,4 +1,7 @@
-//! Claims, by which writers reserve disk space, and the account's table of them.
+//! Claims, by which writers set disk space aside, and the account's table of them.
+//!
+//! The claim of a snapshot file is a *loan*. The account can *recall* a loan when space is short, and the file must then be
+//! deleted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +9,7 @@ use std::sync::Arc;
 use super::loans::Loan;
 use super::{Account, NoRoom, Priority};
 
-/// A reservation, which ends when it is dropped. The claim of a snapshot file lives as long as that file.
+/// Disk space that is set aside until this value is dropped. The claim of a snapshot file lives as long as that file.
 #[must_use]
 #[derive(Debug)]
 pub struct Claim {
@@ -20,7 +23,7 @@ impl Claim {
         Self { account, id }
     }
 
-    /// Measures the volume, and reserves further bytes.
+    /// Measures the volume, and claims further bytes.
     pub fn extend(&self, priority: Priority, bytes: u64) -> Result<(), NoRoom> {
         self.account.measure();
         let mut ledger = self.account.ledger.lock();
@@ -32,7 +35,7 @@ impl Claim {
         Ok(())
     }
 
-    /// Records that `bytes` were written. They count as used instead of reserved.
+    /// Records that `bytes` were written. They count as used instead of claimed.
     pub fn on_written(&self, bytes: u64) {
         let mut ledger = self.account.ledger.lock();
         ledger.volume.free_bytes = ledger.volume.free_bytes.saturating_sub(bytes);
@@ -42,7 +45,8 @@ impl Claim {
         });
     }
 
-    /// Records that the file is complete, and releases the unused part of the reservation.
+    /// Records that the file is complete, and releases the unused part of the claim. The bytes for installing the file stay
+    /// claimed.
     pub fn on_finished(&self) {
         self.account.ledger.lock().claims.change(self.id, |entry| {
             entry.unwritten_bytes = entry.loan.map_or(0, |loan| loan.growth_bytes);
@@ -81,6 +85,7 @@ impl Drop for Claim {
 pub(super) struct Entry {
     pub unwritten_bytes: u64,
     pub written_bytes: u64,
+    /// Whether the file is complete.
     pub is_finished: bool,
     pub loan: Option<Loan>,
 }
@@ -97,12 +102,14 @@ pub(super) struct Totals {
     pub unwritten_bytes: u64,
     /// The written bytes of loans.
     pub lent_bytes: u64,
+    /// The number of large loans.
     pub large_loans: u64,
+    /// The total size of the other loans.
     pub small_loan_bytes: u64,
 }
 
 impl Totals {
-    /// Adds or subtracts an entry.
+    /// Adds an entry to the totals or subtracts it, depending on `apply`.
     fn update_with(&mut self, entry: &Entry, apply: fn(u64, u64) -> u64) {
         self.unwritten_bytes = apply(self.unwritten_bytes, entry.unwritten_bytes);
         let Some(loan) = entry.loan else {

@@ -1,4 +1,6 @@
-//! Loans: the disk space of snapshot files, which the account can recall when the volume fills up.
+//! Loans: the claims on disk space for snapshot files. When the volume fills up, the account *recalls* a loan, and its file must be
+//! deleted. The *reserve* is the free space that ordinary writes must leave, and a *floor* is the free space that one priority must
+//! leave.
 //!
 //! A loan's bytes count as free for puts and log entries. Otherwise: 1. a wiped peer needs a snapshot of each group; 2. the files
 //! take the leader's free space below its reserve; 3. the leader refuses puts, transfers its leaderships and deletes the files;
@@ -29,16 +31,18 @@ pub enum Purpose {
     NewFallback,
 }
 
+/// The part of a claim's record that only a loan has.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Loan {
     pub group: GroupId,
+    /// Whether the loan exceeded 1/32 of the reserve when it was granted.
     pub is_large: bool,
     /// The bytes by which the store grows when it installs the file.
     pub growth_bytes: u64,
 }
 
-/// Returns the bytes that count as free for puts and log entries. Loans are included, unless free space is so low that their
-/// recall has evidently not helped.
+/// Returns the bytes that count as free for puts and log entries. Loans count as free, unless less than a quarter of the reserve is
+/// left. Recalling them has then failed to free space.
 pub(super) fn balance(free_bytes: u64, lent_bytes: u64, reserve_bytes: u64) -> u64 {
     if free_bytes < reserve_bytes / 4 {
         return free_bytes;
@@ -47,8 +51,8 @@ pub(super) fn balance(free_bytes: u64, lent_bytes: u64, reserve_bytes: u64) -> u
 }
 
 impl Account {
-    /// Reserves space for a snapshot file that this node will write, based on the last measurement. The file's writer gets the
-    /// claim from [`Self::take_booked`].
+    /// Grants a loan in advance ("books" it) for a snapshot file that this node will write, based on the last measurement. The
+    /// file's writer gets the claim from [`Self::take_booked`].
     pub fn book(
         self: &Arc<Self>,
         group: GroupId,
@@ -63,13 +67,13 @@ impl Account {
         Ok(claim)
     }
 
-    /// Takes the claim that was booked for this group's next file, unless its holder has dropped it.
+    /// Takes the loan that [`Self::book`] has granted for this group's next file, unless its holder has dropped it.
     pub fn take_booked(&self, group: GroupId) -> Option<Arc<Claim>> {
         let loan = self.ledger.lock().unstarted_loans.remove(&group);
         loan?.upgrade()
     }
 
-    /// Measures the volume, and reserves space for a peer's snapshot file and for the store's growth when it installs that file.
+    /// Measures the volume, and grants a loan for a peer's snapshot file and for the store's growth when it installs that file.
     /// The growth is permanent, so it must fit above the floor of `priority`.
     pub fn receive(
         self: &Arc<Self>,
@@ -87,7 +91,8 @@ impl Account {
         Ok(self.lend(&mut ledger, group, bytes, growth_bytes))
     }
 
-    /// Releases the reserved growth after the store has installed a group's file. The next measurement includes that growth.
+    /// Releases the bytes that were claimed for growth, after the store has installed a group's file. The next measurement includes
+    /// that growth.
     pub fn on_installed(&self, group: GroupId) {
         self.change_finished(group, |entry| entry.unwritten_bytes = 0);
     }
@@ -121,6 +126,7 @@ impl Account {
         entry.loan.is_some() && self.is_large(bytes) && self.is_recalling(ledger)
     }
 
+    /// Whether free space is below 3/8 of the reserve. The floor of `Priority::Entries` equals the reserve.
     fn is_recalling(&self, ledger: &Ledger) -> bool {
         ledger.free_bytes() < self.floor(Priority::Entries) / 8 * 3
     }
@@ -133,6 +139,7 @@ impl Account {
         bytes > self.max_small_loan_bytes()
     }
 
+    /// Returns the size of the largest loan that can be granted now, by the module's table.
     fn lendable_bytes(&self, ledger: &Ledger, purpose: Purpose) -> u64 {
         let totals = ledger.claims.totals();
         let bytes_above = |floor| ledger.unclaimed_bytes().saturating_sub(floor);
@@ -171,6 +178,7 @@ impl Account {
         Claim::new(self, ledger.claims.open(bytes, Some(loan)))
     }
 
+    /// Changes each of a group's loans whose file is complete.
     fn change_finished(&self, group: GroupId, change: impl Fn(&mut Entry)) {
         let mut ledger = self.ledger.lock();
         let finished = loans_of(&ledger, group).filter(|(_, entry)| entry.is_finished);

@@ -1,6 +1,6 @@
 //! Measurements of a volume, and the order in which kinds of work are refused as it fills up.
 
-/// The reserve of a large volume. Each floor is a multiple of it.
+/// The reserve of a large volume: the free bytes that ordinary log entries must leave. Other priorities leave a multiple of it.
 pub const RESERVE_BYTES: u64 = 256 << 20;
 /// A smaller volume has smaller reserves, segments and thresholds, in proportion to its size.
 const LARGE_VOLUME_BYTES: u64 = 1 << 30;
@@ -16,6 +16,7 @@ pub struct Volume {
 impl Volume {
     pub const UNLIMITED: Self = Self::large(u64::MAX);
 
+    /// Returns a volume of unknown size, which counts as large.
     pub const fn large(free_bytes: u64) -> Self {
         Self {
             capacity_bytes: 0,
@@ -31,7 +32,8 @@ impl Volume {
         }
     }
 
-    /// Returns `setting`. On a small volume, the result is capped at `usual` scaled to the volume's size.
+    /// Returns `setting`, which a small volume caps. The cap is `usual`, the value for a large volume, scaled down by
+    /// [`Self::scale`].
     pub fn limit(self, setting: u64, usual: u64) -> u64 {
         if self.is_small() {
             setting.min(self.scale(usual))
@@ -63,7 +65,7 @@ pub enum Priority {
     Optional,
     /// Clients' puts, imports, and the state of a new replica.
     Puts,
-    /// The entries of a group that can commit without this node, while another group cannot.
+    /// The entries of a group that can commit without this node. They give way to those of a group that cannot.
     SharedEntries,
     /// The entries of any group.
     Entries,

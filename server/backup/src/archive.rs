@@ -1,4 +1,8 @@
 //! Reads and writes the backup objects of one cluster. They are all in one folder, named after the cluster's directory id.
+//!
+//! The *directory* is the cluster's metadata group, and its *records* describe all groups and nodes. A group's backup consists of
+//! full copies (*bases*) and incremental uploads (*slices*). A *timeline* is a group's history between two quorum recoveries or
+//! rollbacks.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -22,6 +26,7 @@ pub const RECORDS_COPIES: usize = 2;
 #[derive(Clone)]
 pub struct Archive {
     pub bucket: Arc<Bucket>,
+    /// The cluster's directory id, which names the folder.
     pub directory: u64,
 }
 
@@ -35,6 +40,7 @@ impl Archive {
         self.bucket.create_folder(&self.path(""))
     }
 
+    /// Lists the objects in a folder of this cluster whose names sort after `after`.
     pub(crate) fn list<N: Name>(
         &self,
         folder: &str,
@@ -48,8 +54,8 @@ impl Archive {
             })
     }
 
-    /// Whether an object is missing from a `file://` bucket. A late mount can replace such a bucket with another one, without
-    /// causing any error.
+    /// Whether an object is missing from a `file://` bucket. This can happen without any error, if a volume is mounted over the
+    /// bucket's directory after the upload.
     pub fn has_vanished(&self, name: impl Name) -> bool {
         self.bucket.check_folder(&self.path(name)).is_err()
     }
@@ -59,11 +65,13 @@ impl Archive {
         self.bucket.folders(&self.path(GROUPS))
     }
 
-    /// Lists the bases and slices of all timelines of a group, in order. Slices whose base was never uploaded are omitted.
+    /// Lists the bases and slices ("pieces") of all timelines of a group, in order. Slices whose base was never uploaded are
+    /// omitted.
     pub fn pieces(&self, group: u32) -> Result<Vec<Listed>, Error> {
         let (objects, mut pieces) = (self.list(&group_folder(group), None)?, Vec::new());
         for (is_detached, part) in parts(&objects) {
             match is_detached.then(|| self.header(&part[part.len() - 1])) {
+                // The base of these slices never finished its upload, so they are omitted.
                 Some(Ok(header)) if header.lacks_base => {}
                 Some(Err(error)) if !error.is_unreadable() => return Err(error),
                 Some(_) | None => pieces.extend(part),
@@ -101,6 +109,7 @@ impl Archive {
         )
     }
 
+    /// Decrypts a download, and passes the opened object to `read`.
     pub(crate) fn read<T>(
         &self,
         download: Download,
@@ -130,6 +139,7 @@ impl Archive {
         self.list(RECORDS, after.map(|name| name.to_string()))
     }
 
+    /// Reads an object whose body is a protobuf message.
     pub(crate) fn message<M: Message + Default>(
         &self,
         object: &Listed<impl Name>,

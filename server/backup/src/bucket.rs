@@ -21,6 +21,7 @@ use crate::keys::Keyring;
 use crate::name::Listed;
 use crate::time::Time;
 
+/// A connection to a bucket, with the keys that encrypt its objects.
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
@@ -28,6 +29,7 @@ pub struct Bucket {
     root: Option<PathBuf>,
     pub(crate) keys: Keyring,
     runtime: Handle,
+    /// Signals when the [`Closer`] is dropped.
     is_closed: watch::Receiver<()>,
     /// The newest upload time that any listing has shown, in milliseconds by the bucket's clock.
     newest_upload_millis: AtomicU64,
@@ -64,7 +66,7 @@ impl Bucket {
         Ok((Arc::new(bucket), Closer { _sender: sender }))
     }
 
-    /// Returns the directory ids of the clusters that have a folder in this bucket.
+    /// Returns the ids of the clusters that have a folder in this bucket. A cluster's id is that of its directory (metadata group).
     pub fn directories(&self) -> Result<Vec<u64>, Error> {
         self.check_folder("")?;
         self.folders("")
@@ -82,6 +84,7 @@ impl Bucket {
             .collect()
     }
 
+    /// Counts a request, and blocks until it is done.
     fn request<T>(
         &self,
         request: impl Future<Output = object_store::Result<T>>,
@@ -102,6 +105,7 @@ impl Bucket {
         })
     }
 
+    /// Calls `call` with the path of a folder in a `file://` bucket. Does nothing for S3.
     fn with_local_folder(
         &self,
         folder: &str,

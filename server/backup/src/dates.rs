@@ -1,6 +1,8 @@
 //! Detects wrong clocks by comparing the two timestamps of an object: its writer's and the bucket's. This module has no I/O.
 //!
 //! The bucket's timestamp alone never overrides the writer's, because copying a bucket gives all objects the time of that copy.
+//!
+//! In this file, `stamp` is the writer's timestamp and `stored` is the bucket's. A *mark* records when a group reached a revision.
 
 use std::time::Duration;
 
@@ -49,14 +51,15 @@ impl<N: Stamped> Listed<N> {
         capped(self.name.stamp(), self.stored)
     }
 
+    /// Whether the two timestamps differ by more than the tolerance and the upload's duration can explain.
     fn is_skewed(&self) -> bool {
         let max_upload_time = TOLERANCE + Duration::from_secs(self.bytes / BYTES_PER_SECOND);
         self.name.stamp() != self.capped() || self.name.stamp() < self.stored.minus(max_upload_time)
     }
 }
 
-/// Returns for each object a time by which its content was complete. That is the writer's timestamp, unless it is earlier than
-/// both a preceding object and the bucket's timestamp. In that case it is the bucket's.
+/// Returns, for each object, a time by which its content was complete. This is normally the writer's timestamp. The bucket's
+/// timestamp is used instead if the writer's is earlier than both the bucket's and that of a preceding object.
 ///
 /// Otherwise: 1. a leader's clock is two hours behind; 2. its upload counts as the last one before each time of those hours;
 /// 3. a restore to such a time gets later data.
@@ -71,7 +74,8 @@ pub(crate) fn ends<N: Stamped>(history: &[Listed<N>]) -> Vec<Time> {
     history.iter().map(end).collect()
 }
 
-/// Removes the marks whose times precede an earlier mark or the object `previous_object`, or follow `end`. Returns whether it removed any.
+/// Removes the marks whose times are out of order: before an earlier mark, before `previous_object`, or after `end`. Returns
+/// whether it removed any.
 pub(crate) fn keep_ordered(
     marks: &mut Vec<Mark>,
     previous_object: Option<&Listed>,

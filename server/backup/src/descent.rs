@@ -1,6 +1,7 @@
 //! Checks whether a group's state descends from its backup, so that the backup may continue with an incremental upload (a slice).
 //!
-//! A chain is a full copy (a base) and the slices that follow it. A timeline holds the chains of one history of the group.
+//! A chain is a full copy (a base) and the slices that follow it. A timeline holds the chains of one history of the group. A `Cut`
+//! is a consistent view of the group's current state. To *join* a chain is to merge its objects into one state.
 //!
 //! Ids, terms and indexes cannot prove descent: 1. all volumes are rolled back to earlier copies; 2. the group uses the same
 //! terms, indexes and revisions for other writes; 3. the name of its next slice fits the chain; 4. a restore mixes two histories.
@@ -47,6 +48,7 @@ pub enum Descent {
 }
 
 impl Descent {
+    /// Converts the result of a comparison of digests.
     fn by_digest(matches: std::io::Result<bool>) -> Result<Self, Error> {
         Ok(if matches.map_err(Error::Source)? {
             Self::Proven
@@ -78,11 +80,12 @@ impl Tip {
         }
     }
 
-    /// Whether the chain was written after a quorum recovery that a group in this term has not had.
+    /// Whether the chain has seen more quorum recoveries than a group in this term has.
     pub fn follows_recovery_after(&self, term: u64) -> bool {
         self.recoveries(self.term) > self.recoveries(term)
     }
 
+    /// Returns the number of quorum recoveries up to this term. Each recovery raises the term by a fixed, large step.
     fn recoveries(&self, term: u64) -> u64 {
         Timeline::of_term(self.timeline.group, term).number
     }
@@ -179,6 +182,7 @@ impl Archive {
     }
 }
 
+/// Turns an unreadable object into a warning and `None`.
 fn unless_unreadable<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
     match read {
         Err(error) if error.is_unreadable() => {

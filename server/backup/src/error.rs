@@ -1,4 +1,5 @@
-//! The error type of this crate.
+//! The error type of this crate. A *base* is a full copy of a group. The *records* are those of the directory, which is the
+//! cluster's metadata group.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;

@@ -24,19 +24,24 @@ pub const GRACE: Duration = Duration::from_secs(10);
 /// The body of a heartbeat. For compatibility, fields may only be added.
 #[derive(Clone, PartialEq, Message)]
 pub struct Heartbeat {
+    /// The time at which the node wrote this heartbeat.
     #[prost(uint64, tag = "1")]
     pub millis: u64,
+    /// The node's backup interval.
     #[prost(uint64, tag = "2")]
     pub interval_millis: u64,
+    /// The node's retention time.
     #[prost(uint64, tag = "3")]
     pub keep_millis: u64,
     #[prost(message, repeated, tag = "4")]
     pub claims: Vec<Claim>,
 }
 
-/// A leader's statement of where a group's backup ends in the bucket. A claim stays true when its node no longer leads.
+/// A leader's statement of where a group's backup ends in the bucket. A claim stays true when its node no longer leads. The
+/// timeline numbers the group's history, and changes with each quorum recovery or rollback.
 ///
-/// The directory's claim has the generation of its records as the timeline, and their revision as the index.
+/// The directory (the cluster's metadata group) uses the fields differently: `timeline` is the generation of its records, and
+/// `index` is their revision.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Claim {
     #[prost(uint32, tag = "1")]
@@ -63,6 +68,7 @@ impl Claim {
         }
     }
 
+    /// Returns the claimed end of the backup, in a form that can be compared.
     pub fn end(&self) -> (u64, i64, u64) {
         (self.timeline, self.revision, self.index)
     }
@@ -80,6 +86,7 @@ pub struct Heartbeats {
 }
 
 impl Heartbeats {
+    /// Adds a claim, unless a further one is known for its group.
     pub fn note(&mut self, claim: Claim) {
         let known = self.claims.entry(claim.group).or_insert(claim);
         *known = claim.max(*known);
@@ -106,12 +113,14 @@ impl Heartbeats {
         self.last() < Some(self.stored.minus(TOLERANCE)) && !self.is_overdue(self.stored, now)
     }
 
+    /// Returns the retention time that the newest heartbeat states.
     pub(crate) fn keep(&self) -> Option<Keep> {
         let newest = self.newest.as_ref()?;
         Some(Keep(Duration::from_millis(newest.keep_millis)))
     }
 
-    /// Whether a running leader would have confirmed a later time than `complete` by `now`.
+    /// Whether the backup is late: it is complete only until `complete`, and a running leader would have confirmed a later time by
+    /// `now`.
     pub fn is_overdue(&self, complete: Time, now: Time) -> bool {
         self.newest.as_ref().is_some_and(|newest| {
             let interval = Duration::from_millis(newest.interval_millis);

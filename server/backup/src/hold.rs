@@ -13,7 +13,9 @@ const MIN_CLOCK_JUMP: Duration = Duration::from_secs(60);
 /// The time after its boot within which a machine has synchronised its clock.
 const HOLD_AFTER_START: Duration = Duration::from_secs(3600);
 
+/// Tracks until when deletions are suspended.
 pub struct Hold {
+    /// The retention time.
     keep: Keep,
     /// The wall time at the monotonic clock's zero, as of the last reading.
     origin: Option<Time>,
@@ -43,6 +45,7 @@ impl Hold {
                 );
                 self.end = monotonic.saturating_add(self.keep.0);
             }
+            // The clock has not jumped forwards.
             Some(_) => {}
         }
         self.end.checked_sub(monotonic).filter(|it| !it.is_zero())

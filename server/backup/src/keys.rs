@@ -12,6 +12,7 @@ use sha2::Sha256;
 
 use crate::error::{Error, invalid};
 
+/// One encryption key.
 pub(crate) struct Key {
     secret: [u8; 32],
     /// The key's public id, which each object stores.
@@ -25,6 +26,7 @@ impl Key {
         Self { secret, id }
     }
 
+    /// Derives a key for this context, as the HMAC of the context's parts.
     pub fn derive(&self, context: &[&[u8]]) -> [u8; 32] {
         let mut mac = Hmac::<Sha256>::new_from_slice(&self.secret).expect("HMAC takes any key");
         for part in context {
@@ -37,6 +39,7 @@ impl Key {
 /// The keys of a key file. There is at least one.
 pub struct Keyring(Vec<Key>);
 
+/// Parses the keys of a key file. Skips a byte order mark, empty lines and comments.
 fn parse_lines(text: &str) -> io::Result<Vec<Key>> {
     let lines = text
         .trim_start_matches('\u{feff}')
@@ -79,6 +82,7 @@ impl Keyring {
         Ok(Self(keys))
     }
 
+    /// Returns the key that encrypts.
     pub(crate) fn first(&self) -> &Key {
         &self.0[0]
     }
@@ -107,6 +111,7 @@ pub fn generate(path: &Path) -> Result<(u64, usize), Error> {
         };
         file.write_all(format!("{separator}{}\n", STANDARD.encode(key.secret)).as_bytes())?;
         file.sync_all()?;
+        // Sync the directory too, because the file may be new.
         File::open(path.canonicalize()?.with_file_name(""))?.sync_all()?;
         Ok((key.id, earlier_key_count))
     };

@@ -7,9 +7,11 @@ use crate::time::Time;
 /// The maximum number of marks of one group, which take 16 KiB. During a longer outage of the bucket, marks are thinned out.
 pub(crate) const MAX_MARKS: usize = 1024;
 
+/// The marks of one group that have not been uploaded yet.
 #[derive(Debug, Default)]
 pub struct Marks {
     list: Vec<Mark>,
+    /// The latest sample, even if its revision is not new.
     last: Option<Mark>,
     behind_since: Option<Time>,
     is_thinned: bool,
@@ -21,6 +23,7 @@ impl Marks {
         self.behind_since
     }
 
+    /// Records that the bucket lacks a change at `now`, unless it has lacked one since an earlier time.
     pub fn note_behind(&mut self, now: Time) {
         self.behind_since.get_or_insert(now);
     }
@@ -62,10 +65,12 @@ impl Marks {
         self.is_thinned = true;
     }
 
+    /// Whether marks were dropped to stay within `MAX_MARKS`.
     pub fn is_thinned(&self) -> bool {
         self.is_thinned
     }
 
+    /// Returns the marks up to and including `revision`.
     pub fn up_to(&self, revision: i64) -> Vec<Mark> {
         self.list
             .iter()
@@ -74,7 +79,7 @@ impl Marks {
             .collect()
     }
 
-    /// Records that the bucket has all changes up to `revision`, which the group had at `time`.
+    /// Records a successful upload: the bucket has all changes up to `revision`, which the group had at `time`.
     pub fn on_shipped(&mut self, time: Time, revision: i64) {
         self.list.retain(|mark| mark.revision > revision);
         self.list.shrink_to_fit();

@@ -1,5 +1,8 @@
 //! The names of backup objects. They are relative to the cluster's folder, which is named after its directory id.
 //!
+//! The directory is the cluster's metadata group, and its records describe all groups and nodes. Their generation rises with each
+//! recovery of the directory.
+//!
 //! ```text
 //! records/GENERATION-REVISION-TERM-TIME
 //! groups/ID/TIMELINE/base/REVISION-INDEX-COMPACTED-TIME
@@ -29,7 +32,8 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// Returns the lowest possible timeline of a group in this term, whose number is that of the group's quorum recoveries.
+    /// Returns the lowest possible timeline of a group in this term. Its number is the count of the group's quorum recoveries, each
+    /// of which raises the term by `TERM_LEAP`.
     pub fn of_term(group: u32, term: u64) -> Self {
         Self {
             group,
@@ -75,6 +79,7 @@ pub struct Piece {
 }
 
 impl Piece {
+    /// Returns the revision and the log index at which the object ends.
     pub fn end(&self) -> (i64, u64) {
         (self.revision, self.index)
     }
@@ -84,6 +89,7 @@ impl Piece {
     }
 }
 
+/// Parses exactly `COUNT` numbers that are separated by hyphens.
 fn numbers<const COUNT: usize>(text: &str) -> Option<[u64; COUNT]> {
     let numbers: Option<Vec<u64>> = text.split('-').map(|number| number.parse().ok()).collect();
     numbers?.try_into().ok()

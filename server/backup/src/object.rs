@@ -40,9 +40,11 @@ pub struct Header {
     /// A checksum of the group's settings, from which the next leader learns whether they have changed.
     #[prost(fixed64, tag = "2")]
     pub settings_sum: u64,
+    /// The times at which the group reached the revisions in this object.
     #[prost(message, repeated, tag = "3")]
     pub marks: Vec<Mark>,
-    /// Set on a base if the slices reached it when it was written. A gap before that base is therefore damage.
+    /// Set on a base if the preceding slices led up to it when it was written. A gap before that base therefore means that an
+    /// object is lost.
     #[prost(bool, tag = "4")]
     pub follows_slices: bool,
     /// Set on a slice if its base was still uploading. The absence of that base is therefore not damage.
@@ -65,6 +67,7 @@ pub struct Mark {
 /// A function that writes the body of an object.
 pub type Body<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
 
+/// Writes an object with this header and body, compressed and encrypted with the first key.
 pub fn write(
     out: &mut dyn Write,
     keys: &Keyring,
@@ -106,6 +109,7 @@ pub fn write(
     out.write_all(&chunk)
 }
 
+/// A writer that encrypts each chunk as soon as it is full.
 struct Encrypting<'a> {
     out: &'a mut dyn Write,
     cipher: EncryptorBE32<ChaCha20Poly1305>,
@@ -143,6 +147,7 @@ pub struct Opened {
     content: DeflateDecoder<Decrypting>,
 }
 
+/// Opens an object, and reads its header.
 pub fn open(mut from: Box<dyn Read>, keys: &Keyring, name: &str) -> Result<Opened, Error> {
     let failed = |error| Error::reading(name, error);
     let mut preamble = [0; PREAMBLE_BYTES];
@@ -198,6 +203,7 @@ impl Read for Opened {
     }
 }
 
+/// A reader that decrypts and authenticates one chunk at a time.
 struct Decrypting {
     from: Box<dyn Read>,
     /// `None` after the last chunk.

@@ -2,7 +2,7 @@
 //!
 //! The functions take these parts of a sorted listing:
 //! - A history has the objects of all groups that a tenant has had.
-//! - A line is the part of a history with one group and timeline.
+//! - A line is the part of a history with one group and one timeline. A quorum recovery or a rollback starts a new timeline.
 //! - A run is one full copy (base), and all incremental uploads (slices) before the next base.
 //! - A chain is the part of a run that continues its base without a hole.
 
@@ -46,6 +46,7 @@ pub struct Moment {
 }
 
 impl Moment {
+    /// Returns the revision and time at which an object ends.
     pub(crate) fn end_of(piece: Piece) -> Self {
         Self {
             revision: piece.revision,
@@ -107,6 +108,7 @@ impl Plan {
     }
 }
 
+/// Splits a history into lines.
 pub fn lines(history: &[Listed]) -> impl DoubleEndedIterator<Item = &[Listed]> {
     history.chunk_by(|a, b| a.name.timeline == b.name.timeline)
 }
@@ -180,6 +182,7 @@ pub fn ranges(line: &[Listed]) -> Vec<Range> {
     ranges
 }
 
+/// A function that downloads the header of an object.
 pub type ReadHeader<'a> = &'a dyn Fn(&Listed) -> Result<Header, Error>;
 
 /// Plans the restore of a point, from the newest line that spans it. `group` is the tenant's newest group.
@@ -199,6 +202,7 @@ pub fn plan(
         let last = Moment::end_of(last);
         return Err(Error::Replaced { group, last });
     }
+    // The nearest restorable points before and after the requested one, for the error message.
     let (mut below, mut above) = (None::<Moment>, None);
     let mut ends = dates::ends(history);
     for line in lines(history).rev() {
@@ -258,6 +262,7 @@ pub fn plan(
     Err(out_of_range_error(group, point, below, above))
 }
 
+/// Returns the error for a point that no range contains. `below` and `above` are the nearest restorable points.
 fn out_of_range_error(
     group: u32,
     point: Point,
@@ -328,6 +333,7 @@ fn resolve(
         ..
     } = next.map(header).transpose()?.unwrap_or_default();
     if let Some(next) = next {
+        // The next object was written with a wrong clock, so its marks cannot be trusted.
         if ends[ended] != next.name.time {
             marks.clear();
         }
@@ -353,6 +359,8 @@ fn resolve(
     let Some(previous_end) = previous_end else {
         return Ok(Resolved::Earlier);
     };
+    // No mark shows a newer revision at `time`. The previous object's end is then the result, if no object is missing after it or
+    // the group was still idle.
     let continues = next.is_none_or(|Listed { name, .. }| {
         name.from <= previous_end.revision + i64::from(name.is_base())
     });
@@ -386,8 +394,8 @@ fn resolve(
     }
 }
 
-/// Returns the plan with the chain from the newest base before the point. If that chain ends too early, uses a later base whose
-/// own history has the revision.
+/// Returns the plan that starts at the newest base before the point. If that base's chain ends too early, uses a later base that
+/// still contains the revision. `ended` is the number of the line's objects that end at or before the point.
 fn plan_from_chain(line: &[Listed], point: Point, moment: Moment, ended: usize) -> Option<Plan> {
     let (timeline, (before, after)) = (line[0].name.timeline, line.split_at(ended));
     if let Some(base) = before.iter().rposition(|object| object.name.is_base()) {

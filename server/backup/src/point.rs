@@ -1,4 +1,8 @@
 //! Reads and checks a tenant's state at one restore point. Exports, restores and their dry runs all use this module.
+//!
+//! A tenant has had one or more groups. A group's backup consists of full copies (*bases*) and incremental uploads. A quorum
+//! recovery or a rollback starts a new *timeline* of the group. The nodes' heartbeats contain *claims*, which state where each
+//! group's backup should end.
 
 use std::sync::atomic::AtomicU64;
 
@@ -18,6 +22,7 @@ pub struct Wanted {
     /// All groups that the tenant has had, the newest last.
     pub groups: Vec<u32>,
     pub point: Point,
+    /// The timeline to restore from. `None` allows any.
     pub timeline: Option<u64>,
     /// Whether the last point before a loss is acceptable if the requested point is lost.
     pub accepts_older: bool,
@@ -34,6 +39,7 @@ pub struct Choice {
 }
 
 impl Choice {
+    /// Describes the point for the operator.
     pub fn text(&self) -> String {
         let (moment, Timeline { group, number }) = (self.plan.moment, self.plan.timeline);
         format!("{moment} of group {group}, timeline {number}")
@@ -155,14 +161,17 @@ impl Tenants {
             };
             let (at, count) = (history.iter().position(caused_error), history.len());
             match (at, error.is_unreadable()) {
+                // Try again without the unreadable base.
                 (Some(at), true) if history[at].name.is_base() => {
                     history.remove(at);
                     is_older |= first_planned_end.is_none();
                 }
+                // Try again with the history that precedes the loss.
                 (Some(at), is_unreadable) if wanted.accepts_older => {
                     history.truncate(at + usize::from(!is_unreadable));
                     is_older = true;
                 }
+                // There is no fallback. The history stays unchanged, which ends the search.
                 _ => {}
             }
             losses.push(error);

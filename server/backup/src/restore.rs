@@ -1,6 +1,8 @@
 //! Reads a group back from the bucket, either to restore it or to verify its objects.
 //!
-//! A read joins a chain, which is a full copy (a base) and the incremental uploads (slices) that follow it.
+//! A read *joins* a chain, which means that it merges a full copy (a base) with the incremental uploads (slices) that follow it. A
+//! *line* holds a group's objects between two quorum recoveries or rollbacks. A *run* is one base with all slices before the next
+//! base. A *mark* records when the group reached a revision.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
@@ -160,6 +162,7 @@ impl Archive {
         }
     }
 
+    /// Verifies the objects of one listing, and checks that none is missing.
     fn verify_listing(
         &self,
         group: u32,
@@ -211,6 +214,7 @@ impl Archive {
         verdict.errors.extend(joined.err());
     }
 
+    /// Verifies a run's chain, and authenticates the run's other objects.
     fn verify_run(&self, run: &[Listed], verdict: &mut Verdict, progress: &AtomicU64) {
         let (last, plan) = (chain_end(run), Plan::of_run(run));
         self.verify_plan(&plan, verdict, progress);
@@ -242,6 +246,7 @@ impl Archive {
     }
 }
 
+/// A reader that adds the number of bytes read to a counter.
 struct Counting<'a, R>(R, &'a AtomicU64);
 
 impl<R: Read> Read for Counting<'_, R> {
@@ -252,6 +257,7 @@ impl<R: Read> Read for Counting<'_, R> {
     }
 }
 
+/// A writer that hashes the bytes that pass through it.
 struct Hashing<'a>(&'a mut dyn Write, Sha256);
 
 impl Write for Hashing<'_> {

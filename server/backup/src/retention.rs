@@ -1,7 +1,8 @@
 //! Deletes the objects that no restore point within `--backup-keep` needs.
 //!
-//! A group's leader deletes the objects before the newest full copy (base) that is old enough and readable. The directory's
-//! leader deletes old records, and erases purged groups. A missing record never causes a deletion.
+//! A group's leader deletes the objects before the newest full copy (base) that is old enough and readable. The leader of the
+//! directory (the cluster's metadata group) deletes old copies of its records, and erases purged groups. A missing record never
+//! causes a deletion. A *timeline* is a history between two quorum recoveries or rollbacks.
 //! `docs/internals/backup.md#retention` has the rules.
 
 use std::collections::BTreeSet;
@@ -37,12 +38,13 @@ impl Keep {
         written.max(stored) < now.minus(self.0 + self.margin())
     }
 
+    /// Returns the extra time for which an object is kept after the retention time.
     pub(crate) fn margin(self) -> Duration {
         self.0.min(HOUR)
     }
 
-    /// Returns the objects before the first one that is recent by both clocks. An older timestamp after that object is from a
-    /// wrong clock.
+    /// Returns the leading objects that are expired by at least one clock. The search stops at the first recent object, because an
+    /// old timestamp after it must come from a wrong clock.
     fn old<N: Stamped>(self, objects: &[Listed<N>], now: Time) -> &[Listed<N>] {
         let is_old = |it: &&Listed<N>| {
             let earlier = it.name.stamp().min(it.stored);
@@ -115,6 +117,8 @@ impl Archive {
         };
         let mut erased = &purged(&records.groups) & &purged(&newest.groups);
         let mut positions_to_keep = BTreeSet::new();
+        // A group that a rollback has dropped is described only by an old copy of the records. Keep that copy while the group has
+        // objects.
         for Dropped { group, copy } in self.dropped_groups(&objects, &newest)? {
             if is_purged(&&group) && copy <= objects[anchor].name {
                 erased.insert(group.group_id);

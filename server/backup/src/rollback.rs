@@ -1,7 +1,8 @@
-//! Detects that the directory's disks were rolled back, and finds the groups whose records the rollback has dropped.
+//! Detects that the disks of the directory (the cluster's metadata group) were rolled back, and finds the groups whose records the
+//! rollback has dropped.
 //!
-//! After a rollback, the directory uploads its records in a new timeline. The last copy of each former timeline still describes
-//! the dropped groups.
+//! After a rollback, the directory uploads its records in a new *timeline*, which is a separately numbered history. The last copy
+//! of each former timeline still describes the dropped groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +20,7 @@ use crate::name::{Listed, RecordsName};
 /// The check relies on three rules: no record is ever removed, no purge is undone, and each change gives a record the directory's
 /// next revision. It does not compare whole records, because a node of an earlier release drops the fields that it does not know.
 pub fn descends(current: &Records, stored: &Records) -> bool {
+    // A position is a pair of generation and revision.
     let [current_position, stored_position] =
         [current, stored].map(|it| position(&it.cluster.unwrap_or_default()));
     let mut unmatched_groups: BTreeMap<_, _> =
@@ -42,7 +44,7 @@ pub fn descends(current: &Records, stored: &Records) -> bool {
         && unmatched_groups.is_empty()
 }
 
-/// Whether the `stored` records are from a recovery of the directory that has declared this node lost.
+/// Whether the `stored` records are from a later recovery of the directory, in which this node's desired state (`Wish`) is retired.
 pub fn is_left_out(node: u32, current: &Records, stored: &Records) -> bool {
     let [current_generation, stored_generation] =
         [current, stored].map(|it| it.cluster.unwrap_or_default().generation);
@@ -51,6 +53,7 @@ pub fn is_left_out(node: u32, current: &Records, stored: &Records) -> bool {
         && nodes.any(|it| it.node_id == node && it.wish() == Wish::Retired)
 }
 
+/// Splits the copies of the records by timeline.
 pub(crate) fn timelines(
     copies: &[Listed<RecordsName>],
 ) -> impl DoubleEndedIterator<Item = &[Listed<RecordsName>]> {
@@ -74,6 +77,7 @@ impl Archive {
         for timeline in timelines(copies).rev().skip(1) {
             match self.last_records(timeline) {
                 Ok((at, records)) => found.push((timeline[at].name, records)),
+                // A timeline without a readable copy is skipped.
                 Err(error) if error.is_unreadable() => {}
                 Err(error) => return Err(error),
             }

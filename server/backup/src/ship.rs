@@ -1,7 +1,8 @@
-//! Uploads a group to the bucket, and tracks where its backup ends.
+//! Uploads ("ships") a group to the bucket, and tracks where its backup ends.
 //!
-//! A group's leader uploads a full copy (a base), and then the later changes in increments (slices). A base and its slices form a
-//! chain. Each upload is written from a `Cut`, which is a consistent view of the group's state.
+//! A group's leader uploads a full copy (a base), and then the later changes in increments (slices). A `Piece` names a base or a
+//! slice. A base and its slices form a chain. A quorum recovery or a rollback starts a new timeline of chains. Each upload is
+//! written from a `Cut`, which is a consistent view of the group's state.
 
 use multiraft_kv::backup::slice::Cut;
 
@@ -17,7 +18,7 @@ use crate::time::Time;
 pub(crate) const MAX_SLICES: u64 = 10_000;
 /// The cost of the request for one slice, expressed as the bytes of a base that take as long to read.
 const SLICE_REQUEST_BYTES: u64 = 16 << 10;
-/// The total size of slices up to which their size alone never makes a new base due.
+/// Slices up to this total size never make a new base due by their size alone.
 pub(crate) const MIN_SLICE_BYTES: u64 = 64 << 20;
 
 /// The end of the unbroken chain that starts at a timeline's newest base.
@@ -28,6 +29,7 @@ pub struct Position {
     time: Time,
     /// The chain's last object.
     pub last: Option<Piece>,
+    /// The checksum of the group's settings in the last object.
     pub(crate) settings_sum: u64,
     /// Whether the last object's digest predates a compaction. One more slice then records the current digest, so that the next
     /// leader need not read the whole chain to verify it.
@@ -35,10 +37,12 @@ pub struct Position {
     base_bytes: u64,
     slices: u64,
     slice_bytes: u64,
+    /// The time of the first slice after the base.
     first_slice: Option<Time>,
 }
 
 impl Position {
+    /// Moves the position to the end of an uploaded object of this size.
     pub(crate) fn advance(&mut self, piece: Piece, bytes: u64) {
         (self.revision, self.index) = piece.end();
         (self.time, self.last, self.needs_digest) = (piece.time, Some(piece), false);
@@ -115,6 +119,7 @@ impl Shipment {
         position
     }
 
+    /// Returns the object's name and header. `from` is the revision that a slice follows, or at which a base is compacted.
     fn describe(&self, kind: Kind, from: i64) -> (Piece, Header) {
         let (revision, index) = self.cut.end();
         let header = Header {

@@ -1,7 +1,8 @@
-//! Finds a cluster's tenants and their groups in the directory's records that the bucket holds.
+//! Finds a cluster's tenants and their groups in the backed-up records of the directory, which is the cluster's metadata group.
 //!
-//! A tenant gets a new group whenever its data is replaced, and the list of those groups is its lineage. The bucket holds two
-//! copies of each version of the records, so one damaged object loses no tenant.
+//! A tenant is identified by a directory id and a tenant id. It gets a new group whenever its data is replaced, and the list of
+//! those groups is its *lineage*. A group is *purged* when it has been deleted for good. The bucket holds two copies of each
+//! version of the records, so one damaged object loses no tenant.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,10 +21,12 @@ use crate::name::{Listed, RecordsName};
 use crate::rollback::{Dropped, timelines};
 use crate::time::Time;
 
+/// Whether a group is live and takes part in the backup.
 pub fn is_served(group: &GroupRecord) -> bool {
     is_live(group) && is_backed_up(group)
 }
 
+/// The tenants of one cluster, according to its backup.
 pub struct Tenants {
     pub archive: Archive,
     pub heartbeats: Heartbeats,
@@ -37,11 +40,13 @@ pub struct Tenants {
     by_tenant: BTreeMap<(u64, u32), Vec<GroupRecord>>,
     /// The groups that a rollback of the directory has dropped. They count as deleted.
     dropped: BTreeSet<u32>,
-    /// The dropped groups that had replaced a group which the rollback has brought back. Each forms a lineage of its own.
+    /// The dropped groups that had replaced a tenant's earlier group. The rollback has undone that replacement, so each forms a
+    /// lineage of its own.
     undone: Vec<GroupRecord>,
 }
 
 impl Tenants {
+    /// Reads the heartbeats and the newest readable records, and adds the groups that a rollback has dropped.
     pub fn read(archive: Archive) -> Result<Self, Error> {
         let (heartbeats, copies) = (archive.heartbeats()?, archive.list_records(None)?);
         let ((at, newest), directory) = (archive.last_records(&copies)?, archive.directory);
@@ -177,12 +182,14 @@ impl Tenants {
         Ok(objects.iter().map(|it| it.name.revision).fold(0, i64::max))
     }
 
+    /// Whether a tenant's newest group is purged, and none of its earlier groups remains.
     pub fn is_purged(&self, tenant: (u64, u32)) -> bool {
         let lineage = self.of(tenant);
         lineage.last().is_some_and(|it| it.state() == State::Purged)
             && lineage.iter().all(|it| self.is_gone(it))
     }
 
+    /// Whether any of a tenant's groups has a folder in the bucket.
     pub fn has_objects(&self, tenant: (u64, u32)) -> Result<bool, Error> {
         let (stored, lineage) = (self.archive.groups()?, self.of(tenant));
         Ok(lineage.iter().any(|it| stored.contains(&it.group_id)))

@@ -15,8 +15,8 @@ pub fn millis(duration: Duration) -> u64 {
 }
 
 impl Time {
-    /// Returns the cluster's agreed time on a node, and the machine's own time in a command. The result is rounded up, so that no
-    /// past event has a later timestamp.
+    /// Returns the current time. A node uses the time on which its cluster agrees, and a command uses the machine's clock. The
+    /// result is rounded up, so that no past event has a later timestamp.
     pub fn now() -> Self {
         Self(millis(multiraft_kv::clock::agreed()) + 1)
     }
@@ -56,6 +56,7 @@ impl FromStr for Time {
         };
         match parse("") {
             Ok(time) => Ok(Self(time.timestamp_millis().try_into().unwrap_or(0))),
+            // If the text parses once a zone is appended, the zone was the only missing part.
             Err(_)
                 if ["Z", ":00Z", "T00:00:00Z"]
                     .into_iter()

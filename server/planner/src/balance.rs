@@ -1,4 +1,5 @@
-//! Plans moves that even out the nodes' replica counts, and then their bytes.
+//! Plans moves that even out the replica counts of the nodes in one cell (a set of nodes that share groups), and then their bytes.
+//! A node's *share* is its fair part of the load, in proportion to its weight. A *slot* is capacity for one more concurrent move.
 //!
 //! Balancing cannot oscillate, because each move lowers the sum of `replicas² / weight` over the nodes. Each exchange of two
 //! groups leaves that sum unchanged, and lowers the corresponding sum over bytes.
@@ -17,14 +18,15 @@ use crate::{Move, Planner, Reason};
 type Groups = Vec<(u32, u64)>;
 
 impl Planner {
+    /// Balances the replica counts, and then the bytes if the counts are even.
     pub(crate) fn balance(&mut self, nodes: &[u32], round: &mut Round) {
         if self.balance_replicas(nodes, round) {
             self.balance_bytes(nodes, round);
         }
     }
 
-    /// Returns the groups of a node that may be moved for balance or disk space: nothing holds them, and their voters are all up
-    /// and in the node's cell.
+    /// Returns the groups of a node that may be moved for balance or disk space. Such a group has no hold, no move and no requested
+    /// destination, and its voters are all up and in the node's cell.
     pub(crate) fn movable_groups(&self, node: u32) -> Groups {
         let host = &self.hosts[&node];
         let is_usable =
@@ -54,6 +56,7 @@ impl Planner {
         'moves: loop {
             for (from, to) in self.pairs(nodes, &shares) {
                 let (source, target) = (&self.hosts[&from], &self.hosts[&to]);
+                // The move must lower the sum of squares. The halves compare both nodes midway through it.
                 let improves_balance = (target.replicas as f64 + 0.5) / target.weight
                     < (source.replicas as f64 - 0.5) / source.weight;
                 let is_saved_for_busy_target = waiting_sources.contains(&from)
@@ -137,6 +140,7 @@ impl Planner {
             .iter()
             .rev()
             .take_while(|(_, bytes)| bytes / 2 > small_bytes);
+        // A difference of `gap` would even the nodes out, and one below twice that still narrows the gap.
         let mut fitting = larger.filter(|(_, bytes)| (bytes - small_bytes) as f64 <= gap * 1.5);
         let &(large, large_bytes) = fitting.find(|(id, _)| self.may_move(*id, from, to))?;
         let is_worthwhile = (large_bytes - small_bytes) as f64 >= gap / 1000.0;
@@ -144,8 +148,8 @@ impl Planner {
             .then_some((large, small))
     }
 
-    /// Returns the pairs of a source and a target node of which at least one is off its share. The emptiest target comes first,
-    /// paired with the fullest source.
+    /// Returns the (source, target) pairs in which the source is above its share or the target is below its share. The emptiest
+    /// target comes first, paired with the fullest source.
     fn pairs(&mut self, nodes: &[u32], shares: &Shares) -> Vec<(u32, u32)> {
         let measure = shares.measure;
         let mut levels = Vec::new();
@@ -183,6 +187,7 @@ impl Planner {
         pairs
     }
 
+    /// Returns a node's movable groups, sorted by `key` of their size, and pseudo-randomly among equals.
     fn sorted_groups(&self, node: u32, key: fn(u64) -> u64) -> Groups {
         let mut groups = self.movable_groups(node);
         groups.sort_unstable_by_key(|(id, bytes)| (key(*bytes), tie_breaker(*id, !node)));

@@ -1,8 +1,8 @@
 //! Assigns new nodes to cells, and guards each cell against a mass failure. A cell is a set of up to 30 nodes that share groups.
 //!
-//! A mass failure is when many nodes of one cell stop reporting at once. The guard then stops all moves in that cell, except
-//! those of the directory's own group. It does not count a node that is empty, in maintenance or retired, whose failure an
-//! operator has confirmed, or whose address a newer node has taken.
+//! A mass failure is when many nodes of one cell stop reporting at once. The guard then stops all moves in that cell, except those
+//! of the directory, which is the cluster's metadata group. The guard ignores a node that is empty, in maintenance or retired. It
+//! also ignores a node whose failure an operator has confirmed, or whose address a newer node has taken.
 
 use std::collections::BTreeMap;
 
@@ -35,6 +35,7 @@ impl Planner {
             let zone_peers = hosts()
                 .filter(|host| host.is_staying() && host.node.zone == zone)
                 .count();
+            // The reasons to choose this cell, the strongest first.
             let preferences = [
                 departing().any(|host| host.voters > 0 && host.node.zone == zone),
                 departing().any(|host| host.voters > 0),
@@ -125,6 +126,7 @@ impl Planner {
         self.refresh_guard(id);
     }
 
+    /// Recomputes a cell's guard. A mass failure needs at least two nodes, and more than a quarter of the cell.
     pub(crate) fn refresh_guard(&mut self, id: u32) {
         let cell = &self.cells[&id];
         let is_mass_failure = |health| {
@@ -170,6 +172,7 @@ pub(crate) struct Cell {
 }
 
 impl Cell {
+    /// Makes the next round examine the cell's loads and all its groups.
     pub fn invalidate(&mut self) {
         (self.has_load_changed, self.is_stale) = (true, true);
     }
@@ -185,5 +188,6 @@ pub(crate) enum Guard {
     /// 2. its first node is dead a second before the others are silent;
     /// 3. healing starts.
     Suspected,
+    /// The cell has a mass failure.
     Tripped,
 }

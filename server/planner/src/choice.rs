@@ -1,4 +1,7 @@
 //! Chooses the node for a new replica, within the limits on concurrent moves.
+//!
+//! A *cell* is a set of nodes that share groups. A *slot* is capacity for one more concurrent move. An *essential* group, such as
+//! the cluster's metadata group, is exempt from cells and limits.
 
 use std::cmp::Ordering;
 
@@ -44,6 +47,7 @@ impl Planner {
                     has_failed: self.has_failed(id, *node),
                     free_space: host.free_space(group.bytes, || *lowest_fill),
                     zone_peers: zones.iter().filter(|zone| **zone == host.zone).count(),
+                    // The half compares the nodes midway through taking the replica.
                     relative_load: ((host.replicas + jitter(host.replicas, tie_breaker)) as f64
                         + 0.5)
                         / host.weight,
@@ -53,7 +57,7 @@ impl Planner {
         })
     }
 
-    /// Returns the best node for a search, or the reason why there is none.
+    /// Returns the best node for a search, or the reason why there is none. More urgent moves wait for the `reserved` nodes.
     pub(crate) fn choose(
         &self,
         id: u32,
@@ -61,6 +65,7 @@ impl Planner {
         search: &Search,
         reserved: &[u32],
     ) -> Choice {
+        // Healing and resizing are urgent.
         let is_urgent = search.reason <= Reason::Resize;
         let min_space = if is_urgent {
             FreeSpace::Reserve
@@ -129,12 +134,14 @@ impl Planner {
             .count()
     }
 
+    /// Returns the zone of each voter other than `from`.
     fn zones_without(&self, group: &Group, from: Option<u32>) -> Vec<usize> {
         let others = group.voters.iter().filter(|voter| Some(**voter) != from);
         others.map(|voter| self.hosts[voter].zone).collect()
     }
 
-    /// Whether `node` may replace `from`. A group cannot have a node twice, or two voters at one address.
+    /// Whether `node` may replace `from`. A group cannot have a node twice, or two voters at one address. A node's predecessors are
+    /// the earlier nodes at its address.
     pub(crate) fn may_join(&self, group: &Group, from: Option<u32>, node: u32) -> bool {
         let predecessors = |node: u32| {
             let predecessor = |node: &u32| self.hosts.get(node)?.node.predecessor;
@@ -170,12 +177,15 @@ pub(crate) struct Search<'a> {
     pub max_zone_peers: usize,
 }
 
+/// The result of the search for a target node.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Choice {
     Node(u32),
     /// The move waits for a free slot at this receiver, or at the group's leader if `None`.
     Busy(Option<u32>),
+    /// All suitable nodes lack disk space.
     NoSpace,
+    /// No node is suitable.
     NoNode,
 }
 
@@ -183,6 +193,7 @@ pub(crate) enum Choice {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Offer {
     pub node: u32,
+    /// Whether this group's replica has already failed on the node.
     has_failed: bool,
     pub free_space: FreeSpace,
     /// The number of other voters in the node's zone.
@@ -193,6 +204,7 @@ pub(crate) struct Offer {
 }
 
 impl Offer {
+    /// Returns the criteria that outrank a node's load, the most important first. Lower values are better.
     fn class(&self) -> (bool, bool, usize, bool) {
         (
             self.has_failed,

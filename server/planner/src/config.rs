@@ -1,4 +1,6 @@
 //! The planner's limits and thresholds. A fill is the used fraction of a disk, and relief means moving replicas off a full disk.
+//!
+//! A node's share is its fair part of the load, in proportion to its disk capacity.
 
 /// The maximum number of concurrent moves to one node.
 pub const RECEIVING_MOVES: usize = 32;

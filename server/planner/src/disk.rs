@@ -1,4 +1,5 @@
-//! Rates the free space of disks, and relieves nearly full disks by moving replicas off them.
+//! Rates the free space of disks, and relieves nearly full disks by moving replicas off them. A disk's *fill* is its used fraction,
+//! and a *cell* is a set of nodes that share groups.
 //!
 //! Several nodes may share one disk that other programs have filled. Moves cannot relieve such a disk, and it must not block
 //! other moves either.
@@ -20,11 +21,13 @@ use crate::{Group, Move, Planner, Reason};
 /// The free space of a disk after it has taken a replica, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FreeSpace {
+    /// Not enough for any replica.
     None,
     /// Enough for a new group or a missing voter, if no other node has more.
     Reserve,
     /// Enough for any move except balancing.
     Tight,
+    /// Enough for any move.
     Ample,
 }
 
@@ -101,6 +104,7 @@ impl Planner {
                     continue;
                 };
                 if !self.hosts[&to].has_slot(bytes) || round.reserved.contains(&to) {
+                    // Wait for this target, and keep less urgent moves away from it.
                     round.reserve(to);
                     break;
                 }

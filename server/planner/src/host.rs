@@ -1,4 +1,6 @@
 //! A node as the planner tracks it: the caller's description, and the load of its replicas.
+//!
+//! A node's `Wish` is the state that the operator wants it to have. A *cell* is a set of nodes that share groups.
 
 use rustc_hash::FxHashSet;
 
@@ -12,6 +14,7 @@ const NO_ZONE: usize = usize::MAX;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Host {
     pub node: Node,
+    /// The number that stands for the node's zone.
     pub zone: usize,
     /// The node's disk capacity, or the mean of its cell if the capacity is unknown.
     pub weight: f64,
@@ -25,9 +28,13 @@ pub(crate) struct Host {
     pub replicas_by_size: [usize; MAX_SHARED_VOTERS + 1],
     /// The total size of `replicas`.
     pub bytes: i128,
+    /// The number of moves to this node that are in progress.
     pub receiving: usize,
+    /// The total size of those moves.
     pub receiving_bytes: i128,
+    /// The total size of the replicas that are moving off this node.
     pub leaving_bytes: i128,
+    /// The number of moves whose snapshots this node probably sends.
     pub sending: usize,
     /// The number of groups whose preferred leader is this node.
     pub leads: usize,
@@ -49,6 +56,7 @@ impl Host {
         }
     }
 
+    /// Whether the caller has described the node.
     pub fn is_known(&self) -> bool {
         self.zone != NO_ZONE
     }

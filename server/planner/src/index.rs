@@ -1,4 +1,6 @@
 //! Stores the caller's description of nodes and groups, and keeps each node's load up to date.
+//!
+//! A *cell* is a set of nodes that share groups. A change marks the affected groups and cells for the next planning round.
 
 use std::collections::BTreeSet;
 
@@ -77,8 +79,8 @@ impl Planner {
         }
     }
 
-    /// Sets whether a restore waits for this group. Such a group moves despite a pause or a mass failure, and its move to a late
-    /// node is undone at once.
+    /// Sets whether a restore waits for this group. Such a group moves despite a pause or a mass failure. Its move is undone as
+    /// soon as the target node misses its reports.
     #[doc(hidden)]
     pub fn set_awaited(&mut self, id: u32, is_awaited: bool) {
         if !is_awaited {
@@ -92,6 +94,7 @@ impl Planner {
     /// the last choice as a target for that group.
     #[doc(hidden)]
     pub fn set_failed(&mut self, failed: BTreeSet<(u32, u32)>) {
+        // Examine each group again whose pair was added or removed.
         for (id, _) in &std::mem::replace(&mut self.failed, failed) ^ &self.failed {
             self.replace(id, self.groups.get(&id).cloned());
         }
@@ -220,6 +223,7 @@ impl Planner {
         }
     }
 
+    /// Recounts the zones. All groups are examined again when the cluster changes between one zone and several.
     fn count_zones(&mut self) {
         let hosts = self
             .hosts
@@ -243,6 +247,7 @@ impl Planner {
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
     pub group: Group,
+    /// Whether the planner has asked to undo the group's move.
     pub is_undoing: bool,
 }
 
@@ -293,8 +298,8 @@ pub(crate) fn leader(id: u32, group: &Group, replaced_voter: Option<u32>) -> Opt
     voters.find(|voter| Some(*voter) != replaced_voter)
 }
 
-/// Rounds a size down to its class. Sizes of one class differ by less than 1 MiB or an eighth, and a change within a class causes
-/// no round.
+/// Rounds a size down to its class. Sizes of one class differ by less than 1 MiB or an eighth. A change within a class does not
+/// trigger a planning round.
 fn size_class(bytes: u64) -> u64 {
     let shift = bytes.checked_ilog2().unwrap_or(0).saturating_sub(3).max(20);
     bytes >> shift << shift

@@ -5,6 +5,8 @@
 //! The planner has no clock, no I/O and no randomness. Its caller describes the cluster with [`Planner::set_node`] and
 //! [`Planner::set_group`], and carries out the [`Step`]s of each [`Planner::round`].
 //!
+//! A *cell* is a set of nodes that share groups, and a node's *share* is its fair part of the cell's load.
+//!
 //! ```text
 //! set_node, set_group ─▶ index: loads of nodes, and the groups and cells that have changed
 //! round ─▶ verdict: each changed group, the most urgent first; `needs` finds the required move, and `choice` its node

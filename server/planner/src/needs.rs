@@ -1,4 +1,7 @@
 //! Finds the moves that one group needs. Disk space and balance are needs of nodes, and are decided in `disk` and `balance`.
+//!
+//! A node's `Wish` is the state that the operator wants it to have. A voter's *zone peers* are the group's other voters in its
+//! zone.
 
 use std::cmp::Reverse;
 
@@ -26,6 +29,7 @@ pub(crate) struct Need {
 }
 
 impl Need {
+    /// Whether a target node exists, or the move needs none.
     pub fn has_node(&self) -> bool {
         !matches!(self.to, Some(Choice::NoNode | Choice::NoSpace))
     }
@@ -54,6 +58,7 @@ impl GroupCheck<'_> {
         self.voters(Host::needs_replacement).chain(failed)
     }
 
+    /// Finds the move that replaces a dead or failed voter. A group with too many voters only removes it.
     fn heal(&self) -> Option<Need> {
         let reason = Reason::Heal;
         best(self.voters_to_replace().map(|from| {
@@ -74,6 +79,7 @@ impl GroupCheck<'_> {
         }))
     }
 
+    /// Finds the move that brings the group closer to its wanted number of voters.
     fn resize(&self) -> Option<Need> {
         let (reason, group) = (Reason::Resize, self.group);
         let (voters, size) = (group.voters.len(), self.size());
@@ -112,6 +118,7 @@ impl GroupCheck<'_> {
         Some(self.need(reason, None, &nodes, usize::MAX))
     }
 
+    /// Finds the next move towards the voters that the operator has requested.
     fn request(&self) -> Option<Need> {
         let (
             reason,
@@ -155,6 +162,7 @@ impl GroupCheck<'_> {
         best(removal_candidates.map(|from| self.need(reason, from, destination, usize::MAX)))
     }
 
+    /// Finds a move that spreads the voters over more zones.
     fn spread(&self) -> Option<Need> {
         let (planner, group) = (self.planner, self.group);
         let zone_peers = |voter: u32| planner.zone_peers(group, Some(voter), voter);
@@ -182,6 +190,7 @@ impl GroupCheck<'_> {
             .then(|| self.need(Reason::Zones, Some(from), &nodes, max_zone_peers - 1))
     }
 
+    /// Finds the move that takes a voter off a leaving node.
     fn drain(&self) -> Option<Need> {
         let mut leaving: Vec<_> = self
             .voters(|host| host.node.wish == Wish::Leaving)
@@ -198,6 +207,7 @@ impl GroupCheck<'_> {
         }))
     }
 
+    /// Returns the need to replace `from`, with the best target among `nodes`.
     fn need(
         &self,
         reason: Reason,
@@ -266,6 +276,7 @@ impl GroupCheck<'_> {
         self.planner.candidate_nodes(self.group)
     }
 
+    /// Returns the voters whose nodes pass `test`.
     pub fn voters(&self, test: fn(&Host) -> bool) -> impl Iterator<Item = u32> {
         self.group
             .voters

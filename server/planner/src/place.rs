@@ -1,4 +1,4 @@
-//! Chooses the initial voters of a new group.
+//! Chooses the initial voters of a new group. They all come from one cell, which is a set of nodes that share groups.
 
 use crate::cell::Cell;
 use crate::choice::{Offer, jitter, tie_breaker};
@@ -27,6 +27,7 @@ impl Planner {
         let mut cells: Vec<_> = self.cells.iter().map(rank).collect();
         cells.sort_unstable();
         let mut usable = 0;
+        // Nearly full disks are accepted only if no cell can place the group without them.
         for min_space in [FreeSpace::Tight, FreeSpace::Reserve] {
             for (.., cell) in &cells {
                 let group =
@@ -92,6 +93,7 @@ impl Planner {
 
 /// Counts the pairs of voters that share a zone when a group is spread as well as possible.
 fn same_zone_pairs(nodes_by_zone: &[usize], voters: usize) -> usize {
+    // Each zone gets `level` voters if it has enough nodes. Each remaining voter pairs with the `level` voters of one zone.
     let (level, remainder) = spread_over_zones(nodes_by_zone, voters);
     let pairs = |voters: usize| voters * voters.saturating_sub(1) / 2;
     nodes_by_zone

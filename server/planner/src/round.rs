@@ -1,4 +1,7 @@
 //! Runs a planning round over the groups and cells that have changed. Plans and lists of blocked groups use the same decisions.
+//!
+//! A *cell* is a set of nodes that share groups. A `Verdict` is the decision for one group. A *slot* is capacity for one more
+//! concurrent move.
 
 use rustc_hash::FxHashSet;
 
@@ -121,6 +124,7 @@ impl Planner {
         groups.into_iter().filter_map(report).collect()
     }
 
+    /// Records the start of a move, and adds it to the round's steps.
     pub(crate) fn start(&mut self, id: u32, moving: Move, round: &mut Round) {
         // An earlier failure on the target node does not apply to the new replica.
         self.failed.remove(&(id, moving.to.unwrap_or(0)));
@@ -163,6 +167,7 @@ impl Planner {
         )
     }
 
+    /// Carries out the decision for a group, and records when the group must be examined again.
     fn apply(&mut self, id: u32, verdict: Verdict, round: &mut Round) {
         self.blocked_groups.remove(&id);
         // An essential group is examined in every round, because it depends on the nodes of all cells.
@@ -172,6 +177,7 @@ impl Planner {
             self.queued.insert(id);
         }
         match verdict {
+            // Nothing can be done in this round.
             Verdict::Idle | Verdict::BlockedBySpace(_) => {}
             Verdict::Wait(_, None) => round.delayed.extend(&self.groups[&id].group.voters),
             Verdict::Wait(_, Some(node)) => round.reserve(node),

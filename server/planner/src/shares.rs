@@ -1,4 +1,5 @@
-//! Calculates each node's fair share of a cell's replicas and bytes.
+//! Calculates each node's fair share of the replicas and bytes in its cell, which is a set of nodes that share groups. A node's
+//! weight is its disk capacity.
 
 use std::collections::BTreeMap;
 
@@ -38,10 +39,12 @@ impl Measure {
 struct Zone {
     nodes: usize,
     weight: f64,
+    /// The zone's current replicas or bytes.
     load: f64,
     /// The minimum and maximum number of replicas that the zone can have while every group is spread as well as possible.
     min_replicas: f64,
     max_replicas: f64,
+    /// The zone's fair part of the cell's load.
     share: f64,
 }
 
@@ -92,7 +95,7 @@ impl Shares {
             && self.measure.of(to) < self.of(to)
     }
 
-    /// Adds groups of one size to the bounds of each zone.
+    /// Adds `groups` groups of `voters` voters each to the minimum and maximum replicas of each zone.
     fn add_to_bounds(&mut self, voters: usize, groups: f64) {
         let nodes: Vec<usize> = self.zones.values().map(|zone| zone.nodes).collect();
         let (level, remainder) = spread_over_zones(&nodes, voters);

@@ -2,6 +2,8 @@
 //!
 //! A move starts only while a majority of the group's voters is live. A move other than healing (replacing a dead voter) also
 //! waits until all remaining voters are up.
+//!
+//! A cell is a set of nodes that share groups. Its `Guard` stops moves while many of its nodes fail at once.
 
 use crate::cell::Guard;
 use crate::choice::Choice;
@@ -11,7 +13,9 @@ use crate::{Blocked, Group, Health, Hold, Move, Obstacle, Planner, Reason, Wish}
 /// A round's decision for one group.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Verdict {
+    /// The group needs no move, or cannot be judged yet.
     Idle,
+    /// The move in progress must be undone.
     Undo,
     Start(Move),
     /// The move waits for a free slot at this target node, or at the group's leader if `None`.
@@ -93,6 +97,7 @@ impl Planner {
 }
 
 impl GroupCheck<'_> {
+    /// Returns the decision for the group's most urgent need that can proceed, or else its first obstacle.
     fn verdict(&self) -> Verdict {
         if let Some(blocked) = self.planner.lack_of_quorum(self.id) {
             return Verdict::Blocked(blocked);
@@ -121,6 +126,7 @@ impl GroupCheck<'_> {
                 (Verdict::BlockedBySpace(_), Verdict::Blocked(blocked)) => {
                     first = Verdict::BlockedBySpace(blocked);
                 }
+                // The obstacle of the more urgent need is the one reported.
                 (Verdict::Idle | Verdict::Blocked(_) | Verdict::BlockedBySpace(_), _) => {}
             }
         }

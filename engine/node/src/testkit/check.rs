@@ -80,6 +80,7 @@ pub fn check_state_machine<M, V, C>(
     );
 }
 
+/// The caller's `open` and `inspect` functions.
 struct Check<O, L> {
     open: O,
     inspect: L,
@@ -288,6 +289,7 @@ fn applied<M: StateMachine>(machine: &M, group: GroupId) -> Index {
     applied.expect("it knows what it has applied")
 }
 
+/// Applies entries in batches of size `batch`, checks the applied index after each batch, and returns the outputs.
 fn apply<M: StateMachine>(
     machine: &M,
     group: GroupId,
@@ -320,6 +322,7 @@ struct Snapshot {
     current_part: io::Cursor<Vec<u8>>,
 }
 
+/// Collects a snapshot as named parts. The first part is the main state, and has an empty name.
 #[derive(Default)]
 struct Written(Vec<(String, Vec<u8>)>);
 

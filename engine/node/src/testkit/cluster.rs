@@ -64,8 +64,10 @@ impl<M, V> Subject<'_, M, V> {
     }
 }
 
+/// The simulated nodes, their disks and the network between them.
 pub(super) struct Cluster<'a, M: StateMachine, V> {
     subject: Subject<'a, M, V>,
+    /// Checks each replica against a reference machine.
     oracle: Oracle<'a, M, V>,
     report: &'a mut Report,
     /// The generator for faults and commands. They stay the same even if a machine's own threads change the rest of the run.
@@ -165,6 +167,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         Replica(*node, *group)
     }
 
+    /// Submits up to two client commands, and periodically the commands of [`StateMachine::on_time`].
     fn propose(&mut self) {
         for _ in 0..self.fault_rng.random_range(0..=2) {
             let Replica(node, group) = self.random_replica();
@@ -182,6 +185,8 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         }
     }
 
+    /// Injects at most one random fault. In each tick, a crash, a partition and a leadership transfer have a chance of 1 % each,
+    /// and a snapshot has 2 %.
     fn inject_fault(&mut self) {
         let Replica(node, group) = self.random_replica();
         let until = self.tick + self.fault_rng.random_range(1..80);
@@ -254,6 +259,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         Ok(())
     }
 
+    /// Simulates one tick: starts the nodes whose downtime is over, delivers messages, and runs each process.
     fn run_tick(&mut self) -> Result<(), Violation> {
         let (nodes, tick) = (self.nodes.clone(), self.tick);
         for &node in &nodes {
@@ -278,6 +284,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         Ok(())
     }
 
+    /// Delivers a message, unless a partition or a random loss drops it. A snapshot's file travels with its message.
     fn deliver(&mut self, envelope: Envelope) {
         let (group, from, to) = (envelope.group, envelope.from, envelope.to);
         let (side, heal_tick) = &self.partition;
@@ -353,6 +360,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
                 let what = format!("gets group {group} at entry {index} from node {from}");
                 self.trace(node, what);
             }
+            // These events need no check and no trace.
             GroupEvent::Snapshot { .. }
             | GroupEvent::MemberReady { .. }
             | GroupEvent::MembershipChanged { .. }
@@ -361,6 +369,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         Ok(())
     }
 
+    /// Runs one round of the apply stage, and checks that each client gets the output of its own command.
     fn apply(&mut self, node: NodeId, running: &mut Running<M>) -> Result<(), Violation> {
         let (process, tasks) = (&mut running.process, &mut running.apply_tasks);
         let round = process.applier.run(std::mem::take(tasks));

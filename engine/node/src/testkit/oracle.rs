@@ -15,6 +15,7 @@ use super::simulation::{Rule, Violation};
 pub(super) struct Replica(pub NodeId, pub GroupId);
 
 impl Replica {
+    /// Returns a violation of `rule` by this replica.
     pub fn violation(self, rule: Rule, what: impl Display) -> Violation {
         (rule, format!("node {}, group {}: {what}", self.0, self.1))
     }
@@ -27,12 +28,15 @@ struct Position {
     flushed: Index,
 }
 
+/// The reference machine with its results, and the progress of each replica.
 pub(super) struct Oracle<'a, M: StateMachine, V> {
     reference: M,
     inspect: &'a dyn Fn(&M, GroupId) -> V,
     /// The last committed entry of each group.
     last: BTreeMap<GroupId, Index>,
+    /// Each committed entry, with the reference's output.
     entries: BTreeMap<(GroupId, Index), (Entry, M::Output)>,
+    /// The reference's state after each entry.
     states: BTreeMap<(GroupId, Index), V>,
     positions: BTreeMap<Replica, Position>,
 }
@@ -122,6 +126,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         changed.into_iter().try_for_each(check)
     }
 
+    /// Checks that a replica has applied the next committed entry, with the same output as the reference.
     fn check_entry(
         &mut self,
         replica: Replica,
@@ -168,6 +173,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         Ok(())
     }
 
+    /// Checks that a replica's state and applied index match the reference. `cause` names the call that changed the state.
     fn check_state(
         &self,
         replica: Replica,

@@ -33,6 +33,7 @@ pub struct Process<M: StateMachine, P, R> {
     pub left: BTreeSet<GroupId>,
     log: Arc<LogDb>,
     writer: Writer,
+    /// Collects the log's reports of durable batches and of failures.
     log_notifications: Arc<Marks>,
 }
 
@@ -82,6 +83,7 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
     /// Runs one turn (loop iteration) of the shard, and performs its log I/O. Returns the other effects, with all
     /// messages in `send`.
     pub fn turn_shard(&mut self, tick: u64) -> Result<TurnEffects<P, R>, LogError> {
+        // A moment counts thousandths of a tick, and zero means that no clock was read.
         let time = ShardInput::Time(Moment(1 + 1000 * tick));
         let inputs = [time].into_iter().chain(self.inbox.drain(..));
         let mut effects = self.shard.turn(inputs);

@@ -15,6 +15,7 @@ pub(super) enum Call<O> {
     Flush,
 }
 
+/// A state machine that forwards each call to `machine`, and records it.
 pub(super) struct Recorder<M: StateMachine> {
     pub machine: M,
     calls: Mutex<Vec<Call<M::Output>>>,
@@ -79,6 +80,7 @@ impl<M: StateMachine> StateMachine for Recorder<M> {
     }
 
     fn remove(&self, group: GroupId) -> Result<(), StateError<M::Error>> {
+        // For the oracle, a removal is a restore of the empty state.
         let empty = Call::Restore(group, Index::ZERO, Ok(()));
         self.calls.lock().push(empty);
         self.machine.remove(group)

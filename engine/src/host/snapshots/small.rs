@@ -16,9 +16,10 @@ use crate::state_machine::StateMachine;
 
 /// The maximum number of small groups whose snapshot work runs at once.
 const MAX_THREADS: usize = 64;
-/// With at most this many concurrent joins the disk is mostly idle, so waves would only slow them down.
+/// The number of concurrent joins up to which restores start at once. The disk is then mostly idle, so batching would only delay
+/// them.
 const FEW_JOINS: usize = 8;
-/// The longest time that a restore waits for its wave.
+/// The longest time that a restore waits for its batch (its "wave") to fill.
 const WAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<M: StateMachine> Inner<M> {

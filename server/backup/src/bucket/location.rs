@@ -25,6 +25,7 @@ pub enum Retries {
     Command,
 }
 
+/// Where a bucket is: in S3, or in a local directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Location {
     S3 { bucket: String, prefix: Path },
@@ -67,6 +68,7 @@ impl FromStr for Location {
 pub struct Access {
     pub location: Location,
     pub key_file: PathBuf,
+    /// Whether credentials may be requested from the cloud's metadata service.
     pub allows_instance_credentials: bool,
 }
 
@@ -116,6 +118,7 @@ fn asks_metadata_service(builder: &AmazonS3Builder) -> bool {
     !(has(Setting::AccessKeyId) || (has(Setting::WebIdentityTokenFile) && has(Setting::RoleArn)))
 }
 
+/// Returns the error for an invalid S3 setting.
 fn refused(problem: String) -> Error {
     object_store::Error::Generic {
         store: "S3",
@@ -124,6 +127,7 @@ fn refused(problem: String) -> Error {
     .into()
 }
 
+/// Validates the settings, and builds the S3 client.
 #[expect(deprecated, reason = "the node has no other cryptography library")]
 fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectStore>, Error> {
     // An error only means that a provider is already installed.
@@ -183,6 +187,7 @@ fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectSt
     Ok(Arc::new(builder.with_retry(retry).build()?))
 }
 
+/// Whether `text` is an HTTP or HTTPS URL without unusual characters.
 fn is_endpoint(text: &str) -> bool {
     let is_allowed_char = |c: char| c.is_ascii_alphanumeric() || "-_.~:/[]".contains(c);
     let rest = text

@@ -104,7 +104,8 @@ impl Drop for Upload<'_> {
     }
 }
 
-/// A download in ranges. It requests the first range at once, and prefetches one range from the second range on.
+/// A download in byte ranges. The first range is requested at once. Once the reader goes beyond it, one range is always requested
+/// ahead of the reader.
 pub(crate) struct Download {
     bucket: Arc<Bucket>,
     pub name: String,
@@ -126,6 +127,7 @@ impl Download {
         download
     }
 
+    /// Requests the next range in the background, unless a request is in flight or nothing remains.
     fn request(&mut self, max_bytes: u64) {
         let Range { start, end } = self.unrequested;
         if self.requested.is_none() && start < end {
@@ -140,6 +142,7 @@ impl Download {
         }
     }
 
+    /// Waits for the next range, and stores it in `received`.
     fn receive(&mut self) -> Result<(), Error> {
         self.request(RANGE_BYTES);
         let Some(requested) = self.requested.take() else {

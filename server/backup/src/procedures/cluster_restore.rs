@@ -1,4 +1,7 @@
 //! `cluster restore`: restores all tenants of a backup into a new cluster.
+//!
+//! The *directory* is a cluster's metadata group, and its id identifies the cluster. A tenant's *lineage* is the list of groups
+//! that it has had. A `Takeover` creates a group, fills it with data, and then assigns it to the tenant.
 
 use std::sync::Arc;
 
@@ -20,12 +23,14 @@ use crate::point::Choice;
 use crate::tenants::{Tenants, is_live, is_served, tenant_of};
 use crate::time::Time;
 
+/// The command's name, for error messages.
 pub const WHAT: &str = "cluster restore";
 /// The maximum number of groups in progress. Most of them only wait for their voters.
 const MAX_IN_PROGRESS: usize = 3 * TOGETHER;
 /// The number of nodes at which the import of one tenant is tried.
 const ATTEMPTS: usize = 3;
 
+/// The command's arguments.
 pub struct Request {
     /// Without a time, each tenant gets its newest point.
     pub at: Option<Time>,
@@ -33,21 +38,27 @@ pub struct Request {
     pub options: Options,
 }
 
+/// What the restore did with one tenant.
 pub enum Outcome {
+    /// The target cluster already has the tenant.
     Exists,
     /// This cluster has purged the tenant, or the tenant's backups are erased.
     Erased,
+    /// The point that a dry run would restore.
     Planned(Choice),
     /// The restored point, and the new group.
     Restored(Choice, Box<GroupRecord>),
 }
 
+/// A prepared restore of a whole cluster.
 pub struct Restore {
     request: Request,
     pub source: Source,
+    /// The groups to restore.
     pub wanted: Vec<GroupRecord>,
-    /// The target cluster's directory id. `existing_groups` has that cluster's groups before the restore.
+    /// The target cluster's directory id.
     target_directory_id: u64,
+    /// The target cluster's groups before the restore.
     existing_groups: Vec<GroupRecord>,
     /// The backups of the source cluster, and of the clusters that kept running after it had stopped.
     later_clusters: Vec<Arc<Tenants>>,
@@ -128,6 +139,7 @@ impl Restore {
             .buffer_unordered(MAX_IN_PROGRESS)
     }
 
+    /// Restores one tenant, unless it exists or was erased. `node_index` selects the first node to try.
     async fn restore_tenant(
         &self,
         group: &GroupRecord,
@@ -139,6 +151,7 @@ impl Restore {
         match existing_groups.rfind(|it| tenant_of(it, self.target_directory_id) == tenant) {
             Some(last) if last.state() == State::Purged => return Ok(Outcome::Erased),
             Some(_) => return Ok(Outcome::Exists),
+            // The target cluster does not know the tenant.
             None => {}
         }
         for other in self.later_clusters.iter().filter(|it| it.is_purged(tenant)) {
@@ -192,8 +205,8 @@ impl Restore {
         Ok(record)
     }
 
-    /// Tries to restore one tenant on the node that `node_index` selects. An outer error is final. After an inner error, another node
-    /// may succeed.
+    /// Tries to restore one tenant on the node that `node_index` selects. An outer error is final. After an inner error, another
+    /// node may succeed.
     async fn attempt(
         &self,
         group: &GroupRecord,

@@ -1,4 +1,4 @@
-//! Chooses one of the clusters that share a bucket.
+//! Chooses one of the clusters that share a bucket. Each has a folder, named after the id of its directory (its metadata group).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,12 +14,15 @@ use crate::time::Time;
 /// How the cluster is chosen if the command has no `--directory`.
 #[derive(Clone, Copy)]
 pub enum Fallback {
+    /// The only cluster in the bucket.
     TheOnlyOne,
     /// The cluster with this directory id, if the bucket has it.
     Prefer(u64),
+    /// The only cluster apart from the one with this directory id.
     OtherThan(u64),
 }
 
+/// Returns the directory id of the chosen cluster. If the choice is ambiguous, the error lists the candidates.
 pub(super) fn choose(bucket: &Arc<Bucket>, fallback: Fallback) -> Result<u64, String> {
     let mut ids = bucket.directories().map_err(|error| error.to_string())?;
     match fallback {

@@ -1,4 +1,6 @@
 //! `backup forget`: erases a purged tenant's objects from the folder of one cluster.
+//!
+//! A tenant is *purged* when its groups have been deleted for good. Its *lineage* is the list of groups that it has had.
 
 use multiraft_server_client::text::group_title;
 use multiraft_server_client::{Error, GroupRef};
@@ -11,8 +13,8 @@ use crate::tenants::{Tenants, tenant_of};
 /// The tenant must be purged, because its leader would otherwise upload it again. A cluster that has stopped never records the
 /// purge. Its folder may be erased if a cluster that was restored from it shows the tenant as purged.
 pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
-    let (lineage, directory_id) = (source.lineage(group)?, source.directory());
-    let tenant = tenant_of(&lineage[0], directory_id);
+    let (lineage, source_id) = (source.lineage(group)?, source.directory());
+    let tenant = tenant_of(&lineage[0], source_id);
     let others = source.work(Tenants::others).await?;
     let is_purged_in_later_cluster =
         |it: &Tenants| it.is_purged(tenant) && it.has_outlived(&source.tenants);
@@ -29,10 +31,11 @@ pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
     {
         let (title, id) = (group_title(unpurged), unpurged.group_id);
         return Err(source.refusal(format!(
-            "directory {directory_id} does not show {title} as purged. If its cluster runs, use `multiraft group delete {id} --now` and \
+            "directory {source_id} does not show {title} as purged. If its cluster runs, use `multiraft group delete {id} --now` and \
              `multiraft backup now` there. If it has stopped, purge the tenant in its successor, or delete its whole folder"
         )));
     }
+    // Also erase the tenant's replacement groups that a rollback of the cluster's metadata has undone.
     let is_whole_lineage = lineage == source.tenants.of(tenant);
     let undone = source.tenants.undone(tenant).filter(|_| is_whole_lineage);
     let ids: Vec<u32> = lineage

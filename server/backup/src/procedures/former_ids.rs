@@ -1,6 +1,7 @@
 //! Keeps a cluster that restores from another cluster's backup from reusing that source's group ids.
 //!
-//! Otherwise: 1. both directories count from the same id; 2. a restored or later group gets the former id of another tenant;
+//! Otherwise: 1. both clusters' directories (their metadata groups) count from the same id; 2. a restored or later group gets the
+//! former id of another tenant;
 //! 3. that tenant's certificate for `gID` grants access to the group.
 
 use std::collections::BTreeSet;
@@ -44,7 +45,7 @@ pub(super) async fn skip_source_ids(source: &Source, directory: &Directory) -> R
     Ok(())
 }
 
-/// Warns of the `existing_groups` groups that already have one of the source's ids.
+/// Warns of the existing groups that already have one of the source's ids.
 pub(super) fn warn_of_reused_ids(
     source: &Source,
     directory: &Directory,

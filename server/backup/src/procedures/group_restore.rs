@@ -1,6 +1,9 @@
 //! `group restore`: restores one point of one tenant, either as a clone or in place of the tenant's data.
 //!
 //! The command reads and checks the whole point before it changes anything in the cluster.
+//!
+//! The *directory* is the cluster's metadata group, and its id identifies the cluster. A tenant's *lineage* is the list of groups
+//! that it has had. A `Takeover` creates a group, fills it with data, and then assigns it to the tenant.
 
 use std::io::{self, BufWriter, Write};
 use std::time::Duration;
@@ -22,19 +25,23 @@ use crate::restore::Snapshot;
 use crate::tenants::{is_live, tenant_of};
 use crate::time::Time;
 
+/// The command's name, for error messages.
 const WHAT: &str = "restore";
 /// How long the command waits for the tenant's last writes to reach the bucket.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// An upper bound for the number of revisions that a group can create in a millisecond.
 const REVISIONS_PER_MILLISECOND: u64 = 1000;
+/// The size of one message of the import stream.
 const PART_BYTES: usize = 256 << 10;
 
+/// The command's arguments.
 pub struct Request {
     pub group: GroupRef,
     /// The restore point, and optionally its timeline.
     pub point: (Point, Option<u64>),
     /// The name of the clone. Without one, the tenant's data is replaced.
     pub clone: Option<String>,
+    /// Whether to replace the tenant's data even if the bucket may lack its last writes.
     pub force: bool,
     pub dry_run: bool,
 }
@@ -211,6 +218,7 @@ fn check_uploaded(
     Ok(())
 }
 
+/// Returns what the restore creates or replaces: the tenant's live group, a new group for an absent tenant, or a clone.
 async fn target(
     request: &Request,
     source: &Source,
@@ -273,6 +281,7 @@ pub(super) async fn send(snapshot: Snapshot, to: Parts) -> Result<(), Error> {
     .await
 }
 
+/// A writer that sends its bytes to the import stream.
 struct Sending(Parts);
 
 impl Write for Sending {

@@ -1,4 +1,6 @@
 //! Opens the backup of one cluster for a command, and reads tenants from it. The blocking calls run on separate threads.
+//!
+//! The *directory* is the cluster's metadata group. Its id identifies the cluster, and its *records* describe the groups.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,11 +34,15 @@ pub struct Location {
     pub access: Access,
     /// The directory id of the cluster.
     pub directory: Option<u64>,
+    /// Whether opening fails if the directory's records are unreadable.
     pub needs_records: bool,
+    /// Prints progress and warnings.
     pub note: Printer,
 }
 
+/// The opened backup of one cluster.
 pub struct Source {
+    /// The command's name, for error messages.
     pub what: &'static str,
     pub tenants: Arc<Tenants>,
     /// The number of bytes of state that were read so far.
@@ -45,6 +51,7 @@ pub struct Source {
     _closer: Closer,
 }
 
+/// Runs `work` on a thread that may block. Its error becomes an error of the command `what`.
 pub async fn blocking<T: Send + 'static, E: ToString + Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
@@ -91,6 +98,7 @@ impl Source {
         source.reading(source.fetch(lineage, point, false)).await
     }
 
+    /// Opens the bucket, and reads the records of one cluster. `fallback` chooses the cluster if `location` names none.
     pub async fn open(
         what: &'static str,
         location: Location,
@@ -130,6 +138,7 @@ impl Source {
         self.tenants.archive.directory
     }
 
+    /// Returns an error of this command with `message`.
     pub fn refusal(&self, message: String) -> Error {
         Error::Refused {
             what: self.what,
@@ -157,7 +166,7 @@ impl Source {
         }
     }
 
-    /// Warns of the `stored` groups that a rollback has dropped, and that are not `wanted`.
+    /// Warns of the `stored` groups that a rollback of the directory has dropped, and that are not `wanted`.
     pub(super) fn warn_of_dropped(&self, stored: &[u32], wanted: &[GroupRecord]) {
         let dropped = self
             .tenants
@@ -181,6 +190,7 @@ impl Source {
         with_progress(self.note, line, work).await
     }
 
+    /// Calls `work` with the backup's tenants, on a thread that may block.
     pub async fn work<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Tenants) -> Result<T, crate::Error> + Send + 'static,
@@ -222,6 +232,7 @@ impl Source {
         accepts_older: bool,
     ) -> Result<(Choice, Snapshot), Error> {
         let tenant = tenant_of(&lineage[0], self.directory());
+        // At that time, the tenant may have had a replacement group that a rollback has undone since.
         let undone = match point {
             Point::At(time) => self.work(move |it| it.undone_at(tenant, time)).await?,
             Point::Newest | Point::Revision(_) => None,

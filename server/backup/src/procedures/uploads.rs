@@ -12,6 +12,7 @@ use multiraft_server_client::text::escape;
 use parking_lot::Mutex;
 use tonic::Code;
 
+/// The command's name, for error messages.
 pub const WHAT: &str = "backup now";
 const GROUPS_PER_CALL: usize = 64;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,8 +42,8 @@ impl<'a> Uploads<'a> {
         }
     }
 
-    /// Uploads the directory's records, and then the groups. Returns the outcome for the records, which come first because a new
-    /// cluster needs them first.
+    /// Uploads the records of the directory (the cluster's metadata group), and then the groups. The records come first, because a
+    /// restore into a new cluster starts from them. Returns the outcome for the records.
     pub async fn run(&self, groups: &[GroupRecord]) -> Outcome {
         let records = [self.directory.survey.directory.clone().unwrap_or_default()];
         for groups in [&records[..], groups] {
@@ -58,6 +59,7 @@ impl<'a> Uploads<'a> {
         self.outcome(&records[0])
     }
 
+    /// Returns the result of a group's upload, or the likely reason why there is none.
     pub fn outcome(&self, group: &GroupRecord) -> Outcome {
         self.outcomes
             .lock()
@@ -72,6 +74,7 @@ impl<'a> Uploads<'a> {
             })
     }
 
+    /// Returns the groups that have no outcome yet.
     pub fn pending<'g>(&self, groups: &'g [GroupRecord]) -> Vec<&'g GroupRecord> {
         let outcomes = self.outcomes.lock();
         groups
@@ -80,6 +83,7 @@ impl<'a> Uploads<'a> {
             .collect()
     }
 
+    /// Repeatedly asks one node to upload the pending groups. Ends when none is pending, or after a timeout without progress.
     async fn request_uploads(&self, node: u32, groups: &[GroupRecord]) {
         let client = self.directory.client().via(node).for_work();
         let (mut pending_count, mut last_progress_at) = (groups.len(), Instant::now());

@@ -1,4 +1,5 @@
-//! `backup verify`: checks the directory's records, and then reads each group as a restore would.
+//! `backup verify`: checks the records of the directory (the cluster's metadata group), and then reads each group as a restore
+//! would.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,22 +15,28 @@ use crate::restore::{Extent, Verdict};
 use crate::tenants::{is_live, is_served};
 use crate::time::Time;
 
+/// The command's arguments.
 pub struct Request {
     /// The groups to verify. An empty list means all groups.
     pub groups: Vec<GroupRef>,
+    /// Whether only the newest restore point is verified, or all objects.
     pub extent: Extent,
+    /// The age above which a backup counts as stale.
     pub max_age: Option<Duration>,
 }
 
+/// A prepared verification of a backup.
 pub struct Verification<'a> {
     source: &'a Source,
     request: Request,
     /// The time from which ages are measured. It is fixed, because the heartbeats are read only once.
     pub began: Time,
+    /// The groups to verify.
     pub wanted: Vec<GroupRecord>,
 }
 
 impl<'a> Verification<'a> {
+    /// Selects the groups to verify. A named tenant can also contribute its earlier groups.
     pub async fn prepare(source: &'a Source, request: Request) -> Result<Self, Error> {
         let (began, mut wanted) = (Time::now(), Vec::new());
         let stored = source.work(|tenants| tenants.archive.groups()).await?;
@@ -54,6 +61,7 @@ impl<'a> Verification<'a> {
         })
     }
 
+    /// Adds an error to the result if the backup is older than `max_age`.
     fn check_age(&self, verdict: &mut Verdict) {
         let oldest = self.request.max_age.map(|age| self.began.minus(age));
         let stale = verdict.complete.filter(|time| Some(*time) < oldest);
@@ -62,6 +70,7 @@ impl<'a> Verification<'a> {
             .extend(stale.map(|complete| Stale { complete }));
     }
 
+    /// Verifies the copies of the directory's records.
     pub async fn records(&self) -> Result<Verdict, Error> {
         let (source, request) = (self.source, &self.request);
         let mut copies = &source.tenants.copies[..];
