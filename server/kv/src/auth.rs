@@ -73,7 +73,7 @@ struct User {
     account: authpb::User,
     /// The auth revision at which the password was set. Older tokens belong to an earlier password or an earlier user of this
     /// name.
-    since: u64,
+    password_revision: u64,
     reads: Ranges,
     writes: Ranges,
     /// An upper bound for the memory of `reads`, `writes` and the user's role memberships, in bytes.
@@ -85,16 +85,16 @@ impl User {
     fn refresh(&mut self, roles: &BTreeMap<String, Role>, total: &mut u64) {
         let roles = self.account.roles.iter().filter_map(|role| roles.get(role));
         let granted = roles.flat_map(|role| &role.key_permission);
-        let of = |kind: Type| {
+        let ranges_for = |kind: Type| {
             let kinds = [kind as i32, Type::Readwrite as i32];
             let granted = granted.clone();
             ranges_of(granted.filter(move |permission| kinds.contains(&permission.perm_type)))
         };
-        (self.reads, self.writes) = (of(Type::Read), of(Type::Write));
+        (self.reads, self.writes) = (ranges_for(Type::Read), ranges_for(Type::Write));
         *total -= self.granted_bytes;
-        let held = self.account.roles.iter();
-        let held = held.map(|role| holding_bytes(&self.account.name, role));
-        self.granted_bytes = held.chain(granted.map(granted_bytes)).sum();
+        let memberships = self.account.roles.iter();
+        let memberships = memberships.map(|role| membership_bytes(&self.account.name, role));
+        self.granted_bytes = memberships.chain(granted.map(granted_bytes)).sum();
         *total += self.granted_bytes;
     }
 
@@ -155,7 +155,7 @@ impl Auth {
         key: &[u8],
         range_end: &[u8],
     ) -> Result<(), AuthRefusal> {
-        self.check_range(caller, |user| user.reads.contain(key, range_end))
+        self.check_range(caller, |user| user.reads.contains(key, range_end))
     }
 
     /// Checks that the caller may put and delete every key of a range.
@@ -165,7 +165,7 @@ impl Auth {
         key: &[u8],
         range_end: &[u8],
     ) -> Result<(), AuthRefusal> {
-        self.check_range(caller, |user| user.writes.contain(key, range_end))
+        self.check_range(caller, |user| user.writes.contains(key, range_end))
     }
 
     fn check_range(
@@ -243,10 +243,13 @@ impl Auth {
                 self.revision = revision;
                 self.key = key;
             }
-            AuthRow::User { account, since } => {
+            AuthRow::User {
+                account,
+                password_revision,
+            } => {
                 let user = User {
                     account,
-                    since,
+                    password_revision,
                     reads: Ranges::default(),
                     writes: Ranges::default(),
                     granted_bytes: 0,
@@ -283,11 +286,11 @@ impl Auth {
     pub(crate) fn rows(&self) -> impl Iterator<Item = AuthRow> {
         let users = self.users.values().map(|user| AuthRow::User {
             account: user.account.clone(),
-            since: user.since,
+            password_revision: user.password_revision,
         });
         let roles = self.roles.values().cloned().map(AuthRow::Role);
-        let is_touched = self.revision > 1;
-        let state = is_touched.then(|| self.rules_row());
+        let has_changed = self.revision > 1;
+        let state = has_changed.then(|| self.rules_row());
         state.into_iter().chain(users).chain(roles)
     }
 
@@ -325,7 +328,7 @@ fn granted_bytes(permission: &Permission) -> u64 {
 }
 
 /// Returns the bytes counted for one user's membership in a role. Deleting the role rewrites the row of each member.
-fn holding_bytes(user: &[u8], role: &str) -> u64 {
+fn membership_bytes(user: &[u8], role: &str) -> u64 {
     (size_of::<String>() + user.len() + role.len()) as u64
 }
 

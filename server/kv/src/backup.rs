@@ -80,14 +80,14 @@ pub(crate) fn revision_bytes(revision: Revision) -> [u8; REVISION_BYTES] {
 
 /// Decodes a bucket key into its revision, and whether it marks a deletion.
 fn revision_of(key: &[u8]) -> Option<(Revision, bool)> {
-    let (revision, mark) = key.split_first_chunk::<REVISION_BYTES>()?;
+    let (revision, suffix) = key.split_first_chunk::<REVISION_BYTES>()?;
     let (main, sub) = (revision.first_chunk()?, revision.last_chunk()?);
     let revision = Revision {
         main: i64::from_be_bytes(*main),
         sub: u32::try_from(u64::from_be_bytes(*sub)).ok()?,
     };
-    let is_valid = key[8] == b'_' && revision.main > 0 && matches!(mark, [] | [DELETED]);
-    is_valid.then_some((revision, !mark.is_empty()))
+    let is_valid = key[8] == b'_' && revision.main > 0 && matches!(suffix, [] | [DELETED]);
+    is_valid.then_some((revision, !suffix.is_empty()))
 }
 
 /// Whether a file begins with [`PLACEHOLDER`].

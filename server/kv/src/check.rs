@@ -78,14 +78,14 @@ pub fn check_txn(request: &TxnRequest) -> Result<(), Refusal> {
 
 /// Works like [`check_txn`], with `max_ops` in place of [`MAX_TXN_OPS`].
 pub fn check_txn_within(request: &TxnRequest, max_ops: usize) -> Result<(), Refusal> {
-    let mut all = if max_ops > MAX_TXN_OPS {
+    let mut total_ops_left = if max_ops > MAX_TXN_OPS {
         MAX_LARGE_TXN_OPS
     } else {
         MAX_NESTED_TXN_OPS
     };
-    check_ops(request, max_ops, &mut all)?;
-    Changed::of(&request.success)?;
-    Changed::of(&request.failure)?;
+    check_ops(request, max_ops, &mut total_ops_left)?;
+    ChangedKeys::of(&request.success)?;
+    ChangedKeys::of(&request.failure)?;
     Ok(())
 }
 
@@ -120,13 +120,17 @@ fn check_key(key: &[u8]) -> Result<(), Refusal> {
 }
 
 /// Counts and validates a transaction's operations. `max_ops` is the remainder of [`MAX_TXN_OPS`] at this depth, because a nested
-/// transaction shares that limit with its parent. `all` is the remainder of [`MAX_NESTED_TXN_OPS`].
-fn check_ops(request: &TxnRequest, max_ops: usize, all: &mut usize) -> Result<(), Refusal> {
+/// transaction shares that limit with its parent. `total_ops_left` is the remainder of [`MAX_NESTED_TXN_OPS`].
+fn check_ops(
+    request: &TxnRequest,
+    max_ops: usize,
+    total_ops_left: &mut usize,
+) -> Result<(), Refusal> {
     let branches = request.success.len().max(request.failure.len());
     let count = request.compare.len().max(branches);
-    let left = max_ops.checked_sub(count).ok_or(Refusal::TooManyOps)?;
+    let nested_max_ops = max_ops.checked_sub(count).ok_or(Refusal::TooManyOps)?;
     let sum = request.compare.len() + request.success.len() + request.failure.len();
-    *all = all.checked_sub(sum).ok_or(Refusal::TooManyOps)?;
+    *total_ops_left = total_ops_left.checked_sub(sum).ok_or(Refusal::TooManyOps)?;
     for compare in &request.compare {
         check_key(&compare.key)?;
     }
@@ -135,7 +139,7 @@ fn check_ops(request: &TxnRequest, max_ops: usize, all: &mut usize) -> Result<()
             Some(Request::RequestRange(range)) => check_range(range)?,
             Some(Request::RequestPut(put)) => check_put(put)?,
             Some(Request::RequestDeleteRange(delete)) => check_delete(delete)?,
-            Some(Request::RequestTxn(txn)) => check_ops(txn, left, all)?,
+            Some(Request::RequestTxn(txn)) => check_ops(txn, nested_max_ops, total_ops_left)?,
             None => return Err(Refusal::KeyNotFound), // etcd returns this error too
         }
     }
@@ -144,19 +148,19 @@ fn check_ops(request: &TxnRequest, max_ops: usize, all: &mut usize) -> Result<()
 
 /// The keys that a list of operations changes. No key may be changed twice, because all changes share one revision.
 #[derive(Default)]
-struct Changed<'a> {
+struct ChangedKeys<'a> {
     puts: BTreeSet<&'a [u8]>,
     deleted: Ranges,
 }
 
-impl<'a> Changed<'a> {
+impl<'a> ChangedKeys<'a> {
     fn of(ops: &'a [RequestOp]) -> Result<Self, Refusal> {
-        let mut all = Self::default();
+        let mut changed = Self::default();
         for op in ops {
             if let Some(Request::RequestDeleteRange(delete)) = &op.request {
                 // As in etcd, an unbounded range counts as empty here, so that one transaction can clear a group and refill it.
                 if *delete.range_end != [0] {
-                    all.deleted.add(&delete.key, &delete.range_end);
+                    changed.deleted.add(&delete.key, &delete.range_end);
                 }
             }
         }
@@ -164,24 +168,24 @@ impl<'a> Changed<'a> {
             if let Some(Request::RequestTxn(txn)) = &op.request {
                 let (success, failure) = (Self::of(&txn.success)?, Self::of(&txn.failure)?);
                 // Only one of the branches runs, so both may change the same key.
-                let inner: BTreeSet<&[u8]> = &success.puts | &failure.puts;
-                for key in inner {
-                    all.put(key)?;
+                let nested_puts: BTreeSet<&[u8]> = &success.puts | &failure.puts;
+                for key in nested_puts {
+                    changed.put(key)?;
                 }
-                all.deleted.join(success.deleted);
-                all.deleted.join(failure.deleted);
+                changed.deleted.join(success.deleted);
+                changed.deleted.join(failure.deleted);
             }
         }
         for op in ops {
             if let Some(Request::RequestPut(put)) = &op.request {
-                all.put(&put.key)?;
+                changed.put(&put.key)?;
             }
         }
-        Ok(all)
+        Ok(changed)
     }
 
     fn put(&mut self, key: &'a [u8]) -> Result<(), Refusal> {
-        if self.deleted.contain(key, &[]) || !self.puts.insert(key) {
+        if self.deleted.contains(key, &[]) || !self.puts.insert(key) {
             return Err(Refusal::DuplicateKey);
         }
         Ok(())

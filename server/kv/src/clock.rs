@@ -48,11 +48,11 @@ impl LocalClocks {
     }
 
     /// Returns the time nearest to the local one that has fewer than `quorum` peers on either side.
-    fn outvoted_by(self, peers: &[Reading], quorum: usize) -> Duration {
-        if quorum > peers.len() || peers.iter().all(|it| self.vote_of(it) == self.wall) {
+    fn corrected_by(self, peers: &[Reading], quorum: usize) -> Duration {
+        if quorum > peers.len() || peers.iter().all(|peer| self.vote_of(peer) == self.wall) {
             return self.wall;
         }
-        let mut votes: Vec<Duration> = peers.iter().map(|it| self.vote_of(it)).collect();
+        let mut votes: Vec<Duration> = peers.iter().map(|peer| self.vote_of(peer)).collect();
         votes.sort_unstable();
         self.wall
             .max(votes[votes.len() - quorum])
@@ -61,11 +61,11 @@ impl LocalClocks {
 
     /// Returns the agreed time. The local clock votes too, so a single peer never decides.
     fn agreed(self, peers: &[Reading]) -> Duration {
-        self.outvoted_by(peers, peers.len().div_ceil(2) + 1)
+        self.corrected_by(peers, peers.len().div_ceil(2) + 1)
     }
 
     fn offset_seconds(self, peers: &[Reading]) -> f64 {
-        self.wall.as_secs_f64() - self.outvoted_by(peers, peers.len() / 2 + 1).as_secs_f64()
+        self.wall.as_secs_f64() - self.corrected_by(peers, peers.len() / 2 + 1).as_secs_f64()
     }
 }
 

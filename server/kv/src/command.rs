@@ -72,7 +72,7 @@ fn encode_as(
     is_large: bool,
     max_bytes: usize,
 ) -> Result<Bytes, Refusal> {
-    fn within(command: &impl Message, max_bytes: usize) -> Result<Bytes, Refusal> {
+    fn encode_if_fits(command: &impl Message, max_bytes: usize) -> Result<Bytes, Refusal> {
         let fits = command.encoded_len() <= max_bytes;
         let encoded = fits.then(|| command.encode_to_vec().into());
         encoded.ok_or(Refusal::TooLarge)
@@ -85,7 +85,7 @@ fn encode_as(
                 user,
                 auth_revision,
             };
-            within(&command, max_bytes)
+            encode_if_fits(&command, max_bytes)
         }
         request => {
             let command = Command {
@@ -93,7 +93,7 @@ fn encode_as(
                 user,
                 auth_revision,
             };
-            within(&command, max_bytes)
+            encode_if_fits(&command, max_bytes)
         }
     }
 }

@@ -69,7 +69,7 @@ struct Comparison {
     /// The hash that each member has reported.
     reported: BTreeMap<u64, u32>,
     /// This member's hash, once it is computed.
-    own: Option<u32>,
+    own_hash: Option<u32>,
     /// The member that began a comparison of digests. It reports its hash first.
     initiator: Option<u64>,
     /// When the comparison's latest entry was applied.
@@ -124,7 +124,7 @@ impl Comparison {
             },
             is_end: check.is_end,
             reported: BTreeMap::new(),
-            own: None,
+            own_hash: None,
             initiator: None,
             at,
             differs_since,
@@ -150,16 +150,16 @@ impl Comparison {
     fn is_undecided(&self, absence_timeout: Duration) -> bool {
         let Attendance { voters, connected } = self.attendance;
         let reported = self.reported.len();
-        let have_waited = self
+        let has_timed_out = self
             .differs_since
             .is_some_and(|at| at.elapsed() >= absence_timeout);
         self.differs()
             && reported >= connected as usize
-            && (reported >= voters as usize || have_waited)
+            && (reported >= voters as usize || has_timed_out)
     }
 
     /// Returns the hash that a majority of the voters has reported. Learners do not count, because their data comes from a voter.
-    fn agreed(&self, voters: &BTreeSet<u64>) -> Option<u32> {
+    fn majority_hash(&self, voters: &BTreeSet<u64>) -> Option<u32> {
         let reported = || voters.iter().filter_map(|voter| self.reported.get(voter));
         let count = |hash: u32| reported().filter(|reported| **reported == hash).count();
         reported()
@@ -192,34 +192,34 @@ impl Comparisons {
             index => index,
         };
         let now = Instant::now();
-        let before = self.groups.get(&group);
-        if check.begun_by != 0 && before.is_some_and(|before| begun_by < before.begun_by) {
+        let previous = self.groups.get(&group);
+        if check.begun_by != 0 && previous.is_some_and(|previous| begun_by < previous.begun_by) {
             return None; // the check belongs to an older comparison
         }
         // A group that was created again under the same id has lower indexes than before.
-        if before.is_none_or(|before| begun_by != before.begun_by) {
-            let again = before.filter(|b| b.differs() && b.part.first == check.first);
-            let differs_since = again.and_then(|before| before.differs_since);
+        if previous.is_none_or(|previous| begun_by != previous.begun_by) {
+            let repeated = previous.filter(|b| b.differs() && b.part.first == check.first);
+            let differs_since = repeated.and_then(|previous| previous.differs_since);
             let new = Comparison::new(begun_by, check, now, differs_since);
             self.groups.insert(group, new);
         }
-        let known = self.groups.get_mut(&group)?;
+        let latest = self.groups.get_mut(&group)?;
         if begins_with_digests(check) {
-            (known.own, known.initiator) = (Some(check.hash), Some(check.member));
+            (latest.own_hash, latest.initiator) = (Some(check.hash), Some(check.member));
         } else {
-            known.reported.insert(check.member, check.hash);
+            latest.reported.insert(check.member, check.hash);
         }
-        known.at = now;
-        if known.differs() {
-            known.differs_since.get_or_insert(now);
+        latest.at = now;
+        if latest.differs() {
+            latest.differs_since.get_or_insert(now);
         }
-        known.own.is_none().then_some(known.part)
+        latest.own_hash.is_none().then_some(latest.part)
     }
 
     /// Records this member's hash for the group's latest comparison.
-    pub fn found(&mut self, group: GroupId, own: u32) {
+    pub fn found(&mut self, group: GroupId, own_hash: u32) {
         if let Some(comparison) = self.groups.get_mut(&group) {
-            comparison.own = Some(own);
+            comparison.own_hash = Some(own_hash);
         }
     }
 
@@ -231,7 +231,9 @@ impl Comparisons {
         alarmed: &BTreeSet<u64>,
     ) -> Decision {
         let found = self.groups.get(&group);
-        let Some((comparison, own)) = found.and_then(|known| Some((known, known.own?))) else {
+        let Some((comparison, own_hash)) =
+            found.and_then(|latest| Some((latest, latest.own_hash?)))
+        else {
             return Decision::Nothing; // this member has no hash
         };
         let is_alarmed = alarmed.contains(&self.member);
@@ -239,17 +241,17 @@ impl Comparisons {
         if !reported.contains_key(&self.member) {
             let must_report = is_alarmed
                 || comparison.initiator == Some(self.member)
-                || reported.values().any(|hash| *hash != own)
+                || reported.values().any(|hash| *hash != own_hash)
                 || reported.keys().any(|member| alarmed.contains(member));
             return if must_report {
-                Decision::Say(comparison.check(self.member, own))
+                Decision::Say(comparison.check(self.member, own_hash))
             } else {
                 Decision::Nothing
             };
         }
-        match comparison.agreed(voters) {
-            Some(agreed) if agreed == own && is_alarmed => Decision::End,
-            Some(agreed) if agreed != own && !is_alarmed => Decision::Yield,
+        match comparison.majority_hash(voters) {
+            Some(majority_hash) if majority_hash == own_hash && is_alarmed => Decision::End,
+            Some(majority_hash) if majority_hash != own_hash && !is_alarmed => Decision::Yield,
             None if !is_alarmed && comparison.is_undecided(self.absence_timeout) => Decision::Raise,
             Some(_) | None => Decision::Nothing,
         }
@@ -286,21 +288,21 @@ impl Comparisons {
 
     /// Returns the groups whose members differed in their latest comparison.
     pub fn differing(&self) -> impl Iterator<Item = GroupId> {
-        let differing = self.groups.iter().filter(|(_, known)| known.differs());
+        let differing = self.groups.iter().filter(|(_, latest)| latest.differs());
         differing.map(|(group, _)| *group)
     }
 
     /// Returns the part to compare next in a group. `has_alarm` says whether any member has the CORRUPT alarm.
     pub fn due(&self, group: GroupId, has_alarm: bool) -> Due {
-        let Some(known) = self.groups.get(&group) else {
+        let Some(latest) = self.groups.get(&group) else {
             return Due::Next(0);
         };
-        if has_alarm || known.differs() {
-            Due::Again(known.part.first)
-        } else if known.is_end {
-            Due::Done(known.part.last, known.at.elapsed())
+        if has_alarm || latest.differs() {
+            Due::Again(latest.part.first)
+        } else if latest.is_end {
+            Due::Done(latest.part.last, latest.at.elapsed())
         } else {
-            Due::Next(known.part.last + 1)
+            Due::Next(latest.part.last + 1)
         }
     }
 }

@@ -24,11 +24,14 @@ pub(crate) fn contain<T>(body: impl FnOnce() -> T) -> Result<T, GroupError> {
     let was_contained = IS_CONTAINED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(body));
     IS_CONTAINED.set(was_contained);
-    result.map_err(|panic| GroupError::Damaged(format!("an assertion failed: {}", text(&*panic))))
+    result.map_err(|panic| {
+        GroupError::Damaged(format!("an assertion failed: {}", panic_message(&*panic)))
+    })
 }
 
-fn text(panic: &(dyn Any + Send)) -> &str {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied())
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
+    let panic_message = panic.downcast_ref::<String>().map(String::as_str);
+    panic_message
+        .or_else(|| panic.downcast_ref::<&str>().copied())
         .unwrap_or("without a message")
 }

@@ -16,9 +16,9 @@ use super::machine::{ApplyOutcome, KvMachine};
 
 /// A snapshot that fails with this reason when it is written. The error is not damage: the engine keeps the state and retries
 /// later.
-struct Withheld(&'static str);
+struct FailingSnapshot(&'static str);
 
-impl SnapshotView for Withheld {
+impl SnapshotView for FailingSnapshot {
     fn write_to(&mut self, _: &mut dyn SnapshotOut) -> io::Result<()> {
         Err(io::Error::other(self.0))
     }
@@ -75,7 +75,7 @@ impl StateMachine for KvMachine {
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<KvError>> {
         let view = match self.snapshot_group(group) {
             Err(error) if is_transient(&error) => {
-                return Ok(Box::new(Withheld(
+                return Ok(Box::new(FailingSnapshot(
                     "the node lacks file descriptors, memory or a working disk",
                 )));
             }
@@ -83,7 +83,9 @@ impl StateMachine for KvMachine {
         };
         // A lagging peer that installed this corrupt state could help to outvote the last good replica.
         if self.is_corrupt(group) {
-            return Ok(Box::new(Withheld("this member has the alarm CORRUPT")));
+            return Ok(Box::new(FailingSnapshot(
+                "this member has the alarm CORRUPT",
+            )));
         }
         self.repeat_lease_checkpoint(group);
         Ok(Box::new(view))

@@ -14,14 +14,15 @@ use bytes::{Buf, Bytes};
 use multiraft_proto::kv_command::{Fence, Fencing};
 use prost::Message;
 
-/// Whether a group with this fence and this `name` accepts a request. `chosen` is the name that the request has used, if any.
-pub fn admits(fence: Option<Fence>, name: &str, chosen: Option<&str>) -> bool {
-    fence.is_none_or(|fence| !fence.is_sealed) && chosen.is_none_or(|chosen| chosen == name)
+/// Whether a group with this fence and this `name` accepts a request. `requested_name` is the name that the request has used, if any.
+pub fn admits(fence: Option<Fence>, name: &str, requested_name: Option<&str>) -> bool {
+    fence.is_none_or(|fence| !fence.is_sealed)
+        && requested_name.is_none_or(|requested_name| requested_name == name)
 }
 
-/// Whether a fence replaces the `present` one. A late proposal from an older record must not undo a newer one.
-pub fn is_newer(fence: Fence, present: Option<Fence>) -> bool {
-    present.is_none_or(|old| (old.generation, old.revision) < (fence.generation, fence.revision))
+/// Whether a fence replaces the `current` one. A late proposal from an older record must not undo a newer one.
+pub fn is_newer(fence: Fence, current: Option<Fence>) -> bool {
+    current.is_none_or(|old| (old.generation, old.revision) < (fence.generation, fence.revision))
 }
 
 /// Encodes the command that logs a fence and a name.
@@ -49,6 +50,10 @@ pub fn admits_command(fence: Option<Fence>, name: &str, payload: &[u8]) -> bool 
     if fence.is_none() {
         return true;
     }
-    let chosen = Fencing::decode(payload).unwrap_or_default().name;
-    admits(fence, name, Some(&*chosen).filter(|name| !name.is_empty()))
+    let requested_name = Fencing::decode(payload).unwrap_or_default().name;
+    admits(
+        fence,
+        name,
+        Some(&*requested_name).filter(|name| !name.is_empty()),
+    )
 }

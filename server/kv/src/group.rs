@@ -33,22 +33,22 @@ const STEP_KEYS: usize = 2_000;
 
 /// The total bytes of the values that are cached in the indexes of all groups.
 #[derive(Debug, Default)]
-pub(crate) struct Cached(AtomicUsize);
+pub(crate) struct CachedBytes(AtomicUsize);
 
-impl Cached {
+impl CachedBytes {
     pub fn bytes(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// One group's share of [`Cached`]. It is subtracted from the total when it is dropped.
+/// One group's share of [`CachedBytes`]. It is subtracted from the total when it is dropped.
 #[derive(Debug)]
-struct OwnCached {
-    all: Arc<Cached>,
+struct GroupCachedBytes {
+    all: Arc<CachedBytes>,
     bytes: usize,
 }
 
-impl OwnCached {
+impl GroupCachedBytes {
     fn add(&mut self, change: &Change) {
         self.bytes += change.bytes();
         self.all.0.fetch_add(change.bytes(), Ordering::Relaxed);
@@ -65,7 +65,7 @@ impl OwnCached {
     }
 }
 
-impl Drop for OwnCached {
+impl Drop for GroupCachedBytes {
     fn drop(&mut self) {
         self.clear();
     }
@@ -95,23 +95,23 @@ pub(crate) struct Group {
     /// The changes that a sweep has removed from the index. Each stays here until the store has deleted its row.
     pub dropped: Vec<Dropped>,
     /// The last key that the current sweep has visited; `None` at the start of a sweep.
-    sweep: Option<Box<[u8]>>,
+    sweep_cursor: Option<Box<[u8]>>,
     /// The compacted revision when the current sweep began.
-    sweeping: i64,
+    sweep_target: i64,
     /// The compacted revision of the last finished sweep.
-    swept: i64,
+    swept_revision: i64,
     /// The key after which the eviction of cached values continues.
-    evicted: Option<Box<[u8]>>,
-    cached: OwnCached,
+    eviction_cursor: Option<Box<[u8]>>,
+    cached: GroupCachedBytes,
     /// The version at the last comparison with the other members; `None` if there was none since the group was opened.
-    compared: Option<Version>,
+    compared_version: Option<Version>,
 }
 
 /// Identifies a state by its newest revision, its compacted revision, and the sum of its settings.
 type Version = (i64, i64, Sum);
 
 impl Group {
-    fn new(id: GroupId, state: GroupState, cached: Arc<Cached>) -> Self {
+    fn new(id: GroupId, state: GroupState, cached: Arc<CachedBytes>) -> Self {
         static INSTANCES: AtomicU64 = AtomicU64::new(0);
         Self {
             id,
@@ -128,20 +128,20 @@ impl Group {
             unstored: Unstored::starting_after(state.applied),
             settings: Settings::default(),
             dropped: Vec::new(),
-            sweep: None,
-            sweeping: 0,
-            swept: 0,
-            evicted: None,
-            cached: OwnCached {
+            sweep_cursor: None,
+            sweep_target: 0,
+            swept_revision: 0,
+            eviction_cursor: None,
+            cached: GroupCachedBytes {
                 all: cached,
                 bytes: 0,
             },
-            compared: Some((state.revision, state.compacted, Sum::default())),
+            compared_version: Some((state.revision, state.compacted, Sum::default())),
         }
     }
 
     /// Creates an empty group, to which no entry has been applied.
-    pub fn begin(id: GroupId, cached: &Arc<Cached>) -> Box<Self> {
+    pub fn empty(id: GroupId, cached: &Arc<CachedBytes>) -> Box<Self> {
         Box::new(Self::new(id, GroupState::EMPTY, Arc::clone(cached)))
     }
 
@@ -154,31 +154,32 @@ impl Group {
         write: impl FnOnce(Option<&Key>) -> KeyValue,
     ) {
         let compacted = self.state.compacted;
-        let mut made = None;
-        let before = self.keys.record(name, |key| {
+        let mut new_change = None;
+        let previous_state = self.keys.record(name, |key| {
             let kv = write(key.filter(|key| key.is_live()));
             let previous = key.map_or_else(Revision::default, |key| key.previous(compacted));
-            let change = made.insert(Change::new(revision, previous, &kv));
+            let change = new_change.insert(Change::new(revision, previous, &kv));
             let mut key = Key::new(revision, &kv, change.row().len(), checksum(change.row()));
             key.change = Some(Arc::clone(change)).filter(|change| !change.is_deletion());
             key
         });
-        let change = made.expect("each record makes one");
+        let change = new_change.expect("each record makes one");
         if change.is_deletion() {
             self.activity.deletions += 1;
         } else {
             self.activity.puts += 1;
             self.cached.add(&change);
         }
-        if let Some(old) = before.as_ref().and_then(|key| key.change.as_ref()) {
+        if let Some(old) = previous_state.as_ref().and_then(|key| key.change.as_ref()) {
             self.cached.subtract(old);
         }
-        let (lease, before) = before.map_or((0, None), |key| (key.lease, key.change));
+        let (lease, previous_state) =
+            previous_state.map_or((0, None), |key| (key.lease, key.change));
         if lease != change.kv.lease {
             self.leases.detach(lease, name);
             self.leases.attach(change.kv.lease, name);
         }
-        self.recent.push(change, before);
+        self.recent.push(change, previous_state);
     }
 
     /// Returns the change of the key `name` at this revision, if it is in memory.
@@ -198,9 +199,9 @@ impl Group {
     }
 
     /// Returns the previous change of the same key, if it is in memory.
-    pub fn before(&self, change: &Change) -> Option<&Arc<Change>> {
-        let beside = self.recent.before(change.revision);
-        beside.or_else(|| self.in_memory(&change.kv.key, change.previous))
+    pub fn previous_change(&self, change: &Change) -> Option<&Arc<Change>> {
+        let in_recent = self.recent.previous(change.revision);
+        in_recent.or_else(|| self.in_memory(&change.kv.key, change.previous))
     }
 
     /// Returns a change that the index lists, from memory or else from the store. May wait for the disk.
@@ -228,12 +229,14 @@ impl Group {
 
     /// Returns the first revision that the store lacks. That is the next revision if all changes are stored.
     pub fn first_unstored(&self) -> Revision {
-        let newest = Revision {
+        let next_revision = Revision {
             main: self.state.revision + 1,
             sub: 0,
         };
         let mut unstored = self.recent.unstored();
-        unstored.next().map_or(newest, |change| change.revision)
+        unstored
+            .next()
+            .map_or(next_revision, |change| change.revision)
     }
 
     /// Returns the digest that the stored rows will have after the next checkpoint.
@@ -251,7 +254,7 @@ impl Group {
             digest: self.digest(),
             changes: self.keys.changes(),
             bytes: self.keys.bytes(),
-            swept: self.swept,
+            swept_revision: self.swept_revision,
         }
     }
 
@@ -264,9 +267,12 @@ impl Group {
     /// Returns the digest that the group will have once its sweep has ended.
     pub fn swept_digest(&self) -> Digest {
         let mut digest = self.digest();
-        if self.is_unswept() {
+        if self.needs_sweep_step() {
             let compacted = self.state.compacted;
-            let start = self.sweep.as_deref().filter(|_| self.sweeping == compacted);
+            let start = self
+                .sweep_cursor
+                .as_deref()
+                .filter(|_| self.sweep_target == compacted);
             digest.changes = self.keys.sum_when_compacted(start, compacted);
         }
         digest
@@ -274,17 +280,17 @@ impl Group {
 
     /// Whether the state has changed since it was last compared with the other members, or is unverified.
     pub fn is_uncompared(&self) -> bool {
-        self.compared != Some(self.version())
+        self.compared_version != Some(self.version())
     }
 
     /// Whether the state came from the store or a snapshot, and was not compared since.
     pub fn is_unverified(&self) -> bool {
-        self.compared.is_none()
+        self.compared_version.is_none()
     }
 
     /// Records that the members are comparing the current state.
     pub fn mark_compared(&mut self) {
-        self.compared = Some(self.version());
+        self.compared_version = Some(self.version());
     }
 
     fn version(&self) -> Version {
@@ -303,26 +309,26 @@ impl Group {
     }
 
     /// Whether the sweep of the latest compaction is unfinished.
-    pub fn is_unswept(&self) -> bool {
-        self.swept != self.state.compacted
+    pub fn needs_sweep_step(&self) -> bool {
+        self.swept_revision != self.state.compacted
     }
 
     /// Whether the sweep has dropped all changes that a compaction at this revision made obsolete.
     pub fn is_swept_to(&self, compacted: i64) -> bool {
-        self.swept >= compacted.min(self.state.compacted)
+        self.swept_revision >= compacted.min(self.state.compacted)
     }
 
     /// Runs one step of the sweep.
     pub fn sweep(&mut self) {
-        let (start, compacted) = (self.sweep.take(), self.state.compacted);
+        let (start, compacted) = (self.sweep_cursor.take(), self.state.compacted);
         if start.is_none() {
-            self.sweeping = compacted;
+            self.sweep_target = compacted;
         }
         self.unstored.record_edit();
         let dropped = &mut self.dropped;
-        self.sweep = (self.keys).compact(start.as_deref(), STEP_KEYS, compacted, dropped);
-        if self.sweep.is_none() {
-            self.swept = self.sweeping;
+        self.sweep_cursor = (self.keys).compact(start.as_deref(), STEP_KEYS, compacted, dropped);
+        if self.sweep_cursor.is_none() {
+            self.swept_revision = self.sweep_target;
         }
     }
 
@@ -339,13 +345,13 @@ impl Group {
     /// Evicts the cached values of the next few keys, whether recently used or not; a later read caches them again. Returns true
     /// at the end of a pass over all keys.
     pub fn evict(&mut self) -> bool {
-        let start = self.evicted.take();
+        let start = self.eviction_cursor.take();
         let (last, values) = self.keys.take_changes(start.as_deref(), STEP_KEYS);
         for change in values {
             self.cached.subtract(&change);
         }
-        self.evicted = last.filter(|_| self.has_values());
-        self.evicted.is_none()
+        self.eviction_cursor = last.filter(|_| self.has_values());
+        self.eviction_cursor.is_none()
     }
 }
 

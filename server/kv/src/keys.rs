@@ -61,7 +61,7 @@ impl PastChange {
         }
     }
 
-    fn digest_term(&self) -> Sum {
+    fn digest_hash(&self) -> Sum {
         Sum::of_change(self.revision(), self.checksum)
     }
 
@@ -151,17 +151,17 @@ impl Key {
     /// Returns how many of the key's changes, oldest first, no reader or watcher at `compacted` or later needs. Watchers still
     /// receive a deletion at `compacted` itself, as in etcd v3.6.
     fn obsolete_count(&self, compacted: i64) -> usize {
-        let is_before = |past: &PastChange| past.main < compacted;
+        let is_older = |past: &PastChange| past.main < compacted;
         let change = |at: usize| self.past.get(at).copied().unwrap_or(self.newest());
-        let mut before = self.past.partition_point(is_before);
-        if before == self.past.len() && is_before(&self.newest()) {
-            before += 1;
+        let mut older_count = self.past.partition_point(is_older);
+        if older_count == self.past.len() && is_older(&self.newest()) {
+            older_count += 1;
         }
         // A read at `compacted` sees the last earlier change, if that is a put and the key has no change at `compacted`.
-        let is_read = before > 0
-            && !change(before - 1).is_deletion()
-            && (before > self.past.len() || change(before).main > compacted);
-        before - usize::from(is_read)
+        let is_last_older_visible = older_count > 0
+            && !change(older_count - 1).is_deletion()
+            && (older_count > self.past.len() || change(older_count).main > compacted);
+        older_count - usize::from(is_last_older_visible)
     }
 
     /// Whether a reader or watcher at `compacted` or later can see this change.
@@ -191,7 +191,7 @@ impl Key {
         let all = self.past.iter().copied().chain([self.newest()]);
         let mut sum = Sum::default();
         for change in all.take(self.obsolete_count(compacted)) {
-            sum += change.digest_term();
+            sum += change.digest_hash();
         }
         sum
     }
@@ -312,13 +312,13 @@ impl Keys {
             let new = make(None);
             self.name_bytes += name.len();
             self.bytes += u64::from(new.bytes);
-            self.sum += new.newest().digest_term();
+            self.sum += new.newest().digest_hash();
             self.by_name.insert(name.into(), new);
             return None;
         };
         let mut new = make(Some(key));
         self.bytes += u64::from(new.bytes);
-        self.sum += new.newest().digest_term();
+        self.sum += new.newest().digest_hash();
         new.past = std::mem::take(&mut key.past);
         if new.past.len() == new.past.capacity() {
             new.past.reserve_exact(new.past.len() / 4 + 1); // doubling would waste memory
@@ -337,7 +337,7 @@ impl Keys {
         dropped: &mut Vec<Dropped>,
     ) -> Option<Box<[u8]>> {
         let mut obsolete_keys = Vec::new();
-        let (mut last, mut bytes, known) = (None, 0, dropped.len());
+        let (mut last, mut bytes, already_dropped) = (None, 0, dropped.len());
         for (at, (name, key)) in self
             .by_name
             .range_mut::<[u8], _>(after(start))
@@ -358,7 +358,7 @@ impl Keys {
             self.by_name.remove(&name);
             self.name_bytes -= name.len();
         }
-        self.changes -= (dropped.len() - known) as u64;
+        self.changes -= (dropped.len() - already_dropped) as u64;
         self.bytes -= bytes;
         last
     }

@@ -40,7 +40,7 @@ pub(crate) struct Lease {
     /// The index of the log entry that last granted or renewed the lease.
     pub renewed_by: Index,
     /// When this node applied that entry, or loaded the lease from the store.
-    renewed: Instant,
+    renewed_at: Instant,
 }
 
 impl Lease {
@@ -59,7 +59,7 @@ impl Lease {
 
     /// Returns the remaining time if periods without a leader are counted too.
     pub fn remaining_without_pauses(&self) -> Duration {
-        self.granted().saturating_sub(self.renewed.elapsed())
+        self.granted().saturating_sub(self.renewed_at.elapsed())
     }
 }
 
@@ -104,7 +104,7 @@ impl Leases {
             keys: BTreeSet::new(),
             key_bytes: 0,
             renewed_by,
-            renewed: Instant::now(),
+            renewed_at: Instant::now(),
         };
         self.memory_bytes += lease.memory_bytes();
         if let Some(replaced) = self.all.insert(id, lease) {
@@ -116,7 +116,7 @@ impl Leases {
     pub fn renew(&mut self, id: i64, by: Index) -> Option<i64> {
         let lease = self.all.get_mut(&id)?;
         lease.renewed_by = by;
-        lease.renewed = Instant::now();
+        lease.renewed_at = Instant::now();
         Some(lease.ttl)
     }
 
@@ -178,7 +178,7 @@ impl Leases {
     pub fn pass(&mut self, time: Duration) {
         self.clock.pass(time);
         for lease in self.all.values_mut() {
-            lease.renewed -= time;
+            lease.renewed_at -= time;
         }
     }
 }

@@ -38,7 +38,7 @@ use options::Ports;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 pub use read_only_txn::Consultation;
-use replace::Claims;
+use replace::ReplaceLocks;
 use scans::ScanBudget;
 use scheduler::Scheduler;
 use scrub::Scrubber;
@@ -46,7 +46,7 @@ use slot::{Memory, Slot};
 use tokio::sync::broadcast;
 
 use super::error::{KvError, Refusal, StoreError};
-use super::group::{Cached, Group};
+use super::group::{CachedBytes, Group};
 use super::store::Store;
 
 mod access;
@@ -153,14 +153,14 @@ struct Inner {
     store: Store,
     slots: RwLock<BTreeMap<GroupId, Arc<Slot>>>,
     /// Groups that are being replaced or removed.
-    claims: Claims,
+    replace_locks: ReplaceLocks,
     scheduler: Scheduler,
     scrubber: Scrubber,
     /// The queue of groups whose entries wait for their index to be loaded.
     loads: Jobs,
     budget: Budget,
     scan_budget: ScanBudget,
-    cached: Arc<Cached>,
+    cached: Arc<CachedBytes>,
     /// The bytes of all groups' changes that wait for a checkpoint.
     unstored_bytes: Arc<AtomicUsize>,
     member: u64,
@@ -171,7 +171,7 @@ struct Inner {
     /// The recently proposed lease expiries, by group and lease id.
     pending_expiries: Mutex<BTreeMap<(GroupId, i64), PendingExpiry>>,
     /// Returns whether a group's leases are paused.
-    holds_leases: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
+    are_leases_paused: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
     /// Returns whether indexes of this total size, in bytes, exceed the node's memory.
     exceeds_memory: OnceLock<Box<dyn Fn(u64) -> bool + Send + Sync>>,
     names: Names,
@@ -225,7 +225,7 @@ impl KvMachine {
         let inner = Arc::new(Inner {
             store,
             slots: RwLock::default(),
-            claims: Claims::default(),
+            replace_locks: ReplaceLocks::default(),
             scheduler: Scheduler::new(budget.checkpoint_threshold(0)),
             scrubber: Scrubber::default(),
             loads: Jobs::default(),
@@ -237,7 +237,7 @@ impl KvMachine {
             checks: broadcast::Sender::new(MAX_PENDING_CHECKS),
             missed_checks: corruption::MissedChecks::default(),
             pending_expiries: Mutex::default(),
-            holds_leases: OnceLock::new(),
+            are_leases_paused: OnceLock::new(),
             exceeds_memory: OnceLock::new(),
             names: Names::default(),
             ports: Ports::default(),
@@ -277,15 +277,17 @@ impl KvMachine {
     /// A group that the log does not know was removed from the log just before a crash. Call [`Self::remove_group`] for it, or a
     /// new group with that id would inherit its keys.
     pub fn groups(&self) -> Result<Vec<GroupId>, KvError> {
-        let is_begun = |slot: &Slot| {
+        let has_applied_entries = |slot: &Slot| {
             let memory = slot.memory.read();
             memory
-                .known()
+                .opened_group()
                 .is_some_and(|group| group.state.applied > Index::ZERO)
         };
         let slots = self.inner.all_slots().into_iter();
-        let begun = slots.filter(|(_, slot)| is_begun(slot)).map(|(id, _)| id);
-        let groups: BTreeSet<GroupId> = begun.chain(self.inner.store.groups()).collect();
+        let with_entries = slots
+            .filter(|(_, slot)| has_applied_entries(slot))
+            .map(|(id, _)| id);
+        let groups: BTreeSet<GroupId> = with_entries.chain(self.inner.store.groups()).collect();
         Ok(groups.into_iter().collect())
     }
 
@@ -296,7 +298,7 @@ impl KvMachine {
             match &*slot.memory.read() {
                 Memory::Damaged => return Err(damaged(group)),
                 memory => {
-                    if let Some(group) = memory.known() {
+                    if let Some(group) = memory.opened_group() {
                         return Ok(group.state.applied);
                     }
                 }
@@ -364,9 +366,9 @@ impl Inner {
         let Memory::Loaded(group) = &mut *memory else {
             return None;
         };
-        let done = work(group);
+        let result = work(group);
         slot.publish(&memory);
-        Some(done)
+        Some(result)
     }
 }
 

@@ -68,7 +68,7 @@ impl Model {
     /// Returns each lease with its attached keys.
     pub fn leases(&self) -> Vec<(i64, Vec<Bytes>)> {
         let ids = self.leases.keys();
-        ids.map(|&id| (id, self.leased(id))).collect()
+        ids.map(|&id| (id, self.keys_of_lease(id))).collect()
     }
 
     /// Returns the index of the entry that last renewed a lease, or 0 if the lease does not exist.
@@ -159,12 +159,12 @@ impl Model {
     }
 
     fn revoke(&mut self, id: i64) -> Result<Response, Refusal> {
-        let keys = self.leased(id);
+        let keys = self.keys_of_lease(id);
         self.leases.remove(&id).ok_or(Refusal::LeaseNotFound)?;
         if !keys.is_empty() {
-            let mut now = self.revisions.last().unwrap().clone();
-            now.retain(|key, _| !keys.contains(key));
-            self.revisions.push(now);
+            let mut remaining = self.revisions.last().unwrap().clone();
+            remaining.retain(|key, _| !keys.contains(key));
+            self.revisions.push(remaining);
         }
         let header = self.draft().header();
         Ok(Response::LeaseRevoke(LeaseRevokeResponse { header }))
@@ -179,14 +179,14 @@ impl Model {
 
     fn draft(&self) -> Draft<'_> {
         Draft {
-            before: self,
+            base: self,
             keys: self.revisions.last().unwrap().clone(),
             is_changed: false,
             term: self.term,
         }
     }
 
-    fn leased(&self, id: i64) -> Vec<Bytes> {
+    fn keys_of_lease(&self, id: i64) -> Vec<Bytes> {
         let keys = self.revisions.last().unwrap().values();
         let keys = keys.filter(|kv| kv.lease == id);
         keys.map(|kv| kv.key.clone()).collect()
@@ -195,7 +195,7 @@ impl Model {
 
 /// The working copy of the keys while one request is executed.
 struct Draft<'a> {
-    before: &'a Model,
+    base: &'a Model,
     keys: Keys,
     is_changed: bool,
     term: u64,
@@ -203,7 +203,7 @@ struct Draft<'a> {
 
 impl Draft<'_> {
     fn revision(&self) -> i64 {
-        self.before.revision() + i64::from(self.is_changed)
+        self.base.revision() + i64::from(self.is_changed)
     }
 
     #[expect(clippy::unnecessary_wraps, reason = "as answers have it")]
@@ -217,7 +217,7 @@ impl Draft<'_> {
 
     /// Returns the branch that a transaction takes. Comparisons see the store as it was before the request.
     fn branch<'b>(&self, request: &'b TxnRequest) -> &'b [RequestOp] {
-        let keys = self.before.revisions.last().unwrap();
+        let keys = self.base.revisions.last().unwrap();
         if request.compare.iter().all(|compare| holds(keys, compare)) {
             &request.success
         } else {
@@ -236,15 +236,15 @@ impl Draft<'_> {
 
     fn check_put(&self, request: &PutRequest) -> Result<(), Refusal> {
         self.check_lease(request.lease)?;
-        let keeps = request.ignore_value || request.ignore_lease;
-        if keeps && !self.keys.contains_key(&request.key) {
+        let needs_existing_key = request.ignore_value || request.ignore_lease;
+        if needs_existing_key && !self.keys.contains_key(&request.key) {
             return Err(Refusal::KeyNotFound);
         }
         Ok(())
     }
 
     fn check_lease(&self, lease: i64) -> Result<(), Refusal> {
-        if lease != 0 && !self.before.leases.contains_key(&lease) {
+        if lease != 0 && !self.base.leases.contains_key(&lease) {
             return Err(Refusal::LeaseNotFound);
         }
         Ok(())
@@ -253,8 +253,8 @@ impl Draft<'_> {
     fn check_range(&self, request: &RangeRequest) -> Result<(), Refusal> {
         match request.revision {
             i64::MIN..=0 => Ok(()),
-            at if at > self.before.revision() => Err(Refusal::FutureRevision),
-            at if at < self.before.compacted => Err(Refusal::Compacted),
+            at if at > self.base.revision() => Err(Refusal::FutureRevision),
+            at if at < self.base.compacted => Err(Refusal::Compacted),
             _ => Ok(()),
         }
     }
@@ -275,7 +275,7 @@ impl Draft<'_> {
             }
         });
         let responses = responses.collect();
-        let keys = self.before.revisions.last().unwrap();
+        let keys = self.base.revisions.last().unwrap();
         TxnResponse {
             header: Some(ResponseHeader::default()),
             succeeded: request.compare.iter().all(|compare| holds(keys, compare)),
@@ -285,8 +285,8 @@ impl Draft<'_> {
 
     fn put(&mut self, request: &PutRequest) -> PutResponse {
         self.is_changed = true;
-        let before = self.keys.get(&request.key).cloned();
-        let kept = before.clone().unwrap_or_default();
+        let previous = self.keys.get(&request.key).cloned();
+        let kept = previous.clone().unwrap_or_default();
         let revision = self.revision();
         let kv = KeyValue {
             key: request.key.clone(),
@@ -295,7 +295,7 @@ impl Draft<'_> {
             } else {
                 request.value.clone()
             },
-            create_revision: before.as_ref().map_or(revision, |kv| kv.create_revision),
+            create_revision: previous.as_ref().map_or(revision, |kv| kv.create_revision),
             mod_revision: revision,
             version: kept.version + 1,
             lease: if request.ignore_lease {
@@ -307,12 +307,12 @@ impl Draft<'_> {
         self.keys.insert(request.key.clone(), kv);
         PutResponse {
             header: self.header(),
-            prev_kv: before.filter(|_| request.prev_kv),
+            prev_kv: previous.filter(|_| request.prev_kv),
         }
     }
 
     fn delete(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
-        let deleted = within(&self.keys, &request.key, &request.range_end);
+        let deleted = keys_in_range(&self.keys, &request.key, &request.range_end);
         for kv in &deleted {
             self.keys.remove(&kv.key);
             self.is_changed = true;
@@ -326,10 +326,10 @@ impl Draft<'_> {
 
     fn range(&self, request: &RangeRequest) -> RangeResponse {
         let keys = match usize::try_from(request.revision) {
-            Ok(at) if at > 0 => &self.before.revisions[at - 1],
+            Ok(at) if at > 0 => &self.base.revisions[at - 1],
             Ok(_) | Err(_) => &self.keys,
         };
-        let mut kvs = within(keys, &request.key, &request.range_end);
+        let mut kvs = keys_in_range(keys, &request.key, &request.range_end);
         let count = i64::try_from(kvs.len()).unwrap();
         if request.count_only {
             kvs.clear();
@@ -356,7 +356,7 @@ impl Draft<'_> {
     }
 }
 
-fn within(keys: &Keys, key: &Bytes, end: &Bytes) -> Vec<KeyValue> {
+fn keys_in_range(keys: &Keys, key: &Bytes, end: &Bytes) -> Vec<KeyValue> {
     let inside = |k: &Bytes| match end.as_ref() {
         [] => k == key,
         [0] => k >= key,
@@ -368,7 +368,7 @@ fn within(keys: &Keys, key: &Bytes, end: &Bytes) -> Vec<KeyValue> {
 
 /// Evaluates a comparison. Its `target` must match its `target_union`.
 fn holds(keys: &Keys, compare: &Compare) -> bool {
-    let mut kvs = within(keys, &compare.key, &compare.range_end);
+    let mut kvs = keys_in_range(keys, &compare.key, &compare.range_end);
     let wanted = compare.target_union.as_ref().unwrap();
     if kvs.is_empty() {
         if matches!(wanted, TargetUnion::Value(_)) {

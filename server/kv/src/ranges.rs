@@ -31,24 +31,26 @@ impl Ranges {
         if end.as_ref().is_some_and(|end| *end <= start) {
             return;
         }
-        if let Some((first, last)) = self.last_from(&start)
-            && last.as_ref().is_none_or(|last| start <= *last)
+        if let Some((earlier_start, other_end)) = self.last_range_starting_by(&start)
+            && other_end
+                .as_ref()
+                .is_none_or(|other_end| start <= *other_end)
         {
-            start = first.clone();
+            start = earlier_start.clone();
         }
         while let Some((next, _)) = self.0.range(start.clone()..).next()
             && end.as_ref().is_none_or(|end| next <= end)
         {
             let next = next.clone();
-            let last = self.0.remove(&next).flatten();
-            end = end.zip(last).map(|(one, other)| one.max(other));
+            let other_end = self.0.remove(&next).flatten();
+            end = end.zip(other_end).map(|(one, other)| one.max(other));
         }
         self.0.insert(start, end);
     }
 
     /// Whether the set contains every key of a request's range. A range that ends before it begins counts as its first key.
-    pub fn contain(&self, key: &[u8], range_end: &[u8]) -> bool {
-        match (range_end, self.last_from(key)) {
+    pub fn contains(&self, key: &[u8], range_end: &[u8]) -> bool {
+        match (range_end, self.last_range_starting_by(key)) {
             (_, None) | ([0], Some((_, Some(_)))) => false,
             (_, Some((_, None))) => true,
             (wanted, Some((_, Some(end)))) => key < &**end && wanted <= &**end,
@@ -56,7 +58,7 @@ impl Ranges {
     }
 
     /// Returns the last range that starts at or before this key.
-    fn last_from(&self, key: &[u8]) -> Option<(&Bytes, &Option<Bytes>)> {
+    fn last_range_starting_by(&self, key: &[u8]) -> Option<(&Bytes, &Option<Bytes>)> {
         let bounds = (Bound::Unbounded, Bound::Included(key));
         self.0.range::<[u8], _>(bounds).next_back()
     }
@@ -88,6 +90,6 @@ mod tests {
         let mut all = Ranges::default();
         all.add(&"a".into(), &"c".into());
         all.join(ranges);
-        assert!(all.contain(b"a", b"k") && !all.contain(b"a", b"l"));
+        assert!(all.contains(b"a", b"k") && !all.contains(b"a", b"l"));
     }
 }

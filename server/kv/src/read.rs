@@ -72,7 +72,7 @@ pub(crate) struct Selected {
 
 /// The visible change of a key: in memory, or still to be fetched.
 enum Found {
-    Here(Arc<Change>),
+    InMemory(Arc<Change>),
     /// The revision of a stored change, and the size of its row.
     Stored(Revision, u64),
 }
@@ -83,7 +83,7 @@ impl Found {
         fetch: &mut impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<Arc<Change>, StoreError> {
         match self {
-            Self::Here(change) => Ok(change),
+            Self::InMemory(change) => Ok(change),
             Self::Stored(revision, _) => fetch(revision),
         }
     }
@@ -107,7 +107,7 @@ impl Selected {
         let max_keys = match usize::try_from(request.limit) {
             _ if request.count_only => 0,
             // If the response is sorted afterwards, one extra key shows whether the limit cuts something off.
-            Ok(limit) if limit > 0 && !needs_all(request) => {
+            Ok(limit) if limit > 0 && !needs_all_keys(request) => {
                 limit.saturating_add(usize::from(needs_values(request)))
             }
             Ok(_) | Err(_) => usize::MAX,
@@ -126,8 +126,8 @@ impl Selected {
         let next = self.next.take();
         let start = next.as_deref().unwrap_or(&request.key);
         let span = Span::new(start, &request.range_end);
-        for (looked_at, (name, key)) in group.keys.range(span).enumerate() {
-            if looked_at == limit {
+        for (visited, (name, key)) in group.keys.range(span).enumerate() {
+            if visited == limit {
                 self.next = Some(name.into());
                 return false;
             }
@@ -138,7 +138,7 @@ impl Selected {
             if self.found.len() < self.max_keys {
                 self.found
                     .push(match group.in_memory_of(Some(key), revision) {
-                        Some(change) => Found::Here(Arc::clone(change)),
+                        Some(change) => Found::InMemory(Arc::clone(change)),
                         None => Found::Stored(revision, key.bytes_at(self.at).unwrap_or(0)),
                     });
             }
@@ -148,11 +148,11 @@ impl Selected {
 
     /// Returns a lower bound for the response's size, from the index. It is zero if the size is only known after fetching.
     pub fn min_bytes(&self, request: &RangeRequest) -> usize {
-        if request.keys_only || may_leave_out(request) {
+        if request.keys_only || may_omit_keys(request) {
             return 0;
         }
         let bytes = self.found.iter().map(|found| match found {
-            Found::Here(change) => change.row().len(),
+            Found::InMemory(change) => change.row().len(),
             Found::Stored(_, bytes) => usize::try_from(*bytes).unwrap_or(0),
         });
         bytes.sum()
@@ -161,21 +161,21 @@ impl Selected {
     /// Returns a lower bound for the read's memory while keys are still being found. If a later step may drop keys, only the list
     /// of found keys counts.
     pub fn min_bytes_so_far(&self, request: &RangeRequest) -> usize {
-        if may_leave_out(request) {
+        if may_omit_keys(request) {
             return self.found.capacity() * size_of::<Found>();
         }
         self.found.len() * size_of::<KeyValue>()
     }
 
     /// Whether the revision that is read has not been compacted.
-    pub fn is_kept(&self, group: &Group) -> bool {
+    pub fn is_revision_readable(&self, group: &Group) -> bool {
         group.state.compacted <= self.at
     }
 
     /// Whether the response can be built without the store.
     pub fn is_in_memory(&self) -> bool {
-        let is_here = |found: &Found| matches!(found, Found::Here(_));
-        self.found.iter().all(is_here)
+        let is_cached = |found: &Found| matches!(found, Found::InMemory(_));
+        self.found.iter().all(is_cached)
     }
 
     /// Whether `holds` is true for every found key. Returns false if no key was found.
@@ -184,13 +184,13 @@ impl Selected {
         holds: impl Fn(&KeyValue) -> bool,
         mut fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<bool, StoreError> {
-        let is_there = !self.found.is_empty();
+        let has_keys = !self.found.is_empty();
         for found in self.found {
             if !holds(&found.change(&mut fetch)?.kv) {
                 return Ok(false);
             }
         }
-        Ok(is_there)
+        Ok(has_keys)
     }
 
     /// Returns about `bytes` of the first keys, and the request for the rest. Returns `None` if `should_continue` cancels the
@@ -253,7 +253,7 @@ impl Selected {
         header: ResponseHeader,
         fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<RangeResponse, StoreError> {
-        let fits = |change: &Change, kept| kept == 0 || budget.take(change);
+        let fits = |change: &Change, added_bytes| added_bytes == 0 || budget.take(change);
         Ok(self
             .build_response_while(fits, request, header, fetch)?
             .unwrap_or_default())
@@ -275,43 +275,46 @@ impl Selected {
             if descends(request) {
                 found.reverse();
             }
-            cut(&mut found, request.limit);
+            truncate_to_limit(&mut found, request.limit);
         }
         // A sorted response keeps only the best keys so far, plus one that shows whether the limit cuts something off.
-        let best = usize::try_from(request.limit)
+        let max_sorted_keys = usize::try_from(request.limit)
             .ok()
             .filter(|limit| *limit > 0)
             .map_or(usize::MAX, |limit| limit.saturating_add(1));
-        let expected = if has_filters(request) {
+        let capacity = if has_filters(request) {
             0
         } else {
-            found.len().min(best)
+            found.len().min(max_sorted_keys)
         };
-        let (mut kvs, mut freed) = (Vec::with_capacity(expected), 0);
+        let (mut kvs, mut freed_bytes) = (Vec::with_capacity(capacity), 0);
         for found in found {
             let change = found.change(&mut fetch)?;
-            let mut kept = 0;
-            if passes(&change.kv, request) {
+            let mut added_bytes = 0;
+            if matches_filters(&change.kv, request) {
                 let mut kv = change.kv.clone();
                 if drops_values {
                     drop_value(&mut kv);
                 }
-                kept = size(&kv).saturating_sub(freed);
-                freed -= size(&kv) - kept;
+                added_bytes = size(&kv).saturating_sub(freed_bytes);
+                freed_bytes -= size(&kv) - added_bytes;
                 kvs.push(kv);
-                if kvs.len() / 2 >= best {
+                if kvs.len() / 2 >= max_sorted_keys {
                     sort(&mut kvs, request);
-                    freed += kvs.drain(best..).map(|kv| size(&kv)).sum::<usize>();
+                    freed_bytes += kvs
+                        .drain(max_sorted_keys..)
+                        .map(|kv| size(&kv))
+                        .sum::<usize>();
                 }
             }
-            if !should_continue(&change, kept) {
+            if !should_continue(&change, added_bytes) {
                 return Ok(None);
             }
         }
         let mut more = !request.count_only && request.limit > 0 && self.count > request.limit;
         if needs_values(request) {
             sort(&mut kvs, request);
-            more = cut(&mut kvs, request.limit);
+            more = truncate_to_limit(&mut kvs, request.limit);
         }
         if request.keys_only {
             for kv in &mut kvs {
@@ -346,17 +349,18 @@ pub fn is_in_key_order(request: &RangeRequest) -> bool {
 
 /// Whether a request reads the value of every key in its range, regardless of its limit.
 pub(crate) fn reads_all_values(request: &RangeRequest) -> bool {
-    needs_all(request) && needs_values(request)
+    needs_all_keys(request) && needs_values(request)
 }
 
 /// Whether the response may omit some of the keys that were found in the index.
-fn may_leave_out(request: &RangeRequest) -> bool {
-    has_filters(request) || (request.limit > 0 && (needs_all(request) || needs_values(request)))
+fn may_omit_keys(request: &RangeRequest) -> bool {
+    has_filters(request)
+        || (request.limit > 0 && (needs_all_keys(request) || needs_values(request)))
 }
 
 /// Whether all keys must be collected before the limit applies. Without a sort order, etcd applies the limit first and sorts
 /// after.
-fn needs_all(request: &RangeRequest) -> bool {
+fn needs_all_keys(request: &RangeRequest) -> bool {
     let is_by_key = request.sort_target == SortTarget::Key as i32;
     let is_ordered = request.sort_order != SortOrder::None as i32;
     descends(request) || has_filters(request) || (is_ordered && !is_by_key)
@@ -380,7 +384,7 @@ pub(crate) fn has_filters(request: &RangeRequest) -> bool {
 }
 
 /// Whether a key passes the request's revision filters. A bound of 0 is ignored.
-fn passes(kv: &KeyValue, request: &RangeRequest) -> bool {
+fn matches_filters(kv: &KeyValue, request: &RangeRequest) -> bool {
     let within = |revision: i64, min: i64, max: i64| {
         (min == 0 || revision >= min) && (max == 0 || revision <= max)
     };
@@ -422,7 +426,7 @@ pub(crate) fn descends(request: &RangeRequest) -> bool {
 }
 
 /// Truncates the rows to the limit, if that is positive. Returns whether any row was removed.
-fn cut<T>(rows: &mut Vec<T>, limit: i64) -> bool {
+fn truncate_to_limit<T>(rows: &mut Vec<T>, limit: i64) -> bool {
     match usize::try_from(limit) {
         Ok(limit) if limit > 0 && rows.len() > limit => {
             rows.truncate(limit);

@@ -9,54 +9,54 @@ use super::rows::Revision;
 /// A queue of changes in revision order. The stored ones come first.
 #[derive(Debug)]
 pub(crate) struct Recent {
-    changes: VecDeque<Recorded>,
+    changes: VecDeque<ChangeWithPrevious>,
     /// The number of changes at the front that the store has.
-    stored: usize,
+    stored_count: usize,
     /// The memory of the stored changes, in bytes.
     stored_bytes: usize,
     /// The memory of the unstored changes, in bytes.
     unstored_bytes: usize,
     /// The newest revision at each of the last two calls of [`Self::age`], the earlier call first.
-    marks: [Revision; 2],
+    newest_at_aging: [Revision; 2],
     /// The queue has every change after this revision.
-    floor: Revision,
+    complete_after: Revision,
 }
 
 /// A change and its key's previous state. Most watchers want both.
 #[derive(Debug)]
-struct Recorded {
+struct ChangeWithPrevious {
     change: Arc<Change>,
     /// The previous change of the same key, if it was in memory. It is never a deletion.
-    before: Option<Arc<Change>>,
+    previous: Option<Arc<Change>>,
 }
 
-impl Recorded {
+impl ChangeWithPrevious {
     fn bytes(&self) -> usize {
-        let before = self.before.as_ref();
-        self.change.bytes() + before.map_or(0, |before| before.bytes())
+        let previous = self.previous.as_ref();
+        self.change.bytes() + previous.map_or(0, |previous| previous.bytes())
     }
 }
 
 impl Recent {
-    /// Creates an empty queue for the changes after the revision `main`.
-    pub fn starting_after(main: i64) -> Self {
+    /// Creates an empty queue for the changes after the revision `revision`.
+    pub fn starting_after(revision: i64) -> Self {
         Self {
             changes: VecDeque::new(),
-            stored: 0,
+            stored_count: 0,
             stored_bytes: 0,
             unstored_bytes: 0,
-            marks: Default::default(),
-            floor: Revision {
-                main,
+            newest_at_aging: Default::default(),
+            complete_after: Revision {
+                main: revision,
                 sub: u32::MAX,
             },
         }
     }
 
-    pub fn push(&mut self, change: Arc<Change>, before: Option<Arc<Change>>) {
-        let recorded = Recorded { change, before };
-        self.unstored_bytes += recorded.bytes();
-        self.changes.push_back(recorded);
+    pub fn push(&mut self, change: Arc<Change>, previous: Option<Arc<Change>>) {
+        let item = ChangeWithPrevious { change, previous };
+        self.unstored_bytes += item.bytes();
+        self.changes.push_back(item);
     }
 
     /// Returns the memory that only a checkpoint can free, in bytes.
@@ -72,23 +72,30 @@ impl Recent {
     /// Whether [`Self::age`] has work left.
     pub fn needs_aging(&self) -> bool {
         let newest = self.changes.back();
-        newest.is_some_and(|newest| newest.change.revision > self.marks[0])
+        newest.is_some_and(|newest| newest.change.revision > self.newest_at_aging[0])
     }
 
     /// Drops the previous values of the changes that are older than the last call. Watchers that keep up have already sent them.
     pub fn age(&mut self) {
-        let up_to = |mark| (self.changes).partition_point(|at| at.change.revision <= mark);
-        let (first, end) = (up_to(self.marks[0]), up_to(self.marks[1]));
-        for (at, recorded) in (first..).zip(self.changes.range_mut(first..end)) {
-            let bytes = recorded.before.take().map_or(0, |before| before.bytes());
-            if at < self.stored {
+        let count_up_to =
+            |revision| (self.changes).partition_point(|at| at.change.revision <= revision);
+        let (first, end) = (
+            count_up_to(self.newest_at_aging[0]),
+            count_up_to(self.newest_at_aging[1]),
+        );
+        for (at, item) in (first..).zip(self.changes.range_mut(first..end)) {
+            let bytes = item.previous.take().map_or(0, |previous| previous.bytes());
+            if at < self.stored_count {
                 self.stored_bytes -= bytes;
             } else {
                 self.unstored_bytes -= bytes;
             }
         }
         let newest = self.changes.back().map(|newest| newest.change.revision);
-        self.marks = [self.marks[1], newest.unwrap_or(self.marks[1])];
+        self.newest_at_aging = [
+            self.newest_at_aging[1],
+            newest.unwrap_or(self.newest_at_aging[1]),
+        ];
     }
 
     pub fn get(&self, revision: Revision) -> Option<&Arc<Change>> {
@@ -96,55 +103,57 @@ impl Recent {
     }
 
     /// Returns the predecessor of the change at this revision, if it is in memory.
-    pub fn before(&self, revision: Revision) -> Option<&Arc<Change>> {
-        self.find(revision)?.before.as_ref()
+    pub fn previous(&self, revision: Revision) -> Option<&Arc<Change>> {
+        self.find(revision)?.previous.as_ref()
     }
 
-    fn find(&self, revision: Revision) -> Option<&Recorded> {
-        let at = |recorded: &Recorded| recorded.change.revision;
-        let found = self.changes.binary_search_by_key(&revision, at);
+    fn find(&self, revision: Revision) -> Option<&ChangeWithPrevious> {
+        let revision_of = |item: &ChangeWithPrevious| item.change.revision;
+        let found = self.changes.binary_search_by_key(&revision, revision_of);
         self.changes.get(found.ok()?)
     }
 
     /// Returns the changes that the store lacks.
     pub fn unstored(&self) -> impl ExactSizeIterator<Item = &Arc<Change>> {
-        let unstored = self.changes.range(self.stored..);
-        unstored.map(|recorded| &recorded.change)
+        let unstored = self.changes.range(self.stored_count..);
+        unstored.map(|item| &item.change)
     }
 
     /// Records that the store has `count` more changes.
     pub fn on_stored(&mut self, count: usize) {
-        let new = self.changes.range(self.stored..self.stored + count);
-        let bytes = new.map(Recorded::bytes).sum::<usize>();
+        let newly_stored = self
+            .changes
+            .range(self.stored_count..self.stored_count + count);
+        let bytes = newly_stored.map(ChangeWithPrevious::bytes).sum::<usize>();
         self.stored_bytes += bytes;
         self.unstored_bytes -= bytes;
-        self.stored += count;
+        self.stored_count += count;
     }
 
     /// Drops the oldest stored changes until they take at most `kept_bytes`.
     pub fn trim(&mut self, kept_bytes: usize) {
         while self.stored_bytes > kept_bytes
-            && let Some(recorded) = self.changes.pop_front()
+            && let Some(item) = self.changes.pop_front()
         {
-            self.stored -= 1;
-            self.stored_bytes -= recorded.bytes();
-            self.floor = recorded.change.revision;
+            self.stored_count -= 1;
+            self.stored_bytes -= item.bytes();
+            self.complete_after = item.change.revision;
         }
         if self.changes.capacity() > 4 * self.changes.len() + 64 {
             self.changes.shrink_to_fit();
         }
     }
 
-    /// Returns all changes from the revision `main` on, or `None` if some of them are only in the store.
-    pub fn since(&self, main: i64) -> Option<impl Iterator<Item = &Arc<Change>>> {
-        if main <= self.floor.main {
+    /// Returns all changes from the revision `first_revision` on, or `None` if some of them are only in the store.
+    pub fn since(&self, first_revision: i64) -> Option<impl Iterator<Item = &Arc<Change>>> {
+        if first_revision <= self.complete_after.main {
             return None;
         }
         let first = self
             .changes
-            .partition_point(|recorded| recorded.change.revision.main < main);
-        let rest = self.changes.range(first..);
-        Some(rest.map(|recorded| &recorded.change))
+            .partition_point(|item| item.change.revision.main < first_revision);
+        let requested = self.changes.range(first..);
+        Some(requested.map(|item| &item.change))
     }
 }
 
@@ -176,7 +185,7 @@ mod tests {
         recent.push(change(3), Some(change(2)));
         assert_eq!(recent.unstored_bytes(), 4 * change(2).bytes());
         recent.age();
-        assert!(recent.before(at(2)).is_none() && recent.before(at(3)).is_some());
+        assert!(recent.previous(at(2)).is_none() && recent.previous(at(3)).is_some());
         recent.on_stored(2);
         assert!(recent.needs_aging());
         recent.age();

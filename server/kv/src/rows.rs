@@ -90,7 +90,7 @@ impl GroupState {
 
     /// Whether `last`, the newest stored change, is consistent with this state. Compaction never removes the newest change. The
     /// exception is a backup whose revision `etcdutl` has raised, which is compacted at that revision.
-    pub fn fits(self, last: Option<Revision>) -> bool {
+    pub fn matches_last_change(self, last: Option<Revision>) -> bool {
         last.is_some_and(|last| last.main == self.revision)
             || self.revision <= self.compacted.max(FIRST_REVISION)
     }
@@ -112,8 +112,8 @@ impl GroupState {
             revision: i64_at(bytes, 17)?,
             compacted: i64_at(bytes, 25).unwrap_or(0),
         };
-        let is_whole = matches!(bytes.len(), GROUP_ROW_BYTES | OLD_GROUP_ROW_BYTES);
-        (bytes[0] == STATE_PRESENT && is_whole && state.is_valid()).then_some(state)
+        let has_valid_length = matches!(bytes.len(), GROUP_ROW_BYTES | OLD_GROUP_ROW_BYTES);
+        (bytes[0] == STATE_PRESENT && has_valid_length && state.is_valid()).then_some(state)
     }
 }
 
@@ -127,18 +127,18 @@ pub(crate) struct Summary {
     /// The size of the stored changes, in bytes.
     pub bytes: u64,
     /// The latest compacted revision whose obsolete changes are all deleted.
-    pub swept: i64,
+    pub swept_revision: i64,
 }
 
 impl Summary {
-    /// Creates an empty summary for [`Self::add`]. `swept` is zero, because imported rows may include obsolete changes.
+    /// Creates an empty summary for [`Self::add`]. `swept_revision` is zero, because imported rows may include obsolete changes.
     pub fn without_rows(state: GroupState) -> Self {
         Self {
             state,
             digest: Digest::default(),
             changes: 0,
             bytes: 0,
-            swept: 0,
+            swept_revision: 0,
         }
     }
 
@@ -155,7 +155,7 @@ impl Summary {
         bytes.put_u64_le(self.digest.settings.0);
         bytes.put_u64_le(self.changes);
         bytes.put_u64_le(self.bytes);
-        bytes.put_i64_le(self.swept);
+        bytes.put_i64_le(self.swept_revision);
         bytes
     }
 
@@ -169,7 +169,7 @@ impl Summary {
             },
             changes: u64_at(rest, 16)?,
             bytes: u64_at(rest, 24)?,
-            swept: i64_at(rest, 32)?,
+            swept_revision: i64_at(rest, 32)?,
         })
     }
 }
@@ -204,7 +204,7 @@ pub(crate) fn decode_change(bytes: &Bytes) -> Option<(Revision, KeyValue)> {
 }
 
 /// Returns the encoded `KeyValue` in a row of `revisions`, or `None` if the row is a deletion.
-pub(crate) fn put_bytes(row: &[u8]) -> Option<&[u8]> {
+pub(crate) fn encoded_put(row: &[u8]) -> Option<&[u8]> {
     (row.first() == Some(&KIND_PUT)).then(|| row.get(REVISION_HEADER_BYTES..))?
 }
 
@@ -402,7 +402,7 @@ mod tests {
         };
         let mut summary = Summary::without_rows(state);
         summary.add(Revision::default(), b"row");
-        (summary.digest.settings, summary.swept) = (Sum(5), 2);
+        (summary.digest.settings, summary.swept_revision) = (Sum(5), 2);
         assert_eq!(Summary::decode(&summary.encode()), Some(summary));
         let previous = Revision { main: 7, sub: 3 };
         for version in [0, 2] {

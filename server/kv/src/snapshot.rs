@@ -159,14 +159,14 @@ impl SnapshotView for GroupView {
 
 /// Writes a group's state. The caller supplies the rows in sorted order.
 pub(crate) struct Writer<'a> {
-    out: Summed<BufWriter<&'a mut dyn Write>>,
+    out: Checksummed<BufWriter<&'a mut dyn Write>>,
     counts: [u64; RowKind::ALL.len()],
 }
 
 impl<'a> Writer<'a> {
     /// Writes the header.
     pub fn begin(out: &'a mut dyn Write, state: GroupState) -> io::Result<Self> {
-        let mut out = Summed::new(BufWriter::with_capacity(STEP_BYTES, out));
+        let mut out = Checksummed::new(BufWriter::with_capacity(STEP_BYTES, out));
         write_header(&mut out, state)?;
         let counts = [0; RowKind::ALL.len()];
         Ok(Self { out, counts })
@@ -214,7 +214,10 @@ fn write_row(out: &mut impl Write, kind: RowKind, key: &[u8], value: &[u8]) -> i
     out.write_all(value)
 }
 
-fn write_end<W: Write>(out: &mut Summed<W>, counts: [u64; RowKind::ALL.len()]) -> io::Result<()> {
+fn write_end<W: Write>(
+    out: &mut Checksummed<W>,
+    counts: [u64; RowKind::ALL.len()],
+) -> io::Result<()> {
     out.write_all(&[KIND_END])?;
     for count in counts {
         out.write_all(&count.to_le_bytes())?;
@@ -236,13 +239,13 @@ pub(crate) struct Row<'a> {
 
 /// Reads and validates a group's state. Invalid data fails with [`ErrorKind::InvalidData`].
 pub(crate) struct Reader<'a> {
-    from: Summed<BufReader<&'a mut dyn SnapshotIn>>,
+    from: Checksummed<BufReader<&'a mut dyn SnapshotIn>>,
     state: GroupState,
     /// The kind of the previous row, for checking the order; `None` before the first row.
     last: Option<RowKind>,
     key: Vec<u8>,
     value: Vec<u8>,
-    key_before: Vec<u8>,
+    previous_key: Vec<u8>,
     counts: [u64; RowKind::ALL.len()],
     /// The number of rows of kind 1 so far; `None` unless the snapshot has version 1.
     old_keys: Option<u64>,
@@ -251,7 +254,7 @@ pub(crate) struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Reads the header.
     pub fn open(from: &'a mut dyn SnapshotIn) -> io::Result<Self> {
-        let mut from = Summed::new(BufReader::with_capacity(STEP_BYTES, from));
+        let mut from = Checksummed::new(BufReader::with_capacity(STEP_BYTES, from));
         if from.take_bytes()? != MAGIC {
             return Err(invalid("not a state of the key-value machine"));
         }
@@ -274,7 +277,7 @@ impl<'a> Reader<'a> {
             last: None,
             key: Vec::new(),
             value: Vec::new(),
-            key_before: Vec::new(),
+            previous_key: Vec::new(),
             counts: [0; RowKind::ALL.len()],
             old_keys: (version == 1).then_some(0),
         })
@@ -298,11 +301,11 @@ impl<'a> Reader<'a> {
             }
             self.take_row()?;
         };
-        std::mem::swap(&mut self.key, &mut self.key_before);
+        std::mem::swap(&mut self.key, &mut self.previous_key);
         self.take_row()?;
         let is_sorted = self
             .last
-            .is_none_or(|last| (last, self.key_before.as_slice()) < (kind, self.key.as_slice()));
+            .is_none_or(|last| (last, self.previous_key.as_slice()) < (kind, self.key.as_slice()));
         if !is_sorted {
             return Err(invalid("rows are not in order"));
         }
@@ -357,12 +360,12 @@ impl<'a> Reader<'a> {
 }
 
 /// A reader or writer that computes the checksum of all bytes that pass through it.
-struct Summed<T> {
+struct Checksummed<T> {
     inner: T,
     hasher: crc32fast::Hasher,
 }
 
-impl<T> Summed<T> {
+impl<T> Checksummed<T> {
     fn new(inner: T) -> Self {
         let hasher = crc32fast::Hasher::new();
         Self { inner, hasher }
@@ -373,7 +376,7 @@ impl<T> Summed<T> {
     }
 }
 
-impl<W: Write> Write for Summed<W> {
+impl<W: Write> Write for Checksummed<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
         self.hasher.update(&bytes[..written]);
@@ -385,7 +388,7 @@ impl<W: Write> Write for Summed<W> {
     }
 }
 
-impl<R: Read> Summed<R> {
+impl<R: Read> Checksummed<R> {
     fn take_bytes<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
         self.take_exact(&mut bytes)?;

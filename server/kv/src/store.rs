@@ -104,7 +104,7 @@ impl Store {
         fs::create_dir_all(dir)?;
         let lock = format::lock(dir)?;
         format::read(dir)?; // a newer format is left as it is
-        legacy::remove_work(dir)?;
+        legacy::remove_downgrade_dir(dir)?;
         let groups = dir.join(GROUPS);
         fs::create_dir_all(&groups)?;
         let caches = Arc::new(Caches::new(cache_bytes, Device::new(groups.clone())));
@@ -181,7 +181,7 @@ impl Store {
         bytes: u64,
         fill: impl FnOnce(&mut Batch<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let _claim = self.space.claim(bytes)?;
+        let _reserved = self.space.reserve_for_write(bytes)?;
         let tree = match self.tree(group).filter(|tree| tree.is_created()) {
             Some(tree) => tree,
             None => self.begin_generation(group)?,
@@ -205,7 +205,7 @@ impl Store {
         self.space.retry_on_shortage(|| {
             self.caches
                 .sync_dir(&self.dir.join(GROUPS))
-                .map_err(|error| tree.failed(storage_error(error)))?;
+                .map_err(|error| tree.classify_error(storage_error(error)))?;
             older.as_ref().map_or(Ok(()), |older| older.retire())?;
             tree.create()
         })?;

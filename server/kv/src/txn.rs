@@ -45,7 +45,7 @@ pub(crate) struct Writer<'a> {
 /// The branch that a transaction takes, and the paths of the transactions that are nested in that branch.
 struct Path {
     succeeded: bool,
-    inner: Vec<Path>,
+    nested: Vec<Path>,
 }
 
 impl Path {
@@ -93,12 +93,12 @@ impl Writer<'_> {
 
     /// Checks a put against the current state: its lease must exist, and so must its key if it keeps the value or the lease.
     fn check_put(&self, request: &PutRequest) -> Result<(), Refusal> {
-        let is_there = || {
+        let key_exists = || {
             let key = self.group.keys.get(&request.key);
             key.is_some_and(Key::is_live)
         };
         self.check_lease(request.lease)?;
-        if (request.ignore_value || request.ignore_lease) && !is_there() {
+        if (request.ignore_value || request.ignore_lease) && !key_exists() {
             return Err(Refusal::KeyNotFound);
         }
         Ok(())
@@ -126,14 +126,14 @@ impl Writer<'_> {
                 old = Some(self.group.fetch(self.store, &request.key, at)?);
             }
         }
-        let main = self.next().main;
+        let new_revision = self.next().main;
         self.record(&request.key, |live| {
             let kept_lease = live.filter(|_| request.ignore_lease);
             let kept_value = old.as_ref().filter(|_| request.ignore_value);
             KeyValue {
                 key: request.key.clone(),
-                create_revision: live.map_or(main, |key| key.created),
-                mod_revision: main,
+                create_revision: live.map_or(new_revision, |key| key.created),
+                mod_revision: new_revision,
                 version: live.map_or(1, |key| key.version + 1),
                 value: kept_value
                     .map_or(&request.value, |old| &old.kv.value)
@@ -156,7 +156,7 @@ impl Writer<'_> {
         let span = Span::new(&request.key, &request.range_end);
         let mut response = DeleteRangeResponse::default();
         if request.prev_kv {
-            response.prev_kvs = self.before(span)?;
+            response.prev_kvs = self.previous_values(span)?;
         }
         let mut next = Some(request.key.clone());
         while let Some(first) = next {
@@ -175,7 +175,7 @@ impl Writer<'_> {
     }
 
     /// Returns the previous values of the keys that are about to be deleted. Stops early once the response budget is exceeded.
-    fn before(&mut self, span: Span<'_>) -> Result<Vec<KeyValue>, StoreError> {
+    fn previous_values(&mut self, span: Span<'_>) -> Result<Vec<KeyValue>, StoreError> {
         let mut kvs = Vec::new();
         for (name, key) in self.group.keys.live(span) {
             if self.budget.left().is_none() {
@@ -191,10 +191,10 @@ impl Writer<'_> {
 
     /// Deletes one existing key.
     pub fn delete(&mut self, key: &Bytes) {
-        let main = self.next().main;
+        let new_revision = self.next().main;
         self.record(key, |_| KeyValue {
             key: key.clone(),
-            mod_revision: main,
+            mod_revision: new_revision,
             ..KeyValue::default()
         });
     }
@@ -212,15 +212,15 @@ impl Writer<'_> {
 
     /// Executes a transaction.
     pub fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, KvError> {
-        let path = self.choose(request)?;
+        let path = self.choose_path(request)?;
         self.check(request, &path)?;
-        let mut response = self.follow(request, &path)?;
+        let mut response = self.execute_path(request, &path)?;
         response.header = Some(self.header());
         Ok(response)
     }
 
     /// Evaluates all comparisons before any change, including those of nested transactions.
-    fn choose(&self, request: &TxnRequest) -> Result<Path, StoreError> {
+    fn choose_path(&self, request: &TxnRequest) -> Result<Path, StoreError> {
         let mut succeeded = true;
         for compare in &request.compare {
             if !self.holds(compare)? {
@@ -230,18 +230,18 @@ impl Writer<'_> {
         }
         let mut path = Path {
             succeeded,
-            inner: Vec::new(),
+            nested: Vec::new(),
         };
         for op in path.branch(request) {
             if let Some(Request::RequestTxn(txn)) = &op.request {
-                path.inner.push(self.choose(txn)?);
+                path.nested.push(self.choose_path(txn)?);
             }
         }
         Ok(path)
     }
 
     fn check(&self, request: &TxnRequest, path: &Path) -> Result<(), Refusal> {
-        let mut inner = path.inner.iter();
+        let mut nested = path.nested.iter();
         for op in path.branch(request) {
             match &op.request {
                 Some(Request::RequestPut(put)) => self.check_put(put)?,
@@ -252,7 +252,7 @@ impl Writer<'_> {
                     read::revision_of(self.group, range, self.revision())?;
                 }
                 Some(Request::RequestTxn(txn)) => {
-                    let path = inner.next().expect("one for each");
+                    let path = nested.next().expect("one for each");
                     self.check(txn, path)?;
                 }
                 Some(Request::RequestDeleteRange(_)) | None => {}
@@ -261,8 +261,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn follow(&mut self, request: &TxnRequest, path: &Path) -> Result<TxnResponse, KvError> {
-        let mut inner = path.inner.iter();
+    fn execute_path(&mut self, request: &TxnRequest, path: &Path) -> Result<TxnResponse, KvError> {
+        let mut nested = path.nested.iter();
         let mut responses = Vec::new();
         for op in path.branch(request) {
             let response = match &op.request {
@@ -282,8 +282,8 @@ impl Writer<'_> {
                     Response::ResponseDeleteRange(response)
                 }
                 Some(Request::RequestTxn(txn)) => {
-                    let path = inner.next().expect("one for each");
-                    Response::ResponseTxn(self.follow(txn, path)?)
+                    let path = nested.next().expect("one for each");
+                    Response::ResponseTxn(self.execute_path(txn, path)?)
                 }
                 None => continue, // `check_txn` has refused this
             };
@@ -303,15 +303,15 @@ impl Writer<'_> {
         if !compares_value(compare) {
             return Ok(holds_by_index(self.group, compare));
         }
-        let mut is_there = false;
+        let mut has_keys = false;
         for (name, key) in live_keys(self.group, compare) {
-            is_there = true;
+            has_keys = true;
             let change = self.group.fetch(self.store, name, key.modified)?;
-            if !compares(compare, &change.kv) {
+            if !compare_key(compare, &change.kv) {
                 return Ok(false);
             }
         }
-        Ok(is_there)
+        Ok(has_keys)
     }
 }
 
@@ -324,7 +324,7 @@ pub(crate) fn compares_value(compare: &Compare) -> bool {
 pub(crate) fn holds_by_index(group: &Group, compare: &Compare) -> bool {
     let mut live = live_keys(group, compare).peekable();
     if live.peek().is_none() {
-        return compares(compare, &KeyValue::default());
+        return compare_key(compare, &KeyValue::default());
     }
     live.all(|(_, key)| {
         let kv = KeyValue {
@@ -334,7 +334,7 @@ pub(crate) fn holds_by_index(group: &Group, compare: &Compare) -> bool {
             lease: key.lease,
             ..KeyValue::default()
         };
-        compares(compare, &kv)
+        compare_key(compare, &kv)
     })
 }
 
@@ -354,7 +354,7 @@ pub(crate) fn clear_term(header: &mut Option<ResponseHeader>) {
 }
 
 /// Evaluates a comparison on one key. If the operand's type does not match the target, the operand counts as zero or empty.
-pub(crate) fn compares(compare: &Compare, kv: &KeyValue) -> bool {
+pub(crate) fn compare_key(compare: &Compare, kv: &KeyValue) -> bool {
     use TargetUnion::{CreateRevision, Lease, ModRevision, Value, Version};
     let wanted = compare.target_union.as_ref();
     let order = match (CompareTarget::try_from(compare.target), wanted) {

@@ -12,7 +12,7 @@ use prost::Message;
 use super::rows::{role_key, user_key};
 use super::token::TokenKey;
 use super::{
-    Auth, AuthRefusal, AuthRow, ROOT, User, bytes_of, granted_bytes, holding_bytes, name_of,
+    Auth, AuthRefusal, AuthRow, ROOT, User, bytes_of, granted_bytes, membership_bytes, name_of,
     password,
 };
 use crate::check::{MAX_GRANTED_BYTES, MAX_REQUEST_BYTES};
@@ -54,48 +54,48 @@ impl Auth {
     /// Returns an upper bound for the cost of a change. Refuses a grant that would exceed [`MAX_GRANTED_BYTES`].
     pub(crate) fn work_of(&self, change: &Change) -> Result<Work, Refusal> {
         let accounts = || self.users.values().map(|user| &user.account);
-        let owners = |role| accounts().filter(move |user| user.roles.contains(role));
-        let user_row = |name| {
+        let members_of = |role| accounts().filter(move |user| user.roles.contains(role));
+        let user_row_bytes = |name| {
             self.users
                 .get(name)
                 .map_or(0, |user| bytes_of(&user.account))
         };
-        let role_row = |name| self.roles.get(name).map_or(0, bytes_of);
-        let (copied_bytes, added) = match change {
+        let role_row_bytes = |name| self.roles.get(name).map_or(0, bytes_of);
+        let (copied_bytes, added_bytes) = match change {
             Change::UserGrantRole(request) => {
                 let role = self.roles.get(&request.role);
                 let permissions = role.iter().flat_map(|role| &role.key_permission);
-                let held = holding_bytes(request.user.as_bytes(), &request.role);
+                let new_membership_bytes = membership_bytes(request.user.as_bytes(), &request.role);
                 (
-                    user_row(&request.user),
-                    held + permissions.map(granted_bytes).sum::<u64>(),
+                    user_row_bytes(&request.user),
+                    new_membership_bytes + permissions.map(granted_bytes).sum::<u64>(),
                 )
             }
             Change::RoleGrantPermission(request) => {
-                let each = request.perm.as_ref().map_or(0, granted_bytes);
+                let bytes_per_member = request.perm.as_ref().map_or(0, granted_bytes);
                 (
-                    role_row(&request.name),
-                    owners(&request.name).count() as u64 * each,
+                    role_row_bytes(&request.name),
+                    members_of(&request.name).count() as u64 * bytes_per_member,
                 )
             }
-            Change::UserChangePassword(request) => (user_row(&request.name), 0),
-            Change::UserRevokeRole(request) => (user_row(&request.name), 0),
-            Change::RoleRevokePermission(request) => (role_row(&request.role), 0),
-            Change::RoleDelete(request) => (owners(&request.role).map(bytes_of).sum(), 0),
+            Change::UserChangePassword(request) => (user_row_bytes(&request.name), 0),
+            Change::UserRevokeRole(request) => (user_row_bytes(&request.name), 0),
+            Change::RoleRevokePermission(request) => (role_row_bytes(&request.role), 0),
+            Change::RoleDelete(request) => (members_of(&request.role).map(bytes_of).sum(), 0),
             Change::Enable(_)
             | Change::Disable(_)
             | Change::UserAdd(_)
             | Change::UserDelete(_)
             | Change::RoleAdd(_) => (0, 0),
         };
-        if added > 0 && self.granted_bytes + added > MAX_GRANTED_BYTES {
+        if added_bytes > 0 && self.granted_bytes + added_bytes > MAX_GRANTED_BYTES {
             return Err(Refusal::TooManyPermissions);
         }
         Ok(Work {
             looks: accounts().map(|user| 1 + user.roles.len() as u64).sum(),
             deleted: 0,
             deleted_bytes: 0,
-            read_bytes: self.granted_bytes + added,
+            read_bytes: self.granted_bytes + added_bytes,
             copied_bytes,
         })
     }
@@ -165,8 +165,8 @@ impl Auth {
     fn change_password(&mut self, request: &AuthUserChangePasswordRequest) -> Result<(), Refusal> {
         let user = self.user(&request.name)?;
         let mut account = user.account.clone();
-        let has_none = account.options.is_some_and(|options| options.no_password);
-        if !has_none {
+        let is_passwordless = account.options.is_some_and(|options| options.no_password);
+        if !is_passwordless {
             account.password = password::decode(&request.hashed_password)?.into();
         }
         self.put_user(account, self.revision + 1)
@@ -177,12 +177,12 @@ impl Auth {
         if request.role != ROOT && !self.roles.contains_key(&request.role) {
             return Err(AuthRefusal::RoleNotFound.into());
         }
-        let (mut account, since) = (user.account.clone(), user.since);
+        let (mut account, password_revision) = (user.account.clone(), user.password_revision);
         match account.roles.binary_search(&request.role) {
             Ok(_) => return Ok(()), // granted before: nothing changes
             Err(at) => account.roles.insert(at, request.role),
         }
-        self.put_user(account, since)
+        self.put_user(account, password_revision)
     }
 
     fn revoke_role(&mut self, request: &AuthUserRevokeRoleRequest) -> Result<(), Refusal> {
@@ -190,12 +190,12 @@ impl Auth {
             return Err(AuthRefusal::InvalidManagement.into());
         }
         let user = self.user(&request.name)?;
-        let (mut account, since) = (user.account.clone(), user.since);
+        let (mut account, password_revision) = (user.account.clone(), user.password_revision);
         let role = account.roles.binary_search(&request.role);
         account
             .roles
             .remove(role.map_err(|_| AuthRefusal::RoleNotGranted)?);
-        self.put_user(account, since)
+        self.put_user(account, password_revision)
     }
 
     fn add_role(&mut self, request: AuthRoleAddRequest) -> Result<(), Refusal> {
@@ -220,14 +220,14 @@ impl Auth {
         let role = self.roles.remove(name).ok_or(AuthRefusal::RoleNotFound)?;
         self.bytes -= bytes_of(&role);
         self.new_rows.insert(role_key(&role.name), None);
-        let has_it = |user: &&User| user.account.roles.contains(name);
-        let owners = self.users.values().filter(has_it);
-        let owners: Vec<_> = owners
-            .map(|user| (user.account.clone(), user.since))
+        let has_role = |user: &&User| user.account.roles.contains(name);
+        let members = self.users.values().filter(has_role);
+        let members: Vec<_> = members
+            .map(|user| (user.account.clone(), user.password_revision))
             .collect();
-        for (mut account, since) in owners {
+        for (mut account, password_revision) in members {
             account.roles.retain(|role| role != name);
-            self.set_user(account, since);
+            self.set_user(account, password_revision);
         }
         self.commit();
         Ok(())
@@ -237,21 +237,21 @@ impl Auth {
     /// place, as in etcd.
     fn grant_permission(&mut self, request: AuthRoleGrantPermissionRequest) -> Result<(), Refusal> {
         let new = request.perm.ok_or(AuthRefusal::PermissionNotGiven)?;
-        let means_keys = match &*new.range_end {
+        let is_nonempty_range = match &*new.range_end {
             [] | [0] => true,
             end => *new.key < *end,
         };
-        if new.key.is_empty() || !means_keys {
+        if new.key.is_empty() || !is_nonempty_range {
             return Err(AuthRefusal::InvalidManagement.into());
         }
         let mut role = self.role(&request.name)?.clone();
-        let all = &mut role.key_permission;
-        let first = all.partition_point(|old| old.key < new.key);
-        match all.get_mut(first) {
+        let permissions = &mut role.key_permission;
+        let first = permissions.partition_point(|old| old.key < new.key);
+        match permissions.get_mut(first) {
             Some(old) if old.key == new.key && old.range_end == new.range_end => *old = new,
             _ => {
-                let at = all.partition_point(|old| old.key <= new.key);
-                all.insert(at, new);
+                let at = permissions.partition_point(|old| old.key <= new.key);
+                permissions.insert(at, new);
             }
         }
         self.put_role(role)
@@ -262,10 +262,10 @@ impl Auth {
         request: &AuthRoleRevokePermissionRequest,
     ) -> Result<(), Refusal> {
         let mut role = self.role(&request.role)?.clone();
-        let before = role.key_permission.len();
+        let old_count = role.key_permission.len();
         role.key_permission
             .retain(|old| old.key != request.key || old.range_end != request.range_end);
-        if role.key_permission.len() == before {
+        if role.key_permission.len() == old_count {
             return Err(AuthRefusal::PermissionNotGranted.into());
         }
         self.put_role(role)
@@ -279,16 +279,19 @@ impl Auth {
         self.roles.get(name).ok_or(AuthRefusal::RoleNotFound)
     }
 
-    fn put_user(&mut self, account: authpb::User, since: u64) -> Result<(), Refusal> {
+    fn put_user(&mut self, account: authpb::User, password_revision: u64) -> Result<(), Refusal> {
         check_size(&account.name, &account)?;
-        self.set_user(account, since);
+        self.set_user(account, password_revision);
         self.commit();
         Ok(())
     }
 
-    fn set_user(&mut self, account: authpb::User, since: u64) {
+    fn set_user(&mut self, account: authpb::User, password_revision: u64) {
         let name = name_of(&account.name);
-        let row = AuthRow::User { account, since };
+        let row = AuthRow::User {
+            account,
+            password_revision,
+        };
         self.store_row(&row);
         self.load(row);
         let user = self.users.get_mut(&name).expect("it was loaded");

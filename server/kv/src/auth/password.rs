@@ -77,7 +77,7 @@ impl Auth {
 
 /// Whether the password matches the hash.
 pub(crate) fn verify(password: &str, hash: &[u8]) -> bool {
-    let is_cheap = cost_of(hash).is_some_and(|cost| cost <= MAX_COST);
+    let has_allowed_cost = cost_of(hash).is_some_and(|cost| cost <= MAX_COST);
     let hash = std::str::from_utf8(hash).unwrap_or_default();
-    is_cheap && bcrypt::verify(password, hash).unwrap_or(false)
+    has_allowed_cost && bcrypt::verify(password, hash).unwrap_or(false)
 }

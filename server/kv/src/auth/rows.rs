@@ -25,7 +25,7 @@ pub(crate) enum AuthRow {
     },
     User {
         account: authpb::User,
-        since: u64,
+        password_revision: u64,
     },
     Role(Role),
 }
@@ -46,16 +46,21 @@ impl AuthRow {
                 let key = key.as_ref().map_or(&[][..], |key| &key.0);
                 [&revision.to_le_bytes(), key].concat()
             }
-            Self::User { account, since } => {
-                [since.to_le_bytes().to_vec(), account.encode_to_vec()].concat()
-            }
+            Self::User {
+                account,
+                password_revision,
+            } => [
+                password_revision.to_le_bytes().to_vec(),
+                account.encode_to_vec(),
+            ]
+            .concat(),
             Self::Role(role) => role.encode_to_vec(),
         }
     }
 
     /// Decodes a row. Returns `None` if it is of another kind, or damaged.
     pub fn decode(kind: u8, name: &[u8], value: &[u8]) -> Option<Self> {
-        let is_name = |found: &[u8]| found == name && std::str::from_utf8(name).is_ok();
+        let matches_row_name = |found: &[u8]| found == name && std::str::from_utf8(name).is_ok();
         match kind {
             RULES => {
                 let (revision, key) = value.split_first_chunk()?;
@@ -67,14 +72,17 @@ impl AuthRow {
                 name.is_empty().then_some(Self::Rules { revision, key })
             }
             USER => {
-                let (since, account) = value.split_first_chunk()?;
+                let (password_revision, account) = value.split_first_chunk()?;
                 let account = authpb::User::decode(account).ok()?;
-                let since = u64::from_le_bytes(*since);
-                is_name(&account.name).then_some(Self::User { account, since })
+                let password_revision = u64::from_le_bytes(*password_revision);
+                matches_row_name(&account.name).then_some(Self::User {
+                    account,
+                    password_revision,
+                })
             }
             ROLE => {
                 let role = Role::decode(value).ok()?;
-                is_name(&role.name).then_some(Self::Role(role))
+                matches_row_name(&role.name).then_some(Self::Role(role))
             }
             _ => None,
         }

@@ -158,10 +158,10 @@ fn a_range_is_granted_if_all_its_keys_are() {
         ("c", "a", true), // as etcd sees it: its first key
         ("w", "a", false),
     ] {
-        let granted = ranges.contain(key.as_bytes(), end.as_bytes());
+        let granted = ranges.contains(key.as_bytes(), end.as_bytes());
         assert_eq!(granted, want, "{key:?} to {end:?}");
     }
-    assert!(!Ranges::default().contain(b"a", b""));
+    assert!(!Ranges::default().contains(b"a", b""));
 }
 
 #[test]

@@ -62,7 +62,7 @@ impl TokenKey {
     }
 
     /// Verifies a token's signature in constant time, and returns the signed text.
-    pub fn open<'a>(&self, signed: &'a str) -> Option<&'a str> {
+    pub fn verify<'a>(&self, signed: &'a str) -> Option<&'a str> {
         let (text, hash) = signed.rsplit_once('.')?;
         let hash = BASE64.decode(hash).ok()?;
         self.hash(text).verify_slice(&hash).ok()?;
@@ -105,24 +105,26 @@ impl Auth {
 
     /// Identifies the sender of a request. While authentication is disabled, the credentials are ignored and the caller is
     /// anonymous.
-    pub(crate) fn caller(&self, from: &Credentials) -> Result<Caller, AuthRefusal> {
-        self.caller_at(from, None)
+    pub(crate) fn caller(&self, credentials: &Credentials) -> Result<Caller, AuthRefusal> {
+        self.caller_at(credentials, None)
     }
 
     /// Works like [`Self::caller`], but checks a token's expiry against `time`, if one is given.
     pub(crate) fn caller_at(
         &self,
-        from: &Credentials,
+        credentials: &Credentials,
         time: Option<SystemTime>,
     ) -> Result<Caller, AuthRefusal> {
         let Some(key) = &self.key else {
             return Ok(Caller::default());
         };
-        let user = match from {
+        let user = match credentials {
             Credentials::None => return Ok(Caller::default()),
             Credentials::CommonName(name) => name.clone(),
             Credentials::Token(token) => {
-                let user = key.open(token).and_then(|text| self.user_of(text, time));
+                let user = key
+                    .verify(token)
+                    .and_then(|text| self.user_of_valid_token(text, time));
                 user.ok_or(AuthRefusal::InvalidToken)?
             }
         };
@@ -130,14 +132,15 @@ impl Auth {
         Ok(Caller { user, revision })
     }
 
-    fn user_of(&self, text: &str, time: Option<SystemTime>) -> Option<String> {
+    fn user_of_valid_token(&self, text: &str, time: Option<SystemTime>) -> Option<String> {
         let mut parts = text.split('.');
         let name = BASE64.decode(parts.next()?).ok()?;
         let name = String::from_utf8(name).ok()?;
         let revision: u64 = parts.next()?.parse().ok()?;
         let expiry = Duration::from_secs(parts.next()?.parse().ok()?);
         let user = self.users.get(&name)?;
-        (revision >= user.since && time.map_or_else(clock::agreed, since_epoch) < expiry)
+        (revision >= user.password_revision
+            && time.map_or_else(clock::agreed, since_epoch) < expiry)
             .then_some(name)
     }
 }

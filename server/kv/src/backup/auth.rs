@@ -86,7 +86,10 @@ pub(super) fn restore<F: Read + Seek>(
     if let Some(mut users) = file.bucket(USERS)? {
         while let Some((_, value)) = users.next()? {
             let account = User::decode(value).map_err(|_| damaged())?;
-            rows.push(AuthRow::User { account, since: 0 });
+            rows.push(AuthRow::User {
+                account,
+                password_revision: 0,
+            });
         }
     }
     if let Some(mut roles) = file.bucket(ROLES)? {

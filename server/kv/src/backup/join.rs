@@ -70,7 +70,7 @@ pub struct Join {
     settings: Rows,
     users: Users,
     /// The compacted revision of the last stream with a digest, and the sum of the changes that this compaction must drop.
-    check: Option<(i64, Sum)>,
+    digest_check: Option<(i64, Sum)>,
     scratch: Option<BufWriter<File>>,
     spooled: Vec<Spooled>,
 }
@@ -97,7 +97,7 @@ fn auth_rows(rows: &Rows) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
 ///
 /// If the slice enables authentication, the users of its end are taken instead. Otherwise: 1. a tenant runs `auth enable`; 2. it
 /// puts a secret within the same slice; 3. a restore to that revision shows the secret to everyone.
-fn between(earlier: Rows, later: Rows) -> Rows {
+fn settings_within_slice(earlier: Rows, later: Rows) -> Rows {
     let (chosen, mut rows) = if has_auth(&later) && !has_auth(&earlier) {
         (later, earlier)
     } else {
@@ -117,7 +117,7 @@ impl Join {
             keys: Keys::default(),
             settings: Rows::new(),
             users: Users::Unchanged,
-            check: None,
+            digest_check: None,
             scratch: scratch.map(|file| BufWriter::with_capacity(BUFFER_BYTES, file)),
             spooled: Vec::new(),
         }
@@ -132,11 +132,11 @@ impl Join {
     ) -> io::Result<(i64, u64)> {
         let mut stream = StateOnly(stream);
         let mut reader = Reader::open(&mut stream)?;
-        let (state, known) = (reader.state(), self.state.map(|state| state.revision));
-        if known.is_none() && self.point < state.compacted {
+        let (state, previous_end) = (reader.state(), self.state.map(|state| state.revision));
+        if previous_end.is_none() && self.point < state.compacted {
             return Err(invalid(format!("revision {} is compacted", self.point)));
         }
-        let (mut newest, mut settings) = (known, Rows::new());
+        let (mut newest, mut settings) = (previous_end, Rows::new());
         while let Some(row) = reader.next()? {
             if row.kind == RowKind::Setting {
                 settings.insert(row.key.to_vec(), row.value.to_vec());
@@ -144,7 +144,7 @@ impl Join {
             }
             let revision = revision_of(row.key).expect("the reader has checked it");
             // The slices of a deposed leader overlap those of its successor.
-            if Some(revision.main) <= known {
+            if Some(revision.main) <= previous_end {
                 continue;
             }
             if let Some(newest) = &mut newest {
@@ -164,7 +164,7 @@ impl Join {
         if let Some(digest) = digest {
             let mut dropped = self.keys.sum();
             dropped -= Sum(digest);
-            self.check = Some((state.compacted, dropped));
+            self.digest_check = Some((state.compacted, dropped));
         }
         self.add_settings(settings, ending);
         self.state = Some(state);
@@ -178,22 +178,22 @@ impl Join {
 
     fn add_settings(&mut self, later: Rows, ending: Ending) {
         let earlier = std::mem::take(&mut self.settings);
-        let has_ended = match ending {
+        let takes_later_settings = match ending {
             Ending::Before => true,
             Ending::AtRevision => has_auth(&later) || !has_auth(&earlier),
             Ending::After => false,
         };
         self.users = if auth_rows(&earlier).eq(auth_rows(&later)) {
             Users::Unchanged
-        } else if has_ended {
+        } else if takes_later_settings {
             Users::Changed
         } else {
             Users::Uncertain
         };
-        self.settings = if has_ended || self.state.is_none() {
+        self.settings = if takes_later_settings || self.state.is_none() {
             later
         } else {
-            between(earlier, later)
+            settings_within_slice(earlier, later)
         };
     }
 
@@ -225,7 +225,7 @@ impl Join {
         if self.state.is_none_or(|state| state.revision < self.point) {
             return Err(invalid(format!("revision {} is absent", self.point)));
         }
-        if let Some((compacted, mut sum)) = self.check {
+        if let Some((compacted, mut sum)) = self.digest_check {
             sum += self.keys.sum_when_compacted(None, compacted);
             if sum != self.keys.sum() {
                 return Err(invalid(
@@ -363,7 +363,7 @@ mod tests {
             Rows::from([(row.key(), row.encode())])
         });
         for (earlier, later) in [(&off, &on), (&on, &off), (&on, &later)] {
-            assert_eq!(between(earlier.clone(), later.clone()), on);
+            assert_eq!(settings_within_slice(earlier.clone(), later.clone()), on);
         }
     }
 }

@@ -67,7 +67,7 @@ pub fn import_bumped<F: Read + Seek>(
     let mut changes = Changes {
         rows: bucket(&mut file, BUCKET_KEY)?,
         newest: HashMap::new(),
-        before: Revision::default(),
+        previous_revision: Revision::default(),
     };
     while let Some((revision, row)) = changes.next()? {
         writer.change(revision, &row)?;
@@ -126,7 +126,7 @@ struct Changes<'a, F> {
     rows: Rows<'a, F>,
     /// The revision of each key's latest change, to which its next change points.
     newest: HashMap<Bytes, Revision>,
-    before: Revision,
+    previous_revision: Revision,
 }
 
 impl<F: Read + Seek> Changes<'_, F> {
@@ -138,10 +138,10 @@ impl<F: Read + Seek> Changes<'_, F> {
             };
             let (revision, is_deletion) =
                 revision_of(key).ok_or_else(|| invalid("a change has no revision"))?;
-            if revision <= self.before {
+            if revision <= self.previous_revision {
                 return Err(invalid("a revision is there twice"));
             }
-            self.before = revision;
+            self.previous_revision = revision;
             // `etcdutl snapshot restore --bump-revision` leaves a row with an empty value.
             if value.is_empty() {
                 continue;

@@ -112,9 +112,15 @@ fn put_changes(view: &impl Source, rows: &mut Tree<'_, '_>) -> io::Result<()> {
         last = revision.main;
         put_change(rows, revision, row)
     })?;
-    let main = view.summary().0.revision;
-    if last < main {
-        rows.put(&revision_bytes(Revision { main, sub: 0 }), &[])?;
+    let current_revision = view.summary().0.revision;
+    if last < current_revision {
+        rows.put(
+            &revision_bytes(Revision {
+                main: current_revision,
+                sub: 0,
+            }),
+            &[],
+        )?;
     }
     Ok(())
 }
@@ -122,7 +128,7 @@ fn put_changes(view: &impl Source, rows: &mut Tree<'_, '_>) -> io::Result<()> {
 /// Writes one row of `revisions` in etcd's format.
 fn put_change(rows: &mut Tree<'_, '_>, revision: Revision, row: &[u8]) -> io::Result<()> {
     let mut key = revision_bytes(revision).to_vec();
-    if let Some(kv) = rows::put_bytes(row) {
+    if let Some(kv) = rows::encoded_put(row) {
         return rows.put(&key, kv);
     }
     let deletion = rows::decode_change(&Bytes::copy_from_slice(row));

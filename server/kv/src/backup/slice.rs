@@ -68,7 +68,7 @@ impl Cut {
         let view = needs_view.then(|| store.view(group.id)).transpose()?;
         Ok(Self {
             version: Version::of(group),
-            digest: (!group.is_unswept()).then(|| group.keys.sum().0),
+            digest: (!group.needs_sweep_step()).then(|| group.keys.sum().0),
             state: group.state,
             settings: group.settings.rows().clone(),
             after,
@@ -139,12 +139,15 @@ impl Cut {
         &self,
         mut take: impl FnMut(&Change) -> io::Result<()>,
     ) -> io::Result<()> {
-        let main = self.after.expect("the cut has a slice") + 1;
+        let first_revision = self.after.expect("the cut has a slice") + 1;
         match &self.recent {
             Some(recent) => recent.iter().try_for_each(|change| take(change)),
             None => self
                 .view()
-                .changes(Revision { main, sub: 0 })
+                .changes(Revision {
+                    main: first_revision,
+                    sub: 0,
+                })
                 .try_for_each(|change| take(&*change?)),
         }
     }

@@ -123,7 +123,7 @@ impl<'a> StateWriter<'a> {
 
     /// Writes the rows of `settings` and the end of the snapshot.
     pub fn end(mut self, settings: &BTreeMap<Vec<u8>, Vec<u8>>) -> io::Result<Imported> {
-        if !self.source.fits(self.last_revision) {
+        if !self.source.matches_last_change(self.last_revision) {
             return Err(invalid("its newest change is missing"));
         }
         for (key, value) in settings {

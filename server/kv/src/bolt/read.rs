@@ -44,8 +44,8 @@ impl Meta {
             && u32_at(content, 4)? == VERSION
             && sum == fnv1a(&content[..META_BYTES - 8]);
         let page_bytes = u64::from(u32_at(content, 8)?);
-        let is_size = PAGE_BYTES.contains(&page_bytes) && page_bytes.is_power_of_two();
-        (is_valid && is_size).then_some(Self {
+        let is_valid_size = PAGE_BYTES.contains(&page_bytes) && page_bytes.is_power_of_two();
+        (is_valid && is_valid_size).then_some(Self {
             page_bytes,
             root: u64_at(content, 16)?,
             pages: u64_at(content, 40)?,
@@ -89,7 +89,7 @@ impl<F: Read + Seek> Database<F> {
     pub fn bucket(&mut self, name: &str) -> io::Result<Option<Rows<'_, F>>> {
         let root = self.root;
         let mut buckets = Rows::new(self);
-        buckets.enter(root)?;
+        buckets.descend_to(root)?;
         let mut found = None;
         while let Some(row) = buckets.next_element()? {
             if row.key == name.as_bytes() && row.flags & IS_BUCKET != 0 {
@@ -106,7 +106,7 @@ impl<F: Read + Seek> Database<F> {
             let page = bucket.get(BUCKET_BYTES..).unwrap_or_default();
             rows.push(Page::new(page.to_vec())?)?;
         } else {
-            rows.enter(root)?;
+            rows.descend_to(root)?;
         }
         Ok(Some(rows))
     }
@@ -130,8 +130,11 @@ impl<F: Read + Seek> Database<F> {
         {
             return Err(damaged("a page is not what it should be"));
         }
-        let rest = pages * self.page_bytes - HEADER_BYTES as u64;
-        self.file.by_ref().take(rest).read_to_end(&mut bytes)?;
+        let body_bytes = pages * self.page_bytes - HEADER_BYTES as u64;
+        self.file
+            .by_ref()
+            .take(body_bytes)
+            .read_to_end(&mut bytes)?;
         Page::new(bytes)
     }
 }
@@ -143,18 +146,18 @@ pub(crate) struct Rows<'a, F> {
     path: Vec<(Page, usize)>,
     /// The number of pages, overflow pages included, that may still be read. A valid tree has each page once, so this stops
     /// cycles.
-    left: u64,
-    key_before: Vec<u8>,
+    pages_left: u64,
+    previous_key: Vec<u8>,
 }
 
 impl<'a, F: Read + Seek> Rows<'a, F> {
     fn new(file: &'a mut Database<F>) -> Self {
-        let left = file.pages;
+        let pages_left = file.pages;
         Self {
             file,
             path: Vec::new(),
-            left,
-            key_before: Vec::new(),
+            pages_left,
+            previous_key: Vec::new(),
         }
     }
 
@@ -174,7 +177,7 @@ impl<'a, F: Read + Seek> Rows<'a, F> {
                 return Ok(Some(page.leaf(last)?.key.to_vec()));
             }
             let child = page.child(last)?;
-            self.enter(child)?;
+            self.descend_to(child)?;
         }
         Ok(None)
     }
@@ -193,27 +196,27 @@ impl<'a, F: Read + Seek> Rows<'a, F> {
                 break;
             }
             let child = page.child(*next - 1)?;
-            self.enter(child)?;
+            self.descend_to(child)?;
         }
         let (page, next) = self.path.last().expect("it was there");
         let leaf = page.leaf(next - 1)?;
-        if leaf.key <= self.key_before.as_slice() {
+        if leaf.key <= self.previous_key.as_slice() {
             return Err(damaged("keys are not in order"));
         }
-        self.key_before.clear();
-        self.key_before.extend_from_slice(leaf.key);
+        self.previous_key.clear();
+        self.previous_key.extend_from_slice(leaf.key);
         Ok(Some(leaf))
     }
 
-    fn enter(&mut self, id: u64) -> io::Result<()> {
+    fn descend_to(&mut self, id: u64) -> io::Result<()> {
         let page = self.file.page(id)?;
         self.push(page)
     }
 
     fn push(&mut self, page: Page) -> io::Result<()> {
         let pages = (page.bytes.len() as u64).div_ceil(self.file.page_bytes);
-        let left = self.left.checked_sub(pages);
-        self.left = left.ok_or_else(|| damaged("a page is in it twice"))?;
+        let pages_left = self.pages_left.checked_sub(pages);
+        self.pages_left = pages_left.ok_or_else(|| damaged("a page is in it twice"))?;
         if self.path.len() == MAX_DEPTH {
             return Err(damaged("a tree is too deep"));
         }

@@ -139,7 +139,7 @@ impl<'a> Buckets<'a> {
         let count = u16::try_from(page.elements.len()).expect("a page has room for fewer");
         self.out
             .write_all(&page_header(id, page.kind, count, overflow))?;
-        self.out.write_all(&page.table())?;
+        self.out.write_all(&page.element_headers())?;
         self.out.write_all(&page.data)?;
         let padding = pages * PAGE_BYTES - page.bytes();
         self.out.write_all(&[0; PAGE_BYTES][..padding])?;
@@ -173,14 +173,14 @@ impl<'b, 'a> Tree<'b, 'a> {
         let needed = ELEMENT_BYTES + key.len() + value.len();
         if !leaf.elements.is_empty() && leaf.bytes() + needed > PAGE_BYTES {
             let full = mem::replace(leaf, Page::new(KIND_LEAF));
-            self.close(0, &full)?;
+            self.write_full_page(0, &full)?;
         }
-        self.levels[0].push(Head::Leaf(flags), key, value);
+        self.levels[0].push(ElementKind::Leaf(flags), key, value);
         Ok(())
     }
 
     /// Writes a full page, and adds it to its parent. Repeats this for each ancestor that becomes full.
-    fn close(&mut self, mut level: usize, full: &Page) -> io::Result<()> {
+    fn write_full_page(&mut self, mut level: usize, full: &Page) -> io::Result<()> {
         let mut id = self.file.put(full)?;
         let mut key = full.first_key().to_vec();
         loop {
@@ -189,7 +189,7 @@ impl<'b, 'a> Tree<'b, 'a> {
                 self.levels.push(Page::new(KIND_BRANCH));
             }
             let branch = &mut self.levels[level];
-            branch.push(Head::Branch(id), &key, &[]);
+            branch.push(ElementKind::Branch(id), &key, &[]);
             let Some(full) = branch.take_full() else {
                 return Ok(());
             };
@@ -206,7 +206,7 @@ impl<'b, 'a> Tree<'b, 'a> {
             if level + 1 == self.levels.len() {
                 return self.file.put(&last);
             }
-            self.close(level, &last)?;
+            self.write_full_page(level, &last)?;
             level += 1;
         }
     }
@@ -221,13 +221,13 @@ struct Page {
 }
 
 struct Element {
-    head: Head,
+    head: ElementKind,
     key_bytes: usize,
     value_bytes: usize,
 }
 
 /// The field of an element that depends on the kind of its page.
-enum Head {
+enum ElementKind {
     /// The id of the child page.
     Branch(u64),
     /// The flags.
@@ -247,7 +247,7 @@ impl Page {
         HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data.len()
     }
 
-    fn push(&mut self, head: Head, key: &[u8], value: &[u8]) {
+    fn push(&mut self, head: ElementKind, key: &[u8], value: &[u8]) {
         self.elements.push(Element {
             head,
             key_bytes: key.len(),
@@ -265,11 +265,11 @@ impl Page {
     /// Splits a branch that has outgrown its page, and returns the first part. The last [`MIN_CHILDREN`] children stay, so that
     /// the level's final page has enough.
     fn take_full(&mut self) -> Option<Self> {
-        let kept = self.elements.len().checked_sub(MIN_CHILDREN)?;
-        if self.bytes() <= PAGE_BYTES || kept < MIN_CHILDREN {
+        let split_at = self.elements.len().checked_sub(MIN_CHILDREN)?;
+        if self.bytes() <= PAGE_BYTES || split_at < MIN_CHILDREN {
             return None;
         }
-        let rest = self.elements.split_off(kept);
+        let rest = self.elements.split_off(split_at);
         let rest_bytes: usize = rest.iter().map(|child| child.key_bytes).sum();
         let data = self.data.split_off(self.data.len() - rest_bytes);
         let rest = Self {
@@ -281,20 +281,20 @@ impl Page {
     }
 
     /// Encodes the element headers.
-    fn table(&self) -> Vec<u8> {
-        let short = |length: usize| u32::try_from(length).expect("a row is shorter");
+    fn element_headers(&self) -> Vec<u8> {
+        let to_u32 = |length: usize| u32::try_from(length).expect("a row is shorter");
         let mut bytes = Vec::with_capacity(self.elements.len() * ELEMENT_BYTES);
         let mut offset = self.elements.len() * ELEMENT_BYTES;
         for element in &self.elements {
-            let distance = short(offset - bytes.len()).to_le_bytes();
-            let key_bytes = short(element.key_bytes).to_le_bytes();
+            let distance = to_u32(offset - bytes.len()).to_le_bytes();
+            let key_bytes = to_u32(element.key_bytes).to_le_bytes();
             match element.head {
-                Head::Branch(id) => {
+                ElementKind::Branch(id) => {
                     bytes.extend([distance, key_bytes].concat());
                     bytes.extend(id.to_le_bytes());
                 }
-                Head::Leaf(flags) => {
-                    let value_bytes = short(element.value_bytes).to_le_bytes();
+                ElementKind::Leaf(flags) => {
+                    let value_bytes = to_u32(element.value_bytes).to_le_bytes();
                     let flags = flags.to_le_bytes();
                     bytes.extend([flags, distance, key_bytes, value_bytes].concat());
                 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use multiraft_engine::types::GroupId;
 
-use super::{Cached, Group};
+use super::{CachedBytes, Group};
 use crate::error::StoreError;
 use crate::keys::{Key, Keys};
 use crate::lease::clock::Clock;
@@ -25,19 +25,19 @@ impl Group {
     pub fn open(
         id: GroupId,
         view: &View,
-        cached: &Arc<Cached>,
+        cached: &Arc<CachedBytes>,
     ) -> Result<Option<Box<Self>>, StoreError> {
         let Some(summary) = view.summary()? else {
             return Ok(None);
         };
         let mut group = Box::new(Self::new(id, summary.state, Arc::clone(cached)));
-        (group.keys, group.swept) = (Keys::unloaded(summary), summary.swept);
+        (group.keys, group.swept_revision) = (Keys::unloaded(summary), summary.swept_revision);
         group.load_settings(view)?;
         if group.digest() != summary.digest {
             return Err(StoreError::Mismatch { group: id });
         }
         group.leases.clock = Clock::load(view.lease_checkpoint()?);
-        group.compared = None;
+        group.compared_version = None;
         Ok(Some(group))
     }
 
@@ -72,7 +72,7 @@ impl Group {
     ) -> Result<(), StoreError> {
         let damaged = || damaged_row(self.id, RowKind::Revision);
         let (mut keys, mut last) = (Keys::default(), None);
-        let mut granted_bytes = STEP_BYTES;
+        let mut next_reservation_at = STEP_BYTES;
         for row in view.heads(Revision::default()) {
             let (revision, row) = row?;
             let head = Head::decode(&row).ok_or_else(damaged)?;
@@ -86,12 +86,12 @@ impl Group {
             let key = |_: Option<&Key>| Key::new(revision, &head.kv, head.bytes, checksum);
             keys.record(&head.kv.key, key);
             last = Some(revision);
-            if keys.memory_bytes() > granted_bytes {
+            if keys.memory_bytes() > next_reservation_at {
                 reserve_memory(keys.memory_bytes() as u64 + self.leases.memory_bytes())?;
-                granted_bytes = keys.memory_bytes() + STEP_BYTES;
+                next_reservation_at = keys.memory_bytes() + STEP_BYTES;
             }
         }
-        if !self.state.fits(last) {
+        if !self.state.matches_last_change(last) {
             return Err(damaged());
         }
         if keys.sum() != self.keys.sum() {
@@ -110,7 +110,7 @@ impl Group {
         let unloaded = Keys::unloaded(self.summary());
         self.leases.detach_all();
         self.cached.clear();
-        self.evicted = None;
+        self.eviction_cursor = None;
         let recent = std::mem::replace(
             &mut self.recent,
             Recent::starting_after(self.state.revision),

@@ -4,11 +4,15 @@ use super::Keys;
 
 impl Keys {
     /// Panics unless each key's history is ordered and has no obsolete change, and the index's totals match its changes.
-    pub(crate) fn check_invariants(&self, revision: i64, swept: i64) {
+    pub(crate) fn check_invariants(&self, revision: i64, swept_revision: i64) {
         let mut counted = Self::default();
         for (name, key) in &self.by_name {
             assert!(key.modified.main <= revision, "from the future: {key:?}");
-            assert_eq!(key.obsolete_count(swept), 0, "missed by a sweep: {key:?}");
+            assert_eq!(
+                key.obsolete_count(swept_revision),
+                0,
+                "missed by a sweep: {key:?}"
+            );
             if let Some(cached) = &key.change {
                 assert!(key.is_live() && cached.revision == key.modified, "{key:?}");
             }
@@ -18,7 +22,7 @@ impl Keys {
                 last = Some(change.revision());
                 counted.changes += 1;
                 counted.bytes += u64::from(change.bytes());
-                counted.sum += change.digest_term();
+                counted.sum += change.digest_hash();
             }
             counted.name_bytes += name.len();
         }

@@ -14,7 +14,7 @@ use prost::Message;
 
 use crate::command::Request;
 
-/// Leases share a [`Mark`] if their ages differ by at most this time, or by one part in [`PRECISION`]. Ages that spread over an
+/// Leases share a [`AgeBucket`] if their ages differ by at most this time, or by one part in [`PRECISION`]. Ages that spread over an
 /// hour take fewer than 500 marks.
 const RESOLUTION_MILLIS: u64 = 100;
 const PRECISION: u64 = 64;
@@ -27,12 +27,12 @@ pub(crate) struct Checkpoint {
     term: u64,
     /// The ages, sorted by descending index.
     #[prost(message, repeated, tag = "17")]
-    marks: Vec<Mark>,
+    buckets: Vec<AgeBucket>,
 }
 
 /// The age of the leases whose last renewal is the entry at `index`, or lies between that entry and the next lower mark.
 #[derive(Clone, Copy, PartialEq, Message)]
-struct Mark {
+struct AgeBucket {
     #[prost(uint64, tag = "1")]
     index: u64,
     #[prost(uint64, tag = "2")]
@@ -45,21 +45,21 @@ impl Checkpoint {
         let mut min_ages = BTreeMap::new();
         for (Index(index), age) in ages {
             let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-            let known = min_ages.entry(index).or_insert(age);
-            *known = age.min(*known);
+            let min_age = min_ages.entry(index).or_insert(age);
+            *min_age = age.min(*min_age);
         }
-        let mut marks = Vec::<Mark>::new();
+        let mut buckets = Vec::<AgeBucket>::new();
         for (index, age_millis) in min_ages.into_iter().rev() {
             let tolerance = RESOLUTION_MILLIS.max(age_millis / PRECISION);
-            match marks.last_mut() {
-                Some(mark) if age_millis.saturating_sub(mark.age_millis) <= tolerance => {
-                    mark.age_millis = mark.age_millis.min(age_millis);
+            match buckets.last_mut() {
+                Some(bucket) if age_millis.saturating_sub(bucket.age_millis) <= tolerance => {
+                    bucket.age_millis = bucket.age_millis.min(age_millis);
                 }
-                Some(_) | None => marks.push(Mark { index, age_millis }),
+                Some(_) | None => buckets.push(AgeBucket { index, age_millis }),
             }
         }
         let Term(term) = term;
-        Self { term, marks }
+        Self { term, buckets }
     }
 
     /// Decodes the checkpoint in an entry of this term. A checkpoint that was forwarded to a later leader is ignored, because
@@ -95,9 +95,9 @@ impl Checkpoint {
 
     /// Returns the age of a lease, or `None` if it was renewed after the checkpoint.
     pub fn age(&self, renewed_by: Index) -> Option<Duration> {
-        let covering = self.marks.partition_point(|m| m.index >= renewed_by.0);
-        let mark = self.marks[..covering].last()?;
-        Some(Duration::from_millis(mark.age_millis))
+        let covering = self.buckets.partition_point(|m| m.index >= renewed_by.0);
+        let bucket = self.buckets[..covering].last()?;
+        Some(Duration::from_millis(bucket.age_millis))
     }
 }
 

@@ -16,19 +16,19 @@ use super::checkpoint::Checkpoint;
 const MIN_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// A shorter time than this does not justify a checkpoint entry.
-const NEGLIGIBLE: Duration = Duration::from_millis(50);
+const MIN_UNLOGGED_TIME: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) struct Clock {
     /// When this node applied the first entry of the current term, or loaded the group.
-    term_began: Instant,
+    term_started_at: Instant,
     checkpoint: Checkpoint,
     /// When this node applied the checkpoint.
-    checkpointed: Instant,
+    checkpointed_at: Instant,
     /// Whether the store lacks the checkpoint.
     is_unstored: bool,
     /// Whether a snapshot was made since the checkpoint. Snapshots do not include it, so the receiver needs a new one.
-    is_missed: bool,
+    has_newer_snapshot: bool,
 }
 
 /// A continuous period in which this node has served as the group's leader.
@@ -53,11 +53,11 @@ impl Default for Clock {
     fn default() -> Self {
         let now = Instant::now();
         Self {
-            term_began: now,
+            term_started_at: now,
             checkpoint: Checkpoint::default(),
-            checkpointed: now,
+            checkpointed_at: now,
             is_unstored: false,
-            is_missed: false,
+            has_newer_snapshot: false,
         }
     }
 }
@@ -82,38 +82,40 @@ impl Clock {
 
     /// Restarts the measurement. This is called at the first entry of a term, and when the time up to now must not count.
     pub fn on_term(&mut self) {
-        self.term_began = Instant::now();
+        self.term_started_at = Instant::now();
     }
 
     /// Records an applied checkpoint.
     pub fn on_checkpoint(&mut self, checkpoint: Checkpoint) {
-        (self.checkpoint, self.checkpointed) = (checkpoint, Instant::now());
-        (self.is_unstored, self.is_missed) = (true, false);
+        (self.checkpoint, self.checkpointed_at) = (checkpoint, Instant::now());
+        (self.is_unstored, self.has_newer_snapshot) = (true, false);
     }
 
     /// Records that a snapshot of the group was made.
     pub fn on_snapshot(&mut self) {
-        self.is_missed = true;
+        self.has_newer_snapshot = true;
     }
 
     /// Returns the current term so far as a tenure. No actual tenure in this term is longer, so ages within it are upper bounds.
     pub fn term(&self) -> Tenure {
         Tenure {
-            since: self.term_began,
+            since: self.term_started_at,
             now: Instant::now(),
         }
     }
 
     /// Returns the part of a tenure that lies in the current term.
     pub fn in_term(&self, tenure: Tenure) -> Tenure {
-        let since = tenure.since.max(self.term_began);
+        let since = tenure.since.max(self.term_started_at);
         Tenure { since, ..tenure }
     }
 
     pub fn age(&self, lease: &Lease, tenure: Tenure) -> Duration {
         let logged = self.checkpoint.age(lease.renewed_by);
-        let logged = logged.map(|age| age.saturating_add(tenure.after(self.checkpointed)));
-        tenure.after(lease.renewed).max(logged.unwrap_or_default())
+        let logged = logged.map(|age| age.saturating_add(tenure.after(self.checkpointed_at)));
+        tenure
+            .after(lease.renewed_at)
+            .max(logged.unwrap_or_default())
     }
 
     /// Whether a checkpoint is due, because a change of leader would prolong the lease by too much.
@@ -123,16 +125,16 @@ impl Clock {
     /// only a third of its tenure, so leases age however often leaders change.
     pub fn needs_checkpoint(&self, lease: &Lease, tenure: Tenure) -> bool {
         let ttl = lease.granted();
-        let stable = (ttl / 10).clamp(MIN_INTERVAL, MAX_INTERVAL);
-        let interval = stable.min(ttl / 2).min(tenure.length() / 3);
-        let unlogged = tenure.after(lease.renewed.max(self.checkpointed));
-        self.is_missed || unlogged >= interval.max(NEGLIGIBLE)
+        let stable_interval = (ttl / 10).clamp(MIN_INTERVAL, MAX_INTERVAL);
+        let interval = stable_interval.min(ttl / 2).min(tenure.length() / 3);
+        let unlogged_time = tenure.after(lease.renewed_at.max(self.checkpointed_at));
+        self.has_newer_snapshot || unlogged_time >= interval.max(MIN_UNLOGGED_TIME)
     }
 
     /// Simulates the passing of time.
     #[cfg(test)]
     pub fn pass(&mut self, time: Duration) {
-        self.term_began -= time;
-        self.checkpointed -= time;
+        self.term_started_at -= time;
+        self.checkpointed_at -= time;
     }
 }

@@ -16,39 +16,49 @@ use crate::group::Group;
 
 impl KvMachine {
     /// Identifies the sender of a request. The caller is anonymous if authentication is disabled, or if it has no credentials.
-    pub fn caller(&self, group: GroupId, from: &Credentials) -> Result<Caller, KvError> {
+    pub fn caller(&self, group: GroupId, credentials: &Credentials) -> Result<Caller, KvError> {
         let caller = self
             .inner
-            .read_without_index(group, |group| group.auth.caller(from))?;
+            .read_without_index(group, |group| group.auth.caller(credentials))?;
         Ok(caller.map_err(Refusal::from)?)
     }
 
     /// Works like [`Self::caller`], but never waits. Returns `None` if it would have to, or if the credentials fail, because
     /// newer auth rules may accept them.
-    pub fn caller_now(&self, group: GroupId, from: &Credentials) -> Option<Caller> {
+    pub fn caller_now(&self, group: GroupId, credentials: &Credentials) -> Option<Caller> {
         if self.is_open(group) {
             return Some(Caller::default());
         }
         let slot = self.inner.slots.read().get(&group).map(Arc::clone)?;
-        slot.memory.try_read()?.current()?.auth.caller(from).ok()
+        slot.memory
+            .try_read()?
+            .up_to_date_group()?
+            .auth
+            .caller(credentials)
+            .ok()
     }
 
     /// Whether a request appears to come from one of the group's users. Never waits: while an entry is being applied, only the
     /// token's signature is checked.
-    pub fn seems_known(&self, group: GroupId, from: &Credentials) -> bool {
+    pub fn seems_known(&self, group: GroupId, credentials: &Credentials) -> bool {
         let Some(slot) = self.inner.slots.read().get(&group).map(Arc::clone) else {
             return false;
         };
-        match from {
+        match credentials {
             _ if slot.is_auth_disabled.load(Ordering::Relaxed) => true,
             Credentials::None => false,
             Credentials::CommonName(_) => true,
             Credentials::Token(token) => {
-                if let Some(group) = slot.memory.try_read().as_deref().and_then(Memory::current) {
-                    return group.auth.caller(from).is_ok();
+                if let Some(group) = slot
+                    .memory
+                    .try_read()
+                    .as_deref()
+                    .and_then(Memory::up_to_date_group)
+                {
+                    return group.auth.caller(credentials).is_ok();
                 }
                 let key = slot.token_key.lock().clone();
-                key.is_some_and(|key| key.open(token).is_some())
+                key.is_some_and(|key| key.verify(token).is_some())
             }
         }
     }
@@ -61,10 +71,15 @@ impl KvMachine {
     }
 
     /// Checks that the sender has the permission that a read-only request needs.
-    pub fn check(&self, group: GroupId, from: &Credentials, need: &Need) -> Result<(), KvError> {
+    pub fn check(
+        &self,
+        group: GroupId,
+        credentials: &Credentials,
+        need: &Need,
+    ) -> Result<(), KvError> {
         let needs_keys = matches!(need, Need::Lease(_) | Need::Leases);
         let checked = self.inner.read_group(group, needs_keys, |group| {
-            guarded(group, from, |guard| guard.check_need(need))
+            check_with_guard(group, credentials, |guard| guard.check_need(need))
         });
         Ok(checked?.map_err(Refusal::from)?)
     }
@@ -74,13 +89,13 @@ impl KvMachine {
     pub fn check_stream(
         &self,
         group: GroupId,
-        from: &Credentials,
+        credentials: &Credentials,
         opened: SystemTime,
         key: &[u8],
         range_end: &[u8],
     ) -> Result<(), KvError> {
         let checked = self.inner.read_without_index(group, |group| {
-            let caller = group.auth.caller_at(from, Some(opened))?;
+            let caller = group.auth.caller_at(credentials, Some(opened))?;
             group.auth.check_read(&caller, key, range_end)
         });
         Ok(checked?.map_err(Refusal::from)?)
@@ -90,21 +105,23 @@ impl KvMachine {
     pub fn check_request(
         &self,
         group: GroupId,
-        from: &Credentials,
+        credentials: &Credentials,
         request: &Request,
     ) -> Result<(), KvError> {
         let checked = self.inner.read_with_index(group, |group| {
-            guarded(group, from, |guard| guard.check(request))
+            check_with_guard(group, credentials, |guard| guard.check(request))
         });
         Ok(checked?.map_err(Refusal::from)?)
     }
 
     /// Whether [`Self::check_request`] would succeed. Never waits, and returns false if it would have to.
-    pub fn allows_now(&self, group: GroupId, from: &Credentials, request: &Request) -> bool {
+    pub fn allows_now(&self, group: GroupId, credentials: &Credentials, request: &Request) -> bool {
         let Some(slot) = self.inner.slots.read().get(&group).map(Arc::clone) else {
             return false;
         };
-        let allows = |group: &Group| guarded(group, from, |guard| guard.check(request)).is_ok();
+        let allows = |group: &Group| {
+            check_with_guard(group, credentials, |guard| guard.check(request)).is_ok()
+        };
         slot.is_auth_disabled.load(Ordering::Relaxed)
             || matches!(slot.memory.try_read().as_deref(), Some(Memory::Loaded(group)) if allows(group))
     }
@@ -151,26 +168,26 @@ impl KvMachine {
         &self,
         group: GroupId,
         needed: Index,
-        from: &Credentials,
+        credentials: &Credentials,
         ask: impl FnOnce(&Auth, &Caller) -> Result<T, AuthRefusal>,
     ) -> Result<(ResponseHeader, T), KvError> {
         self.inner.read_without_index(group, |group| {
             check_applied(group, needed)?;
-            let caller = group.auth.caller(from).map_err(Refusal::from)?;
+            let caller = group.auth.caller(credentials).map_err(Refusal::from)?;
             let value = ask(&group.auth, &caller).map_err(Refusal::from)?;
             Ok((group.header(), value))
         })?
     }
 }
 
-fn guarded(
+fn check_with_guard(
     group: &Group,
-    from: &Credentials,
+    credentials: &Credentials,
     check: impl FnOnce(&Guard<'_>) -> Result<(), AuthRefusal>,
 ) -> Result<(), AuthRefusal> {
     check(&Guard {
         auth: &group.auth,
         leases: &group.leases,
-        caller: &group.auth.caller(from)?,
+        caller: &group.auth.caller(credentials)?,
     })
 }

@@ -51,17 +51,17 @@ impl KvMachine {
         let inner = &self.inner;
         let (mut halted, mut budgets) = (BTreeMap::new(), BTreeMap::new());
         let mut outcomes = Vec::with_capacity(entries.len());
-        let of_groups = entries.chunk_by(|one, next| one.0 == next.0);
-        for mut run in of_groups.flat_map(|entries| entries.chunks(RUN_ENTRIES)) {
+        let by_group = entries.chunk_by(|one, next| one.0 == next.0);
+        for mut run in by_group.flat_map(|entries| entries.chunks(RUN_ENTRIES)) {
             let budget = budgets.entry(run[0].0).or_insert(MAX_RESPONSE_BYTES);
             while !run.is_empty() {
                 inner.limit_unstored()?;
-                let before = outcomes.len();
+                let outcome_count = outcomes.len();
                 inner.apply_run(run, budget, &mut halted, &mut outcomes)?;
-                run = &run[outcomes.len() - before..];
+                run = &run[outcomes.len() - outcome_count..];
             }
         }
-        Ok(without_broken(entries, outcomes, halted))
+        Ok(fail_discarded_groups(entries, outcomes, halted))
     }
 
     /// Works like [`Self::apply`], but stops before the first entry that is not light (see `light.rs`), or that would have to
@@ -90,7 +90,13 @@ impl KvMachine {
                     if !matches!(memory, Memory::Loaded(group) if is_light(group, entry)) {
                         break;
                     }
-                    outcomes.push(inner.outcome(id, memory, entry, &mut budget, &mut halted)?);
+                    outcomes.push(inner.apply_to_outcome(
+                        id,
+                        memory,
+                        entry,
+                        &mut budget,
+                        &mut halted,
+                    )?);
                 }
                 Ok(())
             })?;
@@ -98,17 +104,17 @@ impl KvMachine {
                 break;
             }
         }
-        Ok(without_broken(entries, outcomes, halted))
+        Ok(fail_discarded_groups(entries, outcomes, halted))
     }
 }
 
 /// Replaces all outcomes of a broken group by its error, because the effects of its earlier entries are discarded too.
-fn without_broken(
+fn fail_discarded_groups(
     entries: &[(GroupId, Entry)],
     mut outcomes: Outputs<ApplyOutcome>,
     mut halted: Halted,
 ) -> Outputs<ApplyOutcome> {
-    halted.retain(|_, halt| halt.is_broken);
+    halted.retain(|_, halt| halt.is_discarded);
     for ((group, _), outcome) in entries.iter().zip(&mut outcomes) {
         if let Some(halt) = halted.get(group) {
             *outcome = Err(halt.error.clone());
@@ -121,7 +127,7 @@ fn without_broken(
 pub(super) struct Halt {
     error: GroupError,
     /// Whether the entry was partly applied, so that the group's memory was discarded.
-    is_broken: bool,
+    is_discarded: bool,
 }
 
 /// The groups that have halted during one call.
@@ -139,8 +145,8 @@ impl Inner {
     ) -> Result<(), KvError> {
         let id = run[0].0;
         let slot = self.slot(id);
-        let failed = slot.deferred.lock().error();
-        if let Some(error) = failed {
+        let deferred_error = slot.deferred.lock().error();
+        if let Some(error) = deferred_error {
             outcomes.extend(run.iter().map(|_| Err(error.clone())));
             return Ok(());
         }
@@ -157,21 +163,21 @@ impl Inner {
             outcomes.extend(run.iter().map(skipped).map(Ok));
             return Ok(());
         };
-        let bytes = |memory: &Memory| {
+        let unstored_bytes_of = |memory: &Memory| {
             memory
-                .known()
+                .opened_group()
                 .map_or(0, |group| group.recent.unstored_bytes())
         };
         Self::apply_and_publish(&slot, memory, |memory| {
-            let (limit, began) = (bytes(memory) + RUN_BYTES, Instant::now());
+            let (limit, started_at) = (unstored_bytes_of(memory) + RUN_BYTES, Instant::now());
             for (_, entry) in run {
-                outcomes.push(self.outcome(id, memory, entry, budget, halted)?);
-                if bytes(memory) >= limit {
+                outcomes.push(self.apply_to_outcome(id, memory, entry, budget, halted)?);
+                if unstored_bytes_of(memory) >= limit {
                     break;
                 }
             }
-            if began.elapsed() > SLOW_APPLY
-                && let Some(group) = memory.known_mut()
+            if started_at.elapsed() > SLOW_APPLY
+                && let Some(group) = memory.opened_group_mut()
             {
                 group.activity.slow_applies += 1;
             }
@@ -185,13 +191,17 @@ impl Inner {
         mut memory: RwLockWriteGuard<'_, Memory>,
         apply: impl FnOnce(&mut Memory) -> Result<(), KvError>,
     ) -> Result<(), KvError> {
-        let edits = |memory: &Memory| memory.known().map_or(0, |group| group.unstored.edits());
-        let before = edits(&memory);
+        let edits = |memory: &Memory| {
+            memory
+                .opened_group()
+                .map_or(0, |group| group.unstored.edits())
+        };
+        let old_edit_count = edits(&memory);
         let result = apply(&mut memory);
         if matches!(&*memory, Memory::Loaded(group) if group.state.applied == Index::ZERO) {
             *memory = Memory::Unknown; // nothing was applied
         }
-        if edits(&memory) != before {
+        if edits(&memory) != old_edit_count {
             slot.touch();
         }
         slot.publish(&memory);
@@ -201,18 +211,18 @@ impl Inner {
 
     /// Notifies the group's watchers of its newest revision.
     pub(super) fn notify_watchers(slot: &Slot, memory: RwLockWriteGuard<'_, Memory>) {
-        let Some(group) = memory.current() else {
+        let Some(group) = memory.up_to_date_group() else {
             return;
         };
         let revision = group.state.revision;
         // The read lock keeps writers out. Otherwise this notification could overwrite a later one, which watchers would miss.
         let memory = RwLockWriteGuard::downgrade(memory);
-        let is_new = |known: &mut i64| std::mem::replace(known, revision) != revision;
+        let is_new = |published: &mut i64| std::mem::replace(published, revision) != revision;
         slot.newest_revision.send_if_modified(is_new);
         drop(memory);
     }
 
-    pub(super) fn outcome(
+    pub(super) fn apply_to_outcome(
         &self,
         id: GroupId,
         memory: &mut Memory,
@@ -228,7 +238,7 @@ impl Inner {
                 if let Ok(Response::Checked(check)) = result {
                     self.publish_check(id, entry.index, check);
                 }
-                match (&result, memory.known()) {
+                match (&result, memory.opened_group()) {
                     (Ok(Response::Named), Some(group)) => self.publish_name(group),
                     (Ok(Response::None), Some(group)) => self.ports.update(id, group.options.port),
                     _ => {}
@@ -243,7 +253,7 @@ impl Inner {
             Err(StateError::Group(error)) => {
                 let halt = Halt {
                     error: error.clone(),
-                    is_broken: matches!(memory, Memory::Broken),
+                    is_discarded: matches!(memory, Memory::Discarded),
                 };
                 halted.insert(id, halt);
                 Ok(Err(error))
@@ -259,12 +269,12 @@ impl Inner {
         budget: &mut usize,
     ) -> Result<Result<Response, Refusal>, StateError<KvError>> {
         if matches!(memory, Memory::Unknown | Memory::Loading(_)) {
-            self.begin(id, memory)?;
+            self.load_or_create(id, memory)?;
         }
         let group = match memory {
             Memory::Loaded(group) | Memory::Idle(group) => group,
             Memory::Damaged => return Err(damaged(id).into()),
-            Memory::Unknown | Memory::Loading(_) | Memory::Broken => {
+            Memory::Unknown | Memory::Loading(_) | Memory::Discarded => {
                 return Err(KvError::BeingRestored(id).into());
             }
         };
@@ -276,7 +286,7 @@ impl Inner {
             changes: 0,
             budget: ResponseBudget::new(*budget),
         };
-        let (error, is_half_done) = match contain(|| apply_entry(&mut writer, entry)) {
+        let (error, is_partly_applied) = match contain(|| apply_entry(&mut writer, entry)) {
             Ok(Ok(result)) => {
                 let Some(left) = writer.budget.left() else {
                     return Ok(result.map(|_| Response::Unanswered));
@@ -287,8 +297,8 @@ impl Inner {
             Ok(Err(error)) => (error.into(), writer.changes > 0),
             Err(panic) => (panic.into(), true),
         };
-        if is_half_done {
-            *memory = Memory::Broken;
+        if is_partly_applied {
+            *memory = Memory::Discarded;
         }
         Err(error)
     }
@@ -304,14 +314,14 @@ impl Inner {
 
     /// Loads a group so that entries can be applied. A group that has lost its state starts empty: either the log has all
     /// entries, or the first one fails with [`KvError::Gap`].
-    fn begin(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
+    fn load_or_create(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
         match self
             .store
             .space
             .retry_on_shortage(|| self.build(id, memory))
         {
             Err(KvError::BeingRestored(_)) => {
-                *memory = Memory::Loaded(Group::begin(id, &self.cached));
+                *memory = Memory::Loaded(Group::empty(id, &self.cached));
                 Ok(())
             }
             built => built,
@@ -325,7 +335,7 @@ pub(super) fn needs_keys(group: &Group, entry: &Entry) -> bool {
     let is_command = entry.kind == EntryKind::Normal;
     match is_command.then(|| decode_operation(entry.payload.clone())) {
         Some(Ok(Some(Operation::Request { request, .. }))) => {
-            is_edit(group, &request) || group.is_unswept()
+            is_edit(group, &request) || group.needs_sweep_step()
         }
         Some(Ok(Some(Operation::Options(_) | Operation::Fence(..)))) => true,
         Some(Ok(None) | Err(_)) | None => false,

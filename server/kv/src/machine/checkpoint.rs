@@ -12,7 +12,7 @@ use multiraft_engine::types::{GroupId, Index};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 
-use super::load::MANY_ROWS;
+use super::load::MAX_INLINE_LOAD_ROWS;
 use super::{Inner, KvMachine, Memory, Slot, jobs};
 use crate::change::Change;
 use crate::error::{KvError, StoreError};
@@ -133,28 +133,29 @@ impl KvMachine {
     /// small ones. Replaying a small group's log costs less than the syncs of its checkpoint. An election alone causes no
     /// checkpoint.
     pub(crate) fn flush_edits(&self) -> Result<(), KvError> {
-        let (inner, began) = (&self.inner, Instant::now());
-        let (mut due, mut small) = (Vec::new(), Vec::new());
+        let (inner, started_at) = (&self.inner, Instant::now());
+        let (mut to_store, mut small) = (Vec::new(), Vec::new());
         for (id, slot) in inner.all_slots() {
             slot.edit(|group| {
-                let is_large = group.keys.changes() > MANY_ROWS || group.bytes() > SMALL_BYTES;
+                let is_large =
+                    group.keys.changes() > MAX_INLINE_LOAD_ROWS || group.bytes() > SMALL_BYTES;
                 if group.unstored.is_urgent() || (is_large && group.unstored.has_edits()) {
-                    due.push(id);
+                    to_store.push(id);
                 } else if group.unstored.has_edits() {
                     small.push(id);
                 }
             });
         }
-        due.extend(small.into_iter().take(SMALL_STOP_CHECKPOINTS));
+        to_store.extend(small.into_iter().take(SMALL_STOP_CHECKPOINTS));
         let flush = |id| {
-            let has_time = began.elapsed() < STOP_TIMEOUT;
+            let has_time = started_at.elapsed() < STOP_TIMEOUT;
             if has_time {
                 inner.checkpoint(id)
             } else {
                 Ok(())
             }
         };
-        Ok(jobs::for_each(&due, flush)?)
+        Ok(jobs::for_each(&to_store, flush)?)
     }
 
     /// Returns the size below which syncs dominate the time of a checkpoint or a snapshot. Dozens of such groups are in memory at
@@ -170,7 +171,7 @@ impl Inner {
         let Some(slot) = self.find(id) else {
             return Ok(());
         };
-        let _storing = slot.storing.lock();
+        let _checkpoint_lock = slot.checkpoint_lock.lock();
         let Some(mut delta) = slot.edit(Delta::take).flatten() else {
             return Ok(());
         };
@@ -187,7 +188,7 @@ impl Inner {
         }
     }
 
-    /// Works like [`Self::checkpoint`], for a caller that holds `storing` and the group's memory lock. Damage is returned, and
+    /// Works like [`Self::checkpoint`], for a caller that holds `checkpoint_lock` and the group's memory lock. Damage is returned, and
     /// the next checkpoint halts the group.
     pub(super) fn checkpoint_locked(&self, group: &mut Group) -> Result<(), StoreError> {
         let Some(mut delta) = Delta::take(group) else {
@@ -217,7 +218,7 @@ impl Inner {
             return Ok(view);
         }
         let stored = self.find(id).and_then(|slot| {
-            let _storing = slot.storing.lock();
+            let _checkpoint_lock = slot.checkpoint_lock.lock();
             self.with_loaded(id, |group| {
                 if !is_small(group)
                     && let Err(error) = self.checkpoint_locked(group)
@@ -231,10 +232,10 @@ impl Inner {
     }
 
     fn write_delta(&self, id: GroupId, delta: &mut Delta) -> Result<(), StoreError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let written = delta.write(self, id);
         let written = written.map_err(|error| self.store.device().classify_error(id, error));
-        (self.checkpoint_seconds).observe(began.elapsed().as_secs_f64());
+        (self.checkpoint_seconds).observe(started_at.elapsed().as_secs_f64());
         (self.store.space).record_write(matches!(written, Err(StoreError::Full)));
         written
     }
@@ -272,7 +273,7 @@ impl Inner {
     }
 }
 
-/// Discards a group's memory if the error is damage of its tree, and returns any other error. The caller holds `storing`.
+/// Discards a group's memory if the error is damage of its tree, and returns any other error. The caller holds `checkpoint_lock`.
 pub(super) fn halt_if_damaged(
     id: GroupId,
     slot: &Slot,
@@ -283,7 +284,7 @@ pub(super) fn halt_if_damaged(
     }
     tracing::error!(group = %id, %error, "the group's files are damaged");
     let mut memory = slot.memory.write();
-    if memory.known().is_some() {
+    if memory.opened_group().is_some() {
         *memory = Memory::Damaged;
         slot.publish(&memory);
     }

@@ -60,10 +60,10 @@ impl KvMachine {
     /// the CORRUPT alarm. Never waits.
     pub fn uncompared(&self) -> Vec<GroupId> {
         let slots = self.inner.slots.read();
-        let due = slots.iter().filter(|(_, slot)| {
+        let to_compare = slots.iter().filter(|(_, slot)| {
             slot.is_uncompared.load(Ordering::Relaxed) || slot.has_alarm.load(Ordering::Relaxed)
         });
-        due.map(|(id, _)| *id).collect()
+        to_compare.map(|(id, _)| *id).collect()
     }
 
     /// Whether a group was not compared since this node opened or restored it, which its leader cannot know. Never waits.

@@ -37,7 +37,7 @@ const KEYS_PER_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
 /// refused.
 const KEYS_PER_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
 /// A request with at most this many single-key reads is not counted. Each transaction of Kubernetes has one.
-const FEW_KEYS: usize = 1;
+const MAX_UNCOUNTED_READS: usize = 1;
 /// For keys of at most this length, the limit on their number also bounds their bytes.
 const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
 /// The number of copies of a deleted key's name that are in memory until its checkpoint.
@@ -102,7 +102,7 @@ impl KvMachine {
             | Request::Check(_)
             | Request::Alarm(_) => {}
         }
-        self.if_large(id, reach)
+        self.unless_cheap(id, reach)
     }
 
     /// Works like [`Self::reach`], for a read-only transaction that bypasses the log. Only key visits count: fetching its values
@@ -114,25 +114,25 @@ impl KvMachine {
         for range in &mut reach.ranges {
             range.usage = KeyUse::Return(0);
         }
-        let looks = self
+        let max_visits = self
             .key_count_bound(id)
             .saturating_mul(reach.ranges.len() as u64);
-        (looks > MAX_TXN_KEYS).then_some(reach)
+        (max_visits > MAX_TXN_KEYS).then_some(reach)
     }
 
-    fn if_large(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
+    fn unless_cheap(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
         if !reach.attached.is_empty() && self.key_count_bound(id) < MAX_DELETED_KEYS {
             let is_long = |key: &Bytes| key.len() as u64 > SHORT_KEY_BYTES;
             reach.attached.retain(|(_, key)| is_long(key));
         }
         let is_more_than_a_get =
             |range: &Range| !range.end.is_empty() || matches!(range.usage, KeyUse::Fetch(_));
-        let is_large = reach.ranges.len() > FEW_KEYS
+        let needs_counting = reach.ranges.len() > MAX_UNCOUNTED_READS
             || reach.ranges.iter().any(is_more_than_a_get)
             || !reach.attached.is_empty()
             || reach.revoked.is_some()
             || reach.multiplies();
-        is_large.then_some(reach)
+        needs_counting.then_some(reach)
     }
 
     /// Returns an upper bound for the number of a group's keys. Never waits.
@@ -260,16 +260,18 @@ impl Reach {
     }
 
     fn count(&self, budget: Budget, with_group: WithGroup<'_>) -> Result<Work, KvError> {
-        let mut begun = Ok(Count::default());
-        with_group(&mut |group| begun = self.count_leases_and_auth(group))?;
-        let mut count = begun?;
+        let mut initial_count = Ok(Count::default());
+        with_group(&mut |group| initial_count = self.count_leases_and_auth(group))?;
+        let mut count = initial_count?;
         for range in &self.ranges {
             let span = Span::new(&range.key, &range.end);
             let (mut usage, mut next) = (range.usage, None::<Box<[u8]>>);
             loop {
                 let start = next.take();
-                let rest = start.as_deref().map_or(span, |start| span.rest(start));
-                with_group(&mut |group| next = count.step(group, rest, range.at, &mut usage))?;
+                let remaining_span = start.as_deref().map_or(span, |start| span.rest(start));
+                with_group(&mut |group| {
+                    next = count.step(group, remaining_span, range.at, &mut usage)
+                })?;
                 count.check(budget)?;
                 if next.is_none() {
                     break;
@@ -303,7 +305,7 @@ impl Reach {
         Ok(Count {
             work,
             fetched_bytes: 0,
-            max_looks: MAX_TXN_KEYS.max(group.keys.count()),
+            max_visits: MAX_TXN_KEYS.max(group.keys.count()),
         })
     }
 }
@@ -313,7 +315,7 @@ struct Count {
     work: Work,
     /// The bytes of the values that are read without being returned, which the limit on responses does not cover.
     fetched_bytes: u64,
-    max_looks: u64,
+    max_visits: u64,
 }
 
 impl Count {
@@ -350,8 +352,8 @@ impl Count {
                     (*largest, *all) = (bytes.max(*largest), *all + bytes);
                     work.read_bytes += limit.saturating_mul(*largest).min(*all);
                 }
-                KeyUse::Fetch(looks) => {
-                    work.looks += *looks;
+                KeyUse::Fetch(visits_per_value) => {
+                    work.looks += *visits_per_value;
                     work.read_bytes += bytes;
                     self.fetched_bytes += bytes;
                 }
@@ -363,7 +365,7 @@ impl Count {
 
     fn check(&self, budget: Budget) -> Result<(), Refusal> {
         let (deleted, key_bytes) = (self.work.deleted, self.work.deleted_bytes);
-        if self.work.looks > self.max_looks || self.fetched_bytes > MAX_RESPONSE_BYTES as u64 {
+        if self.work.looks > self.max_visits || self.fetched_bytes > MAX_RESPONSE_BYTES as u64 {
             Err(Refusal::TooManyOps)
         } else if deleted > budget.deleted_keys
             || key_bytes > budget.deleted_keys * SHORT_KEY_BYTES

@@ -36,7 +36,7 @@ impl KvMachine {
     pub fn figures(&self, id: GroupId) -> Option<Figures> {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
         let memory = slot.memory.try_read_for(Duration::from_secs(1))?;
-        let group = memory.current()?;
+        let group = memory.up_to_date_group()?;
         Some(Figures {
             activity: group.activity,
             keys: slot

@@ -61,7 +61,7 @@ impl Inner {
         slot.is_building.store(true, Relaxed);
         slot.resident_bytes.store(built_bytes, Relaxed);
         slot.loaded_bytes.fetch_max(built_bytes, Relaxed);
-        let fits = || !exceeds_memory(self.bytes_ahead_of(id, built_bytes));
+        let fits = || !exceeds_memory(self.competing_bytes(id, built_bytes));
         if self.unload_until(Slot::is_unpinned, fits) {
             return Ok(());
         }
@@ -73,12 +73,12 @@ impl Inner {
     /// Returns the resident bytes of all groups, except for smaller unfinished indexes, whose builders abort at their next step.
     ///
     /// Otherwise: 1. two indexes are being built, and only one fits; 2. both builders abort; 3. both start again, for ever.
-    fn bytes_ahead_of(&self, id: GroupId, built_bytes: u64) -> u64 {
+    fn competing_bytes(&self, id: GroupId, built_bytes: u64) -> u64 {
         let slots = self.slots.read();
         let counted = slots.iter().filter_map(|(other, slot)| {
             let bytes = slot.resident_bytes.load(Relaxed);
-            let gives_way = slot.is_building.load(Relaxed) && (bytes, *other) < (built_bytes, id);
-            (!gives_way).then_some(bytes)
+            let will_abort = slot.is_building.load(Relaxed) && (bytes, *other) < (built_bytes, id);
+            (!will_abort).then_some(bytes)
         });
         counted.sum()
     }

@@ -20,8 +20,8 @@ impl KvMachine {
     /// Whether the disk is too full for any command of this group, even a deletion.
     #[doc(hidden)]
     pub fn lacks_room_for(&self, group: GroupId) -> bool {
-        let may_free = || self.inner.store.space.admits(Priority::Freeing);
-        self.lacks_room() && !(self.account().is_needed_by(group) && may_free())
+        let admits_freeing_commands = || self.inner.store.space.admits(Priority::Freeing);
+        self.lacks_room() && !(self.account().is_needed_by(group) && admits_freeing_commands())
     }
 
     /// Whether the disk is full or nearly so. Only a group that depends on this node may then still log commands that free space.

@@ -34,25 +34,30 @@ impl Inner {
         slot: &Slot,
         effort: Effort,
     ) -> Result<(), KvError> {
-        let swept = self.sweep(id, slot);
+        let sweep_result = self.sweep(id, slot);
         // This continues after a failed sweep: on a full disk, the sweep's checkpoint may need the space that is freed here.
-        let instance = |slot: &Slot| slot.memory.read().known().map(|group| group.instance);
-        let before = instance(slot);
+        let instance = |slot: &Slot| {
+            slot.memory
+                .read()
+                .opened_group()
+                .map(|group| group.instance)
+        };
+        let old_instance = instance(slot);
         let collected = self.store.collect_garbage(id, effort);
         if !self.is_loaded(id) {
             self.store.close(id);
         }
         if let Err(error) = collected {
-            let _storing = slot.storing.lock();
-            if before.is_none() {
+            let _checkpoint_lock = slot.checkpoint_lock.lock();
+            if old_instance.is_none() {
                 return Err(error.into());
             }
             // If the instance has changed, the error belongs to a tree that was replaced meanwhile.
-            if instance(slot) == before {
+            if instance(slot) == old_instance {
                 halt_if_damaged(id, slot, error)?;
             }
         }
-        swept
+        sweep_result
     }
 
     /// Sweeps the index in short steps. Entries are applied and reads are served between the steps.
@@ -60,18 +65,19 @@ impl Inner {
         let target = slot
             .memory
             .read()
-            .known()
+            .opened_group()
             .map(|group| group.state.compacted);
         loop {
-            let is_due = |group: &Group| target.is_some_and(|target| !group.is_swept_to(target));
-            let (is_due, dropped) = match slot.memory.read().known() {
-                Some(group) => (is_due(group), group.dropped.len()),
+            let needs_sweep =
+                |group: &Group| target.is_some_and(|target| !group.is_swept_to(target));
+            let (needs_sweep, dropped) = match slot.memory.read().opened_group() {
+                Some(group) => (needs_sweep(group), group.dropped.len()),
                 None => return Ok(()),
             };
-            if dropped >= MAX_DROPPED || (!is_due && dropped > 0) {
+            if dropped >= MAX_DROPPED || (!needs_sweep && dropped > 0) {
                 self.checkpoint(id)?;
             }
-            if !is_due || self.store.space.is_stopping() {
+            if !needs_sweep || self.store.space.is_stopping() {
                 return Ok(());
             }
             self.read_with_index(id, |_| ())?;

@@ -111,16 +111,16 @@ impl KvMachine {
         max_bytes: usize,
     ) -> Result<Option<HashedPart>, KvError> {
         let state = self.inner.read_with_index(id, |group| group.state)?;
-        let rest = Part {
+        let remainder = Part {
             first,
             last: state.revision,
             compacted: state.compacted,
         };
-        let hashed = self.hash_up_to(id, rest, max_bytes)?;
+        let hashed = self.hash_up_to(id, remainder, max_bytes)?;
         Ok(hashed.map(|(hash, last)| HashedPart {
-            part: Part { last, ..rest },
+            part: Part { last, ..remainder },
             hash,
-            is_end: last == rest.last,
+            is_end: last == remainder.last,
         }))
     }
 
@@ -154,7 +154,7 @@ impl KvMachine {
             bytes = step
                 .iter()
                 .fold(bytes, |sum, c| sum.saturating_add(c.bytes()));
-            if !self.add(id, part, source.instance, &step, &mut hasher)? {
+            if !self.hash_visible_changes(id, part, source.instance, &step, &mut hasher)? {
                 return Ok(None);
             }
             let continues_revision = |next: &Result<Arc<Change>, _>| {
@@ -170,8 +170,8 @@ impl KvMachine {
     fn source(&self, id: GroupId, part: Part) -> Result<Option<Source>, KvError> {
         self.inner.read_with_index(id, |group| {
             let state = group.state;
-            let is_here = state.compacted == part.compacted && state.revision >= part.last;
-            if !is_here {
+            let has_part = state.compacted == part.compacted && state.revision >= part.last;
+            if !has_part {
                 return Ok(None);
             }
             Ok(Some(Source {
@@ -187,7 +187,7 @@ impl KvMachine {
     }
 
     /// Adds the visible changes to the hash. Returns false if the group was compacted or replaced meanwhile.
-    fn add(
+    fn hash_visible_changes(
         &self,
         id: GroupId,
         part: Part,
@@ -195,21 +195,21 @@ impl KvMachine {
         changes: &[Arc<Change>],
         hasher: &mut crc32fast::Hasher,
     ) -> Result<bool, KvError> {
-        let seen = self.inner.read_with_index(id, |group| {
+        let visible = self.inner.read_with_index(id, |group| {
             let is_same = group.instance == instance && group.state.compacted == part.compacted;
             is_same.then(|| {
-                let is_seen = |change: &&Arc<Change>| {
+                let is_visible_change = |change: &&Arc<Change>| {
                     let key = group.keys.get(&change.kv.key);
                     key.is_some_and(|key| key.is_visible(change.revision, part.compacted))
                 };
-                changes.iter().filter(is_seen).collect::<Vec<_>>()
+                changes.iter().filter(is_visible_change).collect::<Vec<_>>()
             })
         })?;
-        for change in seen.iter().flatten() {
+        for change in visible.iter().flatten() {
             hasher.update(&change.revision.main.to_le_bytes());
             hasher.update(change.row());
         }
-        Ok(seen.is_some())
+        Ok(visible.is_some())
     }
 }
 

@@ -7,7 +7,7 @@ use multiraft_engine::types::GroupId;
 use tokio::sync::watch;
 
 use super::KvMachine;
-use super::scans::Stored;
+use super::scans::StoredHistory;
 use crate::change::Change;
 use crate::error::KvError;
 use crate::group::Group;
@@ -49,7 +49,7 @@ impl KvMachine {
     /// Works like [`Self::revision`], but never waits: returns `None` while the group is being changed or loaded.
     pub fn revision_now(&self, id: GroupId) -> Option<i64> {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
-        Some(slot.memory.try_read()?.current()?.state.revision)
+        Some(slot.memory.try_read()?.up_to_date_group()?.state.revision)
     }
 
     /// Returns the first few MiB of the changes from a revision on, for a new watcher. Never waits: returns `None` if they are
@@ -71,13 +71,13 @@ impl KvMachine {
     fn try_changes(
         &self,
         id: GroupId,
-        recent: impl Fn(&Group) -> Option<ChangesResult>,
+        read_from_memory: impl Fn(&Group) -> Option<ChangesResult>,
     ) -> Option<ChangesResult> {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
         let memory = slot.memory.try_read()?;
-        let group = memory.current()?;
+        let group = memory.up_to_date_group()?;
         self.inner.check_not_corrupt(group).ok()?;
-        recent(group)
+        read_from_memory(group)
     }
 
     /// Returns about `max_bytes` of the changes from a revision on, for a new watcher.
@@ -108,7 +108,7 @@ impl KvMachine {
         max_bytes: usize,
         wants: &mut dyn FnMut(i64, &Bytes, usize) -> bool,
     ) -> Result<ChangesResult, KvError> {
-        let recent = if is_new {
+        let read_from_memory = if is_new {
             for_new_watcher
         } else {
             for_existing_watcher
@@ -116,9 +116,9 @@ impl KvMachine {
         let store = &self.inner.store;
         let source = self.inner.read_without_index(id, |group| {
             self.inner.check_not_corrupt(group)?;
-            Ok::<_, KvError>(match recent(group, from, max_bytes) {
+            Ok::<_, KvError>(match read_from_memory(group, from, max_bytes) {
                 Some(batch) => Ok(batch),
-                None => Err(Stored::new(group, store.view(id)?)),
+                None => Err(StoredHistory::new(group, store.view(id)?)),
             })
         })??;
         let stored = match source {
@@ -168,15 +168,15 @@ impl KvMachine {
         }
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
         let memory = slot.memory.try_read()?;
-        let group = memory.current()?;
+        let group = memory.up_to_date_group()?;
         if has_no_previous(group, change) {
             return Some(None);
         }
-        let before = group.before(change)?;
-        if before.revision.main == change.revision.main {
+        let predecessor = group.previous_change(change)?;
+        if predecessor.revision.main == change.revision.main {
             return None;
         }
-        Some(Some(Arc::clone(before)).filter(|before| !before.is_deletion()))
+        Some(Some(Arc::clone(predecessor)).filter(|predecessor| !predecessor.is_deletion()))
     }
 
     /// Returns the key's state before a change, for a watcher's `prev_kv`. Returns `None` if the key did not exist, or its
@@ -185,26 +185,26 @@ impl KvMachine {
         if change.is_creation() {
             return Ok(None);
         }
-        let mut before = self.previous(id, change)?;
+        let mut predecessor = self.previous(id, change)?;
         // A transaction may put a key and delete it again.
-        while let Some(same) = before.take_if(|b| b.revision.main == change.revision.main) {
-            before = self.previous(id, &same)?;
+        while let Some(same) = predecessor.take_if(|b| b.revision.main == change.revision.main) {
+            predecessor = self.previous(id, &same)?;
         }
-        Ok(before.filter(|change| !change.is_deletion()))
+        Ok(predecessor.filter(|change| !change.is_deletion()))
     }
 
     fn previous(&self, id: GroupId, change: &Change) -> Result<Option<Arc<Change>>, KvError> {
         let previous = change.previous;
         let store = &self.inner.store;
-        let found = self
-            .inner
-            .read_without_index(id, |group| match group.before(change) {
-                _ if has_no_previous(group, change) => Ok(None),
-                Some(before) => Ok(Some(Arc::clone(before))),
-                None => Err(store.view(id)),
-            })?;
+        let found =
+            self.inner
+                .read_without_index(id, |group| match group.previous_change(change) {
+                    _ if has_no_previous(group, change) => Ok(None),
+                    Some(in_memory) => Ok(Some(Arc::clone(in_memory))),
+                    None => Err(store.view(id)),
+                })?;
         match found {
-            Ok(known) => Ok(known),
+            Ok(predecessor) => Ok(predecessor),
             Err(view) => Ok(view?.change(previous)?),
         }
     }

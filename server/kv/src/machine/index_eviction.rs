@@ -77,8 +77,8 @@ impl Inner {
 
     /// Whether the indexes would exceed their limit after loading another one with this number of changes.
     pub(super) fn exceeds_index_limit(&self, changes: u64) -> bool {
-        let further = changes.saturating_mul(BYTES_PER_CHANGE);
-        let (mut others, mut largest) = (0, further);
+        let new_index_bytes = changes.saturating_mul(BYTES_PER_CHANGE);
+        let (mut others, mut largest) = (0, new_index_bytes);
         for slot in self.slots.read().values() {
             let bytes = slot.index_bytes.load(Ordering::Relaxed) as u64;
             others += bytes.min(largest);
@@ -108,7 +108,7 @@ impl Inner {
         });
         for (id, _) in slots.iter().filter(|(_, slot)| is_candidate(slot)) {
             self.try_background_work(*id, "an index stays in memory", |slot| {
-                slot.take_use(Instant::now());
+                slot.update_last_used(Instant::now());
                 self.store_edits(*id, slot)?;
                 self.unload(*id, slot);
                 Ok(())

@@ -16,11 +16,11 @@ impl KvMachine {
     pub fn check_invariants(&self) {
         for (_, slot) in self.inner.all_slots() {
             let memory = slot.memory.read();
-            let Some(group) = memory.known() else {
+            let Some(group) = memory.opened_group() else {
                 continue;
             };
             assert!(group.state.compacted <= group.state.revision);
-            assert!(group.summary().swept <= group.state.compacted);
+            assert!(group.summary().swept_revision <= group.state.compacted);
             assert_eq!(slot.bytes.load(Relaxed), group.bytes(), "the quota's copy");
             let unstored = group.recent.unstored_bytes();
             assert_eq!(slot.unstored_bytes.load(Relaxed), unstored);
@@ -33,7 +33,7 @@ impl KvMachine {
             if matches!(*memory, Memory::Loaded(_)) {
                 group
                     .keys
-                    .check_invariants(group.state.revision, group.summary().swept);
+                    .check_invariants(group.state.revision, group.summary().swept_revision);
             } else {
                 assert_eq!((group.keys.count(), unstored), (0, 0), "an unloaded group");
             }

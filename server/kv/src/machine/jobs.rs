@@ -30,15 +30,15 @@ impl Jobs {
     }
 
     /// Queues a group unless a thread is working on it.
-    pub fn offer(&self, group: GroupId) {
+    pub fn add_unless_running(&self, group: GroupId) {
         if !self.state.lock().running.contains(&group) {
             self.add(group);
         }
     }
 
-    /// Works like [`Self::offer`], and moves the group to the front of the queue.
-    pub fn offer_first(&self, group: GroupId) {
-        self.offer(group);
+    /// Works like [`Self::add_unless_running`], and moves the group to the front of the queue.
+    pub fn add_first_unless_running(&self, group: GroupId) {
+        self.add_unless_running(group);
         let order = &mut self.state.lock().order;
         if let Some(at) = order.iter().rposition(|queued| *queued == group) {
             order.remove(at);
@@ -77,8 +77,8 @@ pub(super) fn for_each<E: Send>(
     work: impl Fn(GroupId) -> Result<(), E> + Sync,
 ) -> Result<(), E> {
     const THREADS: usize = 8;
-    let left = Mutex::new(groups.iter());
-    let next = || left.lock().next().copied();
+    let remaining = Mutex::new(groups.iter());
+    let next = || remaining.lock().next().copied();
     let run = || std::iter::from_fn(next).try_for_each(&work);
     std::thread::scope(|scope| {
         let others = (1..THREADS.min(groups.len())).map(|_| scope.spawn(run));

@@ -58,7 +58,7 @@ pub struct LeaseTime {
 }
 
 /// The expiries and the lease checkpoint that are due in a group that this node leads.
-pub(super) struct Due {
+pub(super) struct LeaseWork {
     pub group: GroupId,
     pub expired: Vec<LeaseExpiry>,
     pub checkpoint: Option<Checkpoint>,
@@ -73,7 +73,7 @@ impl KvMachine {
     pub fn lease_time_now(&self, group: GroupId, needed: Index, id: i64) -> Option<LeaseTime> {
         let slot = self.inner.slots.read().get(&group).map(Arc::clone)?;
         let memory = slot.memory.try_read()?;
-        let group = memory.current()?;
+        let group = memory.up_to_date_group()?;
         check_applied(group, needed).ok()?;
         let lease = group.leases.get(id);
         Some(LeaseTime {
@@ -168,11 +168,11 @@ impl KvMachine {
         }
     }
 
-    /// Pauses the leases of the groups that `is_held` selects, because clients cannot reach those yet. Only the first call
+    /// Pauses the leases of the groups that `is_paused` selects, because clients cannot reach those yet. Only the first call
     /// counts.
     #[doc(hidden)]
-    pub fn hold_leases_of(&self, is_held: Box<dyn Fn(GroupId) -> bool + Send + Sync>) {
-        self.inner.holds_leases.get_or_init(|| is_held);
+    pub fn hold_leases_of(&self, is_paused: Box<dyn Fn(GroupId) -> bool + Send + Sync>) {
+        self.inner.are_leases_paused.get_or_init(|| is_paused);
     }
 
     /// Returns the expiry and checkpoint commands that are due in the groups that this node leads. An expiry is repeated if its
@@ -182,39 +182,39 @@ impl KvMachine {
         if self.lacks_room() || self.is_stopped() {
             leading.begin_anew();
         }
-        let mut all_due = self.due_leases(leading);
-        let is_held = |due: &mut Due| {
+        let mut all_work = self.find_lease_work(leading);
+        let is_paused = |work: &mut LeaseWork| {
             self.inner
-                .holds_leases
+                .are_leases_paused
                 .get()
-                .is_some_and(|it| it(due.group))
+                .is_some_and(|selects| selects(work.group))
         };
-        for held in all_due.extract_if(.., is_held) {
-            if let Some(slot) = self.inner.find(held.group) {
+        for paused in all_work.extract_if(.., is_paused) {
+            if let Some(slot) = self.inner.find(paused.group) {
                 slot.edit(|group| group.leases.clock.on_term());
             }
         }
         let mut pending = self.inner.pending_expiries.lock();
         pending.retain(|_, pending| pending.since.elapsed() < EXPIRY_RETRY_INTERVAL);
         let mut commands = Vec::new();
-        for due in all_due {
+        for work in all_work {
             let is_new = |&LeaseExpiry { id, renewed_by }: &LeaseExpiry| {
-                let before = pending.get(&(due.group, id));
-                let is_new = before.is_none_or(|before| before.renewed_by != renewed_by);
+                let proposed = pending.get(&(work.group, id));
+                let is_new = proposed.is_none_or(|proposed| proposed.renewed_by != renewed_by);
                 if is_new {
                     let since = Instant::now();
-                    pending.insert((due.group, id), PendingExpiry { renewed_by, since });
+                    pending.insert((work.group, id), PendingExpiry { renewed_by, since });
                 }
                 is_new
             };
-            let expiries = due.expired.into_iter().filter(is_new).take(MAX_EXPIRIES);
+            let expiries = work.expired.into_iter().filter(is_new).take(MAX_EXPIRIES);
             let expiries =
                 expiries.filter_map(|expiry| encode_command(Request::LeaseExpire(expiry)).ok());
-            let checkpoint = due.checkpoint.as_ref().map(Checkpoint::to_command);
+            let checkpoint = work.checkpoint.as_ref().map(Checkpoint::to_command);
             commands.extend(
                 expiries
                     .chain(checkpoint)
-                    .map(|command| (due.group, command)),
+                    .map(|command| (work.group, command)),
             );
         }
         commands
@@ -222,31 +222,31 @@ impl KvMachine {
 
     /// Finds the work that is due in each group that this node leads. A group that is being changed or loaded waits for the next
     /// call.
-    pub(super) fn due_leases(&self, leading: &Leading) -> Vec<Due> {
+    pub(super) fn find_lease_work(&self, leading: &Leading) -> Vec<LeaseWork> {
         let now = Instant::now();
         let slots = self.inner.all_slots().into_iter();
-        let due = slots.filter_map(|(id, slot)| {
+        let work = slots.filter_map(|(id, slot)| {
             let since = leading.since(id)?;
             let memory = slot.memory.try_read()?;
-            let group = memory.current();
+            let group = memory.up_to_date_group();
             let intact = group.filter(|_| !slot.is_corrupt.load(Ordering::Relaxed));
-            due_in(intact?, Tenure { since, now })
+            lease_work_in(intact?, Tenure { since, now })
         });
-        due.collect()
+        work.collect()
     }
 }
 
 /// Returns the expiries and the checkpoint that are due in a group, or `None` if there are none.
-fn due_in(group: &Group, tenure: Tenure) -> Option<Due> {
+fn lease_work_in(group: &Group, tenure: Tenure) -> Option<LeaseWork> {
     let (leases, clock) = (&group.leases, &group.leases.clock);
     let tenure = clock.in_term(tenure);
-    let mut extra = KvMachine::LEASE_MARGIN;
+    let mut expiry_margin = KvMachine::LEASE_MARGIN;
     if tenure.length() < NEW_LEADER_GRACE {
-        extra += NEW_LEADER_GRACE;
+        expiry_margin += NEW_LEADER_GRACE;
     }
     let (mut expired, mut needs_checkpoint) = (Vec::new(), false);
     for (id, lease) in leases.iter() {
-        if clock.age(lease, tenure) >= lease.granted() + extra {
+        if clock.age(lease, tenure) >= lease.granted() + expiry_margin {
             let Index(renewed_by) = lease.renewed_by;
             expired.push(LeaseExpiry { id, renewed_by });
         }
@@ -257,7 +257,7 @@ fn due_in(group: &Group, tenure: Tenure) -> Option<Due> {
         let ages = leases.map(|lease| (lease.renewed_by, clock.age(lease, tenure)));
         Checkpoint::new(group.state.term, ages)
     });
-    (needs_checkpoint || !expired.is_empty()).then_some(Due {
+    (needs_checkpoint || !expired.is_empty()).then_some(LeaseWork {
         group: group.id,
         expired,
         checkpoint,

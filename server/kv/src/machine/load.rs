@@ -28,7 +28,7 @@ use crate::error::{KvError, StoreError, is_transient};
 use crate::group::Group;
 
 /// The number of rows above which a group is loaded in the background. Indexing this many takes about ten milliseconds.
-pub(super) const MANY_ROWS: u64 = 2_000;
+pub(super) const MAX_INLINE_LOAD_ROWS: u64 = 2_000;
 /// How long the apply stage waits for the lock of a group that is being read or loaded.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(50);
 /// The time between two attempts to load a group while the store fails.
@@ -111,7 +111,7 @@ impl Inner {
         read: impl FnOnce(&Group) -> T,
     ) -> Result<T, KvError> {
         let Some(slot) = self.find(id) else {
-            return Ok(read(&Group::begin(id, &self.cached)));
+            return Ok(read(&Group::empty(id, &self.cached)));
         };
         let mut pin = None;
         loop {
@@ -121,7 +121,7 @@ impl Inner {
             match &*slot.memory.read() {
                 Memory::Loaded(group) => return Ok(read(group)),
                 Memory::Idle(group) if !needs_keys => return Ok(read(group)),
-                Memory::Broken => return Err(KvError::BeingRestored(id)),
+                Memory::Discarded => return Err(KvError::BeingRestored(id)),
                 Memory::Damaged => return Err(damaged(id)),
                 Memory::Unknown | Memory::Idle(_) | Memory::Loading(_) => {}
             }
@@ -163,11 +163,11 @@ impl Inner {
         let mut memory = slot.memory.write();
         if matches!(
             *memory,
-            Memory::Loaded(_) | Memory::Broken | Memory::Damaged
+            Memory::Loaded(_) | Memory::Discarded | Memory::Damaged
         ) {
             return Ok(());
         }
-        let storing = slot.storing.try_lock(); // waiting would break the order of locks
+        let checkpoint_lock = slot.checkpoint_lock.try_lock(); // waiting would break the order of locks
         memory.transition(Memory::Loading);
         slot.publish(&memory);
         slot.deferred.lock().entries.get_or_insert_default();
@@ -181,9 +181,9 @@ impl Inner {
             return Err(error);
         }
         slot.touch();
-        let is_changed = self.apply_deferred(id, slot, &mut memory, storing);
+        let has_applied_entries = self.apply_deferred(id, slot, &mut memory, checkpoint_lock);
         slot.publish(&memory);
-        if is_changed {
+        if has_applied_entries {
             Self::notify_watchers(slot, memory);
         }
         Ok(())
@@ -194,7 +194,7 @@ impl Inner {
     pub(super) fn build(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
         if matches!(memory, Memory::Unknown) {
             if !self.store.has(id) {
-                *memory = Memory::Loaded(Group::begin(id, &self.cached));
+                *memory = Memory::Loaded(Group::empty(id, &self.cached));
                 return Ok(());
             }
             let group = self.read_stored(id)?.ok_or(KvError::BeingRestored(id))?;
@@ -212,7 +212,7 @@ impl Inner {
 
     /// Frees the index of a fully stored group, unless it is pinned or was used since the scheduler's last round.
     pub(super) fn unload(&self, id: GroupId, slot: &Slot) {
-        let storing = slot.storing.lock();
+        let checkpoint_lock = slot.checkpoint_lock.lock();
         let mut memory = slot.memory.write();
         let Memory::Loaded(group) = &mut *memory else {
             return;
@@ -222,14 +222,14 @@ impl Inner {
         let is_idle = !slot.is_used.load(Ordering::SeqCst)
             && slot.pins.load(Ordering::SeqCst) == 0
             && !group.unstored.has_edits()
-            && !group.is_unswept();
+            && !group.needs_sweep_step();
         let freed = is_idle.then(|| group.unload_keys());
         if is_idle {
             memory.transition(Memory::Idle);
             *slot.unloaded_at.lock() = Some(Instant::now());
         }
         slot.publish(&memory);
-        drop((memory, storing));
+        drop((memory, checkpoint_lock));
         if freed.is_some() {
             self.store.close(id);
         }
@@ -238,39 +238,39 @@ impl Inner {
     /// Applies the deferred entries, and returns whether there were any. Afterwards new entries wait for the memory lock again.
     /// No client receives the responses, so their budget is zero.
     ///
-    /// If the caller holds `storing`, checkpoints are written in between. Otherwise: 1. a few small entries delete all
+    /// If the caller holds `checkpoint_lock`, checkpoints are written in between. Otherwise: 1. a few small entries delete all
     /// keys; 2. their changes fill the memory; 3. the kernel kills the node, and again at each replay.
     fn apply_deferred(
         &self,
         id: GroupId,
         slot: &Slot,
         memory: &mut Memory,
-        mut storing: Option<MutexGuard<'_, ()>>,
+        mut checkpoint_lock: Option<MutexGuard<'_, ()>>,
     ) -> bool {
         let mut halted = Halted::new();
-        let mut is_changed = false;
+        let mut has_applied_entries = false;
         loop {
             let entries = {
                 let mut deferred = slot.deferred.lock();
                 let entries = deferred.entries.take().unwrap_or_default();
                 if entries.is_empty() {
-                    return is_changed;
+                    return has_applied_entries;
                 }
                 deferred.entries = Some(Vec::new());
                 deferred.bytes = 0;
                 entries
             };
-            is_changed = true;
+            has_applied_entries = true;
             for entry in entries {
-                if storing.is_some()
+                if checkpoint_lock.is_some()
                     && let Memory::Loaded(group) = memory
                     && group.recent.unstored_bytes() > self.scheduler.checkpoint_threshold()
                     && let Err(error) = self.checkpoint_locked(group)
                 {
                     tracing::warn!(group = %id, %error, "a checkpoint has failed");
-                    storing = None;
+                    checkpoint_lock = None;
                 }
-                let failed = match self.outcome(id, memory, &entry, &mut 0, &mut halted) {
+                let failed = match self.apply_to_outcome(id, memory, &entry, &mut 0, &mut halted) {
                     Ok(Ok(_)) => continue,
                     Ok(Err(error)) => error,
                     Err(error) => GroupError::Damaged(error.to_string()),
@@ -309,7 +309,7 @@ impl Inner {
                 }
                 Memory::Loading(group) => group.keys.changes(),
                 Memory::Unknown => 0,
-                Memory::Idle(_) | Memory::Loaded(_) | Memory::Broken | Memory::Damaged => {
+                Memory::Idle(_) | Memory::Loaded(_) | Memory::Discarded | Memory::Damaged => {
                     return Some(memory);
                 }
             };
@@ -319,7 +319,7 @@ impl Inner {
             if slot.deferred.lock().entries.is_some() {
                 drop(memory);
                 thread::sleep(LOCK_TIMEOUT); // too much is deferred, or the store fails
-            } else if changes > MANY_ROWS || !self.load_inline(id, &mut memory) {
+            } else if changes > MAX_INLINE_LOAD_ROWS || !self.load_inline(id, &mut memory) {
                 slot.deferred.lock().push(run);
                 self.loads.add(id);
                 return None;
@@ -352,10 +352,10 @@ impl Inner {
             .retry_on_shortage(|| self.read_with_index(id, |_| ()))
         {
             tracing::error!(group = %id, %error, "the group does not come into memory");
-            let is_awaited = self
+            let has_deferred_entries = self
                 .find(id)
                 .is_some_and(|slot| !slot.deferred.lock().is_empty());
-            if !is_awaited || self.loads.is_closed() {
+            if !has_deferred_entries || self.loads.is_closed() {
                 return;
             }
             thread::sleep(RETRY_PERIOD);
@@ -368,14 +368,14 @@ impl Deferred {
     /// Handles a failed load. After a failure of the whole store, waiting entries stay for a retry. After any other error they
     /// are dropped, and the engine replaces the group's state.
     fn fail(&mut self, error: &KvError) {
-        let is_awaited = !self.is_empty();
+        let has_deferred_entries = !self.is_empty();
         let is_node_failure = matches!(error, KvError::Store(_)) && !error.is_damage();
-        if is_awaited && is_node_failure {
+        if has_deferred_entries && is_node_failure {
             return;
         }
         self.entries = None;
         self.bytes = 0;
-        if is_awaited {
+        if has_deferred_entries {
             self.error = Some(GroupError::Damaged(error.to_string()));
         }
     }

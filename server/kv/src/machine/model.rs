@@ -33,7 +33,7 @@ enum Step {
     Range(RangeRequest, f64),
     Flush,
     /// Finishes the background work and evicts all values, so that reads must use the store.
-    Forget,
+    Evict,
     /// Simulates a crash and a restart, which replays the missing entries.
     Reopen,
     /// Continues on another machine, which restores the group from a snapshot.
@@ -182,7 +182,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (1..4_i64).prop_map(Step::Expire),
         12 => (range(), 0.0..1.1).prop_map(|(range, share)| Step::Range(range, share)),
         1 => Just(Step::Flush),
-        2 => Just(Step::Forget),
+        2 => Just(Step::Evict),
         2 => Just(Step::Reopen),
         1 => Just(Step::Move),
         1 => vec(request(), 0..3).prop_map(Step::Rewind),
@@ -213,9 +213,9 @@ fn check(mut bench: Bench, model: &mut Model, step: Step) -> Bench {
             check_range(&bench, model, &request);
         }
         Step::Flush => bench.machine.flush().unwrap(),
-        Step::Forget => forget(&bench.machine),
+        Step::Evict => evict_values(&bench.machine),
         Step::Reopen => return bench.reopen(),
-        Step::Move => return go_elsewhere(bench),
+        Step::Move => return move_to_new_machine(bench),
         Step::Rewind(requests) => rewind(&mut bench, requests),
     }
     bench
@@ -251,7 +251,7 @@ fn scaled(revision: i64, share: f64) -> i64 {
     (revision as f64 * share) as i64
 }
 
-fn forget(machine: &KvMachine) {
+fn evict_values(machine: &KvMachine) {
     super::tests::settle(machine);
     machine.inner.with_loaded(GROUP, |group| {
         group.evict();
@@ -260,7 +260,7 @@ fn forget(machine: &KvMachine) {
 }
 
 /// Continues with a new machine that has the group only from a snapshot.
-fn go_elsewhere(bench: Bench) -> Bench {
+fn move_to_new_machine(bench: Bench) -> Bench {
     let state = state_of(&bench.machine, GROUP);
     let other = Bench::new();
     restore(&other.machine, GROUP, bench.last(), Source::new(&state)).unwrap();

@@ -18,31 +18,33 @@ use crate::txn::Writer;
 
 /// The names and fences of the groups on this node.
 #[derive(Debug, Default)]
-pub(super) struct Names(RwLock<Index>);
+pub(super) struct Names(RwLock<NameIndex>);
 
 #[derive(Debug, Default)]
-struct Index {
+struct NameIndex {
     names: BTreeMap<GroupId, String>,
     fences: BTreeMap<GroupId, Fence>,
     groups: BTreeMap<String, BTreeSet<GroupId>>,
     /// The last names of groups whose state was removed from this node, temporarily or permanently.
-    gone: BTreeMap<String, GroupId>,
+    removed: BTreeMap<String, GroupId>,
 }
 
 impl Names {
     /// Records a group's current name and fence. An empty name means that it has none.
     pub fn update(&self, group: GroupId, name: &str, fence: Option<Fence>) {
-        if self.0.read().is_known(group, name, fence) {
+        if self.0.read().is_up_to_date(group, name, fence) {
             return;
         }
         let index = &mut *self.0.write();
         index.take(group);
         index.fences.extend(fence.map(|fence| (group, fence)));
-        index.gone.retain(|old, gone| old != name && *gone != group);
+        index
+            .removed
+            .retain(|old, removed| old != name && *removed != group);
         if !name.is_empty() {
             index.names.insert(group, name.to_owned());
-            let same = index.groups.entry(name.to_owned()).or_default();
-            same.insert(group);
+            let same_name = index.groups.entry(name.to_owned()).or_default();
+            same_name.insert(group);
         }
     }
 
@@ -50,27 +52,27 @@ impl Names {
     pub fn mark_removed(&self, group: GroupId) {
         let index = &mut *self.0.write();
         if let Some(name) = index.take(group) {
-            index.gone.insert(name, group);
+            index.removed.insert(name, group);
         }
     }
 }
 
-impl Index {
+impl NameIndex {
     /// Whether the index already has exactly this name and fence for the group, and does not list it as removed.
-    fn is_known(&self, group: GroupId, name: &str, fence: Option<Fence>) -> bool {
-        let known = self.names.get(&group).map_or("", String::as_str);
-        known == name
+    fn is_up_to_date(&self, group: GroupId, name: &str, fence: Option<Fence>) -> bool {
+        let recorded_name = self.names.get(&group).map_or("", String::as_str);
+        recorded_name == name
             && self.fences.get(&group) == fence.as_ref()
-            && !self.gone.values().any(|gone| *gone == group)
+            && !self.removed.values().any(|removed| *removed == group)
     }
 
     /// Removes a group's name and fence, and returns the name.
     fn take(&mut self, group: GroupId) -> Option<String> {
         self.fences.remove(&group);
         let name = self.names.remove(&group)?;
-        if let Some(same) = self.groups.get_mut(&name) {
-            same.remove(&group);
-            if same.is_empty() {
+        if let Some(same_name) = self.groups.get_mut(&name) {
+            same_name.remove(&group);
+            if same_name.is_empty() {
                 self.groups.remove(&name);
             }
         }
@@ -88,7 +90,7 @@ impl KvMachine {
 
     /// Returns the group that had this name when its state was removed from this node.
     pub fn group_once_named(&self, name: &str) -> Option<GroupId> {
-        self.inner.names.0.read().gone.get(name).copied()
+        self.inner.names.0.read().removed.get(name).copied()
     }
 
     /// Returns the name of a local group, if it has one.
@@ -146,13 +148,14 @@ impl Writer<'_> {
 
     /// Whether the group's fence rejects a request. Internal maintenance is exempt, or the leader would propose it for ever.
     pub(super) fn is_fenced_off(&self, request: &Request, payload: &[u8]) -> bool {
-        let is_upkeep = matches!(
+        let is_maintenance = matches!(
             request,
             Request::LeaseExpire(_)
                 | Request::AutoCompact(_)
                 | Request::Check(_)
                 | Request::Alarm(_)
         );
-        !is_upkeep && !fence::admits_command(self.group.options.fence, &self.group.name, payload)
+        !is_maintenance
+            && !fence::admits_command(self.group.options.fence, &self.group.name, payload)
     }
 }

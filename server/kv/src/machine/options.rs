@@ -94,14 +94,14 @@ impl Writer<'_> {
             alarm: request.alarm,
         };
         let alarms = &mut self.group.options.alarms;
-        let known = alarms.iter().position(|known| *known == alarm);
-        Ok(match (request.action(), known) {
+        let existing = alarms.iter().position(|existing| *existing == alarm);
+        Ok(match (request.action(), existing) {
             (AlarmAction::Activate, _) if request.alarm == AlarmType::None as i32 => None,
             (AlarmAction::Activate, None) if alarms.len() >= MAX_ALARMS => {
                 return Err(Refusal::TooManyAlarms);
             }
             (AlarmAction::Activate, _) => {
-                alarms.extend(known.is_none().then_some(alarm));
+                alarms.extend(existing.is_none().then_some(alarm));
                 Some(alarm)
             }
             (AlarmAction::Deactivate, Some(at)) => Some(alarms.remove(at)),
@@ -116,7 +116,7 @@ impl Writer<'_> {
             return Ok(());
         }
         let has = |kind: AlarmType| alarms.iter().any(|alarm| alarm.alarm == kind as i32);
-        let grows = match request {
+        let adds_data = match request {
             Request::Put(_) | Request::LeaseGrant(_) => true,
             Request::Txn(txn) => has_puts(txn),
             Request::DeleteRange(_)
@@ -127,7 +127,7 @@ impl Writer<'_> {
         };
         if has(AlarmType::Corrupt) {
             Err(Refusal::Corrupt)
-        } else if grows && has(AlarmType::Nospace) {
+        } else if adds_data && has(AlarmType::Nospace) {
             Err(Refusal::NoSpace)
         } else {
             Ok(())

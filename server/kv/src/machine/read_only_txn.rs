@@ -19,7 +19,7 @@ use crate::error::{KvError, Refusal};
 use crate::group::Group;
 use crate::read::ResponseBudget;
 use crate::store::View;
-use crate::txn::{clear_term, compares, compares_value, holds_by_index};
+use crate::txn::{clear_term, compare_key, compares_value, holds_by_index};
 
 /// The consistency level that a read-only transaction needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl KvMachine {
         &self,
         id: GroupId,
         needed: Index,
-        from: &Credentials,
+        credentials: &Credentials,
         txn: &TxnRequest,
         should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Option<TxnResponse>, KvError> {
@@ -71,10 +71,10 @@ impl KvMachine {
             let guard = Guard {
                 auth: &group.auth,
                 leases: &group.leases,
-                caller: &group.auth.caller(from).map_err(Refusal::from)?,
+                caller: &group.auth.caller(credentials).map_err(Refusal::from)?,
             };
             guard.check(&request).map_err(Refusal::from)?;
-            let mut known = txn
+            let mut metadata_compares = txn
                 .compare
                 .iter()
                 .filter(|compare| !compares_value(compare));
@@ -85,27 +85,27 @@ impl KvMachine {
                 instance: group.instance,
                 budget: ResponseBudget::new(MAX_RESPONSE_BYTES),
             };
-            let may_succeed = known.all(|compare| holds_by_index(group, compare));
+            let may_succeed = metadata_compares.all(|compare| holds_by_index(group, compare));
             Ok::<_, KvError>((reader, may_succeed))
         };
         let _pin = self.pin(id);
         let (mut reader, may_succeed) = self.inner.read_with_index(id, begin)??;
         match reader.build_response(txn, may_succeed, should_continue) {
             Ok(response) => Ok(Some(response)),
-            Err(Stop::Outdated) => Ok(None),
-            Err(Stop::Failed(error)) => Err(error),
+            Err(Abort::Outdated) => Ok(None),
+            Err(Abort::Failed(error)) => Err(error),
         }
     }
 }
 
 /// The reason why a transaction was aborted.
-enum Stop {
+enum Abort {
     /// The group was compacted beyond the revision that is read, or replaced.
     Outdated,
     Failed(KvError),
 }
 
-impl<E: Into<KvError>> From<E> for Stop {
+impl<E: Into<KvError>> From<E> for Abort {
     fn from(error: E) -> Self {
         Self::Failed(error.into())
     }
@@ -129,7 +129,7 @@ impl Reader<'_> {
         txn: &TxnRequest,
         may_succeed: bool,
         should_continue: &mut dyn FnMut(usize) -> bool,
-    ) -> Result<TxnResponse, Stop> {
+    ) -> Result<TxnResponse, Abort> {
         let mut succeeded = may_succeed;
         for compare in txn.compare.iter().filter(|compare| compares_value(compare)) {
             if !should_continue(0) {
@@ -157,7 +157,7 @@ impl Reader<'_> {
     }
 
     /// Whether a value comparison holds for every key of its range. It is false for an empty range.
-    fn holds(&self, compare: &Compare) -> Result<bool, Stop> {
+    fn holds(&self, compare: &Compare) -> Result<bool, Abort> {
         let request = RangeRequest {
             key: compare.key.clone(),
             range_end: compare.range_end.clone(),
@@ -165,22 +165,23 @@ impl Reader<'_> {
         };
         let (search, view) = self.find(&request)?;
         let fetch = |revision| view.expect_change(revision);
-        Ok((search.selected).all(|kv| compares(compare, kv), fetch)?)
+        Ok((search.selected).all(|kv| compare_key(compare, kv), fetch)?)
     }
 
     fn range(
         &mut self,
         request: &RangeRequest,
         should_continue: &mut dyn FnMut(usize) -> bool,
-    ) -> Result<RangeResponse, Stop> {
+    ) -> Result<RangeResponse, Abort> {
         if request.revision < 0 {
             return Err(Refusal::Compacted.into()); // only a standalone range reads this as the newest revision
         }
         let (search, view) = self.find(request)?;
         let fetch = |revision| view.expect_change(revision);
         let selected = search.selected;
-        let fits =
-            |change: &_, kept| (kept == 0 || self.budget.take(change)) && should_continue(kept);
+        let fits = |change: &_, added_bytes| {
+            (added_bytes == 0 || self.budget.take(change)) && should_continue(added_bytes)
+        };
         let response = selected.build_response_while(fits, request, self.header, fetch)?;
         if self.budget.left().is_none() {
             return Err(Refusal::TooLarge.into()); // the response exceeds its budget
@@ -190,11 +191,11 @@ impl Reader<'_> {
         Ok(response)
     }
 
-    fn find(&self, request: &RangeRequest) -> Result<(Search, View), Stop> {
+    fn find(&self, request: &RangeRequest) -> Result<(Search, View), Abort> {
         let on_step = |_: &_| Ok(());
         self.inner.search(self.id, request, on_step, |group| {
             if group.instance != self.instance || group.state.compacted > self.header.revision {
-                return Err(Stop::Outdated);
+                return Err(Abort::Outdated);
             }
             Ok(Search::at(group, self.header, request)?)
         })

@@ -25,7 +25,7 @@ pub(super) const STEP_KEYS: usize = if cfg!(test) { 2 } else { 2_000 };
 /// The maximum number of keys that a non-blocking read visits.
 const MAX_NONBLOCKING_KEYS: usize = 1_000;
 /// A search reports the growth of its response to the caller in steps of this size.
-const ANNOUNCED_STEP_BYTES: usize = 1 << 20;
+const REPORT_STEP_BYTES: usize = 1 << 20;
 /// The values that a read fetches from the store are cached only if there are at most this many.
 const MAX_CACHED_VALUES: usize = 16;
 
@@ -54,12 +54,12 @@ impl Search {
     fn begin(
         group: &Group,
         needed: Index,
-        from: &Credentials,
+        credentials: &Credentials,
         request: &RangeRequest,
     ) -> Result<Self, KvError> {
         check_applied(group, needed)?;
         if group.auth.is_enabled() {
-            let caller = group.auth.caller(from).map_err(Refusal::from)?;
+            let caller = group.auth.caller(credentials).map_err(Refusal::from)?;
             let allowed = (group.auth).check_read(&caller, &request.key, &request.range_end);
             allowed.map_err(Refusal::from)?;
         }
@@ -68,7 +68,7 @@ impl Search {
 
     /// Whether the search can continue: the group was neither replaced, nor compacted beyond the revision that is read.
     fn is_valid_for(&self, group: &Group) -> bool {
-        self.instance == group.instance && self.selected.is_kept(group)
+        self.instance == group.instance && self.selected.is_revision_readable(group)
     }
 }
 
@@ -89,10 +89,10 @@ impl KvMachine {
         &self,
         id: GroupId,
         needed: Index,
-        from: &Credentials,
+        credentials: &Credentials,
         request: &RangeRequest,
     ) -> Result<RangeResponse, KvError> {
-        self.range_while(id, needed, from, request, &mut |_| true)
+        self.range_while(id, needed, credentials, request, &mut |_| true)
     }
 
     /// Works like [`Self::range_after`]. `should_continue` gets the bytes by which the response grows, and may cancel the read.
@@ -101,42 +101,44 @@ impl KvMachine {
         &self,
         id: GroupId,
         needed: Index,
-        from: &Credentials,
+        credentials: &Credentials,
         request: &RangeRequest,
         should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<RangeResponse, KvError> {
         // The list of found keys takes memory too, so an oversized range must be cancelled before all its keys are found.
-        let mut announced = 0;
+        let mut reported_bytes = 0;
         let on_step = |selected: &Selected| {
-            let more = selected.min_bytes_so_far(request).saturating_sub(announced);
-            if more < ANNOUNCED_STEP_BYTES {
+            let unreported_bytes = selected
+                .min_bytes_so_far(request)
+                .saturating_sub(reported_bytes);
+            if unreported_bytes < REPORT_STEP_BYTES {
                 return Ok(());
             }
-            announced += more;
-            should_continue(more)
+            reported_bytes += unreported_bytes;
+            should_continue(unreported_bytes)
                 .then_some(())
                 .ok_or(KvError::Interrupted)
         };
         let (search, view) = self.inner.search(id, request, on_step, |group| {
             self.inner.check_not_corrupt(group)?;
-            Search::begin(group, needed, from, request)
+            Search::begin(group, needed, credentials, request)
         })?;
         let Search {
             selected,
             header,
             instance,
         } = search;
-        let more = selected.min_bytes(request).saturating_sub(announced);
-        announced += more;
-        if more > 0 && !should_continue(more) {
+        let unreported_bytes = selected.min_bytes(request).saturating_sub(reported_bytes);
+        reported_bytes += unreported_bytes;
+        if unreported_bytes > 0 && !should_continue(unreported_bytes) {
             return Err(KvError::Interrupted);
         }
         let mut fetched = Vec::new();
         let response = selected.build_response_while(
-            |_, kept| {
-                let covered = kept.min(announced);
-                announced -= covered;
-                should_continue(kept - covered)
+            |_, added_bytes| {
+                let already_reported = added_bytes.min(reported_bytes);
+                reported_bytes -= already_reported;
+                should_continue(added_bytes - already_reported)
             },
             request,
             header,
@@ -158,14 +160,14 @@ impl KvMachine {
         &self,
         id: GroupId,
         needed: Index,
-        from: &Credentials,
+        credentials: &Credentials,
         request: &RangeRequest,
         bytes: usize,
         should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Part, KvError> {
         let (selected, view) = self.inner.read_with_index(id, |group| {
             self.inner.check_not_corrupt(group)?;
-            let mut selected = Search::begin(group, needed, from, request)?.selected;
+            let mut selected = Search::begin(group, needed, credentials, request)?.selected;
             selected.advance(group, request, STEP_KEYS);
             Ok::<_, KvError>((selected, self.inner.store.view(id)?))
         })??;
@@ -180,7 +182,7 @@ impl KvMachine {
         &self,
         id: GroupId,
         needed: Index,
-        from: &Credentials,
+        credentials: &Credentials,
         request: &RangeRequest,
     ) -> Option<Result<RangeResponse, KvError>> {
         let slot = self.inner.find(id)?;
@@ -188,8 +190,9 @@ impl KvMachine {
         let search = match &*slot.memory.try_read()? {
             Memory::Loaded(group) => {
                 let checked = self.inner.check_not_corrupt(group);
-                let begun = checked.and_then(|()| Search::begin(group, needed, from, request));
-                begun.map(|mut search| {
+                let started =
+                    checked.and_then(|()| Search::begin(group, needed, credentials, request));
+                started.map(|mut search| {
                     let selected = &mut search.selected;
                     let is_done = selected.advance(group, request, MAX_NONBLOCKING_KEYS);
                     (is_done && selected.is_in_memory()).then_some(search)
@@ -301,7 +304,7 @@ impl KvMachine {
     #[doc(hidden)]
     pub fn version_now(&self, id: GroupId) -> Option<Version> {
         Some(Version::of(
-            self.inner.find(id)?.memory.try_read()?.current()?,
+            self.inner.find(id)?.memory.try_read()?.up_to_date_group()?,
         ))
     }
 
@@ -360,10 +363,10 @@ impl Inner {
         let mut search = None;
         loop {
             let step = self.read_with_index(id, |group| {
-                let known = search
+                let previous = search
                     .take()
-                    .filter(|known: &Search| known.is_valid_for(group));
-                let mut search = known.map_or_else(|| begin(group), Ok)?;
+                    .filter(|previous: &Search| previous.is_valid_for(group));
+                let mut search = previous.map_or_else(|| begin(group), Ok)?;
                 let is_done = search.selected.advance(group, request, STEP_KEYS);
                 // The view is taken under the group's lock, so it has every change that the index has just listed.
                 let view = is_done.then(|| self.store.view(id)).transpose();

@@ -22,7 +22,7 @@ impl KvMachine {
     /// Deletes all state of a group. The deletion is durable on return. The caller must not apply entries to the group meanwhile.
     pub fn remove_group(&self, group: GroupId) -> Result<(), KvError> {
         let inner = &self.inner;
-        let _claim = inner.claims.claim(group);
+        let _guard = inner.replace_locks.lock_group(group);
         inner.discard(group);
         inner.store.remove(group)?;
         inner.slots.write().remove(&group);
@@ -41,7 +41,7 @@ impl KvMachine {
         from: &mut dyn SnapshotIn,
     ) -> Result<(), RestoreError<KvError>> {
         let inner = &self.inner;
-        let _claim = inner.claims.claim(group);
+        let _guard = inner.replace_locks.lock_group(group);
         let mut reader = Reader::open(from).map_err(|error| {
             if is_newer(&error) {
                 RestoreError::Group(GroupError::NewerVersion(error.to_string()))
@@ -52,7 +52,7 @@ impl KvMachine {
         let state = reader.state();
         check_position(state, index, term)?;
         let slot = inner.discard(group);
-        inner.store.clear(group).map_err(fatal)?;
+        inner.store.clear(group).map_err(local_error)?;
         let mut summary = Summary::without_rows(state);
         let written = inner.store.write(group, 0, |batch| {
             while let Some(row) = reader.next().map_err(Failure::Snapshot)? {
@@ -63,12 +63,12 @@ impl KvMachine {
         *slot.memory.write() = Memory::Unknown;
         written.map_err(|failure| match failure {
             Failure::Snapshot(error) => RestoreError::Snapshot(error),
-            Failure::Store(error) => fatal(inner.store.device().classify_error(group, error)),
+            Failure::Store(error) => local_error(inner.store.device().classify_error(group, error)),
         })?;
         slot.newest_revision.send_replace(state.revision);
         inner.evict_indexes(summary.changes);
         // Loading verifies the stored rows against the snapshot's digest. It blocks nothing here, unlike in the apply stage.
-        (inner.store.space.retry_on_shortage(|| self.load(group))).map_err(fatal)
+        (inner.store.space.retry_on_shortage(|| self.load(group))).map_err(local_error)
     }
 }
 
@@ -89,9 +89,9 @@ impl Inner {
     fn discard(&self, group: GroupId) -> Arc<Slot> {
         let slot = self.slot(group);
         let discarded = {
-            let _storing = slot.storing.lock();
+            let _checkpoint_lock = slot.checkpoint_lock.lock();
             let mut memory = slot.memory.write();
-            let discarded = std::mem::replace(&mut *memory, Memory::Broken);
+            let discarded = std::mem::replace(&mut *memory, Memory::Discarded);
             *slot.deferred.lock() = Deferred::default();
             slot.publish(&memory);
             discarded
@@ -103,41 +103,41 @@ impl Inner {
 }
 
 /// Converts an error that is not the snapshot's fault, but that of the group's local rows or of the store.
-fn fatal(error: impl Into<KvError>) -> RestoreError<KvError> {
+fn local_error(error: impl Into<KvError>) -> RestoreError<KvError> {
     StateError::from(error.into()).into()
 }
 
 /// Locks for the groups that are being replaced or removed, so that only one such call runs for each group. Otherwise a second
 /// call could delete the rows of a group that was created again after the first call returned.
 #[derive(Default)]
-pub(super) struct Claims {
+pub(super) struct ReplaceLocks {
     groups: Mutex<BTreeSet<GroupId>>,
     released: Condvar,
 }
 
-impl Claims {
+impl ReplaceLocks {
     /// Locks a group, and waits while another call holds it.
-    fn claim(&self, group: GroupId) -> Claim<'_> {
+    fn lock_group(&self, group: GroupId) -> ReplaceGuard<'_> {
         let mut groups = self.groups.lock();
         while !groups.insert(group) {
             self.released.wait(&mut groups);
         }
-        Claim {
-            claims: self,
+        ReplaceGuard {
+            replace_locks: self,
             group,
         }
     }
 }
 
 /// The guard of a locked group. Dropping it releases the lock.
-struct Claim<'a> {
-    claims: &'a Claims,
+struct ReplaceGuard<'a> {
+    replace_locks: &'a ReplaceLocks,
     group: GroupId,
 }
 
-impl Drop for Claim<'_> {
+impl Drop for ReplaceGuard<'_> {
     fn drop(&mut self) {
-        self.claims.groups.lock().remove(&self.group);
-        self.claims.released.notify_all();
+        self.replace_locks.groups.lock().remove(&self.group);
+        self.replace_locks.released.notify_all();
     }
 }

@@ -22,7 +22,7 @@ use crate::store::{View, damaged_row};
 const SCAN_BYTES: usize = if cfg!(test) { 1 << 10 } else { 256 << 10 };
 
 /// A point-in-time view of a group's stored history.
-pub(super) struct Stored {
+pub(super) struct StoredHistory {
     pub view: View,
     /// The first revision that the view lacks.
     pub end: i64,
@@ -59,7 +59,7 @@ pub(super) struct ScanBudget {
     limit: usize,
 }
 
-impl Stored {
+impl StoredHistory {
     pub fn new(group: &Group, view: View) -> Self {
         Self {
             view,
@@ -78,10 +78,10 @@ impl Stored {
         };
         for row in self.view.heads(first) {
             let (revision, head) = row?;
-            let is_next = rows
+            let starts_new_revision = rows
                 .last()
                 .is_some_and(|last| last.revision.main < revision.main);
-            if revision.main >= self.end || (is_next && bytes >= SCAN_BYTES) {
+            if revision.main >= self.end || (starts_new_revision && bytes >= SCAN_BYTES) {
                 end = end.min(revision.main);
                 break;
             }
@@ -116,10 +116,10 @@ impl Row {
 impl Scan {
     /// Returns the rows from this revision on.
     pub fn rows_from(&self, revision: i64) -> &[Row] {
-        let before = self
+        let start = self
             .rows
             .partition_point(|row| row.revision.main < revision);
-        &self.rows[before..]
+        &self.rows[start..]
     }
 }
 
@@ -142,19 +142,19 @@ impl Scans {
     /// Returns a cached or new scan that includes the revision `from`, and no revision that the view lacks.
     pub fn at(
         &self,
-        stored: &Stored,
+        stored: &StoredHistory,
         from: i64,
         budget: &ScanBudget,
     ) -> Result<Arc<Scan>, StoreError> {
         let mut scans = self.0.lock();
         // A sweep may still drop rows of the compacted revision itself.
-        let fits = |scan: &&Arc<Scan>| {
+        let is_reusable = |scan: &&Arc<Scan>| {
             scan.instance == stored.instance
                 && from > stored.compacted
                 && scan.revisions.contains(&from)
                 && scan.revisions.end <= stored.end
         };
-        if let Some(scan) = scans.iter().rev().find(fits) {
+        if let Some(scan) = scans.iter().rev().find(is_reusable) {
             return Ok(Arc::clone(scan));
         }
         let scan = Arc::new(stored.scan(from, budget)?);

@@ -5,7 +5,7 @@
 //! | `flushes` | a checkpoint, then perhaps unloading | holds the most unstored bytes, has an urgent edit, or is idle |
 //! | `gc_jobs` | sweeping, merging, reclaiming space | was compacted, or has garbage or unmerged tables in its files |
 //!
-//! Locks are taken in this order: a slot's `storing`, its `memory`, its `deferred` entries.
+//! Locks are taken in this order: a slot's `checkpoint_lock`, its `memory`, its `deferred` entries.
 
 use std::cmp::Reverse;
 use std::ops::Bound;
@@ -52,7 +52,7 @@ pub(super) struct Scheduler {
     /// Groups that were last used before this moment are unloaded.
     unload_before: Mutex<Option<Instant>>,
     /// The last group whose values were evicted.
-    evicted: Mutex<Option<GroupId>>,
+    eviction_cursor: Mutex<Option<GroupId>>,
 }
 
 impl Scheduler {
@@ -102,20 +102,20 @@ type Slots = [(GroupId, Arc<Slot>)];
 impl Inner {
     /// The main loop of the scheduler's thread.
     pub(super) fn run_scheduler(&self) {
-        let (mut surveyed, mut aged) = (Instant::now(), Instant::now());
+        let (mut last_full_round, mut last_aging) = (Instant::now(), Instant::now());
         while self.scheduler.wait() {
             let (slots, now) = (self.all_slots(), Instant::now());
             self.flush_largest(&slots);
             self.evict();
-            if now >= surveyed + PERIOD {
-                surveyed = now;
+            if now >= last_full_round + PERIOD {
+                last_full_round = now;
                 let missed = &self.scheduler.missed_bytes;
                 missed.fetch_sub(missed.load(Ordering::Relaxed) / 64, Ordering::Relaxed);
                 self.unload_idle(&slots, now);
                 self.schedule_maintenance(&slots, now);
             }
-            if now >= aged + AGING_PERIOD {
-                aged = now;
+            if now >= last_aging + AGING_PERIOD {
+                last_aging = now;
                 for (_, slot) in &slots {
                     slot.scans.age();
                     if try_check(slot, |group| group.recent.needs_aging()) {
@@ -147,7 +147,7 @@ impl Inner {
                 break;
             }
             total -= bytes;
-            self.scheduler.flushes.offer(id);
+            self.scheduler.flushes.add_unless_running(id);
         }
     }
 
@@ -157,7 +157,7 @@ impl Inner {
         for (id, slot) in slots {
             if slot.is_loaded.load(Ordering::Relaxed) {
                 loaded.push((
-                    slot.take_use(now),
+                    slot.update_last_used(now),
                     *id,
                     slot.index_bytes.load(Ordering::Relaxed),
                 ));
@@ -166,35 +166,40 @@ impl Inner {
         (self.scheduler.loaded_groups).store(loaded.len(), Ordering::Relaxed);
         loaded.sort_unstable();
         let mut total: usize = loaded.iter().map(|(.., bytes)| bytes).sum();
-        let is_due = |&(last_used, _, bytes): &(Instant, GroupId, usize)| {
-            let is_over = total > self.budget.indexes;
+        let should_unload = |&(last_used, _, bytes): &(Instant, GroupId, usize)| {
+            let is_over_budget = total > self.budget.indexes;
             total -= bytes;
-            now >= last_used + if is_over { MIN_IDLE_TIME } else { IDLE_TIME }
+            now >= last_used
+                + if is_over_budget {
+                    MIN_IDLE_TIME
+                } else {
+                    IDLE_TIME
+                }
         };
-        let due: Vec<_> = loaded.into_iter().take_while(is_due).collect();
-        *self.scheduler.unload_before.lock() = due.last().map(|(last_used, ..)| *last_used);
-        for (_, id, _) in due {
-            self.scheduler.flushes.offer(id);
+        let to_unload: Vec<_> = loaded.into_iter().take_while(should_unload).collect();
+        *self.scheduler.unload_before.lock() = to_unload.last().map(|(last_used, ..)| *last_used);
+        for (_, id, _) in to_unload {
+            self.scheduler.flushes.add_unless_running(id);
         }
     }
 
     fn schedule_maintenance(&self, slots: &Slots, now: Instant) {
         if self.store.has_trash() {
-            self.scheduler.gc_jobs.offer(GroupId(0)); // any group's job empties the trash
+            self.scheduler.gc_jobs.add_unless_running(GroupId(0)); // any group's job empties the trash
         }
         for (id, slot) in slots {
             if now < *slot.paused_until.lock() {
                 continue;
             }
             if try_check(slot, |group| group.unstored.is_urgent()) {
-                self.scheduler.flushes.offer_first(*id);
+                self.scheduler.flushes.add_first_unless_running(*id);
             }
             let is_loaded = slot.is_loaded.load(Ordering::Relaxed);
             if try_check(slot, |group| {
-                group.is_unswept() || !group.dropped.is_empty()
+                group.needs_sweep_step() || !group.dropped.is_empty()
             }) || self.store.needs_gc(*id, is_loaded)
             {
-                self.scheduler.gc_jobs.offer(*id);
+                self.scheduler.gc_jobs.add_unless_running(*id);
             }
         }
     }
@@ -203,8 +208,8 @@ impl Inner {
     pub(super) fn flush_job(&self, id: GroupId) {
         self.try_background_work(id, "a checkpoint has failed", |slot| {
             self.store_edits(id, slot)?;
-            let before = *self.scheduler.unload_before.lock();
-            if before.is_some_and(|before| *slot.last_used.lock() <= before) {
+            let cutoff = *self.scheduler.unload_before.lock();
+            if cutoff.is_some_and(|cutoff| *slot.last_used.lock() <= cutoff) {
                 self.unload(id, slot);
             }
             Ok(())
@@ -257,14 +262,14 @@ impl Inner {
 
     /// Evicts cached values in short steps until they are within their limit. The groups take turns.
     pub(super) fn evict(&self) {
-        let mut evicted = self.scheduler.evicted.lock();
+        let mut eviction_cursor = self.scheduler.eviction_cursor.lock();
         for _ in 0..EVICTION_STEPS {
             if self.cached.bytes() <= self.value_limit() {
                 break;
             }
             let slots = self.slots.read();
             let after = (
-                evicted.map_or(Bound::Unbounded, Bound::Excluded),
+                eviction_cursor.map_or(Bound::Unbounded, Bound::Excluded),
                 Bound::Unbounded,
             );
             let mut next = slots.range(after).chain(slots.iter());
@@ -275,7 +280,7 @@ impl Inner {
             drop(slots);
             // A group with many keys takes several steps.
             if self.with_loaded(id, Group::evict).unwrap_or(true) {
-                *evicted = Some(id);
+                *eviction_cursor = Some(id);
             }
         }
     }
@@ -288,6 +293,6 @@ fn try_check(slot: &Slot, predicate: impl FnOnce(&Group) -> bool) -> bool {
     } else {
         slot.memory.try_read()
     };
-    let group = memory.as_deref().and_then(Memory::current);
+    let group = memory.as_deref().and_then(Memory::up_to_date_group);
     group.is_some_and(predicate)
 }

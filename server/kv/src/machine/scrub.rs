@@ -77,8 +77,8 @@ impl KvMachine {
             .copied()
             .partition(|group| is_wanted(*group));
         *suspects = others;
-        let finding = |group| Some((group, self.inner.store.take_finding(group)?));
-        wanted.into_iter().filter_map(finding).collect()
+        let report_of = |group| Some((group, self.inner.store.take_damage_report(group)?));
+        wanted.into_iter().filter_map(report_of).collect()
     }
 }
 
@@ -92,7 +92,7 @@ impl Inner {
         let order = RandomState::new();
         let mut delay = interval.min(FIRST_DELAY);
         while self.scrubber.sleep(delay.max(PAUSE)) {
-            let (mut groups, began) = (self.store.groups(), Instant::now());
+            let (mut groups, started_at) = (self.store.groups(), Instant::now());
             groups.sort_by_cached_key(|group| order.hash_one(group));
             for group in groups {
                 if self.store.space.is_stopping() {
@@ -103,7 +103,7 @@ impl Inner {
                     self.scrubber.suspects.lock().insert(group);
                 }
             }
-            delay = interval.saturating_sub(began.elapsed());
+            delay = interval.saturating_sub(started_at.elapsed());
         }
     }
 }

@@ -22,32 +22,32 @@ pub(super) enum Memory {
     Loading(Box<Group>),
     Loaded(Box<Group>),
     /// The state is being replaced or removed, or an entry was only partly applied.
-    Broken,
+    Discarded,
     /// A checkpoint or a merge has found damage. The engine replaces the group's state.
     Damaged,
 }
 
 impl Memory {
     /// Returns the group if all its entries are applied, with or without its index.
-    pub fn current(&self) -> Option<&Group> {
+    pub fn up_to_date_group(&self) -> Option<&Group> {
         match self {
             Self::Idle(group) | Self::Loaded(group) => Some(group),
-            Self::Unknown | Self::Loading(_) | Self::Broken | Self::Damaged => None,
+            Self::Unknown | Self::Loading(_) | Self::Discarded | Self::Damaged => None,
         }
     }
 
     /// Returns the group even if deferred entries are still waiting.
-    pub fn known(&self) -> Option<&Group> {
+    pub fn opened_group(&self) -> Option<&Group> {
         match self {
             Self::Idle(group) | Self::Loading(group) | Self::Loaded(group) => Some(group),
-            Self::Unknown | Self::Broken | Self::Damaged => None,
+            Self::Unknown | Self::Discarded | Self::Damaged => None,
         }
     }
 
-    pub fn known_mut(&mut self) -> Option<&mut Group> {
+    pub fn opened_group_mut(&mut self) -> Option<&mut Group> {
         match self {
             Self::Idle(group) | Self::Loading(group) | Self::Loaded(group) => Some(group),
-            Self::Unknown | Self::Broken | Self::Damaged => None,
+            Self::Unknown | Self::Discarded | Self::Damaged => None,
         }
     }
 
@@ -67,7 +67,7 @@ pub(super) struct Slot {
     /// The entries that wait for the index. Lock this after `memory`, or without it.
     pub deferred: Mutex<Deferred>,
     /// Held during a checkpoint, and while the memory is discarded. Lock this before `memory`.
-    pub storing: Mutex<()>,
+    pub checkpoint_lock: Mutex<()>,
     /// The newest revision, for watchers. A thread that borrows the value must not wait for `memory` meanwhile.
     pub newest_revision: watch::Sender<i64>,
     pub scans: Scans,
@@ -122,7 +122,7 @@ impl Slot {
         Self {
             memory: RwLock::new(Memory::Unknown),
             deferred: Mutex::default(),
-            storing: Mutex::default(),
+            checkpoint_lock: Mutex::default(),
             newest_revision: watch::Sender::new(0),
             scans: Scans::default(),
             is_loaded: AtomicBool::new(false),
@@ -160,7 +160,7 @@ impl Slot {
     }
 
     /// Clears the mark of [`Self::touch`], and returns the time of the last use.
-    pub fn take_use(&self, now: Instant) -> Instant {
+    pub fn update_last_used(&self, now: Instant) -> Instant {
         let mut last_used = self.last_used.lock();
         if self.is_used.swap(false, Ordering::SeqCst) {
             *last_used = now;
@@ -170,7 +170,7 @@ impl Slot {
 
     /// Updates the fields that are copies from `memory`. The caller holds the write lock.
     pub fn publish(&self, memory: &Memory) {
-        let group = memory.known();
+        let group = memory.opened_group();
         let loaded = group.filter(|_| matches!(memory, Memory::Loaded(_)));
         let set = |flag: &AtomicBool, predicate: &dyn Fn(&Group) -> bool| {
             flag.store(group.is_some_and(predicate), Ordering::Relaxed);
@@ -188,7 +188,7 @@ impl Slot {
         });
         // A loading group does not count, because a deferred entry may enable authentication.
         let is_auth_disabled = memory
-            .current()
+            .up_to_date_group()
             .is_some_and(|group| !group.auth.is_enabled());
         self.is_auth_disabled
             .store(is_auth_disabled, Ordering::Relaxed);
@@ -204,13 +204,13 @@ impl Slot {
         self.index_bytes.store(index, Ordering::Relaxed);
         self.publish_footprint(memory);
         let unstored = group.map_or(0, |group| group.recent.unstored_bytes());
-        let before = self.unstored_bytes.swap(unstored, Ordering::Relaxed);
-        (self.all_unstored_bytes).fetch_add(unstored.wrapping_sub(before), Ordering::Relaxed);
+        let old_unstored = self.unstored_bytes.swap(unstored, Ordering::Relaxed);
+        (self.all_unstored_bytes).fetch_add(unstored.wrapping_sub(old_unstored), Ordering::Relaxed);
     }
 
     fn publish_footprint(&self, memory: &Memory) {
         let leases = memory
-            .known()
+            .opened_group()
             .map_or(0, |group| group.leases.memory_bytes());
         let (resident, loaded) = match memory {
             Memory::Loaded(group) => {
@@ -221,7 +221,7 @@ impl Slot {
                 leases,
                 leases.max(self.loaded_bytes.load(Ordering::Relaxed)),
             ),
-            Memory::Unknown | Memory::Broken | Memory::Damaged => (0, 0),
+            Memory::Unknown | Memory::Discarded | Memory::Damaged => (0, 0),
         };
         self.is_building.store(false, Ordering::Relaxed);
         self.resident_bytes.store(resident, Ordering::Relaxed);
@@ -231,8 +231,8 @@ impl Slot {
     /// Runs `work` under the write lock, to change caches or bookkeeping. It must not change the group's replicated state.
     pub fn edit<T>(&self, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let mut memory = self.memory.write();
-        let done = memory.known_mut().map(work);
+        let result = memory.opened_group_mut().map(work);
         self.publish(&memory);
-        done
+        result
     }
 }

@@ -32,11 +32,11 @@ pub(crate) struct Head {
 impl Head {
     /// Decodes a row of `revisions`, which is either a head or a whole short change.
     pub fn decode(row: &Bytes) -> Option<Self> {
-        let (bytes, rest) = match head_bytes(row) {
+        let (bytes, encoded_change) = match whole_change_bytes(row) {
             Some(bytes) => (bytes, row.slice(HEADER_BYTES..)),
             None => (row.len(), row.clone()),
         };
-        let (previous, kv) = decode_change(&rest)?;
+        let (previous, kv) = decode_change(&encoded_change)?;
         let checksum = if is_head(row) {
             u32_at(&kv.value, 0)
         } else {
@@ -60,11 +60,11 @@ pub(crate) fn split_change(change: &[u8]) -> Option<(Bytes, Bytes)> {
     let (previous, mut kv) = decode_change(&Bytes::copy_from_slice(change))?;
     let sum = Bytes::copy_from_slice(&checksum(change).to_le_bytes());
     let value = std::mem::replace(&mut kv.value, sum);
-    let rest = encode_change(previous, &kv);
-    let mut head = BytesMut::with_capacity(HEADER_BYTES + rest.len());
+    let encoded_change = encode_change(previous, &kv);
+    let mut head = BytesMut::with_capacity(HEADER_BYTES + encoded_change.len());
     head.put_u8(KIND_HEAD);
     head.put_u32_le(whole_bytes);
-    head.put(rest);
+    head.put(encoded_change);
     Some((head.freeze(), value))
 }
 
@@ -75,16 +75,16 @@ pub(crate) fn is_head(row: &[u8]) -> bool {
 
 /// Rebuilds a whole change from its head and its value. Returns `None` if they do not belong together.
 pub(crate) fn join_change(head: &[u8], value: Bytes) -> Option<Bytes> {
-    let whole_bytes = head_bytes(head)?;
-    let rest = Bytes::copy_from_slice(head.get(HEADER_BYTES..)?);
-    let (previous, mut kv) = decode_change(&rest)?;
+    let whole_bytes = whole_change_bytes(head)?;
+    let encoded_change = Bytes::copy_from_slice(head.get(HEADER_BYTES..)?);
+    let (previous, mut kv) = decode_change(&encoded_change)?;
     let sum = u32_at(&std::mem::replace(&mut kv.value, value), 0);
     let change = encode_change(previous, &kv);
     let is_intact = change.len() == whole_bytes && sum.is_none_or(|sum| sum == checksum(&change));
     is_intact.then_some(change)
 }
 
-fn head_bytes(row: &[u8]) -> Option<usize> {
+fn whole_change_bytes(row: &[u8]) -> Option<usize> {
     let is_head = is_head(row);
     is_head.then(|| usize::try_from(u32_at(row, 1)?).ok())?
 }

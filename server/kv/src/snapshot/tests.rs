@@ -127,7 +127,7 @@ pub fn stored_rows(state: &[u8]) -> Vec<StoredRow> {
 }
 
 fn finished(header: &[u8], rows: &[StoredRow], counts: [u64; 2]) -> Vec<u8> {
-    let mut out = Summed::new(Vec::new());
+    let mut out = Checksummed::new(Vec::new());
     out.write_all(header).unwrap();
     for (kind, key, value) in rows {
         out.write_all(&[*kind]).unwrap();

@@ -24,7 +24,7 @@ pub(crate) struct Batch<'a> {
 
 impl<'a> Batch<'a> {
     pub(super) fn begin(lsm: &'a AnyTree) -> Result<Self, StoreError> {
-        let rows = located(lsm, lsm.ingestion())?;
+        let rows = with_tree_path(lsm, lsm.ingestion())?;
         Ok(Self {
             rows,
             lsm,
@@ -87,7 +87,7 @@ impl<'a> Batch<'a> {
             Some(value) => self.rows.write(key, value),
             None => self.rows.write_tombstone(key),
         };
-        located(self.lsm, written)
+        with_tree_path(self.lsm, written)
     }
 
     /// Writes the last checkpoint of the group's leases.
@@ -114,10 +114,10 @@ impl<'a> Batch<'a> {
             let values = self.lsm.tree_config().path.join(VALUES);
             sync_dir(&values).map_err(|error| storage_error(error).at(&values))?;
         }
-        located(self.lsm, self.rows.finish())
+        with_tree_path(self.lsm, self.rows.finish())
     }
 }
 
-fn located<T>(lsm: &AnyTree, result: lsm_tree::Result<T>) -> Result<T, StoreError> {
+fn with_tree_path<T>(lsm: &AnyTree, result: lsm_tree::Result<T>) -> Result<T, StoreError> {
     result.map_err(|error| StoreError::from(error).at(&lsm.tree_config().path))
 }

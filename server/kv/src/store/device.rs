@@ -25,7 +25,7 @@ use crate::error::{StoreError, is_outage};
 /// How long a group's files must keep failing on a working device before they count as damaged.
 const DAMAGE_DELAY: Duration = Duration::from_secs(10);
 /// The replacement for [`DAMAGE_DELAY`] if no other member leads the group. The replica's failing entries block other groups.
-const DAMAGE_DELAY_ALONE: Duration = Duration::from_secs(120);
+const DAMAGE_DELAY_WITHOUT_OTHER_LEADER: Duration = Duration::from_secs(120);
 /// Two errors that are at least this far apart are unrelated.
 const MAX_ERROR_GAP: Duration = Duration::from_secs(60);
 /// The device is slow if this many of the last 16 polls found a read that was already open at the previous poll.
@@ -52,13 +52,13 @@ struct Suspect {
     /// The other member that leads the group, and since when.
     other_leader: (Option<NodeId>, Instant),
     /// Whether the last poll found no other leader. A starting node does not poll yet, and so discards no state.
-    is_alone: bool,
+    has_no_other_leader: bool,
 }
 
 /// A read in progress.
-pub(super) struct Reading<'a>(&'a AtomicUsize);
+pub(super) struct ReadGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Reading<'_> {
+impl Drop for ReadGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Relaxed);
     }
@@ -77,18 +77,18 @@ impl Device {
         self.is_failing.load(Relaxed)
     }
 
-    pub(super) fn reading(&self) -> Reading<'_> {
+    pub(super) fn begin_read(&self) -> ReadGuard<'_> {
         let open = &self.open_reads[self.round.load(Relaxed)];
         open.fetch_add(1, Relaxed);
-        Reading(open)
+        ReadGuard(open)
     }
 
     /// Checks whether a read has stayed open since the previous poll. Never waits.
     pub fn poll(&self) {
-        let before = 1 - self.round.load(Relaxed);
-        let is_stalled = self.open_reads[before].load(Relaxed) > 0;
+        let previous_round = 1 - self.round.load(Relaxed);
+        let is_stalled = self.open_reads[previous_round].load(Relaxed) > 0;
         if !is_stalled {
-            self.round.store(before, Relaxed);
+            self.round.store(previous_round, Relaxed);
         }
         let polls = (self.slow_polls.load(Relaxed) << 1) | u16::from(is_stalled);
         self.slow_polls.store(polls, Relaxed);
@@ -104,13 +104,14 @@ impl Device {
     ) -> Vec<GroupId> {
         let mut overdue = Vec::new();
         for (&group, suspect) in self.suspects.lock().iter_mut() {
-            let (leader, (former, since)) = (other_leader(group), suspect.other_leader);
-            suspect.is_alone = leader.is_none();
-            let is_overdue = suspect.is_alone && suspect.last_error >= since + DAMAGE_DELAY;
-            if leader != former || is_overdue {
+            let (leader, (previous_leader, since)) = (other_leader(group), suspect.other_leader);
+            suspect.has_no_other_leader = leader.is_none();
+            let is_overdue =
+                suspect.has_no_other_leader && suspect.last_error >= since + DAMAGE_DELAY;
+            if leader != previous_leader || is_overdue {
                 suspect.other_leader = (leader, now);
             }
-            overdue.extend((is_overdue && leader == former).then_some(group));
+            overdue.extend((is_overdue && leader == previous_leader).then_some(group));
         }
         overdue
     }
@@ -121,7 +122,7 @@ impl Device {
 
     /// Probes a failing device to detect its recovery, because no client request reaches it any more.
     pub fn check_again(&self) {
-        if self.is_failing() && !self.is_slow() && self.works() {
+        if self.is_failing() && !self.is_slow() && self.probe_succeeds() {
             self.is_failing.store(false, Relaxed);
         }
     }
@@ -131,7 +132,7 @@ impl Device {
         if !error.is_outage() {
             return error;
         }
-        if self.is_slow() || !self.works() {
+        if self.is_slow() || !self.probe_succeeds() {
             if !self.is_failing.swap(true, Relaxed) {
                 tracing::error!(%error, "the store's disk fails: the node tries again until it works");
             }
@@ -149,15 +150,15 @@ impl Device {
             first_error: now,
             last_error: now,
             other_leader: (None, now),
-            is_alone: false,
+            has_no_other_leader: false,
         });
         suspect.last_error = now;
-        (!suspect.is_alone && now >= suspect.other_leader.1 + DAMAGE_DELAY)
-            || now >= suspect.first_error + DAMAGE_DELAY_ALONE
+        (!suspect.has_no_other_leader && now >= suspect.other_leader.1 + DAMAGE_DELAY)
+            || now >= suspect.first_error + DAMAGE_DELAY_WITHOUT_OTHER_LEADER
     }
 
     /// Whether a probe of the device succeeds in time. A lack of space or descriptors is not the device's fault.
-    fn works(&self) -> bool {
+    fn probe_succeeds(&self) -> bool {
         probe(&self.dir).map_or_else(|error| !is_outage(&error), |time| time < SLOW_READ)
     }
 }
@@ -168,9 +169,9 @@ pub fn probe(dir: &Path) -> io::Result<Duration> {
     file.write_all_at(&page, 0)?;
     file.sync_data()?;
     fadvise(&file, 0, None, Advice::DontNeed)?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     file.read_exact_at(&mut page, 0)?;
-    Ok(began.elapsed())
+    Ok(started_at.elapsed())
 }
 
 #[cfg(test)]
@@ -231,11 +232,11 @@ mod tests {
         let dir = tempfile::tempdir().expect("it is made");
         let device = Device::new(dir.path().to_owned());
         for _ in 0..32 {
-            let _short = device.reading();
+            let _short = device.begin_read();
             device.poll();
         }
         assert!(!device.is_failing());
-        let hung = device.reading();
+        let hung = device.begin_read();
         (0..=SLOW_POLLS).for_each(|_| device.poll());
         device.check_again();
         assert!(device.is_failing());

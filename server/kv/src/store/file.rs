@@ -48,13 +48,14 @@ impl ListedFile {
         let start = bytes.saturating_sub(TAIL_BYTES);
         let mut tail = vec![0; usize::try_from(bytes - start).expect("a small number")];
         file.read_exact_at(&mut tail, start)?;
-        let Some((before, trailer)) = tail.split_last_chunk::<TRAILER_BYTES>() else {
+        let Some((before_trailer, trailer)) = tail.split_last_chunk::<TRAILER_BYTES>() else {
             return Ok(false);
         };
         let fields = &mut &trailer[6..];
         let checksum = u128::from_le_bytes(take(fields)?);
         let offset = u64::from_le_bytes(take(fields)?).checked_sub(start);
-        let contents = offset.and_then(|offset| before.get(usize::try_from(offset).ok()?..));
+        let contents =
+            offset.and_then(|offset| before_trailer.get(usize::try_from(offset).ok()?..));
         Ok(contents.map(xxh3_128) == Some(checksum))
     }
 
@@ -92,10 +93,10 @@ impl ListedFile {
         }
     }
 
-    fn to_result(&self, is_valid: io::Result<bool>, flaw: &str) -> Result<(), StoreError> {
+    fn to_result(&self, is_valid: io::Result<bool>, message: &str) -> Result<(), StoreError> {
         match is_valid {
             Ok(true) => Ok(()),
-            Ok(false) => Err(invalid(flaw).at(&self.path)),
+            Ok(false) => Err(invalid(message).at(&self.path)),
             Err(error) => Err(storage_error(error).at(&self.path)),
         }
     }

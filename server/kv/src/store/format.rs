@@ -27,11 +27,11 @@ pub(super) enum Format {
 
 /// Reads the format of a store. Fails for the format of a newer version.
 pub(super) fn read(dir: &Path) -> Result<Format, StoreError> {
-    let mark = match fs::read(dir.join(FILE)) {
+    let contents = match fs::read(dir.join(FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        mark => mark.map_err(storage_error)?,
+        contents => contents.map_err(storage_error)?,
     };
-    match mark.strip_prefix(&MAGIC) {
+    match contents.strip_prefix(&MAGIC) {
         Some([LEGACY]) => Ok(Format::Legacy),
         Some([CURRENT]) => Ok(Format::Current),
         Some([version @ 1..=u8::MAX]) => Err(io::Error::other(format!(

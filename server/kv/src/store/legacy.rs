@@ -18,7 +18,7 @@ use fjall::{Database, Keyspace, KeyspaceCreateOptions};
 use multiraft_engine::types::GroupId;
 pub(super) use upgrade::upgrade;
 
-use super::manifest::{self, guarded, invalid};
+use super::manifest::{self, catch_panic, invalid};
 use super::{aside, sync_dir};
 use crate::error::StoreError;
 
@@ -27,9 +27,9 @@ mod upgrade;
 
 const KEYSPACES: &str = "keyspaces";
 /// This marker file prevents the deletion of the database, because a group could not be read from it.
-const KEEP: &str = "keep-damaged";
+const KEEP_MARKER: &str = "keep-damaged";
 /// A downgrade builds the database in this directory of the store.
-const WORK: &str = "downgrade";
+const DOWNGRADE_DIR: &str = "downgrade";
 const REMOVING: u8 = 2;
 const RESTORING: u8 = 3;
 const EMPTIED: u8 = 4;
@@ -53,7 +53,7 @@ impl Legacy {
         let builder = Database::builder(dir)
             .worker_threads_unchecked(0)
             .max_cached_files(Some(64));
-        let database = guarded(|| builder.open())?;
+        let database = catch_panic(|| builder.open())?;
         if database.seqno() >= DAMAGED_SEQNO {
             return Err(invalid("a batch in the journal has an impossible number"));
         }
@@ -103,8 +103,8 @@ fn move_files(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Deletes the working directory of a downgrade.
-pub(super) fn remove_work(dir: &Path) -> io::Result<()> {
-    let work = dir.join(WORK);
+pub(super) fn remove_downgrade_dir(dir: &Path) -> io::Result<()> {
+    let work = dir.join(DOWNGRADE_DIR);
     if work.exists() {
         fs::remove_dir_all(work)
     } else {
@@ -114,11 +114,11 @@ pub(super) fn remove_work(dir: &Path) -> io::Result<()> {
 
 /// Deletes the old database from a migrated store, or moves it aside if it has damaged groups.
 pub(super) fn remove_files(dir: &Path) -> io::Result<()> {
-    if dir.join(KEEP).exists() {
+    if dir.join(KEEP_MARKER).exists() {
         let to = aside::unused_name(dir)?;
         fs::create_dir(&to)?;
         move_files(dir, &to)?;
-        fs::rename(dir.join(KEEP), to.join(super::format::FILE))?;
+        fs::rename(dir.join(KEEP_MARKER), to.join(super::format::FILE))?;
         tracing::error!(moved_to = %to.display(), "the old store has damaged groups: delete it when they are back");
     }
     for file in files(dir)? {

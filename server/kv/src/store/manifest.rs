@@ -27,8 +27,8 @@ pub(super) fn check(dir: &Path) -> Result<(), StoreError> {
 
 /// Lists the tables and value files of the tree in `dir`. The tree must not change during the call.
 pub(super) fn files(dir: &Path) -> Result<Vec<ListedFile>, StoreError> {
-    let lost = || invalid("the file is missing or too short").at(&dir.join(CURRENT));
-    let manifest = read_checked(dir)?.ok_or_else(lost)?;
+    let missing = || invalid("the file is missing or too short").at(&dir.join(CURRENT));
+    let manifest = read_checked(dir)?.ok_or_else(missing)?;
     decode(dir, &manifest).map_err(|error| StoreError::from(error).at(dir))
 }
 
@@ -83,7 +83,7 @@ fn decode(dir: &Path, manifest: &[u8]) -> lsm_tree::Result<Vec<ListedFile>> {
         rest.ok_or(lsm_tree::Error::Unrecoverable)
     };
     let mut files = Vec::new();
-    let mut list = |from: &mut &[u8], folder: &str| {
+    let mut read_file_entry = |from: &mut &[u8], folder: &str| {
         let id = u64::from_le_bytes(take(from)?);
         let [_kind, checksum @ ..] = take::<17>(from)?;
         files.push(ListedFile {
@@ -96,13 +96,13 @@ fn decode(dir: &Path, manifest: &[u8]) -> lsm_tree::Result<Vec<ListedFile>> {
     for _level in 0..u8::from_le_bytes(take(tables)?) {
         for _run in 0..u8::from_le_bytes(take(tables)?) {
             for _table in 0..u32::from_le_bytes(take(tables)?) {
-                list(tables, TABLES)?;
+                read_file_entry(tables, TABLES)?;
                 take::<8>(tables)?;
             }
         }
     }
     for _file in 0..u32::from_le_bytes(take(values)?) {
-        list(values, VALUES)?;
+        read_file_entry(values, VALUES)?;
     }
     Ok(files)
 }
@@ -114,7 +114,7 @@ pub(super) fn take<const BYTES: usize>(from: &mut &[u8]) -> io::Result<[u8; BYTE
 }
 
 /// Runs library code that may panic on damaged files. A panic counts as damage.
-pub(super) fn guarded<T, E: Into<StoreError>>(
+pub(super) fn catch_panic<T, E: Into<StoreError>>(
     call: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, StoreError> {
     contain(call).map_err(invalid)?.map_err(Into::into)

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use lsm_tree::{AbstractTree, AnyTree, Guard, SeqNo, Slice};
 
 use super::Batch;
-use super::manifest::{guarded, invalid};
+use super::manifest::{catch_panic, invalid};
 use super::space::Space;
 use super::tree::{TABLE_BYTES, Tree, VALUE_FILE_BYTES};
 use crate::error::StoreError;
@@ -39,11 +39,11 @@ pub(crate) enum Effort {
 
 /// Statistics of a tree's garbage, and of its size for comparison.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Waste {
+pub(super) struct GarbageStats {
     /// Bytes of the rows that were deleted since the last merge of all tables, before compression.
     pub deleted_bytes: u64,
     /// The number of tables that checkpoints have written and no merge has combined yet.
-    pub unmerged: usize,
+    pub unmerged_tables: usize,
     /// Bytes in value files that no table refers to.
     stale_bytes: u64,
     pub table_bytes: u64,
@@ -51,7 +51,7 @@ pub(super) struct Waste {
     value_files: u64,
 }
 
-impl Waste {
+impl GarbageStats {
     /// Reads the statistics of a tree that was just opened.
     pub fn read(lsm: &AnyTree) -> Result<Self, StoreError> {
         let row = lsm.get(key::DELETED_BYTES, SeqNo::MAX)?;
@@ -66,7 +66,7 @@ impl Waste {
         let version = lsm.current_version();
         Self {
             deleted_bytes: 0,
-            unmerged: version.l0().table_count(),
+            unmerged_tables: version.l0().table_count(),
             stale_bytes: version.gc_stats().stale_bytes(),
             table_bytes: (0..version.level_count())
                 .filter_map(|at| Some(version.level(at)?.size()))
@@ -83,11 +83,11 @@ impl Waste {
         }
     }
 
-    pub fn is_worth(self, effort: Effort) -> bool {
+    pub fn justifies_rewrite(self, effort: Effort) -> bool {
         let garbage = self.deleted_bytes + self.stale_bytes;
         let total = self.table_bytes + self.value_bytes;
         match effort {
-            Effort::Complete => garbage > 0 || self.unmerged > 0,
+            Effort::Complete => garbage > 0 || self.unmerged_tables > 0,
             Effort::Eager => garbage >= MIN_GARBAGE_BYTES.max(total / 16),
             Effort::Amortized => {
                 garbage >= MIN_GARBAGE_BYTES.max(total / 3) || self.is_fragmented()
@@ -105,23 +105,23 @@ impl Waste {
 impl Tree {
     /// Runs both stages, as far as the garbage justifies them at this effort.
     pub(super) fn reclaim(&self, effort: Effort, space: &Space) -> Result<(), StoreError> {
-        if !self.waste().is_worth(effort) {
+        if !self.garbage_stats().justifies_rewrite(effort) {
             return Ok(());
         }
-        let reserved = space.reserve(self.waste().table_bytes);
-        self.purge(space)?;
+        let reserved = space.reserve_for_rewrite(self.garbage_stats().table_bytes);
+        self.merge_all_tables(space)?;
         drop(reserved);
-        let values_only = Waste {
+        let values_only = GarbageStats {
             deleted_bytes: 0,
-            unmerged: 0,
-            ..self.waste()
+            unmerged_tables: 0,
+            ..self.garbage_stats()
         };
-        if !values_only.is_worth(effort) {
+        if !values_only.justifies_rewrite(effort) {
             return Ok(());
         }
         let mut next = Some(Slice::empty());
         while next.is_some() && !self.is_retired() && !space.is_stopping() {
-            let _reserved = space.reserve(self.disk_bytes());
+            let _reserved = space.reserve_for_rewrite(self.disk_bytes());
             let mut free_bytes = space.account.room_to_rewrite().max(1);
             while free_bytes > 0
                 && let Some(first) = next.take()
@@ -130,7 +130,7 @@ impl Tree {
                 next = self.ingest(|lsm| copy_values(lsm, &first, bytes))?;
                 free_bytes = (free_bytes - bytes).min(space.account.room_to_rewrite());
             }
-            self.purge(space)?;
+            self.merge_all_tables(space)?;
             if next.is_some() && !self.wait_for_old_views() {
                 break; // a backup keeps the old files, so further steps would only fill the disk
             }
@@ -140,32 +140,35 @@ impl Tree {
 
     /// Waits briefly for the views of older versions, and deletes the files that they pinned. Returns whether that succeeded.
     fn wait_for_old_views(&self) -> bool {
-        let began = Instant::now();
-        while self.has_old_views() && began.elapsed() < VIEW_TIMEOUT {
+        let started_at = Instant::now();
+        while self.has_old_views() && started_at.elapsed() < VIEW_TIMEOUT {
             thread::sleep(VIEW_TIMEOUT / 100);
         }
         !self.has_old_views() && self.change(|_, _| Ok::<_, StoreError>(())).is_ok()
     }
 
     /// Merges all tables. The library drops a dead value file in the merge after the one that finds it dead.
-    fn purge(&self, space: &Space) -> Result<(), StoreError> {
+    fn merge_all_tables(&self, space: &Space) -> Result<(), StoreError> {
         let merge = || {
             self.change(|lsm, watermark| {
-                let waste = self.waste();
+                let garbage_stats = self.garbage_stats();
                 // Each tombstone cancels a row.
-                let (all, tombstones) = (lsm.approximate_len() as u64, lsm.tombstone_count());
-                let bytes_per_row = waste.table_bytes / all.saturating_sub(tombstones).max(1);
-                space.check(bytes_per_row * all.saturating_sub(2 * tombstones))?;
-                guarded(|| lsm.major_compact(TABLE_BYTES, watermark))?;
+                let (row_count, tombstones) = (lsm.approximate_len() as u64, lsm.tombstone_count());
+                let bytes_per_row =
+                    garbage_stats.table_bytes / row_count.saturating_sub(tombstones).max(1);
+                space.check(bytes_per_row * row_count.saturating_sub(2 * tombstones))?;
+                catch_panic(|| lsm.major_compact(TABLE_BYTES, watermark))?;
                 // An old view may have kept deleted rows in the merged tables.
                 if lsm.tombstone_count() == 0 || !self.has_old_views() {
-                    self.count_deleted(|now| now.saturating_sub(waste.deleted_bytes));
+                    self.update_deleted_bytes(|deleted| {
+                        deleted.saturating_sub(garbage_stats.deleted_bytes)
+                    });
                 }
                 Ok::<_, StoreError>(())
             })
         };
         merge()?;
-        if self.waste().stale_bytes > 0 {
+        if self.garbage_stats().stale_bytes > 0 {
             merge()?;
         }
         Ok(())

@@ -9,7 +9,7 @@ use super::tree::Tree;
 use crate::error::StoreError;
 
 impl Store {
-    /// Verifies a group's files, and records any damage for [`Self::take_finding`]. `should_continue` is called after each read.
+    /// Verifies a group's files, and records any damage for [`Self::take_damage_report`]. `should_continue` is called after each read.
     pub fn scrub(
         &self,
         group: GroupId,
@@ -24,7 +24,7 @@ impl Store {
         }
         checked.inspect_err(|error| {
             if error.is_damage() {
-                *tree.finding.lock() = Some(error.to_string());
+                *tree.damage_report.lock() = Some(error.to_string());
             }
         })
     }
@@ -41,7 +41,7 @@ impl Store {
             }
             let check = || {
                 file.check_whole(should_continue)
-                    .map_err(|error| tree.failed(error))
+                    .map_err(|error| tree.classify_error(error))
             };
             let checked = self.space.retry_on_shortage(check);
             // A merge may have deleted the file meanwhile.
@@ -53,7 +53,7 @@ impl Store {
     }
 
     /// Takes the damage report of a group's current tree. The report belongs to the tree, so a restored group has none.
-    pub fn take_finding(&self, group: GroupId) -> Option<String> {
-        self.tree(group)?.finding.lock().take()
+    pub fn take_damage_report(&self, group: GroupId) -> Option<String> {
+        self.tree(group)?.damage_report.lock().take()
     }
 }

@@ -73,20 +73,20 @@ impl Space {
     }
 
     /// Reserves a write of this size. Fails if it would fill the disk, which the log shares.
-    pub fn claim(&self, bytes: u64) -> Result<Claim, StoreError> {
+    pub fn reserve_for_write(&self, bytes: u64) -> Result<Claim, StoreError> {
         let bytes = bytes.saturating_add(OVERHEAD_BYTES);
         let claim = self.account.claim(Priority::Accepted, bytes);
         claim.map_err(|_| StoreError::Full)
     }
 
-    /// Checks that [`Self::claim`] would succeed, for a write that already has a [`Reservation`] or has no competitors.
+    /// Checks that [`Self::reserve_for_write`] would succeed, for a write that already has a [`Reservation`] or has no competitors.
     pub fn check(&self, bytes: u64) -> Result<(), StoreError> {
-        self.claim(bytes).map(drop)
+        self.reserve_for_write(bytes).map(drop)
     }
 
     /// Waits until a rewrite of at most `bytes` fits into [`Account::room_to_rewrite`] beside the others. A larger one waits
     /// until it is alone, and must limit itself.
-    pub(super) fn reserve(&self, bytes: u64) -> Reservation<'_> {
+    pub(super) fn reserve_for_rewrite(&self, bytes: u64) -> Reservation<'_> {
         let _queue = self.queue.lock();
         let mut reserved = self.reserved_bytes.lock();
         while *reserved > 0 && *reserved + bytes > self.account.room_to_rewrite() {
@@ -101,7 +101,7 @@ impl Space {
     }
 
     #[cfg(test)]
-    pub(super) fn is_awaited(&self) -> bool {
+    pub(super) fn has_waiting_rewrite(&self) -> bool {
         self.queue.is_locked()
     }
 

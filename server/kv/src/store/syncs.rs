@@ -17,13 +17,13 @@ pub(super) const CREATION: u64 = 2 + MANIFEST;
 pub(super) const OPENING: u64 = 1;
 
 /// The files of a tree whose syncs have already been counted.
-pub(super) struct Counted {
+pub(super) struct CountedFiles {
     manifest: u64,
     tables: BTreeSet<u64>,
     value_files: BTreeSet<u64>,
 }
 
-impl Counted {
+impl CountedFiles {
     pub fn of(lsm: &AnyTree) -> Self {
         let version = lsm.current_version();
         Self {
@@ -35,10 +35,10 @@ impl Counted {
 
     /// Returns the number of syncs for the files that are new since the last call.
     pub fn advance(&mut self, lsm: &AnyTree) -> u64 {
-        let before = std::mem::replace(self, Self::of(lsm));
-        let manifests = self.manifest.saturating_sub(before.manifest);
-        let tables = self.tables.difference(&before.tables).count() as u64;
-        let value_files = self.value_files.difference(&before.value_files).count() as u64;
+        let previous = std::mem::replace(self, Self::of(lsm));
+        let manifests = self.manifest.saturating_sub(previous.manifest);
+        let tables = self.tables.difference(&previous.tables).count() as u64;
+        let value_files = self.value_files.difference(&previous.value_files).count() as u64;
         let value_directory = value_files.min(1);
         manifests * MANIFEST + tables * TABLE + value_files + value_directory
     }

@@ -408,15 +408,15 @@ fn a_rewrite_waits_while_another_has_reserved_the_free_space() {
     let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
     put(&store, 1..=4, 2000).unwrap();
     delete(&store, 1..=1, 2000);
-    let small = store.space.reserve(1);
+    let small = store.space.reserve_for_rewrite(1);
     store.collect_garbage(GROUP, Effort::Complete).unwrap();
     drop(small);
     delete(&store, 2..=2, 2000);
     let before = store.disk_bytes();
     std::thread::scope(|scope| {
-        let _all = store.space.reserve(u64::MAX / 2);
+        let _all = store.space.reserve_for_rewrite(u64::MAX / 2);
         let rewrite = scope.spawn(|| store.collect_garbage(GROUP, Effort::Complete).unwrap());
-        while !store.space.is_awaited() {
+        while !store.space.has_waiting_rewrite() {
             assert!(!rewrite.is_finished());
             std::thread::yield_now();
         }
@@ -441,14 +441,18 @@ fn a_scrub_finds_a_flipped_bit_in_any_file_and_leaves_the_tree_closed() {
         bytes[whole.len() / 2] ^= 1;
         fs::write(&path, bytes).unwrap();
         assert!(scrub().is_err_and(|error| error.is_damage()), "{path:?}");
-        assert!(store.take_finding(GROUP).is_some());
+        assert!(store.take_damage_report(GROUP).is_some());
         fs::write(&path, whole).unwrap();
     }
     assert!(!store.needs_gc(GROUP, false), "the tree is open");
     fs::remove_file(dir.path().join("groups/1.0/blobs/0")).unwrap();
     scrub().unwrap_err();
     store.clear(GROUP).unwrap();
-    assert_eq!(store.take_finding(GROUP), None, "the tree is a new one");
+    assert_eq!(
+        store.take_damage_report(GROUP),
+        None,
+        "the tree is a new one"
+    );
 }
 
 #[test]

@@ -21,10 +21,10 @@ use prometheus_client::metrics::counter::Counter;
 use rustix::process::{Resource, getrlimit};
 
 use super::file::ListedFile;
-use super::manifest::{self, guarded};
-use super::reclaim::{Effort, Waste};
+use super::manifest::{self, catch_panic};
+use super::reclaim::{Effort, GarbageStats};
 use super::space::Space;
-use super::syncs::{self, Counted};
+use super::syncs::{self, CountedFiles};
 use super::{Batch, Device, View, storage_error, sync_dir};
 use crate::error::StoreError;
 use crate::rows::head::MAX_INLINE_BYTES;
@@ -41,7 +41,7 @@ pub(super) const TABLE_BYTES: u64 = 2 << 20;
 /// The size of value files. Each is synced when it is full, so no sync holds up the log for long.
 pub(super) const VALUE_FILE_BYTES: u64 = 8 << 20;
 /// The number of checkpoint tables at which a merge is due.
-const MERGED_TABLES: u8 = 12;
+const MERGE_THRESHOLD: u8 = 12;
 /// The number of unmerged checkpoint tables at which a write must merge first. A manifest holds at most 255.
 const MAX_UNMERGED: usize = 100;
 
@@ -92,7 +92,7 @@ impl Caches {
         match synced.and_then(|()| fs::remove_dir_all(&dir)) {
             Ok(()) => {}
             Err(error) if is_shortage(&error) => self.trash.lock().push(dir),
-            Err(error) => warn_of_remains(&dir, &error),
+            Err(error) => warn_of_leftover_files(&dir, &error),
         }
     }
 }
@@ -106,7 +106,7 @@ pub(super) struct Tree {
     is_created: AtomicBool,
     is_retired: AtomicBool,
     /// Whether a change has failed, whose manifest may nevertheless be the current one on disk.
-    is_unsettled: AtomicBool,
+    has_failed_change: AtomicBool,
     disk_bytes: AtomicU64,
     /// Held for merges and for all of [`Self::collect_garbage`]. Locked first.
     pub(super) merging: Mutex<()>,
@@ -114,19 +114,19 @@ pub(super) struct Tree {
     writing: Mutex<()>,
     state: Mutex<State>,
     /// The damage that a scrub has found.
-    pub(super) finding: Mutex<Option<String>>,
+    pub(super) damage_report: Mutex<Option<String>>,
 }
 
 #[derive(Default)]
 struct State {
-    open: Option<Open>,
+    open: Option<OpenTree>,
     /// The garbage statistics; `None` until the tree is first opened.
-    waste: Option<Waste>,
+    garbage_stats: Option<GarbageStats>,
 }
 
-struct Open {
+struct OpenTree {
     lsm: AnyTree,
-    counted: Counted,
+    counted: CountedFiles,
     /// The visible sequence number, which rises with each new version of the tree.
     visible: SequenceNumberCounter,
     /// The sequence number of the newest version. Each view of that version holds a reference.
@@ -135,13 +135,13 @@ struct Open {
     old_pins: Vec<Weak<SeqNo>>,
 }
 
-impl Open {
+impl OpenTree {
     fn has_old_views(&self) -> bool {
         self.old_pins.iter().any(|pin| pin.strong_count() > 0)
     }
 
     /// Whether the oldest version can be deleted.
-    fn has_garbage(&self) -> bool {
+    fn has_unpinned_version(&self) -> bool {
         let oldest = self.old_pins.first();
         oldest.is_some_and(|pin| pin.strong_count() == 0)
     }
@@ -176,12 +176,12 @@ impl Tree {
             caches: Arc::clone(caches),
             is_created: has(manifest::CURRENT)?,
             is_retired: has(RETIRED)?,
-            is_unsettled: AtomicBool::new(false),
+            has_failed_change: AtomicBool::new(false),
             disk_bytes: AtomicU64::new(0),
             merging: Mutex::default(),
             writing: Mutex::default(),
             state: Mutex::default(),
-            finding: Mutex::default(),
+            damage_report: Mutex::default(),
             dir,
         }))
     }
@@ -190,8 +190,8 @@ impl Tree {
     pub fn create(&self) -> Result<(), StoreError> {
         // The library would create this directory after its last sync of the parent.
         fs::create_dir_all(self.dir.join(VALUES))
-            .map_err(|error| self.failed(storage_error(error)))?;
-        self.opened(&mut self.state.lock())?;
+            .map_err(|error| self.classify_error(storage_error(error)))?;
+        self.ensure_open(&mut self.state.lock())?;
         self.caches.syncs.inc_by(syncs::CREATION);
         self.is_created.store(true, Ordering::Relaxed);
         Ok(())
@@ -203,16 +203,16 @@ impl Tree {
 
     /// Marks the tree as deleted, durably. Its directory is removed when the last reference is dropped.
     pub fn retire(&self) -> Result<(), StoreError> {
-        let mark = self.dir.join(RETIRED);
-        let marked = match File::create(&mark) {
+        let marker_path = self.dir.join(RETIRED);
+        let marked = match File::create(&marker_path) {
             // A disk without a free inode can still rename.
-            Err(error) if !is_shortage(&error) && !mark.exists() => {
-                fs::rename(self.dir.join(manifest::CURRENT), mark)
+            Err(error) if !is_shortage(&error) && !marker_path.exists() => {
+                fs::rename(self.dir.join(manifest::CURRENT), marker_path)
             }
             created => created.map(drop),
         };
         let synced = marked.and_then(|()| self.caches.sync_dir(&self.dir));
-        synced.map_err(|error| self.failed(storage_error(error)))?;
+        synced.map_err(|error| self.classify_error(storage_error(error)))?;
         self.is_retired.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -231,13 +231,13 @@ impl Tree {
         }
         let (lsm, pin) = {
             let mut state = self.state.lock();
-            let open = self.opened(&mut state)?;
+            let open = self.ensure_open(&mut state)?;
             (open.lsm.clone(), Arc::clone(&open.pin))
         };
         Ok(View::new(self.group, lsm, pin, self))
     }
 
-    fn opened<'a>(&self, state: &'a mut State) -> Result<&'a mut Open, StoreError> {
+    fn ensure_open<'a>(&self, state: &'a mut State) -> Result<&'a mut OpenTree, StoreError> {
         if state.open.is_none() {
             if self.is_created() {
                 self.read(|| {
@@ -245,11 +245,13 @@ impl Tree {
                     files.iter().try_for_each(ListedFile::check_tail)
                 })?;
             }
-            let open = guarded(|| self.open()).map_err(|error| self.failed(error))?;
-            if state.waste.is_none() {
+            let open = catch_panic(|| self.open()).map_err(|error| self.classify_error(error))?;
+            if state.garbage_stats.is_none() {
                 self.remove_temporaries()
-                    .map_err(|error| self.failed(storage_error(error)))?;
-                state.waste = Some(Waste::read(&open.lsm).map_err(|error| self.failed(error))?);
+                    .map_err(|error| self.classify_error(storage_error(error)))?;
+                state.garbage_stats = Some(
+                    GarbageStats::read(&open.lsm).map_err(|error| self.classify_error(error))?,
+                );
             }
             let bytes = open.lsm.disk_space();
             self.disk_bytes.store(bytes, Ordering::Relaxed);
@@ -276,7 +278,7 @@ impl Tree {
     }
 
     /// Adds this tree's path to an error, and lets the device decide whether the error is damage.
-    pub fn failed(&self, error: impl Into<StoreError>) -> StoreError {
+    pub fn classify_error(&self, error: impl Into<StoreError>) -> StoreError {
         let error = self
             .caches
             .device
@@ -289,11 +291,11 @@ impl Tree {
         &self,
         read: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, StoreError> {
-        let _reading = self.caches.device.reading();
-        read().map_err(|error| self.failed(error))
+        let _read_guard = self.caches.device.begin_read();
+        read().map_err(|error| self.classify_error(error))
     }
 
-    fn open(&self) -> lsm_tree::Result<Open> {
+    fn open(&self) -> lsm_tree::Result<OpenTree> {
         let (next, visible) = <(SequenceNumberCounter, SequenceNumberCounter)>::default();
         // By default the library moves values in any merge, regardless of free space. `reclaim` moves them in steps instead.
         let values = KvSeparationOptions::default()
@@ -315,8 +317,8 @@ impl Tree {
         next.set(first);
         visible.set(first);
         self.caches.syncs.inc_by(syncs::OPENING);
-        Ok(Open {
-            counted: Counted::of(&lsm),
+        Ok(OpenTree {
+            counted: CountedFiles::of(&lsm),
             lsm,
             visible,
             pin: Arc::new(first),
@@ -331,9 +333,9 @@ impl Tree {
             return;
         };
         let mut state = self.state.lock();
-        let is_unread =
-            |open: &mut Open| Arc::strong_count(&open.pin) == 1 && !open.has_old_views();
-        let Some(open) = state.open.take_if(is_unread) else {
+        let has_no_views =
+            |open: &mut OpenTree| Arc::strong_count(&open.pin) == 1 && !open.has_old_views();
+        let Some(open) = state.open.take_if(has_no_views) else {
             return;
         };
         // The shared descriptor table must drop this tree's files, or deleted ones would keep their disk space.
@@ -344,14 +346,14 @@ impl Tree {
         // A directory listing also finds the files of failed changes, but may fail for lack of a descriptor. Both sources are
         // used.
         let version = open.lsm.current_version();
-        let global = |id: u64| (open.lsm.id(), id).into();
+        let global_id = |id: u64| (open.lsm.id(), id).into();
         let tables = ids(TABLES).chain(version.iter_tables().map(lsm_tree::Table::id));
         let values = ids(VALUES).chain(version.blob_files.list_ids().copied());
         tables
-            .map(global)
+            .map(global_id)
             .for_each(|id| self.caches.files.remove_for_table(&id));
         values
-            .map(global)
+            .map(global_id)
             .for_each(|id| self.caches.files.remove_for_blob_file(&id));
     }
 
@@ -364,24 +366,28 @@ impl Tree {
     ) -> Result<T, E> {
         let (lsm, visible, watermark) = {
             let mut state = self.state.lock();
-            let open = self.opened(&mut state)?;
+            let open = self.ensure_open(&mut state)?;
             (open.lsm.clone(), open.visible.clone(), open.watermark())
         };
-        let done = (self.settle(&lsm, &visible).map_err(E::from))
+        let result = (self.roll_back_manifest(&lsm, &visible).map_err(E::from))
             .and_then(|()| change(&lsm, watermark))
-            .inspect_err(|_| self.is_unsettled.store(true, Ordering::Relaxed))?;
-        let waste = Waste::measure(&lsm);
+            .inspect_err(|_| self.has_failed_change.store(true, Ordering::Relaxed))?;
+        let garbage_stats = GarbageStats::measure(&lsm);
         self.disk_bytes.store(lsm.disk_space(), Ordering::Relaxed);
-        let watermark = self.publish(waste);
+        let watermark = self.publish(garbage_stats);
         let mut versions = lsm.get_version_history_lock();
-        (versions.maintenance(&self.dir, watermark)).map_err(|error| self.failed(error))?;
-        Ok(done)
+        (versions.maintenance(&self.dir, watermark)).map_err(|error| self.classify_error(error))?;
+        Ok(result)
     }
 
     /// Rolls back the manifest of a failed change. Otherwise: 1. the library makes a manifest current, but has no descriptor to
     /// sync it; 2. the next change overwrites that file, and fails too; 3. the file no longer matches its checksum.
-    fn settle(&self, lsm: &AnyTree, visible: &SequenceNumberCounter) -> Result<(), StoreError> {
-        if !self.is_unsettled.swap(false, Ordering::Relaxed) {
+    fn roll_back_manifest(
+        &self,
+        lsm: &AnyTree,
+        visible: &SequenceNumberCounter,
+    ) -> Result<(), StoreError> {
+        if !self.has_failed_change.swap(false, Ordering::Relaxed) {
             return Ok(());
         }
         loop {
@@ -389,7 +395,7 @@ impl Tree {
             let _versions = lsm.get_version_history_lock();
             if visible.get() == seen {
                 return manifest::set_current(&self.dir, number)
-                    .map_err(|error| self.failed(error));
+                    .map_err(|error| self.classify_error(error));
             }
         }
     }
@@ -404,10 +410,10 @@ impl Tree {
     }
 
     /// Makes the newest version visible to new views. Returns the oldest version that is still read.
-    fn publish(&self, waste: Waste) -> SeqNo {
+    fn publish(&self, garbage_stats: GarbageStats) -> SeqNo {
         let mut state = self.state.lock();
-        let deleted_bytes = state.waste.unwrap_or_default().deleted_bytes;
-        state.waste = Some(waste.with_deleted(deleted_bytes));
+        let deleted_bytes = state.garbage_stats.unwrap_or_default().deleted_bytes;
+        state.garbage_stats = Some(garbage_stats.with_deleted(deleted_bytes));
         let open = state.open.as_mut().expect("a change keeps the tree open");
         self.caches.syncs.inc_by(open.counted.advance(&open.lsm));
         let newest = open.visible.get();
@@ -423,7 +429,7 @@ impl Tree {
     fn clean_up_after<E>(&self, result: Result<(), E>) -> Result<(), E> {
         if result.is_err() && !self.is_retired() {
             self.close();
-            if let Err(error) = self.opened(&mut self.state.lock()) {
+            if let Err(error) = self.ensure_open(&mut self.state.lock()) {
                 tracing::debug!(group = %self.group, %error, "the tree does not open after a failure");
             }
         }
@@ -436,19 +442,19 @@ impl Tree {
         space: &Space,
         fill: impl FnOnce(&mut Batch<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        if self.waste().unmerged >= MAX_UNMERGED {
+        if self.garbage_stats().unmerged_tables >= MAX_UNMERGED {
             let merged = {
                 let _merging = self.merging.lock();
                 self.merge(space)
             };
             self.clean_up_after(merged)
-                .map_err(|error| self.failed(error))?;
+                .map_err(|error| self.classify_error(error))?;
         }
         self.clean_up_after(self.ingest(|lsm| {
             let mut batch = Batch::begin(lsm)?;
             fill(&mut batch)?;
-            let deleted_bytes = batch.commit(self.waste().deleted_bytes)?;
-            self.count_deleted(|before| before + deleted_bytes);
+            let deleted_bytes = batch.commit(self.garbage_stats().deleted_bytes)?;
+            self.update_deleted_bytes(|total| total + deleted_bytes);
             Ok(())
         }))
     }
@@ -459,12 +465,12 @@ impl Tree {
             return false;
         };
         let open = state.open.as_ref();
-        let is_idle = |open: &Open| !is_loaded && Arc::strong_count(&open.pin) == 1;
-        let waste = state.waste.unwrap_or_default();
-        open.is_some_and(Open::has_garbage)
-            || waste.unmerged >= MERGED_TABLES.into()
-            || (!open.is_some_and(Open::has_old_views)
-                && (open.is_some_and(is_idle) || waste.is_worth(effort)))
+        let is_idle = |open: &OpenTree| !is_loaded && Arc::strong_count(&open.pin) == 1;
+        let garbage_stats = state.garbage_stats.unwrap_or_default();
+        open.is_some_and(OpenTree::has_unpinned_version)
+            || garbage_stats.unmerged_tables >= MERGE_THRESHOLD.into()
+            || (!open.is_some_and(OpenTree::has_old_views)
+                && (open.is_some_and(is_idle) || garbage_stats.justifies_rewrite(effort)))
     }
 
     /// Deletes unpinned versions, runs the merges that are due, and reclaims space; see [`super::Store::collect_garbage`].
@@ -475,7 +481,7 @@ impl Tree {
         let collect = || -> Result<(), StoreError> {
             let _merging = self.merging.lock();
             self.change(|_, _| Ok::<_, StoreError>(()))?;
-            if self.waste().unmerged >= MERGED_TABLES.into() {
+            if self.garbage_stats().unmerged_tables >= MERGE_THRESHOLD.into() {
                 self.merge(space)?;
             }
             // While a view pins an old version, a rewrite would only add files.
@@ -485,23 +491,24 @@ impl Tree {
             Ok(())
         };
         self.clean_up_after(collect())
-            .map_err(|error| self.failed(error))
+            .map_err(|error| self.classify_error(error))
     }
 
     /// Runs the merges that are due. Each rewrites a few tables, and no value files.
     fn merge(&self, space: &Space) -> Result<(), StoreError> {
         let strategy = Leveled::default()
-            .with_l0_threshold(MERGED_TABLES)
+            .with_l0_threshold(MERGE_THRESHOLD)
             .with_table_target_size(TABLE_BYTES);
         let strategy = Arc::new(strategy);
         let step = |lsm: &AnyTree, watermark| {
-            let before = lsm.current_version();
-            let base_bytes = 2 * TABLE_BYTES * u64::from(MERGED_TABLES);
-            let bytes = (before.l0().size() + base_bytes).min(self.waste().table_bytes);
-            let _reserved = space.reserve(bytes);
+            let old_version = lsm.current_version();
+            let base_bytes = 2 * TABLE_BYTES * u64::from(MERGE_THRESHOLD);
+            let bytes =
+                (old_version.l0().size() + base_bytes).min(self.garbage_stats().table_bytes);
+            let _reserved = space.reserve_for_rewrite(bytes);
             space.check(bytes)?;
-            guarded(|| lsm.compact(strategy.clone(), watermark))?;
-            Ok::<_, StoreError>(lsm.current_version().id() != before.id())
+            catch_panic(|| lsm.compact(strategy.clone(), watermark))?;
+            Ok::<_, StoreError>(lsm.current_version().id() != old_version.id())
         };
         while self.change(step)? && !space.is_stopping() {}
         Ok(())
@@ -509,16 +516,16 @@ impl Tree {
 
     /// Whether a view keeps an older version on disk.
     pub(super) fn has_old_views(&self) -> bool {
-        (self.state.lock().open.as_ref()).is_some_and(Open::has_old_views)
+        (self.state.lock().open.as_ref()).is_some_and(OpenTree::has_old_views)
     }
 
-    pub(super) fn waste(&self) -> Waste {
-        self.state.lock().waste.unwrap_or_default()
+    pub(super) fn garbage_stats(&self) -> GarbageStats {
+        self.state.lock().garbage_stats.unwrap_or_default()
     }
 
-    pub(super) fn count_deleted(&self, count: impl FnOnce(u64) -> u64) {
-        if let Some(waste) = &mut self.state.lock().waste {
-            waste.deleted_bytes = count(waste.deleted_bytes);
+    pub(super) fn update_deleted_bytes(&self, count: impl FnOnce(u64) -> u64) {
+        if let Some(garbage_stats) = &mut self.state.lock().garbage_stats {
+            garbage_stats.deleted_bytes = count(garbage_stats.deleted_bytes);
         }
     }
 }
@@ -534,11 +541,11 @@ impl Drop for Tree {
         trash.push(format!(".{TRASH}"));
         match fs::rename(&self.dir, &trash) {
             Ok(()) => self.caches.remove_trash(trash.into()),
-            Err(error) => warn_of_remains(&self.dir, &error),
+            Err(error) => warn_of_leftover_files(&self.dir, &error),
         }
     }
 }
 
-fn warn_of_remains(dir: &Path, error: &io::Error) {
+fn warn_of_leftover_files(dir: &Path, error: &io::Error) {
     tracing::warn!(dir = %dir.display(), %error, "files of a deleted group stay until the next start");
 }

@@ -156,7 +156,9 @@ impl Pinned {
     /// The stored length of a long value has no checksum. A damaged length takes no memory until the copy, so it is checked here.
     fn copy(&self, value: &Slice) -> Result<Bytes, StoreError> {
         if value.len() > MAX_ROW_VALUE_BYTES {
-            return Err(self.tree.failed(invalid("a value is longer than any row")));
+            return Err(self
+                .tree
+                .classify_error(invalid("a value is longer than any row")));
         }
         Ok(Bytes::copy_from_slice(value))
     }

@@ -208,7 +208,7 @@ fn a_failed_assertion_takes_back_what_the_call_did_to_its_group_alone() {
         ..GroupState::EMPTY
     };
     let summary = crate::rows::Summary {
-        swept: i64::MAX,
+        swept_revision: i64::MAX,
         ..crate::rows::Summary::without_rows(state)
     };
     edit_rows(&bench.machine, |batch| batch.put_summary(summary));

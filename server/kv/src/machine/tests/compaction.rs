@@ -131,7 +131,7 @@ fn changes_that_are_forgotten_before_they_are_stored_never_are() {
     let mut bench = Bench::new();
     let machine = Arc::clone(&bench.machine);
     let slot = machine.inner.slot(GROUP);
-    let pause = slot.storing.lock();
+    let pause = slot.checkpoint_lock.lock();
     for value in ["1", "2", "3"] {
         bench.set("k", value);
     }
@@ -185,7 +185,7 @@ fn a_compaction_during_a_sweep_changes_no_fingerprint_and_is_swept_too() {
         group.sweep();
         group.compact(9001);
         let mut prints = vec![group.fingerprint()];
-        while group.is_unswept() {
+        while group.needs_sweep_step() {
             group.sweep();
             prints.push(group.fingerprint());
         }

@@ -34,7 +34,7 @@ fn a_deletion_and_its_checkpoint_need_little_memory_beside_the_changes() {
     let machine = Arc::clone(&bench.machine);
     let (_pin, slot) = (machine.pin(GROUP), machine.inner.slot(GROUP));
     machine.load(GROUP).unwrap();
-    let _storing = slot.storing.lock();
+    let _checkpoint_lock = slot.checkpoint_lock.lock();
     let deletion = allocation_counter::measure(|| {
         let response = bench.delete(all_keys()).unwrap();
         assert_eq!(response.deleted, i64::from(KEYS));
@@ -64,10 +64,10 @@ fn a_view_keeps_no_large_deletion_in_memory() {
         let machine = Arc::clone(&bench.machine);
         let (_pin, slot) = (machine.pin(GROUP), machine.inner.slot(GROUP));
         machine.load(GROUP).unwrap();
-        let storing = slot.storing.lock();
+        let checkpoint_lock = slot.checkpoint_lock.lock();
         bench.delete(all_keys()).unwrap();
         let first = slot.edit(|group| group.recent.unstored().next().map(Arc::downgrade));
-        drop(storing);
+        drop(checkpoint_lock);
 
         let _view = take_view(&machine);
         machine.flush().unwrap();

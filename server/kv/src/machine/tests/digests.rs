@@ -95,7 +95,7 @@ fn the_fingerprint_does_not_depend_on_the_sweep_a_restart_or_a_snapshot() {
     // Applied to the group alone, so that the keeper does not sweep.
     let unswept = bench.machine.inner.with_loaded(GROUP, |group| {
         group.compact(7);
-        assert!(group.is_unswept());
+        assert!(group.needs_sweep_step());
         let unswept = (group.fingerprint(), group.digest());
         group.state.compacted = 0;
         unswept

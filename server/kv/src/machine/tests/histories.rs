@@ -185,7 +185,7 @@ fn the_key_before_a_change_is_in_memory_beside_it() {
     assert_eq!(bench.machine.changes_now(GROUP, 3), None);
     let machine = Arc::clone(&bench.machine);
     let slot = machine.inner.slot(GROUP);
-    let _pause = slot.storing.lock();
+    let _pause = slot.checkpoint_lock.lock();
     bench.set("k", "3"); // 4
     bench.delete(delete("k", "")).unwrap(); // 5
     bench.set("k", "4"); // 6

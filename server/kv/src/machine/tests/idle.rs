@@ -117,7 +117,7 @@ fn indexes_beyond_their_budget_are_unloaded_but_not_those_in_use() {
     let slot = machine.inner.slot(GROUP);
     machine.load(GROUP).unwrap();
     assert!(machine.usage().index_bytes > 100_000);
-    let no_flusher = slot.storing.lock();
+    let no_flusher = slot.checkpoint_lock.lock();
     pass(&machine, 2 * MIN_IDLE_TIME);
     assert!(machine.is_loaded(GROUP), "a proposer asks");
     drop(no_flusher);

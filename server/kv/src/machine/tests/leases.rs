@@ -65,7 +65,7 @@ fn pass(machine: &KvMachine, seconds: u64) {
 
 /// The leases that have come to their end.
 fn expired(machine: &KvMachine) -> Vec<(GroupId, LeaseExpiry)> {
-    let due = machine.due_leases(&led_for(LONG)).into_iter();
+    let due = machine.find_lease_work(&led_for(LONG)).into_iter();
     due.flat_map(|due| due.expired)
         .map(|e| (GROUP, e))
         .collect()
@@ -77,7 +77,7 @@ fn led_for(seconds: u64) -> Leading {
 
 /// The checkpoint that a leader of so many seconds proposes.
 fn checkpoint(machine: &KvMachine, led: u64) -> Option<Bytes> {
-    let due = machine.due_leases(&led_for(led)).pop();
+    let due = machine.find_lease_work(&led_for(led)).pop();
     Some(due?.checkpoint?.to_command())
 }
 

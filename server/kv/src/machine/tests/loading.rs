@@ -3,13 +3,13 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::super::load::MANY_ROWS;
+use super::super::load::MAX_INLINE_LOAD_ROWS;
 use super::*;
 
 /// A group that others would wait for, in the store alone.
 pub(super) fn large() -> Bench {
     let mut bench = Bench::new();
-    let puts: Vec<_> = (0..=MANY_ROWS)
+    let puts: Vec<_> = (0..=MAX_INLINE_LOAD_ROWS)
         .map(|at| {
             let key = format!("{at:05}").into();
             let request = PutRequest { key, ..put("", "") };
@@ -115,7 +115,7 @@ fn a_large_range_is_left_to_those_who_may_take_long() {
     };
     assert!(now(&count("\0", "\0")).is_none());
     assert_eq!(now(&count("00100", "00200")).unwrap().unwrap().count, 100);
-    let all = i64::try_from(MANY_ROWS + 1).unwrap();
+    let all = i64::try_from(MAX_INLINE_LOAD_ROWS + 1).unwrap();
     assert_eq!(bench.range(&count("\0", "\0")).count, all);
 }
 
@@ -138,7 +138,7 @@ fn what_is_asked_for_now_does_not_wait() {
             machine.changes_now(GROUP, 3),
             machine.key_now(GROUP, b"k"),
             machine
-                .due_leases(&[(GROUP, Duration::ZERO)].into_iter().collect())
+                .find_lease_work(&[(GROUP, Duration::ZERO)].into_iter().collect())
                 .len(),
         );
         answered.send(answer).unwrap();

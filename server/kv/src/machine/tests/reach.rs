@@ -311,7 +311,7 @@ fn the_store_takes_copied_values_before_more_are_made() {
     let (machine, last) = (&bench.machine, bench.last());
     let outcomes = std::thread::scope(|scope| {
         let slot = machine.inner.slot(GROUP);
-        let paused = slot.storing.lock();
+        let paused = slot.checkpoint_lock.lock();
         let before = machine.applied(GROUP).unwrap();
         let applying = scope.spawn(|| machine.apply(&entries).unwrap());
         while machine.applied(GROUP).unwrap() == before {

@@ -6,7 +6,9 @@ use std::{fs, io};
 use fjall::PersistMode;
 use multiraft_engine::types::GroupId;
 
-use super::{EMPTIED, Legacy, WORK, move_files, remove_files, remove_work, row_key};
+use super::{
+    DOWNGRADE_DIR, EMPTIED, Legacy, move_files, remove_downgrade_dir, remove_files, row_key,
+};
 use crate::error::StoreError;
 use crate::rows::head::{is_head, split_change};
 use crate::rows::{Revision, RowKind, Setting, revision_key};
@@ -29,7 +31,7 @@ pub fn downgrade(dir: &Path) -> Result<Option<usize>, StoreError> {
         }
     }
     let store = Store::open_trees(dir, CACHE_BYTES)?;
-    let work = dir.join(WORK);
+    let work = dir.join(DOWNGRADE_DIR);
     let copied = copy_all(&store, &work).and_then(|count| {
         remove_files(dir)?;
         move_files(&work, dir)?;
@@ -40,7 +42,7 @@ pub fn downgrade(dir: &Path) -> Result<Option<usize>, StoreError> {
         sync_dir(dir)?;
         Ok(Some(count))
     });
-    remove_work(dir)?;
+    remove_downgrade_dir(dir)?;
     copied
 }
 
@@ -68,7 +70,7 @@ fn copy_all(store: &Store, work: &Path) -> Result<usize, StoreError> {
         for row in view.settings() {
             let (key, value) = row?;
             if key == Setting::OPTIONS_KEY {
-                return Err(has_options(group));
+                return Err(options_error(group));
             }
             settings.write(row_key(group, &key), &*value)?;
         }
@@ -82,7 +84,7 @@ fn copy_all(store: &Store, work: &Path) -> Result<usize, StoreError> {
     Ok(groups.len())
 }
 
-fn has_options(group: GroupId) -> StoreError {
+fn options_error(group: GroupId) -> StoreError {
     let what = format!(
         "release 0.1.1 cannot read the options of group {group}: remove its port with `multiraft group set {group} --port none`, \
          and disarm its alarms"

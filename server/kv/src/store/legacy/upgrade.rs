@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use multiraft_engine::types::GroupId;
 
-use super::{EMPTIED, KEEP, Legacy, REMOVING, RESTORING, row_key};
+use super::{EMPTIED, KEEP_MARKER, Legacy, REMOVING, RESTORING, row_key};
 use crate::error::StoreError;
 use crate::rows::head::{Head, is_head, join_change};
 use crate::rows::{GroupState, RowKind, Summary, revision_of};
@@ -36,15 +36,19 @@ pub(in crate::store) fn upgrade(store: &Store) -> Result<(), StoreError> {
     let legacy = Legacy::open(&store.dir)?;
     let groups = groups(&legacy)?;
     // The earlier release may have run again after an interrupted migration, and may have removed groups.
-    let known: BTreeSet<GroupId> = groups.iter().map(|(group, _)| *group).collect();
-    for group in store.groups().into_iter().filter(|id| !known.contains(id)) {
+    let legacy_ids: BTreeSet<GroupId> = groups.iter().map(|(group, _)| *group).collect();
+    for group in store
+        .groups()
+        .into_iter()
+        .filter(|id| !legacy_ids.contains(id))
+    {
         store.remove(group)?;
     }
-    let mut left = groups;
-    left.retain(|&(group, row)| !is_copied(store, group, row));
-    check_free_space(store, &legacy, &left)?;
-    let (total, mut logged_at) = (known.len(), None::<Instant>);
-    for (done, &(group, row)) in (total - left.len()..).zip(&left) {
+    let mut uncopied = groups;
+    uncopied.retain(|&(group, row)| !is_copied(store, group, row));
+    check_free_space(store, &legacy, &uncopied)?;
+    let (total, mut logged_at) = (legacy_ids.len(), None::<Instant>);
+    for (done, &(group, row)) in (total - uncopied.len()..).zip(&uncopied) {
         if logged_at.is_none_or(|logged_at| logged_at.elapsed() >= PROGRESS_PERIOD) {
             logged_at = Some(Instant::now());
             tracing::info!(done, total, "migrating the groups of the key-value store");
@@ -52,7 +56,7 @@ pub(in crate::store) fn upgrade(store: &Store) -> Result<(), StoreError> {
         match copy(store, &legacy, group, row) {
             Err(error) if error.is_damage() => {
                 tracing::error!(%group, %error, "the group is not migrated, and will be refilled");
-                fs::copy(store.dir.join(format::FILE), store.dir.join(KEEP))?;
+                fs::copy(store.dir.join(format::FILE), store.dir.join(KEEP_MARKER))?;
                 store.clear(group)?;
             }
             copied => copied?,
@@ -92,10 +96,10 @@ fn is_copied(store: &Store, group: GroupId, row: Row) -> bool {
 fn check_free_space(
     store: &Store,
     legacy: &Legacy,
-    left: &[(GroupId, Row)],
+    uncopied: &[(GroupId, Row)],
 ) -> Result<(), StoreError> {
     let free = store.space.free_bytes();
-    let mut needed = TREE_BYTES * left.len() as u64;
+    let mut needed = TREE_BYTES * uncopied.len() as u64;
     if store
         .space
         .check(needed + 2 * legacy.database.disk_space()?)
@@ -104,7 +108,7 @@ fn check_free_space(
         return Ok(());
     }
     // The old files may be mostly garbage, so only the live rows count.
-    for (group, _) in left {
+    for (group, _) in uncopied {
         let rows = legacy.revisions.prefix(row_key(*group, &[]));
         let rows = rows.map_while(|row| Head::decode(&row.value().ok()?.to_vec().into()));
         needed += rows.map(|head| head.bytes as u64 + ROW_BYTES).sum::<u64>();
@@ -112,10 +116,10 @@ fn check_free_space(
     store
         .space
         .check(needed)
-        .map_err(|_| too_small(&store.dir, needed, free))
+        .map_err(|_| no_space_error(&store.dir, needed, free))
 }
 
-fn too_small(dir: &Path, needed: u64, free: u64) -> StoreError {
+fn no_space_error(dir: &Path, needed: u64, free: u64) -> StoreError {
     let (needed, free) = (needed.div_ceil(1 << 20) + 1, free >> 20);
     let advice = format!(
         "migrating {} needs {needed} MiB of free space, and the disk has {free} MiB: make room, or start the \
@@ -157,8 +161,8 @@ fn copy_rows(
             let (whole_key, mut value) = row.into_inner()?;
             let key = &whole_key[prefix.len()..];
             if kind == RowKind::Revision && is_head(&value) {
-                let rest = legacy.values.get(&whole_key)?.ok_or_else(damaged)?;
-                let whole = join_change(&value, rest.to_vec().into()).ok_or_else(damaged)?;
+                let long_value = legacy.values.get(&whole_key)?.ok_or_else(damaged)?;
+                let whole = join_change(&value, long_value.to_vec().into()).ok_or_else(damaged)?;
                 value = (&*whole).into();
             }
             if !kind.is_valid(key, &value, state.revision) {
@@ -171,7 +175,7 @@ fn copy_rows(
         }
     }
     // In the old format, a power failure could lose a group's newest changes but keep its state row.
-    if !state.fits(last) {
+    if !state.matches_last_change(last) {
         return Err(damaged_row(group, RowKind::Revision));
     }
     batch.put_summary(summary)
