@@ -70,11 +70,14 @@ pub struct Auth {
 /// A user, with the key ranges that the user's roles grant.
 #[derive(Debug)]
 struct User {
+    /// The user's name, password hash and roles, in etcd's format.
     account: authpb::User,
     /// The auth revision at which the password was set. Older tokens belong to an earlier password or an earlier user of this
     /// name.
     password_revision: u64,
+    /// The keys that the user may read.
     reads: Ranges,
+    /// The keys that the user may write.
     writes: Ranges,
     /// An upper bound for the memory of `reads`, `writes` and the user's role memberships, in bytes.
     granted_bytes: u64,
@@ -125,7 +128,7 @@ impl Auth {
         self.key.is_some()
     }
 
-    /// Checks that the caller is authenticated.
+    /// Checks that the caller is authenticated ("known").
     pub fn check_known(&self, caller: &Caller) -> Result<(), AuthRefusal> {
         if self.is_enabled() && caller.revision == 0 {
             return Err(AuthRefusal::UserEmpty);
@@ -294,6 +297,7 @@ impl Auth {
         state.into_iter().chain(users).chain(roles)
     }
 
+    /// Returns the row with the auth revision and the token key.
     fn rules_row(&self) -> AuthRow {
         AuthRow::Rules {
             revision: self.revision,

@@ -17,6 +17,9 @@
 //! `save` writes such a file from a group, and `restore` reads one. [`legacy`] reads the backups of the first release. Both
 //! readers write the new group's snapshot through `state`. `slice` and `join` write and read the streams of the continuous
 //! backup.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. *Settings* are the
+//! rows for everything but keys: leases, users, roles, the name, alarms and options.
 
 use std::io::{self, Read, Seek};
 
@@ -71,6 +74,7 @@ struct Lease {
     ttl: i64,
 }
 
+/// Encodes a revision as a key of the bucket `key`.
 pub(crate) fn revision_bytes(revision: Revision) -> [u8; REVISION_BYTES] {
     let mut bytes = [b'_'; REVISION_BYTES];
     bytes[..8].copy_from_slice(&revision.main.to_be_bytes());

@@ -1,6 +1,8 @@
 //! One change of a key: a put or a deletion. The store keeps changes, watchers receive them, and reads return them.
 //!
 //! Each change is allocated once. The index, the next checkpoint, watchers and responses all refer to that allocation.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 
 use std::sync::Arc;
 

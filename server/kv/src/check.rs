@@ -119,8 +119,8 @@ fn check_key(key: &[u8]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Counts and validates a transaction's operations. `max_ops` is the remainder of [`MAX_TXN_OPS`] at this depth, because a nested
-/// transaction shares that limit with its parent. `total_ops_left` is the remainder of [`MAX_NESTED_TXN_OPS`].
+/// Counts and validates a transaction's operations. `max_ops` is what is left of [`MAX_TXN_OPS`] at this depth, because a nested
+/// transaction shares that limit with its parent. `total_ops_left` is what is left of [`MAX_NESTED_TXN_OPS`].
 fn check_ops(
     request: &TxnRequest,
     max_ops: usize,
@@ -158,7 +158,8 @@ impl<'a> ChangedKeys<'a> {
         let mut changed = Self::default();
         for op in ops {
             if let Some(Request::RequestDeleteRange(delete)) = &op.request {
-                // As in etcd, an unbounded range counts as empty here, so that one transaction can clear a group and refill it.
+                // As in etcd, an unbounded range counts as empty here, so that one transaction can delete all keys of a group and
+                // put new ones.
                 if *delete.range_end != [0] {
                     changed.deleted.add(&delete.key, &delete.range_end);
                 }

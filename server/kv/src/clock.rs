@@ -15,7 +15,7 @@ static PEERS: RwLock<Vec<Reading>> = RwLock::new(Vec::new());
 /// A reading of a peer's wall clock, taken at some instant between a request and its response.
 #[derive(Debug, Clone, Copy)]
 pub struct Reading {
-    /// The peer's time since 1970.
+    /// The time that the peer's clock showed, since 1970.
     pub shown: Duration,
     pub requested_at: Instant,
     pub responded_at: Instant,
@@ -36,7 +36,8 @@ impl LocalClocks {
         }
     }
 
-    /// Returns the peer's current time, or the local time if the two may agree. The peer's time is estimated from above.
+    /// Returns the peer's current time, or the local time if the two may agree. The returned time is the latest one that the
+    /// reading allows.
     fn vote_of(self, peer: &Reading) -> Duration {
         let [earliest, latest] = [peer.responded_at, peer.requested_at]
             .map(|at| peer.shown + self.monotonic.duration_since(at));
@@ -47,7 +48,8 @@ impl LocalClocks {
         }
     }
 
-    /// Returns the time nearest to the local one that has fewer than `quorum` peers on either side.
+    /// Returns the local time, unless at least `quorum` peers are ahead of it or behind it. In that case returns the nearest time
+    /// for which this is no longer so.
     fn corrected_by(self, peers: &[Reading], quorum: usize) -> Duration {
         if quorum > peers.len() || peers.iter().all(|peer| self.vote_of(peer) == self.wall) {
             return self.wall;

@@ -1,4 +1,6 @@
 //! Encodes and decodes the payloads of the key-value machine's log entries.
+//!
+//! A *fence* is a log entry after which a group rejects requests for its former name (see `fence.rs`).
 
 use bytes::Bytes;
 use multiraft_proto::etcdserverpb::AlarmRequest;
@@ -40,6 +42,7 @@ pub(crate) enum Operation {
         is_large: bool,
     },
     Options(OptionChange),
+    /// A fence, and the group's name from then on.
     Fence(Fence, String),
 }
 
@@ -111,7 +114,7 @@ pub fn encode_options(change: OptionChange) -> Bytes {
     command.encode_to_vec().into()
 }
 
-/// Whether a payload is a comparison of replicas or an automatic compaction.
+/// Whether a payload is internal maintenance ("upkeep"): a comparison of replicas or an automatic compaction.
 pub(crate) fn is_upkeep(payload: Bytes) -> bool {
     matches!(
         decode_operation(payload),
@@ -163,7 +166,8 @@ pub(crate) fn decode_operation(payload: Bytes) -> Result<Option<Operation>, Refu
     if let Some(request) = command.command {
         return Ok(Some(operation(request, false)));
     }
-    // A replica that knows only format 1 halts at an entry without a format 1 command, so no replica may skip such an entry.
+    // An entry that does not decode from here on gives `None`, which halts the replica. A replica that knows only format 1 halts
+    // here too, so skipping the entry would make the two differ.
     let command = Command2::decode(payload.clone()).ok();
     Ok(match command.and_then(|command| command.command) {
         Some(Request2::LargeTxn(txn)) => Some(operation(Request::Txn(txn), true)),

@@ -1,8 +1,9 @@
 //! Corruption detection: the members of a group compare hashes of their state through the group's log.
 //!
-//! A comparison of digests takes two entries. Each member computes its hash when it applies the first, and the leader reports its
-//! own in the second. Earlier versions compare a part of the history instead, and put the leader's hash into the first entry.
-//! Both kinds continue in the same way:
+//! A *digest* is a checksum of a group's whole state, and a *check* is a log entry of a comparison. A comparison of digests takes
+//! two entries. Each member computes its hash when it applies the first, and the leader reports its own in the second. Earlier
+//! versions compare a part of the history instead, and put the leader's hash into the first entry. Both kinds continue in the same
+//! way:
 //!
 //! ```text
 //! leader's hash ─▶ log ─▶ each member ─ has the same hash ─▶ reports nothing
@@ -35,7 +36,8 @@ use super::machine::{AppliedCheck, HashedPart, Part};
 /// digests finds nothing to compare and reports nothing.
 const DIGEST_MARKER: i64 = -1;
 
-/// Whether an entry begins a comparison of digests.
+/// Whether an entry begins a comparison of digests. `begun_by` is 0 in the first entry of a comparison, and that entry's index in
+/// all later ones.
 pub(crate) fn begins_with_digests(check: &HistoryCheck) -> bool {
     check.begun_by == 0 && check.compacted == DIGEST_MARKER
 }
@@ -49,7 +51,7 @@ pub struct Comparisons {
     groups: BTreeMap<GroupId, Comparison>,
 }
 
-/// The members of a group that can take part in a comparison.
+/// The numbers of a group's members that can take part in a comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attendance {
     /// The number of voters that store data.
@@ -63,8 +65,10 @@ pub struct Attendance {
 struct Comparison {
     /// The index of the entry that began it.
     begun_by: u64,
+    /// The range of revisions that is compared.
     part: Part,
     attendance: Attendance,
+    /// Whether the compared part ends at the newest revision.
     is_end: bool,
     /// The hash that each member has reported.
     reported: BTreeMap<u64, u32>,
@@ -87,7 +91,7 @@ pub enum Decision {
     Say(HistoryCheck),
     /// The member raises its CORRUPT alarm, because the hashes differ and none has a majority.
     Raise,
-    /// The member raises its CORRUPT alarm, because a majority of the voters has another hash.
+    /// The member yields to the others: it raises its CORRUPT alarm, because a majority of the voters has another hash.
     Yield,
     /// The member disarms its alarm, because its hash matches the majority.
     End,
@@ -100,7 +104,7 @@ pub enum Due {
     Again(i64),
     /// The part that starts at this revision is next.
     Next(i64),
-    /// The whole history is compared. The fields are its last revision and the time since then.
+    /// The whole history has been compared. The fields are the last compared revision and the time since that comparison.
     Done(i64, Duration),
 }
 

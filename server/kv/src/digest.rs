@@ -10,6 +10,8 @@
 //! | A comparison entry is applied | [`Digest::fingerprint`] of the other members |
 //!
 //! The hash functions must never change: the sums are stored, and members of different versions compare them.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 

@@ -13,6 +13,7 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(volume(path)?.free_bytes)
 }
 
+/// Returns the total and the free bytes of the file system of `path`.
 pub(crate) fn volume(path: &Path) -> io::Result<Volume> {
     let stat = rustix::fs::statvfs(path)?;
     Ok(Volume::of_blocks(

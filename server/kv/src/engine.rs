@@ -1,6 +1,6 @@
 //! Implements the engine's [`StateMachine`] trait for the key-value machine.
 //!
-//! While the disk is full, entries are applied in memory, up to the limit of unstored changes.
+//! While the disk is full, entries are applied in memory, until the changes that are not yet on disk reach their memory limit.
 
 use std::io::{self, ErrorKind};
 
@@ -41,6 +41,7 @@ impl StateMachine for KvMachine {
     }
 
     fn try_apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<ApplyOutcome>, KvError> {
+        // Applies only the leading entries that are cheap and need no disk access.
         self.apply_light(entries)
     }
 
@@ -53,6 +54,7 @@ impl StateMachine for KvMachine {
     }
 
     fn flush_before_stop(&self) -> Result<(), KvError> {
+        // Stores the groups whose replay would be slow or unsafe, and a few small ones. The next start replays the others.
         self.flush_edits()
     }
 
@@ -87,6 +89,7 @@ impl StateMachine for KvMachine {
                 "this member has the alarm CORRUPT",
             )));
         }
+        // A snapshot lacks the ages of the leases, so the leader must log them again for its receiver.
         self.repeat_lease_checkpoint(group);
         Ok(Box::new(view))
     }
@@ -103,6 +106,7 @@ impl StateMachine for KvMachine {
             Err(RestoreError::Machine(error)) if is_transient(&error) => {
                 Err(io::Error::new(ErrorKind::ResourceBusy, error).into())
             }
+            // The disk is full (`passes` means transient). The engine repeats the restore once there is free space.
             Err(RestoreError::Machine(KvError::Store(error))) if error.passes() => {
                 self.wait_for_reserve().map_err(StateError::from)?;
                 Err(RestoreError::Snapshot(io::Error::from(
@@ -118,6 +122,7 @@ impl StateMachine for KvMachine {
     }
 
     fn prepare_snapshot(&self, group: GroupId) {
+        // This read waits until the group's queued entries are applied. The snapshot itself reports any error again.
         if let Err(error) = self.revision(group) {
             tracing::debug!(%group, %error, "a snapshot will say the same");
         }

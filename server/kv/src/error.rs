@@ -140,7 +140,7 @@ pub enum StoreError {
     /// The store's directory cannot be created or read. Check its permissions and the free space.
     #[error("key-value store: its directory: {0}")]
     Directory(#[from] std::io::Error),
-    /// A row does not decode, because the disk has lost or changed bytes. The replica is refilled: its state is rebuilt from its
+    /// A row does not decode, because the disk has lost or changed bytes. The replica is *refilled*: its state is rebuilt from its
     /// own snapshot or a peer's.
     #[error("key-value store: group {group}: a damaged row in {keyspace}")]
     Damaged {
@@ -149,8 +149,8 @@ pub enum StoreError {
         /// The kind of row, such as `revisions` or `settings`.
         keyspace: &'static str,
     },
-    /// A group's rows do not match their digest: the disk has lost, changed or failed to delete some. The replica is refilled, as
-    /// after [`Self::Damaged`].
+    /// A group's rows do not match their digest (the checksum stored with them): the disk has lost, changed or failed to delete
+    /// some. The replica is refilled, as after [`Self::Damaged`].
     #[error("key-value store: group {group}: its rows do not match its digest")]
     Mismatch {
         /// The group that owns the rows.
@@ -178,7 +178,8 @@ impl StoreError {
         Self::File { path, source }
     }
 
-    /// Whether the disk has lost or changed bytes, either of one group or of a store that awaits migration.
+    /// Whether the disk has lost or changed bytes. Such damage affects one group, or the whole store if that still has the old
+    /// format.
     pub(super) fn is_damage(&self) -> bool {
         match self {
             Self::Damaged { .. } | Self::Mismatch { .. } => true,

@@ -1,6 +1,6 @@
 //! Fences: log entries after which a group rejects its former name or, if it is *sealed*, all clients. This module is internal.
 //!
-//! The cluster's directory, which maps names to groups, logs a fence in a group together with the group's name.
+//! The cluster's directory maps names to groups. It proposes each fence to the affected group, together with that group's name.
 //!
 //! A node routes a request by its own copy of the directory's records, which may be stale. Without a fence:
 //! 1. a node is paused, and the group `orders` is deleted and created again;
@@ -14,13 +14,15 @@ use bytes::{Buf, Bytes};
 use multiraft_proto::kv_command::{Fence, Fencing};
 use prost::Message;
 
-/// Whether a group with this fence and this `name` accepts a request. `requested_name` is the name that the request has used, if any.
+/// Whether a group with this fence and this `name` accepts a request. `requested_name` is the name to which the request was
+/// addressed, if any.
 pub fn admits(fence: Option<Fence>, name: &str, requested_name: Option<&str>) -> bool {
     fence.is_none_or(|fence| !fence.is_sealed)
         && requested_name.is_none_or(|requested_name| requested_name == name)
 }
 
-/// Whether a fence replaces the `current` one. A late proposal from an older record must not undo a newer one.
+/// Whether a fence replaces the `current` one. Fences are ordered by the generation and revision of their directory record, so a
+/// delayed proposal cannot undo a newer fence.
 pub fn is_newer(fence: Fence, current: Option<Fence>) -> bool {
     current.is_none_or(|old| (old.generation, old.revision) < (fence.generation, fence.revision))
 }

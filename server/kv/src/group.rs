@@ -1,7 +1,10 @@
 //! The in-memory state of one group, and the operations that change it.
 //!
 //! A compaction only moves the first readable revision. A background *sweep* then removes the obsolete changes from the index of
-//! keys, in short steps. Changes that no checkpoint has written to the store yet are called *unstored*.
+//! keys, in short steps. A *checkpoint* writes changes to the on-disk store; until then they are *unstored*.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. The *digest* is a
+//! checksum of a group's state: a sum of the hashes of its rows.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -86,7 +89,9 @@ pub(crate) struct Group {
     /// The members that have the CORRUPT alarm.
     pub corrupt: BTreeSet<u64>,
     pub options: GroupOptions,
+    /// The newest changes, including all unstored ones.
     pub recent: Recent,
+    /// Counters for the metrics.
     pub activity: Activity,
     /// Tracks whether the store lags behind this memory.
     pub unstored: Unstored,
@@ -227,7 +232,7 @@ impl Group {
         }
     }
 
-    /// Returns the first revision that the store lacks. That is the next revision if all changes are stored.
+    /// Returns the revision of the oldest unstored change, or the next revision if all changes are stored.
     pub fn first_unstored(&self) -> Revision {
         let next_revision = Revision {
             main: self.state.revision + 1,
@@ -258,8 +263,8 @@ impl Group {
         }
     }
 
-    /// Returns a hash that is equal on all members after the same entry, however far each has swept. During a sweep this visits
-    /// every key that the sweep has not reached.
+    /// Returns the hash by which members compare their states. It is equal on all members after the same entry, whatever the
+    /// progress of their sweeps. During a sweep this visits every key that the sweep has not reached.
     pub fn fingerprint(&self) -> u32 {
         self.swept_digest().fingerprint(self.state)
     }
@@ -278,7 +283,7 @@ impl Group {
         digest
     }
 
-    /// Whether the state has changed since it was last compared with the other members, or is unverified.
+    /// Whether the state has changed since it was last compared with the other members, or was never compared since it was opened.
     pub fn is_uncompared(&self) -> bool {
         self.compared_version != Some(self.version())
     }
@@ -332,7 +337,7 @@ impl Group {
         }
     }
 
-    /// Moves the first readable revision. A sweep in progress is not restarted, so frequent compactions cannot starve it.
+    /// Moves the first readable revision. A sweep in progress is not restarted, so it ends even if compactions are frequent.
     pub fn compact(&mut self, revision: i64) {
         self.state.compacted = revision;
     }

@@ -2,6 +2,9 @@
 //!
 //! The index is built from the group's rows when the group is first used, and is updated by each later change. It holds
 //! revisions, not values. Values are in the store, and a key's newest value may also be cached here.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. The *digest* is a
+//! checksum of a group's state: a sum of the hashes of its rows.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -39,6 +42,7 @@ pub(crate) struct Key {
 #[derive(Debug, Clone, Copy)]
 #[repr(C, packed(4))]
 struct PastChange {
+    /// This field and the next are those of the change's [`Revision`].
     main: i64,
     sub: u32,
     /// The top bit marks a deletion. The other bits hold the change's size in the store, in bytes.
@@ -61,6 +65,7 @@ impl PastChange {
         }
     }
 
+    /// Returns the hash that this change adds to the digest.
     fn digest_hash(&self) -> Sum {
         Sum::of_change(self.revision(), self.checksum)
     }
@@ -135,8 +140,9 @@ impl Key {
         (!visible.is_deletion()).then_some(visible)
     }
 
-    /// Returns the `previous` revision for the key's next change. It is zero once compaction has made all its changes obsolete,
-    /// even if they are still in the index: replicas sweep at their own pace, but must store identical rows.
+    /// Returns the revision to which the key's next change points as its predecessor. It is zero once a compaction has made all of
+    /// the key's changes obsolete, even if they are still in the index. Replicas remove obsolete changes at different times, but
+    /// must store identical rows.
     pub fn previous(&self, compacted: i64) -> Revision {
         if self.obsolete_count(compacted) > self.past.len() {
             return Revision::default();
@@ -148,8 +154,8 @@ impl Key {
         PastChange::new(self.modified, !self.is_live(), self.bytes, self.checksum)
     }
 
-    /// Returns how many of the key's changes, oldest first, no reader or watcher at `compacted` or later needs. Watchers still
-    /// receive a deletion at `compacted` itself, as in etcd v3.6.
+    /// Returns the number of the key's oldest changes that are obsolete. A change is obsolete if no reader or watcher at the
+    /// revision `compacted` or later needs it. Watchers still receive a deletion at `compacted` itself, as in etcd v3.6.
     fn obsolete_count(&self, compacted: i64) -> usize {
         let is_older = |past: &PastChange| past.main < compacted;
         let change = |at: usize| self.past.get(at).copied().unwrap_or(self.newest());
@@ -258,7 +264,7 @@ impl Keys {
         self.sum
     }
 
-    /// Returns the sum that the index will have once [`Self::compact`] has passed all keys after `start`. Visits each such key.
+    /// Returns the digest's sum as it will be once [`Self::compact`] has processed all keys after `start`. Visits each such key.
     pub fn sum_when_compacted(&self, start: Option<&[u8]>, compacted: i64) -> Sum {
         let mut sum = self.sum;
         for (_, key) in self.by_name.range::<[u8], _>(after(start)) {

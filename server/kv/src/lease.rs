@@ -1,7 +1,7 @@
 //! Leases: sets of keys that are deleted together when their owner does not renew the lease within its TTL.
 //!
 //! Grants, renewals and revocations go through the group's log, so every replica knows all leases. The leader measures their ages
-//! ([`clock`]), logs the ages for its successors ([`checkpoint`]), and proposes the expiry of overdue leases.
+//! ([`clock`]), logs the ages for later leaders ([`checkpoint`]), and proposes the expiry of overdue leases.
 //!
 //! An expiry entry names the newest renewal that the leader knew, and does nothing if there is a newer one. Otherwise: 1. a lease
 //! is overdue, and the leader proposes its expiry; 2. a renewal is applied before that entry; 3. the client was told that its
@@ -18,14 +18,15 @@ use multiraft_engine::types::Index;
 use self::clock::Clock;
 use super::rows::{SETTING_BYTES, Setting};
 
-/// The memory of a lease with its row, and the memory of an attached key apart from its name.
+/// The memory of a lease with its row.
 const LEASE_BYTES: u64 = 320;
+/// The memory of an attached key, apart from its name.
 const ATTACHED_KEY_BYTES: u64 = 40;
 /// The memory of the first B-tree node of a lease's key set.
 const KEY_SET_BYTES: u64 = 192;
 /// The number of keys that even the smallest node can delete at once from its spare memory.
 const FREELY_DELETED_KEYS: u64 = 1 << 16;
-/// The memory that a deleted key takes until its checkpoint, apart from the copies of its name.
+/// The memory that a deleted key takes until its deletion is stored, apart from the copies of its name.
 pub(crate) const DELETED_KEY_BYTES: u64 = 512;
 
 /// A lease.
@@ -48,6 +49,7 @@ impl Lease {
     /// refused.
     fn memory_bytes(&self) -> u64 {
         let keys = self.keys.len() as u64;
+        // An empty set allocates no node.
         let set = keys.min(1) * KEY_SET_BYTES + keys * ATTACHED_KEY_BYTES + self.key_bytes;
         LEASE_BYTES + set + keys.saturating_sub(FREELY_DELETED_KEYS) * DELETED_KEY_BYTES
     }
@@ -69,6 +71,7 @@ pub(crate) struct Leases {
     all: BTreeMap<i64, Lease>,
     /// The estimated memory of all leases, in bytes.
     memory_bytes: u64,
+    /// Measures the ages of the leases.
     pub clock: Clock,
 }
 

@@ -37,6 +37,8 @@
 //!   the other groups continue. Only a failure of the whole store stops the node's service.
 //! - A group is served only if its rows match its digest.
 //! - A read sees a group between two entries, never a partly applied entry or a partly installed snapshot.
+//!
+//! The *digest* is a checksum of a group's state: a sum of the hashes of its rows.
 
 #![forbid(unsafe_code)]
 

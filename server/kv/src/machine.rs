@@ -2,6 +2,9 @@
 //!
 //! Each node has one machine. Unless its documentation says otherwise, a method may wait for the store, so async code must call
 //! it from a blocking thread. The entries of a group must arrive in index order, and one call may carry entries of many groups.
+//!
+//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A group's *index* is its
+//! in-memory map from keys to revisions, which is loaded on demand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -149,17 +152,24 @@ pub struct KvMachine {
     threads: Vec<JoinHandle<()>>,
 }
 
+/// The state that the machine shares with its background threads.
 struct Inner {
     store: Store,
+    /// Each group's in-memory state, with its locks.
     slots: RwLock<BTreeMap<GroupId, Arc<Slot>>>,
     /// Groups that are being replaced or removed.
     replace_locks: ReplaceLocks,
+    /// Queues checkpoints, unloading and garbage collection.
     scheduler: Scheduler,
+    /// Verifies the store's files in the background.
     scrubber: Scrubber,
     /// The queue of groups whose entries wait for their index to be loaded.
     loads: Jobs,
+    /// The shares of the memory limit.
     budget: Budget,
+    /// The memory of the stored history that is cached for watchers.
     scan_budget: ScanBudget,
+    /// The bytes of the cached values of all groups.
     cached: Arc<CachedBytes>,
     /// The bytes of all groups' changes that wait for a checkpoint.
     unstored_bytes: Arc<AtomicUsize>,
@@ -174,7 +184,9 @@ struct Inner {
     are_leases_paused: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
     /// Returns whether indexes of this total size, in bytes, exceed the node's memory.
     exceeds_memory: OnceLock<Box<dyn Fn(u64) -> bool + Send + Sync>>,
+    /// Copies of the groups' names, for routing.
     names: Names,
+    /// Copies of the groups' dedicated ports, for the listeners.
     ports: Ports,
     /// The duration of each checkpoint.
     checkpoint_seconds: Histogram,
@@ -201,7 +213,7 @@ impl KvMachine {
         Self::open_sharing(dir, member, memory_bytes, None)
     }
 
-    /// Works like [`Self::open_within`], and shares the disk space account of a log on the same volume.
+    /// Works like [`Self::open_within`], and shares the free space bookkeeping (`account`) of a Raft log on the same volume.
     #[doc(hidden)]
     pub fn open_sharing(
         dir: &Path,
@@ -248,6 +260,8 @@ impl KvMachine {
             inner,
             threads: Vec::new(),
         };
+        // The thread names stand for: `keeper` the scheduler, `flusher` checkpoints, `tidier` garbage collection. The size of each
+        // pool follows the number of cores, within fixed bounds.
         let cores = thread::available_parallelism().map_or(1, NonZero::get);
         machine.spawn("kv-keeper", 1, Inner::run_scheduler)?;
         machine.spawn("kv-scrubber", 1, Inner::scrub)?;
@@ -274,8 +288,8 @@ impl KvMachine {
 
     /// Returns the ids of the groups that have state on this node, damaged or not, in order.
     ///
-    /// A group that the log does not know was removed from the log just before a crash. Call [`Self::remove_group`] for it, or a
-    /// new group with that id would inherit its keys.
+    /// If the Raft log does not have one of these groups, a crash has interrupted that group's removal. Call [`Self::remove_group`]
+    /// for it, or a new group with that id would inherit its keys.
     pub fn groups(&self) -> Result<Vec<GroupId>, KvError> {
         let has_applied_entries = |slot: &Slot| {
             let memory = slot.memory.read();
@@ -310,7 +324,7 @@ impl KvMachine {
 }
 
 impl Drop for KvMachine {
-    /// Stops the background threads without a final checkpoint. The Raft log has everything that the store lacks.
+    /// Stops the background threads without a final checkpoint. The next start replays the unstored changes from the Raft log.
     fn drop(&mut self) {
         self.inner.scheduler.close();
         self.inner.loads.close();
@@ -329,6 +343,7 @@ impl Inner {
         self.slots.read().get(&group).map(Arc::clone)
     }
 
+    /// Returns a group's slot, and creates it if there is none.
     fn slot(&self, group: GroupId) -> Arc<Slot> {
         self.find(group).unwrap_or_else(|| {
             let new = || Arc::new(Slot::new(self.member, Arc::clone(&self.unstored_bytes)));
@@ -336,8 +351,8 @@ impl Inner {
         })
     }
 
-    /// Returns a copy of the map. A thread must not wait for a group while it locks the map, because the group's holder may need
-    /// it.
+    /// Returns a copy of `slots`. A thread must not wait for a group's lock while it holds the lock of that map, because the thread
+    /// that holds the group's lock may need the map.
     fn all_slots(&self) -> Vec<(GroupId, Arc<Slot>)> {
         let slots = self.slots.read();
         slots

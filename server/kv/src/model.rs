@@ -60,7 +60,7 @@ impl Model {
         &self.revisions[usize::try_from(revision - 1).unwrap()]
     }
 
-    /// Adds a revision without changes, for a write to keys that the model does not track.
+    /// Adds a revision without changes (lets it "pass"), for a write to keys that the model does not track.
     pub fn pass(&mut self) {
         self.revisions.push(self.revisions.last().unwrap().clone());
     }
@@ -195,6 +195,7 @@ impl Model {
 
 /// The working copy of the keys while one request is executed.
 struct Draft<'a> {
+    /// The store as it was before the request.
     base: &'a Model,
     keys: Keys,
     is_changed: bool,
@@ -225,6 +226,7 @@ impl Draft<'_> {
         }
     }
 
+    /// Checks the operations of a branch before any of them is executed.
     fn check(&self, ops: &[RequestOp]) -> Result<(), Refusal> {
         ops.iter().try_for_each(|op| match op.request.as_ref() {
             Some(Op::RequestRange(request)) => self.check_range(request),

@@ -2,6 +2,8 @@
 //!
 //! A read first finds the visible change of each key in the index, under the group's lock. It then releases the lock, and fetches
 //! the changes that are not in memory from a view of the store that it took under the lock.
+//!
+//! A group's *index* is its in-memory map from keys to revisions, which is loaded on demand.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -193,8 +195,8 @@ impl Selected {
         Ok(has_keys)
     }
 
-    /// Returns about `bytes` of the first keys, and the request for the rest. Returns `None` if `should_continue` cancels the
-    /// read.
+    /// Returns the first keys, about `bytes` in total, and a request for the remaining keys. Returns `None` if `should_continue`
+    /// cancels the read.
     pub fn part(
         self,
         request: &RangeRequest,
@@ -213,6 +215,7 @@ impl Selected {
             if !should_continue(size(&kv)) {
                 return Ok(None);
             }
+            // The part is full: the loop ends, and the next part starts just after this key.
             if bytes == 0 && found.len() > 0 {
                 (next, found) = (
                     Some([&kv.key, &b"\0"[..]].concat().into()),
@@ -296,9 +299,11 @@ impl Selected {
                 if drops_values {
                     drop_value(&mut kv);
                 }
+                // Memory that was freed by dropping keys is reused first, and does not count as growth.
                 added_bytes = size(&kv).saturating_sub(freed_bytes);
                 freed_bytes -= size(&kv) - added_bytes;
                 kvs.push(kv);
+                // Sorting only when the list has twice the needed length keeps the total cost low.
                 if kvs.len() / 2 >= max_sorted_keys {
                     sort(&mut kvs, request);
                     freed_bytes += kvs

@@ -1,4 +1,7 @@
-//! The newest changes of a group, in memory: all that the store lacks, and some stored ones for watchers.
+//! An in-memory queue of a group's newest changes. It has every change that is not yet written to the on-disk store (is
+//! *unstored*). It also keeps some stored changes, so that watchers need not read the disk.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,13 +13,13 @@ use super::rows::Revision;
 #[derive(Debug)]
 pub(crate) struct Recent {
     changes: VecDeque<ChangeWithPrevious>,
-    /// The number of changes at the front that the store has.
+    /// The number of stored changes, which are at the front of the queue.
     stored_count: usize,
     /// The memory of the stored changes, in bytes.
     stored_bytes: usize,
     /// The memory of the unstored changes, in bytes.
     unstored_bytes: usize,
-    /// The newest revision at each of the last two calls of [`Self::age`], the earlier call first.
+    /// The newest revision in the queue at the second-to-last call of [`Self::age`], and at the last call.
     newest_at_aging: [Revision; 2],
     /// The queue has every change after this revision.
     complete_after: Revision,
@@ -38,7 +41,7 @@ impl ChangeWithPrevious {
 }
 
 impl Recent {
-    /// Creates an empty queue for the changes after the revision `revision`.
+    /// Creates an empty queue for the changes after `revision`.
     pub fn starting_after(revision: i64) -> Self {
         Self {
             changes: VecDeque::new(),
@@ -53,13 +56,14 @@ impl Recent {
         }
     }
 
+    /// Appends an unstored change, with the previous change of its key.
     pub fn push(&mut self, change: Arc<Change>, previous: Option<Arc<Change>>) {
         let item = ChangeWithPrevious { change, previous };
         self.unstored_bytes += item.bytes();
         self.changes.push_back(item);
     }
 
-    /// Returns the memory that only a checkpoint can free, in bytes.
+    /// Returns the memory of the unstored changes, in bytes. It cannot be freed before they are stored.
     pub fn unstored_bytes(&self) -> usize {
         self.unstored_bytes
     }
@@ -69,13 +73,14 @@ impl Recent {
         self.stored_bytes
     }
 
-    /// Whether [`Self::age`] has work left.
+    /// Whether any change may still hold a previous value that [`Self::age`] would free.
     pub fn needs_aging(&self) -> bool {
         let newest = self.changes.back();
         newest.is_some_and(|newest| newest.change.revision > self.newest_at_aging[0])
     }
 
-    /// Drops the previous values of the changes that are older than the last call. Watchers that keep up have already sent them.
+    /// Frees the previous values that watchers no longer need. The scheduler calls this periodically. Each call handles the changes
+    /// that were already in the queue at the previous call, so a watcher has a full period to send them.
     pub fn age(&mut self) {
         let count_up_to =
             |revision| (self.changes).partition_point(|at| at.change.revision <= revision);
@@ -113,13 +118,13 @@ impl Recent {
         self.changes.get(found.ok()?)
     }
 
-    /// Returns the changes that the store lacks.
+    /// Returns the unstored changes, oldest first.
     pub fn unstored(&self) -> impl ExactSizeIterator<Item = &Arc<Change>> {
         let unstored = self.changes.range(self.stored_count..);
         unstored.map(|item| &item.change)
     }
 
-    /// Records that the store has `count` more changes.
+    /// Marks the oldest `count` unstored changes as stored.
     pub fn on_stored(&mut self, count: usize) {
         let newly_stored = self
             .changes
@@ -139,12 +144,13 @@ impl Recent {
             self.stored_bytes -= item.bytes();
             self.complete_after = item.change.revision;
         }
+        // The queue's buffer is freed once it is mostly empty. A small buffer is not worth reallocating.
         if self.changes.capacity() > 4 * self.changes.len() + 64 {
             self.changes.shrink_to_fit();
         }
     }
 
-    /// Returns all changes from the revision `first_revision` on, or `None` if some of them are only in the store.
+    /// Returns all changes from `first_revision` on, or `None` if some of them are only in the store.
     pub fn since(&self, first_revision: i64) -> Option<impl Iterator<Item = &Arc<Change>>> {
         if first_revision <= self.complete_after.main {
             return None;

@@ -19,6 +19,10 @@
 //! The functions here take a row's key without the first byte above, which `key` adds.
 //!
 //! A snapshot carries whole changes and settings in this encoding, so any change to it also needs a new version in `snapshot.rs`.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. A *checkpoint*
+//! writes a group's in-memory changes to the on-disk store; until then they are *unstored*. The *digest* is a checksum of a group's
+//! state: a sum of the hashes of its rows.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::block::MAX_BLOCK_BYTES;
@@ -34,6 +38,7 @@ use super::name::check_name;
 pub(crate) mod head;
 pub(crate) mod key;
 
+/// The first byte of an encoded [`GroupState`].
 const STATE_PRESENT: u8 = 1;
 const KIND_PUT: u8 = 1;
 const KIND_TOMBSTONE: u8 = 2;
@@ -88,8 +93,9 @@ impl GroupState {
         self.revision >= FIRST_REVISION && (0..=self.revision).contains(&self.compacted)
     }
 
-    /// Whether `last`, the newest stored change, is consistent with this state. Compaction never removes the newest change. The
-    /// exception is a backup whose revision `etcdutl` has raised, which is compacted at that revision.
+    /// Whether `last`, the newest stored change, is consistent with this state. It must have the state's revision, because
+    /// compaction never removes the newest change. The exception is a backup whose revision `etcdutl` has raised: that revision has
+    /// no change, and is marked compacted.
     pub fn matches_last_change(self, last: Option<Revision>) -> bool {
         last.is_some_and(|last| last.main == self.revision)
             || self.revision <= self.compacted.max(FIRST_REVISION)
@@ -126,7 +132,7 @@ pub(crate) struct Summary {
     pub changes: u64,
     /// The size of the stored changes, in bytes.
     pub bytes: u64,
-    /// The latest compacted revision whose obsolete changes are all deleted.
+    /// The latest compacted revision whose obsolete changes are all deleted ("swept").
     pub swept_revision: i64,
 }
 

@@ -1,4 +1,7 @@
 //! The in-memory copy of a group's `settings` rows, in their stored form: leases, users, roles, the name, alarms and options.
+//!
+//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. The *digest* is a
+//! checksum of a group's state: a sum of the hashes of its rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 

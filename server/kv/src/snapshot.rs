@@ -16,6 +16,9 @@
 //!
 //! The writer checks its rows against the group's digest before it writes the end. The checksum protects the stream from there to
 //! the reader, which sums the rows again. The installed group is checked against that sum.
+//!
+//! *Settings* are the rows for everything but keys: leases, users, roles, the name, alarms and options. The *digest* is a checksum
+//! of a group's state: a sum of the hashes of its rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
@@ -53,11 +56,11 @@ pub(crate) struct GroupView {
     state: GroupState,
     /// The first revision that comes from `unstored` instead of the store.
     end: Revision,
-    /// The changes that the store lacked when the view was taken.
+    /// The changes that were only in memory when the view was taken.
     unstored: Vec<Arc<Change>>,
     /// Changes that compaction has dropped. The view, or `unstored`, may still have them.
     dropped: Vec<Revision>,
-    /// The digest's sum over all other changes.
+    /// The digest's sum over the changes that are not dropped.
     sum: Sum,
     settings: Rows,
     /// Changes that stand in for unreadable ones.
@@ -160,6 +163,7 @@ impl SnapshotView for GroupView {
 /// Writes a group's state. The caller supplies the rows in sorted order.
 pub(crate) struct Writer<'a> {
     out: Checksummed<BufWriter<&'a mut dyn Write>>,
+    /// The number of rows written so far, by kind.
     counts: [u64; RowKind::ALL.len()],
 }
 
@@ -245,6 +249,7 @@ pub(crate) struct Reader<'a> {
     last: Option<RowKind>,
     key: Vec<u8>,
     value: Vec<u8>,
+    /// The key of the previous row, for checking the order.
     previous_key: Vec<u8>,
     counts: [u64; RowKind::ALL.len()],
     /// The number of rows of kind 1 so far; `None` unless the snapshot has version 1.
@@ -299,6 +304,7 @@ impl<'a> Reader<'a> {
                 (KIND_END, _) => return self.check_end().map(|()| None),
                 _ => return Err(invalid("a kind of row that is not known")),
             }
+            // Only a row of kind 1 gets here. It is read and ignored.
             self.take_row()?;
         };
         std::mem::swap(&mut self.key, &mut self.previous_key);
@@ -335,6 +341,7 @@ impl<'a> Reader<'a> {
             .ok_or_else(|| invalid("a row is too long"))
     }
 
+    /// Verifies the row counts and the checksum, and that nothing follows them.
     fn check_end(&mut self) -> io::Result<()> {
         let [revisions, settings] = self.counts;
         let counts = match self.old_keys {

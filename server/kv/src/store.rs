@@ -11,6 +11,8 @@
 //! without a summary row counts as empty, and its group rejects reads until it is filled.
 //!
 //! `docs/internals/store.md` explains why each group has a tree of its own, and which checks find damage.
+//!
+//! The *summary* is the row with a group's applied index, revisions, checksums and totals.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -62,7 +64,9 @@ pub(crate) struct Store {
     trees: RwLock<BTreeMap<GroupId, Arc<Tree>>>,
     /// The next generation number. It only rises, so no directory name is reused while an older tree may still be read.
     next_generation: AtomicU64,
+    /// The disk space reservations, and the retries after transient errors.
     pub space: Space,
+    /// Keeps other processes out of the directory.
     _lock: format::Lock,
 }
 
@@ -99,7 +103,8 @@ impl Store {
         Ok(store)
     }
 
-    /// Finds the trees, and deletes those that a crash has left behind.
+    /// Finds the trees, and deletes those that a crash has left behind. A *retired* tree is marked as deleted, and *trash* is a
+    /// directory that is being removed.
     fn open_trees(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         fs::create_dir_all(dir)?;
         let lock = format::lock(dir)?;
@@ -138,6 +143,7 @@ impl Store {
         })
     }
 
+    /// Returns the tracker of the disk's health.
     pub fn device(&self) -> &Device {
         &self.caches.device
     }
@@ -173,8 +179,8 @@ impl Store {
 
     /// Writes the batch that `fill` makes, atomically and durably. `bytes` estimates its size.
     ///
-    /// A batch that fails may still be on disk, so the next one must contain it. The caller serializes this call with
-    /// [`Self::clear`] and [`Self::remove`] of the same group.
+    /// A failed batch may have reached the disk nevertheless, so the next batch must write or delete all its rows again. The caller
+    /// serializes this call with [`Self::clear`] and [`Self::remove`] of the same group.
     pub fn write<E: From<StoreError>>(
         &self,
         group: GroupId,
@@ -238,7 +244,8 @@ impl Store {
         }
     }
 
-    /// Whether [`Self::collect_garbage`] has work for a group, or the tree is open although `is_loaded` is false. Never waits.
+    /// Whether [`Self::collect_garbage`] has work for a group, or its tree should be closed. `is_loaded` says whether the group's
+    /// index of keys is in memory; if not, the tree need not stay open. Never waits.
     pub fn needs_gc(&self, group: GroupId, is_loaded: bool) -> bool {
         let tree = self.tree(group);
         tree.is_some_and(|tree| tree.needs_gc(self.effort(), is_loaded))
@@ -268,9 +275,9 @@ impl Store {
 
 fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all().map_err(|error| {
-        // Callers retry a shortage error, so it is made permanent here: a second sync could succeed without the pages that the
-        // first has lost. Retrying an I/O error is safe, because a local file system that has failed to write a directory accepts
-        // no further writes.
+        // Callers retry after a shortage of memory or descriptors. A sync must not be retried then, because the second one could
+        // succeed although the first has lost pages. So the error is converted into a permanent one. Retrying an I/O error is safe,
+        // because a local file system that has failed to write a directory accepts no further writes.
         if is_shortage(&error) {
             return io::Error::other(format!("a sync has failed: {error}"));
         }

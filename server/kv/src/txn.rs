@@ -3,6 +3,9 @@
 //! All changes of one request share one revision, and the group is locked, so no reader sees only some of them. Every condition
 //! that can refuse a request is checked before the first change. A later error counts as damage: the group's memory is discarded,
 //! and the replica's state is rebuilt.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. A group's *index*
+//! is its in-memory map from keys to revisions, which is loaded on demand.
 
 use std::cmp::Ordering;
 
@@ -117,6 +120,7 @@ impl Writer<'_> {
         Ok(self.do_put(request)?)
     }
 
+    /// Executes a put that has passed [`Self::check_put`].
     fn do_put(&mut self, request: &PutRequest) -> Result<PutResponse, StoreError> {
         let mut old = None;
         if request.prev_kv || request.ignore_value {
@@ -240,6 +244,7 @@ impl Writer<'_> {
         Ok(path)
     }
 
+    /// Checks the operations on the chosen path, so that none of them is refused after the first change.
     fn check(&self, request: &TxnRequest, path: &Path) -> Result<(), Refusal> {
         let mut nested = path.nested.iter();
         for op in path.branch(request) {
@@ -255,12 +260,13 @@ impl Writer<'_> {
                     let path = nested.next().expect("one for each");
                     self.check(txn, path)?;
                 }
-                Some(Request::RequestDeleteRange(_)) | None => {}
+                Some(Request::RequestDeleteRange(_)) | None => {} // a deletion cannot be refused here
             }
         }
         Ok(())
     }
 
+    /// Executes the operations on the chosen path.
     fn execute_path(&mut self, request: &TxnRequest, path: &Path) -> Result<TxnResponse, KvError> {
         let mut nested = path.nested.iter();
         let mut responses = Vec::new();

@@ -26,6 +26,7 @@ impl Auth {
     /// Applies a change. A refused change has no effect.
     pub(crate) fn change(&mut self, change: Change) -> Result<(), Refusal> {
         match change {
+            // A group that was restored from a backup has a placeholder ("blank") token key, which this request replaces.
             Change::Enable(request) if request.replaces_blank_key => {
                 if self.has_blank_key() {
                     self.set_key(&request.token_key)?;
@@ -51,7 +52,8 @@ impl Auth {
         }
     }
 
-    /// Returns an upper bound for the cost of a change. Refuses a grant that would exceed [`MAX_GRANTED_BYTES`].
+    /// Returns an upper bound for the cost of a change: the users and roles that it visits (`looks`), and the bytes that it reads
+    /// and rewrites. Refuses a grant that would exceed [`MAX_GRANTED_BYTES`].
     pub(crate) fn work_of(&self, change: &Change) -> Result<Work, Refusal> {
         let accounts = || self.users.values().map(|user| &user.account);
         let members_of = |role| accounts().filter(move |user| user.roles.contains(role));
@@ -106,6 +108,7 @@ impl Auth {
         self.store_row(&self.rules_row());
     }
 
+    /// Queues a row for the next write to the store.
     fn store_row(&mut self, row: &AuthRow) {
         self.new_rows.insert(row.key(), Some(row.encode()));
     }
@@ -238,6 +241,7 @@ impl Auth {
     fn grant_permission(&mut self, request: AuthRoleGrantPermissionRequest) -> Result<(), Refusal> {
         let new = request.perm.ok_or(AuthRefusal::PermissionNotGiven)?;
         let is_nonempty_range = match &*new.range_end {
+            // An empty `range_end` means a single key, and a zero byte means no upper bound.
             [] | [0] => true,
             end => *new.key < *end,
         };
@@ -279,6 +283,7 @@ impl Auth {
         self.roles.get(name).ok_or(AuthRefusal::RoleNotFound)
     }
 
+    /// Checks the size of a user, stores the user, and raises the auth revision.
     fn put_user(&mut self, account: authpb::User, password_revision: u64) -> Result<(), Refusal> {
         check_size(&account.name, &account)?;
         self.set_user(account, password_revision);
@@ -286,6 +291,7 @@ impl Auth {
         Ok(())
     }
 
+    /// Stores a user and recomputes its key ranges, without raising the auth revision.
     fn set_user(&mut self, account: authpb::User, password_revision: u64) {
         let name = name_of(&account.name);
         let row = AuthRow::User {
@@ -298,6 +304,7 @@ impl Auth {
         user.refresh(&self.roles, &mut self.granted_bytes);
     }
 
+    /// Checks the size of a role, stores it, updates its members, and raises the auth revision.
     fn put_role(&mut self, role: Role) -> Result<(), Refusal> {
         check_size(&role.name, &role)?;
         let name = role.name.clone();

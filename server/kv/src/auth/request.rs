@@ -124,6 +124,7 @@ impl Guard<'_> {
         }
     }
 
+    /// Checks that the caller may revoke or renew a lease: it is authenticated, and may write all keys of the lease.
     fn check_lease_owner(&self, id: i64) -> Result<(), AuthRefusal> {
         self.auth.check_known(self.caller)?;
         self.check_lease_writes(id)

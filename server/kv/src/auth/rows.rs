@@ -6,6 +6,8 @@
 //! 3 user    its name  the revision at which the password was set, u64 little endian, authpb.User
 //! 4 role    its name  authpb.Role
 //! ```
+//!
+//! *Settings* are the rows for everything but keys: leases, users, roles, the name, alarms and options.
 
 use multiraft_proto::authpb::{self, Role};
 use prost::Message;

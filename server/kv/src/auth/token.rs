@@ -82,7 +82,8 @@ impl Auth {
         self.key.clone()
     }
 
-    /// Issues a token to a user whose password was verified at this auth revision.
+    /// Issues a token to a user whose password was verified at this auth revision. Its expiry uses [`clock::agreed`], the wall
+    /// clock as corrected by a majority of the nodes.
     pub(crate) fn issue_token(
         &self,
         user: &str,
@@ -92,6 +93,7 @@ impl Auth {
         self.token_until(user, revision, clock::agreed() + lifetime)
     }
 
+    /// Signs a token that is valid until `expiry`, a time since 1970.
     pub(super) fn token_until(
         &self,
         user: &str,
@@ -132,6 +134,7 @@ impl Auth {
         Ok(Caller { user, revision })
     }
 
+    /// Returns the user in a token's signed text, unless the token has expired or is older than the user's password.
     fn user_of_valid_token(&self, text: &str, time: Option<SystemTime>) -> Option<String> {
         let mut parts = text.split('.');
         let name = BASE64.decode(parts.next()?).ok()?;

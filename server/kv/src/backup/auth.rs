@@ -7,6 +7,8 @@
 //! authRoles  its name      authpb.Role
 //! ```
 //! The key that signs tokens is not in a backup, so the users of a restored group must log in again.
+//!
+//! *Settings* are the rows for everything but keys: leases, users, roles, the name, alarms and options.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek};
@@ -74,7 +76,7 @@ pub(super) fn restore<F: Read + Seek>(
                 REVISION => {
                     revision = u64::from_be_bytes(value.try_into().map_err(|_| damaged())?);
                 }
-                _ => {}
+                _ => {} // other keys have no counterpart in a group
             }
         }
         // A group whose auth rules never changed has no row for them.

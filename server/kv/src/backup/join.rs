@@ -3,6 +3,10 @@
 //! The streams are a base, which is a full copy, and the slices that follow it, which hold later changes (see `slice`).
 //!
 //! Only the index of keys is in memory. The values go to a scratch file, which is read twice to write an etcd database.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. *Settings* are the
+//! rows for everything but keys: leases, users, roles, the name, alarms and options. The *digest* is a checksum of a group's state:
+//! a sum of the hashes of its rows.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, Write};
@@ -58,20 +62,24 @@ struct Spooled {
     revision: Revision,
     lease: i64,
     bytes: u32,
+    /// Whether the change survives the compaction at the restore point, and is thus written to the database.
     is_kept: bool,
 }
 
 /// A restore in progress, to which the base and then each slice is added.
 pub struct Join {
+    /// The revision to restore.
     point: i64,
     /// The group's state at the end of the last stream.
     state: Option<GroupState>,
     keys: Keys,
     settings: Rows,
     users: Users,
-    /// The compacted revision of the last stream with a digest, and the sum of the changes that this compaction must drop.
+    /// For the last stream with a digest: its compacted revision, and the sum of the hashes of the changes that this compaction
+    /// must drop. That sum is the difference between all changes read so far and the digest.
     digest_check: Option<(i64, Sum)>,
     scratch: Option<BufWriter<File>>,
+    /// The changes in the scratch file, in revision order.
     spooled: Vec<Spooled>,
 }
 
@@ -79,6 +87,7 @@ fn invalid(text: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, text.into())
 }
 
+/// Whether these settings enable authentication.
 fn has_auth(rows: &Rows) -> bool {
     rows.iter().any(|(key, value)| {
         matches!(
@@ -93,7 +102,7 @@ fn auth_rows(rows: &Rows) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
         .filter(|(key, value)| matches!(Setting::decode(key, value), Some(Setting::Auth(_))))
 }
 
-/// Returns the settings for a point within a slice: the leases of both its ends, and the users of its beginning.
+/// Returns the settings for a point within a slice: the leases that exist at its start or at its end, and the users at its start.
 ///
 /// If the slice enables authentication, the users of its end are taken instead. Otherwise: 1. a tenant runs `auth enable`; 2. it
 /// puts a secret within the same slice; 3. a restore to that revision shows the secret to everyone.
@@ -143,7 +152,7 @@ impl Join {
                 continue;
             }
             let revision = revision_of(row.key).expect("the reader has checked it");
-            // The slices of a deposed leader overlap those of its successor.
+            // The slices of a deposed leader overlap those of the next leader.
             if Some(revision.main) <= previous_end {
                 continue;
             }
@@ -176,6 +185,7 @@ impl Join {
         self.users
     }
 
+    /// Chooses the settings for the restore point, given those at the end of the stream that was just read.
     fn add_settings(&mut self, later: Rows, ending: Ending) {
         let earlier = std::mem::take(&mut self.settings);
         let takes_later_settings = match ending {
@@ -197,6 +207,7 @@ impl Join {
         };
     }
 
+    /// Adds a change to the index and, unless it is after the restore point, to the scratch file.
     fn record(&mut self, revision: Revision, row: &[u8]) -> io::Result<()> {
         let (_, kv) =
             decode_change(&Bytes::copy_from_slice(row)).expect("the reader has checked it");
@@ -220,7 +231,8 @@ impl Join {
         Ok(())
     }
 
-    /// Checks that the streams reach the point, and match the last digest. Later changes add nothing to what a compaction drops.
+    /// Checks that the streams reach the point, and match the last digest. Streams that were added after that digest do not affect
+    /// the check: their changes are too new for its compaction to drop.
     pub fn check(&self) -> io::Result<()> {
         if self.state.is_none_or(|state| state.revision < self.point) {
             return Err(invalid(format!("revision {} is absent", self.point)));
@@ -236,7 +248,7 @@ impl Join {
         Ok(())
     }
 
-    /// Whether the streams, followed by the slice of `cut`, produce the digest of `cut`.
+    /// Whether the streams, followed by the changes in `cut` (a point-in-time view of the live group), produce that group's digest.
     pub fn leads_to(mut self, cut: &Cut) -> io::Result<bool> {
         cut.each_change(|change| self.record(change.revision, change.row()))?;
         Ok(cut.digest == Some(self.keys.sum_when_compacted(None, cut.compacted()).0))

@@ -26,6 +26,7 @@ const MAX_PART_BYTES: usize = 2 << 20;
 
 const VERSION: u32 = 1;
 
+/// The protobuf message that wraps each part.
 #[derive(Clone, PartialEq, Message)]
 struct Envelope {
     #[prost(oneof = "Part", tags = "1, 2, 3, 4")]
@@ -79,10 +80,12 @@ pub fn import(
     bump: u64,
     out: &mut dyn SnapshotOut,
 ) -> io::Result<(Imported, Checksum)> {
+    // `least` is a lower bound for the revision to which `amount` is added; 0 means none.
     let (amount, least) = (bump, 0);
     import_bumped(file, Bump { amount, least }, out)
 }
 
+/// Works like [`import`], with a lower bound for the revision that is raised ("bumped").
 #[doc(hidden)]
 pub fn import_bumped(
     file: impl Read,
@@ -186,6 +189,7 @@ fn read_part(file: &mut impl Read) -> io::Result<Part> {
     part.ok_or_else(|| damaged("a part does not decode"))
 }
 
+/// Reads exactly `length` bytes.
 fn take(file: &mut impl Read, length: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if file.take(length as u64).read_to_end(&mut bytes)? < length {

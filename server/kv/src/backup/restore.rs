@@ -1,6 +1,9 @@
 //! Converts a database file into a group's initial state. The file comes from etcd 3.4 or newer, or from a group's backup.
 //!
 //! The whole file is validated before the state is used. If it records an unfinished compaction, the new group completes it.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. *Settings* are the
+//! rows for everything but keys: leases, users, roles, the name, alarms and options.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, ErrorKind, Read, Seek};
@@ -48,10 +51,12 @@ pub fn import<F: Read + Seek>(
     bump: u64,
     out: &mut dyn SnapshotOut,
 ) -> io::Result<Imported> {
+    // `least` is a lower bound for the revision to which `amount` is added; 0 means none.
     let (amount, least) = (bump, 0);
     import_bumped(file, token_key, Bump { amount, least }, out)
 }
 
+/// Works like [`import`], with a lower bound for the revision that is raised.
 #[doc(hidden)]
 pub fn import_bumped<F: Read + Seek>(
     (file, bytes): (F, u64),
@@ -126,6 +131,7 @@ struct Changes<'a, F> {
     rows: Rows<'a, F>,
     /// The revision of each key's latest change, to which its next change points.
     newest: HashMap<Bytes, Revision>,
+    /// The revision of the last row that was read, for checking the order.
     previous_revision: Revision,
 }
 

@@ -1,4 +1,6 @@
 //! The last resort for a group whose replicas are all damaged: a backup without the unreadable values.
+//!
+//! A *head* is the row of a change without its long value, which has a row of its own.
 
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
@@ -23,7 +25,7 @@ const CACHE_BYTES: u64 = 8 << 20;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Salvaged {
-    /// The revision of the group's last checkpoint.
+    /// The newest revision that the store has.
     pub revision: i64,
     /// The key and the revision of each unreadable value.
     pub lost: Vec<(Bytes, i64)>,

@@ -1,4 +1,7 @@
 //! Writes a group's state as an etcd database.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. *Settings* are the
+//! rows for everything but keys: leases, users, roles, the name, alarms and options.
 
 use std::io::{self, Write};
 
@@ -82,6 +85,7 @@ impl Source for GroupView {
     }
 }
 
+/// Adds all buckets of an etcd database to `file`.
 pub(super) fn fill(view: &impl Source, file: &mut Buckets<'_>) -> io::Result<()> {
     file.add(BUCKET_KEY, |rows| put_changes(view, rows))?;
     let (state, settings) = view.summary();
@@ -103,8 +107,8 @@ pub(super) fn fill(view: &impl Source, file: &mut Buckets<'_>) -> io::Result<()>
     Ok(())
 }
 
-/// Writes all changes. `etcdutl` takes the current revision from the last row. A bumped revision has no change, so it gets an
-/// empty row, like the one that `etcdutl` writes itself.
+/// Writes all changes. `etcdutl` takes the current revision from the last row. A revision that an import has raised ("bumped") has
+/// no change, so it gets an empty row, like the one that `etcdutl` writes itself.
 fn put_changes(view: &impl Source, rows: &mut Tree<'_, '_>) -> io::Result<()> {
     let mut last = FIRST_REVISION;
     view.each_row(|key, row| {

@@ -1,6 +1,10 @@
 //! The two streams of the continuous backup, both in the format of `snapshot`.
 //!
 //! A *base* has all changes that a group retains. A *slice* has the complete revisions after a given one. Both have all settings.
+//!
+//! *Settings* are the rows for everything but keys: leases, users, roles, the name, alarms and options. The *digest* is a checksum
+//! of a group's state: a sum of the hashes of its rows. A revision's `main` part numbers a write request, and its `sub` part
+//! numbers the changes within that request.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -41,13 +45,16 @@ pub struct Cut {
     pub digest: Option<u64>,
     state: GroupState,
     settings: Rows,
+    /// The revision after which the slice starts; see [`Self::after`].
     after: Option<i64>,
     /// The changes of the slice, if all are in memory.
     recent: Option<Vec<Arc<Change>>>,
+    /// The view of the store, if a stream needs it.
     view: Option<GroupView>,
 }
 
 impl Cut {
+    /// Takes a cut of a group. The caller holds the group's lock.
     pub(crate) fn new(
         group: &Group,
         store: &Store,

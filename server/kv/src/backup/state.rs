@@ -20,7 +20,7 @@ use crate::snapshot::Writer;
 /// The index and term of an imported group's first snapshot. Its log starts after this entry.
 pub const BEGINNING: (Index, Term) = (Index(1), Term(1));
 
-/// The highest revision after a bump. The other half of the range is left for writes.
+/// The highest revision after a *bump*, by which an import raises the revision. The other half of the range is left for writes.
 const MAX_BUMPED_REVISION: i64 = i64::MAX / 2;
 
 /// The revision and size of a restored group.
@@ -135,6 +135,7 @@ impl<'a> StateWriter<'a> {
     }
 }
 
+/// Returns `revision + bump`, or an error if that exceeds [`MAX_BUMPED_REVISION`].
 fn bumped(revision: i64, bump: u64) -> io::Result<i64> {
     let sum = revision.checked_add_unsigned(bump);
     sum.filter(|sum| *sum <= MAX_BUMPED_REVISION).ok_or_else(|| {

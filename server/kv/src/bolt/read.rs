@@ -111,6 +111,7 @@ impl<F: Read + Seek> Database<F> {
         Ok(Some(rows))
     }
 
+    /// Reads and validates a page with its overflow pages.
     fn page(&mut self, id: u64) -> io::Result<Page> {
         // Pages 0 and 1 are the meta pages.
         if !(2..self.pages).contains(&id) {
@@ -144,9 +145,10 @@ pub(crate) struct Rows<'a, F> {
     file: &'a mut Database<F>,
     /// The pages from the root to the current one, each with the position of its next element.
     path: Vec<(Page, usize)>,
-    /// The number of pages, overflow pages included, that may still be read. A valid tree has each page once, so this stops
-    /// cycles.
+    /// The number of pages, overflow pages included, that may still be read. A valid tree contains each page only once, so this
+    /// limit ends a cycle of pages.
     pages_left: u64,
+    /// The last key that was returned, for checking the order.
     previous_key: Vec<u8>,
 }
 
@@ -208,6 +210,7 @@ impl<'a, F: Read + Seek> Rows<'a, F> {
         Ok(Some(leaf))
     }
 
+    /// Reads a page, and makes it the current one.
     fn descend_to(&mut self, id: u64) -> io::Result<()> {
         let page = self.file.page(id)?;
         self.push(page)

@@ -50,6 +50,7 @@ pub(crate) fn write(
     layout: Layout,
     fill: impl FnOnce(&mut Buckets<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
+    // A file has two meta pages. The id of each is also its transaction number.
     for transaction in 0..2 {
         out.write_all(&meta_page(layout, transaction))?;
     }
@@ -262,8 +263,8 @@ impl Page {
         &self.data[..first.map_or(0, |first| first.key_bytes)]
     }
 
-    /// Splits a branch that has outgrown its page, and returns the first part. The last [`MIN_CHILDREN`] children stay, so that
-    /// the level's final page has enough.
+    /// Splits a branch that no longer fits into one page, and returns the first part. The last [`MIN_CHILDREN`] children stay, so
+    /// that the last page of the level has that minimum too.
     fn take_full(&mut self) -> Option<Self> {
         let split_at = self.elements.len().checked_sub(MIN_CHILDREN)?;
         if self.bytes() <= PAGE_BYTES || split_at < MIN_CHILDREN {

@@ -2,6 +2,11 @@
 //!
 //! [`Group::open`] reads the summary and the settings, which stay in memory. The index of keys is loaded for a group in
 //! use, and unloaded when it is idle.
+//!
+//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. The *summary* is the row
+//! with a group's applied index, revisions, checksums and totals. The *digest* is a checksum of a group's state: a sum of the
+//! hashes of its rows. *Settings* are the rows for everything but keys: leases, users, roles, the name, alarms and options. A
+//! *head* is the row of a change without its long value, which has a row of its own.
 
 use std::sync::Arc;
 
@@ -104,7 +109,7 @@ impl Group {
         Ok(())
     }
 
-    /// Takes the index and the values out of a group that has no unstored edits. The caller frees them without its lock.
+    /// Takes the index and the values out of a group whose changes are all stored. The caller frees them without its lock.
     #[must_use]
     pub fn unload_keys(&mut self) -> impl Sized + use<> {
         let unloaded = Keys::unloaded(self.summary());

@@ -1,10 +1,11 @@
-//! Tracks how far the store lags behind a group's memory, to decide when a checkpoint is needed.
+//! Tracks how far the store lags behind a group's memory, to decide when a checkpoint (a write to the store) is needed.
 
 use multiraft_engine::types::Index;
 
 /// Counts a group's edits, and how many of them are stored.
 ///
-/// An *edit* is work that cannot be replayed without the index of keys, or that a restart should not have to wait for.
+/// An *edit* is a change of the group's state, such as a put. Replaying it would need the index of keys or would delay a restart,
+/// so it must be stored before the index is unloaded. An entry that only advances the applied index is not an edit.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Unstored {
     edits: u64,
@@ -47,7 +48,7 @@ impl Unstored {
         self.urgent_edit > self.stored_edits
     }
 
-    /// Whether the store lacks any edit, or has an older applied index.
+    /// Whether any edit is not stored yet, or the store has an older applied index.
     pub fn has_any(self, applied: Index) -> bool {
         self.has_edits() || applied > self.stored_applied
     }

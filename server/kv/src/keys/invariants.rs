@@ -4,6 +4,7 @@ use super::Keys;
 
 impl Keys {
     /// Panics unless each key's history is ordered and has no obsolete change, and the index's totals match its changes.
+    /// `swept_revision` is the compacted revision up to which obsolete changes were removed.
     pub(crate) fn check_invariants(&self, revision: i64, swept_revision: i64) {
         let mut counted = Self::default();
         for (name, key) in &self.by_name {

@@ -1,4 +1,4 @@
-//! Lease checkpoints: lower bounds for the ages of a group's leases, which a leader logs for its successors.
+//! Lease checkpoints: lower bounds for the ages of a group's leases, which a leader logs for later leaders.
 //!
 //! The entry is an expiry of lease 0, which never exists, followed by the fields of [`Checkpoint`]. A version that does not know
 //! these fields applies the entry as a no-op. A checkpoint is therefore not part of the replicated state: no snapshot or digest
@@ -14,8 +14,8 @@ use prost::Message;
 
 use crate::command::Request;
 
-/// Leases share a [`AgeBucket`] if their ages differ by at most this time, or by one part in [`PRECISION`]. Ages that spread over an
-/// hour take fewer than 500 marks.
+/// Leases share an [`AgeBucket`] if their ages differ by at most this time, or by at most the age divided by [`PRECISION`]. Ages
+/// that spread over an hour take fewer than 500 buckets.
 const RESOLUTION_MILLIS: u64 = 100;
 const PRECISION: u64 = 64;
 
@@ -30,7 +30,7 @@ pub(crate) struct Checkpoint {
     buckets: Vec<AgeBucket>,
 }
 
-/// The age of the leases whose last renewal is the entry at `index`, or lies between that entry and the next lower mark.
+/// The age of the leases whose last renewal is the entry at `index`, or lies between that entry and the index of the next bucket.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct AgeBucket {
     #[prost(uint64, tag = "1")]
@@ -62,8 +62,8 @@ impl Checkpoint {
         Self { term, buckets }
     }
 
-    /// Decodes the checkpoint in an entry of this term. A checkpoint that was forwarded to a later leader is ignored, because
-    /// that leader may already have reported more remaining time.
+    /// Decodes the checkpoint in an entry of this term. A checkpoint that was forwarded to a later leader is ignored, because that
+    /// leader may already have promised a client more time than the checkpoint would leave.
     pub fn in_entry(payload: &[u8], term: Term) -> Option<Self> {
         let checkpoint = Self::decode(payload).ok()?;
         (checkpoint.term == term.0).then_some(checkpoint)

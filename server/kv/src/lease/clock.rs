@@ -1,7 +1,8 @@
 //! Measures the ages of a group's leases. The age is the time since the last renewal during which the group had a leader.
 //!
-//! Only the leader's clock counts. In each term it starts from the last [`Checkpoint`], so the time between two terms is not
-//! counted. When a leader fails, the time since its last checkpoint is lost, which prolongs the leases.
+//! Only the leader's clock counts. In each term it starts from the last [`Checkpoint`], a log entry with the ages so far. So the
+//! time between two terms is not counted. When a leader fails, the time since its last checkpoint is lost, which prolongs the
+//! leases.
 //!
 //! A new leader does not use the time that it measured as a follower. Otherwise: 1. a node restarts, is elected, and reports the
 //! remaining time of the last checkpoint; 2. a node that kept running takes over; 3. it expires the lease before the reported
@@ -18,6 +19,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// A shorter time than this does not justify a checkpoint entry.
 const MIN_UNLOGGED_TIME: Duration = Duration::from_millis(50);
 
+/// The times from which the ages of one group's leases are computed.
 #[derive(Debug)]
 pub(crate) struct Clock {
     /// When this node applied the first entry of the current term, or loaded the group.
@@ -25,7 +27,7 @@ pub(crate) struct Clock {
     checkpoint: Checkpoint,
     /// When this node applied the checkpoint.
     checkpointed_at: Instant,
-    /// Whether the store lacks the checkpoint.
+    /// Whether the checkpoint has yet to be written to the store.
     is_unstored: bool,
     /// Whether a snapshot was made since the checkpoint. Snapshots do not include it, so the receiver needs a new one.
     has_newer_snapshot: bool,
@@ -71,7 +73,7 @@ impl Clock {
         }
     }
 
-    /// Takes the checkpoint if the store lacks it. The caller must write it, or call [`Self::mark_unstored`].
+    /// Takes the checkpoint if it has yet to be written to the store. The caller must write it, or call [`Self::mark_unstored`].
     pub fn take_unstored(&mut self) -> Option<Checkpoint> {
         std::mem::take(&mut self.is_unstored).then(|| self.checkpoint.clone())
     }
@@ -110,6 +112,8 @@ impl Clock {
         Tenure { since, ..tenure }
     }
 
+    /// Returns a lease's age: its age in the checkpoint plus the tenure since then, or the tenure since its renewal if that is
+    /// longer.
     pub fn age(&self, lease: &Lease, tenure: Tenure) -> Duration {
         let logged = self.checkpoint.age(lease.renewed_by);
         let logged = logged.map(|age| age.saturating_add(tenure.after(self.checkpointed_at)));
@@ -121,8 +125,8 @@ impl Clock {
     /// Whether a checkpoint is due, because a change of leader would prolong the lease by too much.
     ///
     /// A stable leader waits a tenth of the TTL, clamped to [`MIN_INTERVAL`] and [`MAX_INTERVAL`], and at most half the TTL. A
-    /// short lease that is renewed on time thus needs no checkpoint, and a long one lets its group quiesce. A new leader waits
-    /// only a third of its tenure, so leases age however often leaders change.
+    /// short lease that is renewed on time thus needs no checkpoint, and a long one lets its group quiesce (stop its heartbeats
+    /// while idle). A new leader waits only a third of its tenure, so leases age however often leaders change.
     pub fn needs_checkpoint(&self, lease: &Lease, tenure: Tenure) -> bool {
         let ttl = lease.granted();
         let stable_interval = (ttl / 10).clamp(MIN_INTERVAL, MAX_INTERVAL);

@@ -1,4 +1,6 @@
 //! The machine's access control: identifying callers, checking permissions, logins, and queries of users and roles.
+//!
+//! A *slot* holds one group's in-memory state and its locks. A method whose name ends in `_now` never blocks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -63,7 +65,7 @@ impl KvMachine {
         }
     }
 
-    /// Whether authentication is known to be disabled in a group. Never waits.
+    /// Whether a group is open to everyone: its authentication is known to be disabled. Never waits.
     pub fn is_open(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
@@ -84,7 +86,8 @@ impl KvMachine {
         Ok(checked?.map_err(Refusal::from)?)
     }
 
-    /// Checks that a stream may read a range. The token's expiry is compared with `opened`; all else uses the current auth rules.
+    /// Checks that a stream may read a range. The token's expiry is compared with `opened`; that is when the stream began. All
+    /// other checks use the current auth rules.
     #[doc(hidden)]
     pub fn check_stream(
         &self,
@@ -180,6 +183,7 @@ impl KvMachine {
     }
 }
 
+/// Identifies the caller, and runs `check` with a [`Guard`] for it.
 fn check_with_guard(
     group: &Group,
     credentials: &Credentials,

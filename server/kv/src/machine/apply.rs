@@ -1,6 +1,12 @@
 //! Applies committed entries to the groups' in-memory state.
 //!
 //! A *run* is a sequence of one group's entries that is applied under a single write lock.
+//!
+//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A *slot* holds one
+//! group's in-memory state and its locks. A group's *index* is its in-memory map from keys to revisions, which is loaded on demand.
+//! *Deferred* entries wait until their group's index is loaded. A *lease checkpoint* is a log entry with the ages of the leases,
+//! from which the next leader continues. A *fence* is a log entry after which a group rejects requests for its former name (see
+//! `fence.rs`).
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -64,8 +70,8 @@ impl KvMachine {
         Ok(fail_discarded_groups(entries, outcomes, halted))
     }
 
-    /// Works like [`Self::apply`], but stops before the first entry that is not light (see `light.rs`), or that would have to
-    /// wait for its group or for a checkpoint.
+    /// Works like [`Self::apply`], but stops before the first entry that is not *light* (cheap and without disk access; see
+    /// `light.rs`), or that would have to wait for its group or for a checkpoint.
     pub(crate) fn apply_light(
         &self,
         entries: &[(GroupId, Entry)],
@@ -108,7 +114,8 @@ impl KvMachine {
     }
 }
 
-/// Replaces all outcomes of a broken group by its error, because the effects of its earlier entries are discarded too.
+/// Replaces all outcomes of a group whose memory was discarded by that group's error, because the effects of its earlier entries
+/// are lost too.
 fn fail_discarded_groups(
     entries: &[(GroupId, Entry)],
     mut outcomes: Outputs<ApplyOutcome>,
@@ -185,7 +192,7 @@ impl Inner {
         })
     }
 
-    /// Calls `apply`, and publishes its changes.
+    /// Calls `apply`, updates the slot's lock-free copies of the group's state, and notifies the watchers.
     fn apply_and_publish(
         slot: &Slot,
         mut memory: RwLockWriteGuard<'_, Memory>,
@@ -222,6 +229,8 @@ impl Inner {
         drop(memory);
     }
 
+    /// Applies one entry, and publishes any change of the group's name or port. The inner error halts the group, and is recorded in
+    /// `halted`; the outer error is a failure of the store.
     pub(super) fn apply_to_outcome(
         &self,
         id: GroupId,
@@ -241,7 +250,7 @@ impl Inner {
                 match (&result, memory.opened_group()) {
                     (Ok(Response::Named), Some(group)) => self.publish_name(group),
                     (Ok(Response::None), Some(group)) => self.ports.update(id, group.options.port),
-                    _ => {}
+                    _ => {} // the entry changes neither the name nor the port
                 }
                 Ok(Ok(ApplyOutcome {
                     group: id,
@@ -261,6 +270,7 @@ impl Inner {
         }
     }
 
+    /// Applies one entry, and catches any panic. Discards the group's memory if the entry was only partly applied.
     fn apply_one(
         &self,
         id: GroupId,
@@ -342,6 +352,8 @@ pub(super) fn needs_keys(group: &Group, entry: &Entry) -> bool {
     }
 }
 
+/// Whether a request may change the group's state, so that it needs the index and a later checkpoint. An expiry of lease 0 is a
+/// lease checkpoint.
 fn is_edit(group: &Group, request: &Request) -> bool {
     match request {
         Request::Check(_) | Request::LeaseExpire(LeaseExpiry { id: 0, .. }) => false,
@@ -421,6 +433,7 @@ fn apply_entry(
 }
 
 impl Writer<'_> {
+    /// Checks a request against alarms and permissions, and executes it.
     fn request(
         &mut self,
         caller: &Caller,
@@ -436,6 +449,7 @@ impl Writer<'_> {
             request,
             Request::Name(_) | Request::Auth(_) | Request::Alarm(_)
         ) {
+            // These requests affect access to the group, so a checkpoint follows at once.
             self.group.unstored.mark_urgent();
         }
         Ok(match request {
@@ -494,7 +508,7 @@ impl Writer<'_> {
         Ok(self.header())
     }
 
-    /// Makes the history below a revision unreadable at once. A background sweep removes it later, in steps.
+    /// Makes the history below a revision unreadable at once. Background work removes it later, in steps.
     fn compact(&mut self, request: &CompactionRequest) -> Result<CompactionResponse, Refusal> {
         let state = self.group.state;
         if request.revision <= state.compacted {

@@ -1,4 +1,7 @@
 //! The division of the machine's memory limit, and its current usage.
+//!
+//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A group's *index* is its
+//! in-memory map from keys to revisions, which is loaded on demand.
 
 use std::sync::atomic::Ordering;
 
@@ -6,7 +9,8 @@ use super::KvMachine;
 use crate::check::MAX_DELETED_KEYS;
 
 const MIB: usize = 1 << 20;
-/// The machine's memory for each [`MAX_DELETED_KEYS`] keys of a deletion. It corresponds to 1 GiB of the node's `--memory`.
+/// One request may delete [`MAX_DELETED_KEYS`] keys for each multiple of this in the machine's memory limit. It corresponds to 1
+/// GiB of the node's `--memory`.
 const DELETION_BYTES: u64 = 512 << 20;
 
 /// Shares of the machine's memory, in bytes.
@@ -33,7 +37,8 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// Divides a memory limit. While checkpoints lag, unstored changes can take twice their share.
+    /// Divides a memory limit: most goes to the indexes, and the smaller shares have fixed upper bounds. While checkpoints lag,
+    /// unstored changes can take twice their share.
     pub fn of(memory: u64) -> Self {
         let deleted_keys =
             memory.max(DELETION_BYTES).saturating_mul(MAX_DELETED_KEYS) / DELETION_BYTES;
@@ -52,13 +57,13 @@ impl Budget {
         }
     }
 
-    /// Returns the unstored bytes above which checkpoints begin. A checkpoint costs nine syncs, so more groups get a higher
-    /// threshold.
+    /// Returns the unstored bytes above which checkpoints begin. A checkpoint costs nine syncs, so the threshold rises by 128 KiB
+    /// for each group with unstored changes, from a base of 8 MiB.
     pub fn checkpoint_threshold(self, written_groups: usize) -> usize {
         self.unstored.min(8 * MIB + written_groups * (128 << 10))
     }
 
-    /// Returns the total size of indexes above which a load evicts others, without waiting for them to become idle.
+    /// Returns the hard limit for all indexes together. Above it, loading an index evicts other indexes even if they are not idle.
     pub fn index_limit(self) -> usize {
         self.indexes + self.indexes / 2
     }

@@ -1,8 +1,12 @@
-//! Checkpoints, which write all unstored changes of one group to the store as one atomic batch.
+//! Checkpoints, which write all changes of one group that are so far only in memory (*unstored*) to the store, as one atomic batch.
 //!
 //! The batch is collected under the group's lock, so it never holds a partly applied entry. It is written without that lock.
 //!
 //! `docs/internals/store.md#checkpoints` lists what causes a checkpoint, and which thread writes it.
+//!
+//! A *slot* holds one group's in-memory state and its locks. An *edit* is a change of a group's state that must be stored before
+//! its index is unloaded. The *summary* is the row with a group's applied index, revisions, checksums and totals. A *lease
+//! checkpoint* is a log entry with the ages of the leases, from which the next leader continues.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,14 +38,18 @@ const SMALL_BYTES: u64 = 1 << 20;
 /// Everything that has changed in a group since its last checkpoint.
 struct Delta {
     summary: Summary,
+    /// The group's count of edits when the delta was taken.
     edits: u64,
     changes: Vec<Arc<Change>>,
     settings: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    /// The changes that a compaction has made obsolete, whose rows are deleted.
     dropped: Vec<Dropped>,
+    /// The lease checkpoint, if it is new.
     leases: Option<Checkpoint>,
 }
 
 impl Delta {
+    /// Collects a group's unstored state. Returns `None` if there is nothing to write.
     fn take(group: &mut Group) -> Option<Self> {
         let applied = group.state.applied;
         (applied > Index::ZERO && group.unstored.has_any(applied)).then(|| Self {
@@ -83,6 +91,7 @@ impl Delta {
         })
     }
 
+    /// Marks the delta as stored. The group keeps up to `recent_bytes` of stored changes for watchers.
     fn on_stored(&self, group: &mut Group, recent_bytes: usize) {
         group.dropped = group.dropped.split_off(self.dropped.len());
         group.recent.on_stored(self.changes.len());
@@ -119,8 +128,8 @@ impl KvMachine {
         self.inner.store.sync_counter()
     }
 
-    /// Makes one group's applied entries durable. Returns false if disk space or descriptors are lacking, or the group is
-    /// damaged.
+    /// Makes one group's applied entries durable. Returns false after a transient error, such as a lack of disk space or
+    /// descriptors, or the group is damaged.
     pub(crate) fn flush_group(&self, id: GroupId) -> Result<bool, KvError> {
         match self.inner.checkpoint(id) {
             Ok(()) => Ok(self.applied(id).is_ok()),
@@ -129,9 +138,9 @@ impl KvMachine {
         }
     }
 
-    /// Writes the checkpoints before a shutdown: those of groups that would be slow to load, those with urgent edits, and a few
-    /// small ones. Replaying a small group's log costs less than the syncs of its checkpoint. An election alone causes no
-    /// checkpoint.
+    /// Writes the checkpoints before a shutdown: those of groups that would be slow to load, those with urgent edits (which affect
+    /// access to the group), and a few small ones. Replaying a small group's log costs less than the syncs of its checkpoint. An
+    /// election alone causes no checkpoint.
     pub(crate) fn flush_edits(&self) -> Result<(), KvError> {
         let (inner, started_at) = (&self.inner, Instant::now());
         let (mut to_store, mut small) = (Vec::new(), Vec::new());
@@ -202,11 +211,12 @@ impl Inner {
         written
     }
 
-    /// Works like [`Self::read_group`], for a view that pins the group's unstored changes until its stream ends.
+    /// Works like [`Self::read_group`], for taking the view of a snapshot or backup. Such a view keeps the group's unstored changes
+    /// in memory until it is written.
     ///
-    /// If those changes alone exceed the budget of all groups, they are stored first. Otherwise: 1. a backup keeps a large
-    /// deletion in memory; 2. the checkpoint of that deletion lets the next one in; 3. the kernel kills a node whose tenant was
-    /// freeing space.
+    /// If those changes alone exceed the budget of all groups, they are stored first. Otherwise: 1. a backup keeps a large deletion
+    /// in memory; 2. a checkpoint stores that deletion, so the next large deletion is admitted; 3. the kernel kills a node whose
+    /// tenant was freeing space.
     pub(super) fn take_view<T>(
         &self,
         id: GroupId,
@@ -231,6 +241,7 @@ impl Inner {
         stored.map_or_else(|| self.read_group(id, needs_keys, view), Ok)
     }
 
+    /// Writes a delta, and records the duration and whether the disk was full.
     fn write_delta(&self, id: GroupId, delta: &mut Delta) -> Result<(), StoreError> {
         let started_at = Instant::now();
         let written = delta.write(self, id);
@@ -243,6 +254,7 @@ impl Inner {
     /// Wakes the scheduler if unstored changes or cached values take too much memory to wait for its next round.
     pub(super) fn wake_scheduler_if_needed(&self) {
         let threshold = self.scheduler.checkpoint_threshold();
+        // An excess of up to an eighth can wait.
         if self.unstored_bytes.load(Ordering::Relaxed) > threshold + threshold / 8
             || self.is_cache_overfull()
         {

@@ -1,4 +1,8 @@
-//! The machine's part in consistency checks between members (see `compare.rs`), and the CORRUPT alarm.
+//! The machine's part in comparing the states of a group's members (see `compare.rs`), and the CORRUPT alarm. A *check* is a log
+//! entry of such a comparison, and a *fingerprint* is the hash that a member reports.
+//!
+//! The *digest* is a checksum of a group's state: a sum of the hashes of its rows. A *slot* holds one group's in-memory state and
+//! its locks.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -21,6 +25,7 @@ use crate::txn::Writer;
 /// comparisons replace them. A node with 10,000 busy groups applies 1,000 checks a second.
 pub(super) const MAX_PENDING_CHECKS: usize = 4096;
 
+/// The groups that applied a check while there was no subscriber.
 pub(super) type MissedChecks = Mutex<BTreeSet<GroupId>>;
 
 /// An applied log entry in which a member begins a comparison or reports its hash.
@@ -66,7 +71,8 @@ impl KvMachine {
         to_compare.map(|(id, _)| *id).collect()
     }
 
-    /// Whether a group was not compared since this node opened or restored it, which its leader cannot know. Never waits.
+    /// Whether a group was not compared since this node opened or restored it. Only this node knows that; the group's leader does
+    /// not. Never waits.
     pub fn is_unverified(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);

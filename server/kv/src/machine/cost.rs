@@ -1,8 +1,9 @@
 //! Estimates the cost of applying a request, as far as the request's own size does not show it.
 //!
-//! A request of a few bytes can visit millions of keys, copy large values, or rebuild the permissions of thousands of users.
-//! Every replica does that work, while the other groups of its shard wait. The work is therefore counted before the request is
-//! proposed, so that it can be refused or charged to the rate limit. The apply stage refuses nothing for its cost.
+//! A request of a few bytes can visit millions of keys, copy large values, or rebuild the permissions of thousands of users. Every
+//! replica does that work, while the other groups that share its thread wait. The work is therefore counted before the request is
+//! proposed, so that it can be refused or charged to the rate limit. The apply stage never refuses a request because of its cost.
+//! The unit is a visit of one key (`Work::looks`), and a request's *reach* is the set of keys, leases and users that it touches.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -33,14 +34,14 @@ use crate::work::Work;
 const MAX_TXN_KEYS: u64 = if cfg!(test) { 12 } else { 10_000_000 };
 /// The cost of fetching one value from the disk, in key visits.
 const KEYS_PER_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
-/// The cost of one value of a sorted range, in key visits. etcd's lock sorts all waiters in a transaction, and must not be
-/// refused.
+/// The cost of one value of a sorted range, in key visits. It is low because etcd's lock recipe sorts all waiters in a transaction,
+/// which must not be refused.
 const KEYS_PER_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
 /// A request with at most this many single-key reads is not counted. Each transaction of Kubernetes has one.
 const MAX_UNCOUNTED_READS: usize = 1;
 /// For keys of at most this length, the limit on their number also bounds their bytes.
 const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
-/// The number of copies of a deleted key's name that are in memory until its checkpoint.
+/// The number of copies of a deleted key's name that are in memory until the deletion is stored.
 const KEY_COPIES: u64 = 3;
 /// The maximum number of steps of a non-blocking count.
 const MAX_NONBLOCKING_STEPS: usize = 6;
@@ -51,10 +52,12 @@ pub struct Reach {
     ranges: Vec<Range>,
     /// The keys that the request attaches to leases, each with its lease id.
     attached: Vec<(i64, Bytes)>,
+    /// The id of the lease that the request revokes.
     revoked: Option<i64>,
     auth_change: Option<Change>,
 }
 
+/// A key range that a request touches.
 #[derive(Debug, Clone)]
 struct Range {
     key: Bytes,
@@ -69,8 +72,8 @@ struct Range {
 enum KeyUse {
     /// The index suffices, except for up to this many values that the response returns. Responses have their own size limit.
     Return(u64),
-    /// The response returns the last `limit` keys. Counting runs forwards, so it assumes that each has the largest size seen so
-    /// far.
+    /// The response returns the last `limit` keys. The count visits the keys in ascending order, so it assumes that each returned
+    /// value has the `largest` size seen so far. `all` is the total size seen so far, which caps that estimate.
     ReturnLast { limit: u64, largest: u64, all: u64 },
     /// All values are fetched, whether or not they are returned. Each costs this many key visits.
     Fetch(u64),
@@ -105,8 +108,8 @@ impl KvMachine {
         self.unless_cheap(id, reach)
     }
 
-    /// Works like [`Self::reach`], for a read-only transaction that bypasses the log. Only key visits count: fetching its values
-    /// blocks no other request, and its thread time is charged separately.
+    /// Works like [`Self::reach`], for a read-only transaction that bypasses the log (is "consulted"). Only key visits count:
+    /// fetching its values blocks no other request, and its thread time is charged separately.
     pub fn reach_of_consulted(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         let mut reach = Reach::default();
         reach.add_txn(txn);
@@ -120,6 +123,7 @@ impl KvMachine {
         (max_visits > MAX_TXN_KEYS).then_some(reach)
     }
 
+    /// Returns `reach`, or `None` if the request is too cheap to need counting.
     fn unless_cheap(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
         if !reach.attached.is_empty() && self.key_count_bound(id) < MAX_DELETED_KEYS {
             let is_long = |key: &Bytes| key.len() as u64 > SHORT_KEY_BYTES;
@@ -171,8 +175,8 @@ impl KvMachine {
 }
 
 impl Reach {
-    /// Whether the request can store more bytes than it carries. The amount then depends on the requests that are applied before
-    /// it.
+    /// Whether the request can store more bytes than it carries ("multiplies" them). The amount then depends on the requests that
+    /// are applied before it.
     pub fn multiplies(&self) -> bool {
         self.auth_change.is_some() || self.ranges.iter().any(|range| range.usage == KeyUse::Copy)
     }
@@ -259,6 +263,7 @@ impl Reach {
             .then_some(MAX_RESPONSE_BYTES)
     }
 
+    /// Counts the work in steps, and releases the group's lock between them. Fails as soon as a limit is exceeded.
     fn count(&self, budget: Budget, with_group: WithGroup<'_>) -> Result<Work, KvError> {
         let mut initial_count = Ok(Count::default());
         with_group(&mut |group| initial_count = self.count_leases_and_auth(group))?;
@@ -310,6 +315,7 @@ impl Reach {
     }
 }
 
+/// The running totals of one request.
 #[derive(Default)]
 struct Count {
     work: Work,
@@ -338,7 +344,7 @@ impl Count {
                 work.deleted_bytes += name.len() as u64;
             }
             match usage {
-                KeyUse::Return(0) | KeyUse::Delete(0) => {}
+                KeyUse::Return(0) | KeyUse::Delete(0) => {} // no more values are returned
                 KeyUse::Return(left) | KeyUse::Delete(left) => {
                     *left -= 1;
                     work.read_bytes += bytes;
@@ -363,6 +369,7 @@ impl Count {
         keys.next().map(|(name, _)| name.into())
     }
 
+    /// Refuses the request if the totals so far exceed a limit.
     fn check(&self, budget: Budget) -> Result<(), Refusal> {
         let (deleted, key_bytes) = (self.work.deleted, self.work.deleted_bytes);
         if self.work.looks > self.max_visits || self.fetched_bytes > MAX_RESPONSE_BYTES as u64 {

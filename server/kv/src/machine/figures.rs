@@ -1,4 +1,4 @@
-//! The statistics of one group, for its metrics page.
+//! The statistics ("figures") of one group, for its metrics page.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,6 +20,7 @@ pub struct Activity {
     pub slow_applies: u64,
 }
 
+/// A group's counters, number of keys, and range of readable revisions.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct Figures {

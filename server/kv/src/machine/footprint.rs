@@ -1,9 +1,12 @@
-//! Tracks the memory that grows with a group's data, and stops building an index that would not fit.
+//! Tracks each group's *footprint*, the memory that grows with its data, and stops building an index that would not fit.
 //!
-//! Idle groups may together hold more data than fits into memory. Without this limit: 1. their clients return at the same
-//! time; 2. each request pins an index; 3. the kernel kills the node, and again after each restart.
+//! Idle groups may together hold more data than fits into memory. Without this limit: 1. their clients return at the same time; 2.
+//! each request keeps an index in memory; 3. the kernel kills the node, and again after each restart.
 //!
 //! An index is measured while it is built, because the store knows only the number of a group's changes, not that of its keys.
+//!
+//! A group's *index* is its in-memory map from keys to revisions, which is loaded on demand. A *slot* holds one group's in-memory
+//! state and its locks.
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,7 +23,7 @@ pub struct Footprint {
     pub group: GroupId,
     /// The bytes that are in memory now.
     pub resident_bytes: u64,
-    /// The bytes with a loaded index. This is a lower bound until the first load has ended.
+    /// The bytes that the group takes while its index is loaded. This is a lower bound until the first load has ended.
     pub loaded_bytes: u64,
 }
 
@@ -70,7 +73,8 @@ impl Inner {
         Err(StoreError::Storage(cause.into()))
     }
 
-    /// Returns the resident bytes of all groups, except for smaller unfinished indexes, whose builders abort at their next step.
+    /// Returns the resident bytes of all groups, except those of indexes that are still being built and are smaller than this one.
+    /// If memory is short, the smaller builders abort at their next step.
     ///
     /// Otherwise: 1. two indexes are being built, and only one fits; 2. both builders abort; 3. both start again, for ever.
     fn competing_bytes(&self, id: GroupId, built_bytes: u64) -> u64 {

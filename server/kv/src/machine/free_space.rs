@@ -1,4 +1,6 @@
 //! The machine's view of free disk space and of disk failures. The public names call free space "room".
+//!
+//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,7 +13,8 @@ use super::KvMachine;
 use crate::error::KvError;
 
 impl KvMachine {
-    /// Returns the account that tracks the free space of the store's volume.
+    /// Returns the bookkeeping ("account") of the free space on the store's file system. Each [`Priority`] of writes must leave a
+    /// different amount free.
     #[doc(hidden)]
     pub fn account(&self) -> &Arc<Account> {
         &self.inner.store.space.account
@@ -24,8 +27,8 @@ impl KvMachine {
         self.lacks_room() && !(self.account().is_needed_by(group) && admits_freeing_commands())
     }
 
-    /// Whether the disk is full or nearly so. Only a group that depends on this node may then still log commands that free space.
-    /// The condition clears by itself once there is free space.
+    /// Whether the disk is full or nearly so. Commands that free space are then still accepted, but only in a group in which every
+    /// quorum includes a voter with a full disk. The condition clears by itself once there is free space.
     pub fn lacks_room(&self) -> bool {
         !self.inner.store.space.admits(Priority::Entries)
     }
@@ -41,7 +44,7 @@ impl KvMachine {
         self.account().room(Priority::Puts)
     }
 
-    /// Whether half of the reserve for deletions is used.
+    /// Whether half of the disk space that is set aside for deletions is used.
     #[doc(hidden)]
     pub fn lacks_room_to_share(&self) -> bool {
         !self.account().admits(Priority::SharedEntries)
@@ -83,7 +86,8 @@ impl KvMachine {
         self.inner.store.space.retry_on_shortage(call)
     }
 
-    /// Waits until the disk has its reserve again.
+    /// Waits until at least half of the safety margin is free. That margin is the disk space that ordinary log entries must leave
+    /// free.
     pub(crate) fn wait_for_reserve(&self) -> Result<(), KvError> {
         let space = &self.inner.store.space;
         Ok(space.retry_while_full(|| space.check_reserve())?)

@@ -1,6 +1,9 @@
 //! Garbage collection after a compaction.
 //!
-//! A *sweep* removes the obsolete changes from the index, a checkpoint deletes their rows, and a merge frees the disk space.
+//! A *sweep* removes the obsolete changes from the index, a *checkpoint* (a write to the store) deletes their rows, and a merge of
+//! the store's files frees the disk space.
+//!
+//! A *slot* holds one group's in-memory state and its locks. *Deferred* entries wait until their group's index is loaded.
 
 use multiraft_engine::types::GroupId;
 
@@ -10,7 +13,7 @@ use crate::error::KvError;
 use crate::group::Group;
 use crate::store::Effort;
 
-/// The number of dropped changes at which a sweep first deletes their rows, before it drops more.
+/// When a sweep has removed this many changes from the index, it writes a checkpoint before it continues.
 const MAX_DROPPED: usize = 256 << 10;
 
 impl KvMachine {
@@ -80,6 +83,7 @@ impl Inner {
             if !needs_sweep || self.store.space.is_stopping() {
                 return Ok(());
             }
+            // This empty read loads the index.
             self.read_with_index(id, |_| ())?;
             self.with_loaded(id, Group::sweep);
         }

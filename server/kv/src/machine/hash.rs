@@ -2,6 +2,9 @@
 //!
 //! The history is read from the store in revision order, while the group keeps applying entries. The index decides which changes
 //! are visible, so compacted rows that one member has not deleted yet do not affect its hash.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. A group's *index*
+//! is its in-memory map from keys to revisions, which is loaded on demand.
 
 use std::sync::Arc;
 
@@ -56,10 +59,11 @@ pub struct HashedPart {
 /// A point-in-time view of a group's changes.
 struct Source {
     view: View,
-    /// The changes from the revision `end` on, which the view may lack.
+    /// The changes that were only in memory when the view was taken.
     unstored: Vec<Arc<Change>>,
+    /// The first revision that comes from `unstored` instead of the view.
     end: Revision,
-    /// The instance of the group whose index decides which changes are visible.
+    /// The id of the group's in-memory instance, which changes if a snapshot replaces the group.
     instance: u64,
 }
 

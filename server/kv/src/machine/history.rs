@@ -1,4 +1,7 @@
 //! Serves watchers, which read the changes of a group from a given revision on.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. A method whose
+//! name ends in `_now` never blocks.
 
 use std::sync::Arc;
 
@@ -60,14 +63,15 @@ impl KvMachine {
         })
     }
 
-    /// Works like [`Self::changes_now`], for a watcher that has received all earlier changes. It also gets changes that were
-    /// compacted meanwhile, as long as they are in memory.
+    /// Works like [`Self::changes_now`], for a watcher that has received all earlier changes and wants the remaining ones (the
+    /// "rest"). It also gets changes that were compacted meanwhile, as long as they are in memory.
     pub fn rest_now(&self, id: GroupId, from: i64) -> Option<ChangesResult> {
         self.try_changes(id, |group| {
             for_existing_watcher(group, from, MAX_NONBLOCKING_BYTES)
         })
     }
 
+    /// Runs `read_from_memory` on a group, unless that would have to wait or this member has the CORRUPT alarm.
     fn try_changes(
         &self,
         id: GroupId,
@@ -116,6 +120,7 @@ impl KvMachine {
         let store = &self.inner.store;
         let source = self.inner.read_without_index(id, |group| {
             self.inner.check_not_corrupt(group)?;
+            // `Ok` is a result from memory. `Err` is no failure: it holds the view from which to read instead.
             Ok::<_, KvError>(match read_from_memory(group, from, max_bytes) {
                 Some(batch) => Ok(batch),
                 None => Err(StoredHistory::new(group, store.view(id)?)),
@@ -137,6 +142,7 @@ impl KvMachine {
             next: from,
         };
         let slot = self.inner.find(id).ok_or(KvError::BeingRestored(id))?;
+        // A batch has at least one whole revision, even if `max_bytes` is 0.
         let mut bytes = 0;
         while batch.next < stored.end && bytes < max_bytes.max(1) {
             let scan = slot
@@ -193,6 +199,7 @@ impl KvMachine {
         Ok(predecessor.filter(|change| !change.is_deletion()))
     }
 
+    /// Returns the previous change of the same key, from memory or else from the store.
     fn previous(&self, id: GroupId, change: &Change) -> Result<Option<Arc<Change>>, KvError> {
         let previous = change.previous;
         let store = &self.inner.store;

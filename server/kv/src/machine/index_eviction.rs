@@ -1,4 +1,5 @@
-//! Evicts the indexes of other groups when an index is loaded, so that a walk over idle groups does not fill the memory.
+//! Evicts the indexes of other groups when an index is loaded, so that reading many idle groups one after another does not fill the
+//! memory.
 //!
 //! | Never evicted | Reason |
 //! |---|---|
@@ -7,6 +8,9 @@
 //!
 //! The largest index does not count towards the limit. Otherwise each small load would evict a very large group. Busy indexes are
 //! evicted only when the node is out of memory (`footprint.rs`).
+//!
+//! A group's *index* is its in-memory map from keys to revisions, which is loaded on demand. A *slot* holds one group's in-memory
+//! state and its locks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,7 +46,8 @@ impl Drop for IndexPin {
 }
 
 impl KvMachine {
-    /// Pins a group's index. A proposer pins its group, loads it, and keeps the pin until it has the outcome. Never waits.
+    /// Pins a group's index. A request that goes through the log pins its group, loads it, and keeps the pin until its entry is
+    /// applied. Never waits.
     #[doc(hidden)]
     pub fn pin(&self, group: GroupId) -> IndexPin {
         self.inner.pin(group)
@@ -58,6 +63,7 @@ impl Slot {
         }
     }
 
+    /// Whether the index is loaded, and no request has pinned it.
     pub(super) fn is_unpinned(&self) -> bool {
         self.is_loaded.load(Ordering::Relaxed) && self.pins.load(Ordering::SeqCst) == 0
     }
@@ -68,6 +74,7 @@ impl Slot {
 }
 
 impl Inner {
+    /// Pins a group's index, and marks it as used.
     pub(super) fn pin(&self, id: GroupId) -> IndexPin {
         IndexPin(self.find(id).inspect(|slot| {
             slot.pins.fetch_add(1, Ordering::SeqCst);
@@ -92,7 +99,7 @@ impl Inner {
         self.unload_until(Slot::is_evictable, || !self.exceeds_index_limit(changes));
     }
 
-    /// Unloads candidates, least recently used first, until `fits` returns true. Returns whether it did.
+    /// Unloads candidates, least recently used first, until `fits` returns true. Returns the last result of `fits`.
     pub(super) fn unload_until(
         &self,
         is_candidate: fn(&Slot) -> bool,
@@ -109,6 +116,7 @@ impl Inner {
         for (id, _) in slots.iter().filter(|(_, slot)| is_candidate(slot)) {
             self.try_background_work(*id, "an index stays in memory", |slot| {
                 slot.update_last_used(Instant::now());
+                // Only a group whose changes are all stored can be unloaded.
                 self.store_edits(*id, slot)?;
                 self.unload(*id, slot);
                 Ok(())

@@ -1,4 +1,7 @@
 //! The machine's invariants, for tests. Each check visits all keys in memory.
+//!
+//! *Settings* are the rows for everything but keys: leases, users, roles, the name, alarms and options. The *digest* is a checksum
+//! of a group's state: a sum of the hashes of its rows. A *slot* holds one group's in-memory state and its locks.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
@@ -60,7 +63,7 @@ fn check_settings(group: &Group) {
             Setting::Name(stored) => name = stored,
             Setting::Corrupt(member) => corrupt.extend([member]),
             Setting::Options(options) => assert_eq!(options, group.options),
-            Setting::Auth(_) => {}
+            Setting::Auth(_) => {} // only the sum covers users and roles
         }
     }
     assert_eq!((&name, &corrupt), (&group.name, &group.corrupt));

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use multiraft_engine::types::GroupId;
 use parking_lot::{Condvar, Mutex};
 
+/// The queue, which the threads of one pool share.
 #[derive(Default)]
 pub(super) struct Jobs {
     state: Mutex<State>,
@@ -13,8 +14,11 @@ pub(super) struct Jobs {
 
 #[derive(Default)]
 struct State {
+    /// The queued groups, in the order in which they are served.
     order: VecDeque<GroupId>,
+    /// The same groups, for finding duplicates.
     queued: BTreeSet<GroupId>,
+    /// The groups that a thread is working on.
     running: BTreeSet<GroupId>,
     is_closed: bool,
 }

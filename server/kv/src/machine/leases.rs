@@ -1,4 +1,7 @@
 //! Lease queries, and the leader's search for expired leases and due lease checkpoints.
+//!
+//! A *lease checkpoint* is a log entry with the ages of the leases, from which the next leader continues. A *tenure* is a
+//! continuous period in which this node leads the group.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -65,7 +68,8 @@ pub(super) struct LeaseWork {
 }
 
 impl KvMachine {
-    /// A lease expires this long after its TTL. The response to a renewal may therefore state the full TTL if it takes no longer.
+    /// A lease expires this long after its TTL. The response to a renewal may therefore state the full TTL, as long as the renewal
+    /// has taken at most this time.
     pub const LEASE_MARGIN: Duration = Duration::from_millis(400);
 
     /// Returns the remaining time of a lease, which is zero if it does not exist. Never waits: returns `None` while the group is
@@ -168,8 +172,8 @@ impl KvMachine {
         }
     }
 
-    /// Pauses the leases of the groups that `is_paused` selects, because clients cannot reach those yet. Only the first call
-    /// counts.
+    /// Pauses ("holds") the leases of the groups that `is_paused` selects, because clients cannot reach those yet. Only the first
+    /// call counts.
     #[doc(hidden)]
     pub fn hold_leases_of(&self, is_paused: Box<dyn Fn(GroupId) -> bool + Send + Sync>) {
         self.inner.are_leases_paused.get_or_init(|| is_paused);
@@ -178,7 +182,8 @@ impl KvMachine {
     /// Returns the expiry and checkpoint commands that are due in the groups that this node leads. An expiry is repeated if its
     /// lease still exists after [`EXPIRY_RETRY_INTERVAL`].
     pub(crate) fn maintain_leases(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
-        // Clients cannot renew while this node accepts no requests, so that time does not count.
+        // Clients cannot renew while a full disk makes this node refuse requests. The tenures restart, so that this time does not
+        // count.
         if self.lacks_room() || self.is_stopped() {
             leading.begin_anew();
         }
@@ -190,6 +195,7 @@ impl KvMachine {
                 .is_some_and(|selects| selects(work.group))
         };
         for paused in all_work.extract_if(.., is_paused) {
+            // Restarting the clock keeps the paused time from counting.
             if let Some(slot) = self.inner.find(paused.group) {
                 slot.edit(|group| group.leases.clock.on_term());
             }

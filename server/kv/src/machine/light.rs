@@ -1,4 +1,6 @@
 //! Recognises *light* entries, which touch only a few keys and need no disk access. Any thread may apply them.
+//!
+//! A group's *index* is its in-memory map from keys to revisions, which is loaded on demand.
 
 use multiraft_engine::block::{Entry, EntryKind};
 use multiraft_proto::etcdserverpb::{
@@ -12,7 +14,7 @@ use crate::txn::{compares_value, holds_by_index};
 /// The maximum number of comparisons and operations in a light transaction.
 const MAX_TXN_PARTS: usize = 16;
 
-/// Whether this entry is light if it is applied next to a loaded group.
+/// Whether an entry is light. The group's index must be loaded, and this entry must be the next one to apply.
 pub(super) fn is_light(group: &Group, entry: &Entry) -> bool {
     if entry.kind != EntryKind::Normal || entry.term != group.state.term {
         return false;

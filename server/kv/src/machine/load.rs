@@ -4,14 +4,16 @@
 //! entries ─▶ need no keys: applied without the index
 //!        ├─▶ few changes: loaded at once ─────────────────────────────────────▶ loaded ─▶ applied
 //!        └─▶ many: deferred, while a loader or a reader builds the index ──────────┘
-//! ```
-//! The apply stage does not wait for a large index, because all groups of its shard would wait too. It *defers* the group's
-//! entries instead. They are applied as soon as the index is built, and readers wait for that.
+//! ``` The apply stage does not wait for a large index, because all groups that share its thread would wait too. It *defers* the
+//! group's entries instead. They are applied as soon as the index is built, and readers wait for that.
 //!
 //! The engine counts deferred entries as applied. A checkpoint stores the true applied index, so a restart replays them. Only
 //! their responses are lost, which is why requests wait for their group to load before they are proposed ([`KvMachine::load`]).
 //!
 //! `docs/internals/store.md#idle-groups` lists the work that needs no index, and so leaves a group unloaded.
+//!
+//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A *slot* holds one
+//! group's in-memory state and its locks.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -39,6 +41,7 @@ const RETRY_PERIOD: Duration = Duration::from_secs(1);
 pub(super) struct Deferred {
     /// The waiting entries. This is `Some` while the index is being built, or is queued for that.
     entries: Option<Vec<Entry>>,
+    /// The total size of their payloads.
     bytes: usize,
     /// The error of a deferred entry. The engine gets it with the next entry, and replaces the group's state.
     error: Option<GroupError>,
@@ -85,7 +88,7 @@ impl KvMachine {
 impl Inner {
     /// Runs `read` on a group under its read lock, and loads its index first if necessary.
     ///
-    /// An unknown group appears empty, and gets no slot, because clients may ask for any id.
+    /// An unknown group appears empty, and no slot is created for it, because clients may ask for any id.
     pub(super) fn read_with_index<T>(
         &self,
         id: GroupId,
@@ -104,6 +107,7 @@ impl Inner {
         self.read_group(id, false, read)
     }
 
+    /// Runs `read` on a group under its read lock. Loads the index first if `needs_keys` is set, or if deferred entries wait.
     pub(super) fn read_group<T>(
         &self,
         id: GroupId,
@@ -123,7 +127,7 @@ impl Inner {
                 Memory::Idle(group) if !needs_keys => return Ok(read(group)),
                 Memory::Discarded => return Err(KvError::BeingRestored(id)),
                 Memory::Damaged => return Err(damaged(id)),
-                Memory::Unknown | Memory::Idle(_) | Memory::Loading(_) => {}
+                Memory::Unknown | Memory::Idle(_) | Memory::Loading(_) => {} // the group is loaded below
             }
             pin.get_or_insert_with(|| self.pin(id));
             slot.on_load_requested();
@@ -152,7 +156,7 @@ impl Inner {
                 slot.publish(&memory);
             }
             Err(error) if !error.is_damage() => return Err(error),
-            Ok(None) | Err(_) => {}
+            Ok(None) | Err(_) => {} // the tree is empty or damaged
         }
         self.store.close(id);
         Ok(())
@@ -189,8 +193,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Makes a group [`Memory::Loaded`]. A tree without a checkpoint fails with [`KvError::BeingRestored`]: the group's data is
-    /// elsewhere, so reading it as empty would be wrong.
+    /// Makes a group [`Memory::Loaded`]. A group whose LSM tree has no checkpoint fails with [`KvError::BeingRestored`]: the
+    /// group's data is elsewhere, so reading it as empty would be wrong.
     pub(super) fn build(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
         if matches!(memory, Memory::Unknown) {
             if !self.store.has(id) {
@@ -217,7 +221,8 @@ impl Inner {
         let Memory::Loaded(group) = &mut *memory else {
             return;
         };
-        // A proposer sets its pin and then reads this flag, so at least one of the two threads sees the other's write.
+        // This thread clears the flag and then reads the pins. A request adds its pin and then reads the flag. So at least one of
+        // the two sees the other's write.
         slot.is_loaded.store(false, Ordering::SeqCst);
         let is_idle = !slot.is_used.load(Ordering::SeqCst)
             && slot.pins.load(Ordering::SeqCst) == 0
@@ -235,8 +240,8 @@ impl Inner {
         }
     }
 
-    /// Applies the deferred entries, and returns whether there were any. Afterwards new entries wait for the memory lock again.
-    /// No client receives the responses, so their budget is zero.
+    /// Applies the deferred entries, and returns whether there were any. Afterwards new entries are no longer deferred. No client
+    /// receives the responses, so their budget is zero.
     ///
     /// If the caller holds `checkpoint_lock`, checkpoints are written in between. Otherwise: 1. a few small entries delete all
     /// keys; 2. their changes fill the memory; 3. the kernel kills the node, and again at each replay.

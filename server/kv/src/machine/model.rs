@@ -189,6 +189,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// Executes one step on the machine and on the model, and compares their responses. `bench` is the test's machine with its log.
 fn check(mut bench: Bench, model: &mut Model, step: Step) -> Bench {
     match step {
         Step::Apply(request) => apply(&mut bench, model, &request),
@@ -247,6 +248,7 @@ fn check_range(bench: &Bench, model: &Model, request: &RangeRequest) {
     clippy::cast_precision_loss,
     reason = "any revision will do"
 )]
+/// Returns the revision at the fraction `share` of `revision`.
 fn scaled(revision: i64, share: f64) -> i64 {
     (revision as f64 * share) as i64
 }

@@ -1,6 +1,8 @@
 //! Looks up groups by name, including groups that were not used since the start. Also applies renames and fences.
 //!
 //! A name is part of the group's replicated state. This module keeps a copy of all names for routing.
+//!
+//! A *fence* is a log entry after which a group rejects requests for its former name (see `fence.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,6 +26,7 @@ pub(super) struct Names(RwLock<NameIndex>);
 struct NameIndex {
     names: BTreeMap<GroupId, String>,
     fences: BTreeMap<GroupId, Fence>,
+    /// The groups that have each name.
     groups: BTreeMap<String, BTreeSet<GroupId>>,
     /// The last names of groups whose state was removed from this node, temporarily or permanently.
     removed: BTreeMap<String, GroupId>,
@@ -113,6 +116,7 @@ impl KvMachine {
 }
 
 impl Writer<'_> {
+    /// Applies a rename. It is refused if the group has a fence, or if its name is not the one that the request replaces.
     pub(super) fn rename(&mut self, request: GroupName) -> Result<Response, Refusal> {
         let GroupName { name, replaces } = request;
         if name == self.group.name {
@@ -124,6 +128,7 @@ impl Writer<'_> {
         self.set_name(name).map(|()| Response::Named)
     }
 
+    /// Applies a fence together with the group's new name, unless the group has a newer fence.
     pub(super) fn fence(&mut self, fence: Fence, name: String) -> Result<Response, Refusal> {
         if !fence::is_newer(fence, self.group.options.fence) {
             return Err(Refusal::Renamed);

@@ -1,4 +1,5 @@
-//! A group's options: its dedicated port, and the alarms that its clients have raised.
+//! A group's options: its dedicated port, and the alarms that its clients have raised. As in etcd, NOSPACE blocks requests that add
+//! data, and CORRUPT blocks deletions and compactions too.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -28,6 +29,7 @@ impl Ports {
     pub fn update(&self, group: GroupId, port: u32) {
         let port = u16::try_from(port).ok().filter(|port| *port != 0);
         self.0.send_if_modified(|ports| {
+            // `insert` and `remove` return the old port, so subscribers are notified only of a change.
             port != match port {
                 Some(port) => ports.insert(group, port),
                 None => ports.remove(&group),
@@ -60,6 +62,7 @@ impl KvMachine {
 }
 
 impl Writer<'_> {
+    /// Applies a change of the port or of a client's alarm.
     pub(super) fn change_options(&mut self, change: OptionChange) -> Result<Response, Refusal> {
         let response = match change {
             OptionChange::Port(port) => {
@@ -75,6 +78,7 @@ impl Writer<'_> {
         Ok(response)
     }
 
+    /// Updates the row of the options, and requests an immediate write to the store. Default options have no row.
     pub(super) fn store_options(&mut self) {
         let options = Some(self.group.options.clone());
         let options = options.filter(|options| *options != GroupOptions::default());
@@ -123,7 +127,7 @@ impl Writer<'_> {
             | Request::Compact(_)
             | Request::AutoCompact(_)
             | Request::LeaseRevoke(_) => false,
-            _ => return Ok(()),
+            _ => return Ok(()), // no alarm blocks the other requests
         };
         if has(AlarmType::Corrupt) {
             Err(Refusal::Corrupt)

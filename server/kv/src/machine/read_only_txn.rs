@@ -2,6 +2,8 @@
 //!
 //! All reads use the revision at which the comparisons were evaluated. The group is locked only for short steps through its
 //! index, so entries can be applied while values are fetched.
+//!
+//! A group's *index* is its in-memory map from keys to revisions, which is loaded on demand.
 
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::request_op::Request;
@@ -21,7 +23,7 @@ use crate::read::ResponseBudget;
 use crate::store::View;
 use crate::txn::{clear_term, compare_key, compares_value, holds_by_index};
 
-/// The consistency level that a read-only transaction needs.
+/// The consistency level that a read-only transaction (a "consultation") needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consultation {
     /// The transaction must see the newest committed state.
@@ -179,6 +181,7 @@ impl Reader<'_> {
         let (search, view) = self.find(request)?;
         let fetch = |revision| view.expect_change(revision);
         let selected = search.selected;
+        // A key that the filters reject adds no bytes, and takes nothing from the budget.
         let fits = |change: &_, added_bytes| {
             (added_bytes == 0 || self.budget.take(change)) && should_continue(added_bytes)
         };
@@ -191,6 +194,7 @@ impl Reader<'_> {
         Ok(response)
     }
 
+    /// Finds the keys of a range in the index, and returns them with a view of the store that has their values.
     fn find(&self, request: &RangeRequest) -> Result<(Search, View), Abort> {
         let on_step = |_: &_| Ok(());
         self.inner.search(self.id, request, on_step, |group| {

@@ -1,4 +1,9 @@
 //! Reads of a group: key ranges, sizes, and views of its whole state for snapshots and backups.
+//!
+//! A group's *index* is its in-memory map from keys to revisions, which is loaded on demand. A method whose name ends in `_now`
+//! never blocks. A *cut* is a point-in-time view for the continuous backup, which writes a *base* (all changes) or a *slice* (the
+//! newest ones). The *digest* is a checksum of a group's state: a sum of the hashes of its rows. A *sweep* removes the changes that
+//! a compaction has made obsolete from the index of keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,6 +36,7 @@ const MAX_CACHED_VALUES: usize = 16;
 
 /// A range read in progress.
 pub(super) struct Search {
+    /// The keys found so far.
     pub selected: Selected,
     header: ResponseHeader,
     /// The [`Group::instance`] that is read.
@@ -51,6 +57,7 @@ impl Search {
         })
     }
 
+    /// Checks the applied index and the caller's permission, and starts a search at the newest revision.
     fn begin(
         group: &Group,
         needed: Index,
@@ -96,7 +103,8 @@ impl KvMachine {
     }
 
     /// Works like [`Self::range_after`]. `should_continue` gets the bytes by which the response grows, and may cancel the read.
-    /// It first gets the size that the index predicts, before any value is read, and then any excess key by key.
+    /// Before any value is read, it gets the size that the index predicts. Afterwards it is called for each key, with the bytes
+    /// beyond that prediction.
     pub fn range_while(
         &self,
         id: GroupId,
@@ -249,8 +257,8 @@ impl KvMachine {
         }
     }
 
-    /// Takes a view of a group's current state, which any thread can write later. Until it is dropped, the view pins the memory
-    /// of the unstored changes, and the disk space of any data that this group deletes.
+    /// Takes a view of a group's current state, which any thread can write later. Until it is dropped, the view pins the memory of
+    /// the changes that are not yet stored, and the disk space of any data that this group deletes.
     pub fn snapshot_group(&self, group: GroupId) -> Result<impl SnapshotView + use<>, KvError> {
         let store = &self.inner.store;
         let view = |group: &Group| Ok(GroupView::new(store.view(group.id)?, group));

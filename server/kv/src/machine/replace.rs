@@ -1,8 +1,11 @@
 //! Operations on a whole group: installing a snapshot, and removing the group.
 //!
-//! Both first discard the group's memory. From then on reads and entries are refused, and no checkpoint is written. A restore
-//! then creates an empty tree, and writes the snapshot into it as one batch. A crash leaves the old state, the empty tree or the
-//! new state.
+//! Both first discard the group's memory. From then on reads and entries are refused, and no checkpoint (a write of the group's
+//! changes to the store) happens. A restore then creates an empty tree, and writes the snapshot into it as one batch. A crash
+//! leaves the old state, the empty tree or the new state.
+//!
+//! A *slot* holds one group's in-memory state and its locks. The *summary* is the row with a group's applied index, revisions,
+//! checksums and totals. The *digest* is a checksum of a group's state: a sum of the hashes of its rows.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -67,7 +70,8 @@ impl KvMachine {
         })?;
         slot.newest_revision.send_replace(state.revision);
         inner.evict_indexes(summary.changes);
-        // Loading verifies the stored rows against the snapshot's digest. It blocks nothing here, unlike in the apply stage.
+        // Loading verifies the stored rows against the snapshot's digest. Loading here also keeps the apply stage from waiting for
+        // it later.
         (inner.store.space.retry_on_shortage(|| self.load(group))).map_err(local_error)
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! A stored row after the compacted revision never changes. One scan of a revision range therefore serves every watcher that
 //! passes that range soon afterwards. A scan skips long values, and each watcher reads only those of its own matches.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. A *sweep* removes
+//! the changes that a compaction has made obsolete from the index of keys.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,9 +27,10 @@ const SCAN_BYTES: usize = if cfg!(test) { 1 << 10 } else { 256 << 10 };
 /// A point-in-time view of a group's stored history.
 pub(super) struct StoredHistory {
     pub view: View,
-    /// The first revision that the view lacks.
+    /// The first revision that was not yet stored when the view was taken.
     pub end: i64,
     id: GroupId,
+    /// The [`Group::instance`] that is read, which changes if a snapshot replaces the group.
     instance: u64,
     compacted: i64,
 }
@@ -37,6 +41,7 @@ pub(super) struct Row {
     pub key: Bytes,
     /// The size of the whole change, in bytes.
     pub bytes: usize,
+    /// The stored row, which omits a long value.
     pub head: Bytes,
 }
 
@@ -46,6 +51,7 @@ pub(super) struct Scan {
     rows: Vec<Row>,
     instance: u64,
     bytes: usize,
+    /// The memory of the scans of all groups, from which `bytes` is subtracted on drop.
     all_bytes: Arc<AtomicUsize>,
 }
 
@@ -70,6 +76,7 @@ impl StoredHistory {
         }
     }
 
+    /// Reads about [`SCAN_BYTES`] of whole revisions, from the revision `from` on.
     fn scan(&self, from: i64, budget: &ScanBudget) -> Result<Scan, StoreError> {
         let (mut rows, mut bytes, mut end) = (Vec::<Row>::new(), 0, self.end);
         let first = Revision {
@@ -139,7 +146,7 @@ impl ScanBudget {
 }
 
 impl Scans {
-    /// Returns a cached or new scan that includes the revision `from`, and no revision that the view lacks.
+    /// Returns a cached or new scan that includes the revision `from`, and ends at or before `stored.end`.
     pub fn at(
         &self,
         stored: &StoredHistory,

@@ -6,6 +6,11 @@
 //! | `gc_jobs` | sweeping, merging, reclaiming space | was compacted, or has garbage or unmerged tables in its files |
 //!
 //! Locks are taken in this order: a slot's `checkpoint_lock`, its `memory`, its `deferred` entries.
+//!
+//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A group's *index* is its
+//! in-memory map from keys to revisions, which is loaded on demand. A *slot* holds one group's in-memory state and its locks. A
+//! *sweep* removes the changes that a compaction has made obsolete from the index of keys. An *edit* is a change of a group's state
+//! that must be stored before its index is unloaded.
 
 use std::cmp::Reverse;
 use std::ops::Bound;
@@ -24,27 +29,32 @@ use crate::group::Group;
 
 /// The time between two rounds, unless memory is short.
 const PERIOD: Duration = Duration::from_millis(500);
+/// The minimum time between two rounds, however often the scheduler is woken.
 const MIN_PERIOD: Duration = Duration::from_millis(10);
 /// How long a round waits for a group that is being applied.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(2);
 /// A group that is unused for this long is unloaded.
 const IDLE_TIME: Duration = Duration::from_secs(120);
-/// The replacement for [`IDLE_TIME`] while indexes exceed their budget.
+/// The idle time that applies instead of [`IDLE_TIME`] while indexes exceed their budget.
 pub(super) const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
-/// Previous values stay in memory for watchers for one to two of these periods.
+/// How often the data that is cached for watchers is aged. A key's previous value stays in memory for one to two of these periods.
 const AGING_PERIOD: Duration = Duration::from_secs(3);
 /// The pause after a failed checkpoint or merge.
 const RETRY_PERIOD: Duration = Duration::from_secs(5);
 /// The maximum number of eviction steps in one round.
 const EVICTION_STEPS: usize = 256;
 
+/// The queues of the two pools, and the state that the scheduler keeps between its rounds.
 #[derive(Default)]
 pub(super) struct Scheduler {
     pub flushes: Jobs,
     pub gc_jobs: Jobs,
+    /// Whether an early round was requested.
     is_woken: AtomicBool,
+    /// The mutex for waiting on `wakeup`.
     sleep: Mutex<()>,
     wakeup: Condvar,
+    /// The total of unstored bytes above which checkpoints begin.
     checkpoint_threshold: AtomicUsize,
     loaded_groups: AtomicUsize,
     /// The bytes of cache misses in about the last half minute, as a decaying sum.
@@ -110,6 +120,7 @@ impl Inner {
             if now >= last_full_round + PERIOD {
                 last_full_round = now;
                 let missed = &self.scheduler.missed_bytes;
+                // Losing 1/64 in each period of 500 ms makes the sum cover about half a minute.
                 missed.fetch_sub(missed.load(Ordering::Relaxed) / 64, Ordering::Relaxed);
                 self.unload_idle(&slots, now);
                 self.schedule_maintenance(&slots, now);
@@ -183,6 +194,7 @@ impl Inner {
         }
     }
 
+    /// Queues the checkpoints of urgent edits, which affect access to a group, and all garbage collection that is needed.
     fn schedule_maintenance(&self, slots: &Slots, now: Instant) {
         if self.store.has_trash() {
             self.scheduler.gc_jobs.add_unless_running(GroupId(0)); // any group's job empties the trash
@@ -251,7 +263,7 @@ impl Inner {
         }
     }
 
-    /// Whether cached values exceed their limit by too much to wait for the next round.
+    /// Whether cached values exceed their limit by more than an eighth, which is too much to wait for the next round.
     pub(super) fn is_cache_overfull(&self) -> bool {
         self.cached.bytes() > self.value_limit() / 8 * 9
     }

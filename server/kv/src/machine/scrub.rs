@@ -1,6 +1,7 @@
 //! The scrubber: a thread that slowly reads all files of the store, so that damage is repaired while other replicas are intact.
 //!
-//! Its reads bypass the page cache, and wake no intact group. `docs/internals/store.md#damage` has its schedule and its rate.
+//! Its reads bypass the page cache, and do not load any group into memory. `docs/internals/store.md#damage` has its schedule and
+//! its rate.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -13,11 +14,12 @@ use super::{Inner, KvMachine};
 use crate::store::PIECE_BYTES;
 
 const BYTES_PER_SECOND: u64 = 8 << 20;
-/// The pause after each read, which limits the rate. A small file counts as a whole piece.
+/// The pause after each read, which limits the rate. A read has at most [`PIECE_BYTES`], and a smaller one gets the same pause.
 const PAUSE: Duration = Duration::from_micros(1_000_000 * PIECE_BYTES as u64 / BYTES_PER_SECOND);
 /// The delay before the first pass, which leaves the disk to the node's startup.
 const FIRST_DELAY: Duration = Duration::from_secs(60);
 
+/// The state that the scrubber's thread shares with the machine.
 #[derive(Default)]
 pub(super) struct Scrubber {
     state: Mutex<State>,
@@ -28,6 +30,7 @@ pub(super) struct Scrubber {
 
 #[derive(Default)]
 struct State {
+    /// The minimum time between the starts of two passes; `None` until scrubbing is started.
     interval: Option<Duration>,
     is_closed: bool,
 }

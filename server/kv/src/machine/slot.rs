@@ -1,4 +1,7 @@
 //! A [`Slot`] holds one group's in-memory state behind a lock, and copies of the facts that callers need without that lock.
+//!
+//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A group's *index* is its
+//! in-memory map from keys to revisions, which is loaded on demand.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -13,6 +16,7 @@ use super::scans::Scans;
 use crate::auth::TokenKey;
 use crate::group::Group;
 
+/// How much of a group's state is in memory.
 pub(super) enum Memory {
     /// Nothing is in memory: the group is new, or its tree has no usable checkpoint.
     Unknown,
@@ -20,6 +24,7 @@ pub(super) enum Memory {
     Idle(Box<Group>),
     /// The index is being loaded. Deferred entries may be waiting for it, so the state must not be read.
     Loading(Box<Group>),
+    /// The whole state is in memory, including the index.
     Loaded(Box<Group>),
     /// The state is being replaced or removed, or an entry was only partly applied.
     Discarded,
@@ -60,8 +65,7 @@ impl Memory {
     }
 }
 
-/// One group's place in the machine. Most atomic fields are copies from `memory`, for callers that must not wait for the apply
-/// stage.
+/// One group's state and locks. Most atomic fields are copies from `memory`, for callers that must not wait for the apply stage.
 pub(super) struct Slot {
     pub memory: RwLock<Memory>,
     /// The entries that wait for the index. Lock this after `memory`, or without it.
@@ -70,6 +74,7 @@ pub(super) struct Slot {
     pub checkpoint_lock: Mutex<()>,
     /// The newest revision, for watchers. A thread that borrows the value must not wait for `memory` meanwhile.
     pub newest_revision: watch::Sender<i64>,
+    /// Cached reads of the stored history, for lagging watchers.
     pub scans: Scans,
     /// Whether the index is in memory.
     pub is_loaded: AtomicBool,
@@ -89,10 +94,13 @@ pub(super) struct Slot {
     pub bytes: AtomicU64,
     /// An upper bound for the number of the group's keys.
     pub keys: AtomicU64,
+    /// The memory of the group's unstored changes.
     pub unstored_bytes: AtomicUsize,
+    /// The memory of the loaded index, and of the stored changes that are kept for watchers.
     pub index_bytes: AtomicUsize,
-    /// The fields of the group's [`super::Footprint`].
+    /// The memory that the index and the leases take now.
     pub resident_bytes: AtomicU64,
+    /// The memory that the index and the leases take while the index is loaded.
     pub loaded_bytes: AtomicU64,
     /// Whether `resident_bytes` measures an index that is still being built.
     pub is_building: AtomicBool,
@@ -114,6 +122,7 @@ pub(super) struct Slot {
     pub has_client_alarm: AtomicBool,
     /// This node's member id.
     member: u64,
+    /// The sum of `unstored_bytes` over all slots.
     all_unstored_bytes: Arc<AtomicUsize>,
 }
 
@@ -159,7 +168,7 @@ impl Slot {
         }
     }
 
-    /// Clears the mark of [`Self::touch`], and returns the time of the last use.
+    /// Sets the time of the last use to `now` if [`Self::touch`] was called since the previous call. Returns that time.
     pub fn update_last_used(&self, now: Instant) -> Instant {
         let mut last_used = self.last_used.lock();
         if self.is_used.swap(false, Ordering::SeqCst) {
@@ -208,6 +217,7 @@ impl Slot {
         (self.all_unstored_bytes).fetch_add(unstored.wrapping_sub(old_unstored), Ordering::Relaxed);
     }
 
+    /// Updates `resident_bytes` and `loaded_bytes`.
     fn publish_footprint(&self, memory: &Memory) {
         let leases = memory
             .opened_group()

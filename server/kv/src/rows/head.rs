@@ -1,8 +1,8 @@
 //! Splits a long change into two rows: the *head*, with the key and its metadata, and the value. The index can thus be loaded
 //! without reading the long values, of which a group may have gigabytes.
 //!
-//! In place of the value, a head has the 4-byte checksum of the whole change. Versions without digests ignore those bytes, and
-//! write heads without them.
+//! In place of the value, a head has the 4-byte checksum of the whole change. Earlier versions ignore those bytes, and write heads
+//! without them.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_proto::mvccpb::KeyValue;
@@ -84,6 +84,7 @@ pub(crate) fn join_change(head: &[u8], value: Bytes) -> Option<Bytes> {
     is_intact.then_some(change)
 }
 
+/// Returns the size of the whole change that a head records, or `None` if the row is not a head.
 fn whole_change_bytes(row: &[u8]) -> Option<usize> {
     let is_head = is_head(row);
     is_head.then(|| usize::try_from(u32_at(row, 1)?).ok())?

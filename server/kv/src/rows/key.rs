@@ -1,11 +1,19 @@
 //! The row keys of a group's LSM tree. They sort so that new changes, and the rows that each checkpoint rewrites, are at the end.
+//!
+//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A *head* is the row of a
+//! change without its long value, which has a row of its own. *Settings* are the rows for everything but keys: leases, users,
+//! roles, the name, alarms and options. The *summary* is the row with a group's applied index, revisions, checksums and totals.
 
 use super::{REVISION_BYTES, Revision, revision_key, revision_of};
 
+/// The first byte of the key of a change.
 const CHANGE: u8 = 1;
+/// The first byte of the key of a setting.
 const SETTING: u8 = 2;
+/// The key of the row with the last logged ages of the leases.
 pub(crate) const LEASE_CHECKPOINT: [u8; 1] = [3];
 pub(crate) const SUMMARY: [u8; 1] = [4];
+/// The key of the row that counts the bytes of deleted changes, for garbage collection.
 pub(crate) const DELETED_BYTES: [u8; 1] = [5];
 
 /// The two rows of a long change. A short change has only the first.
@@ -15,6 +23,7 @@ pub(crate) enum Part {
     Value = 1,
 }
 
+/// Returns the key of one row of a change.
 pub(crate) fn change(revision: Revision, part: Part) -> [u8; REVISION_BYTES + 2] {
     let mut key = [CHANGE; REVISION_BYTES + 2];
     key[1..=REVISION_BYTES].copy_from_slice(&revision_key(revision));
@@ -22,6 +31,7 @@ pub(crate) fn change(revision: Revision, part: Part) -> [u8; REVISION_BYTES + 2]
     key
 }
 
+/// Returns the revision in a key made by [`change`].
 pub(crate) fn of_change(key: &[u8]) -> Option<Revision> {
     revision_of(key.get(1..=REVISION_BYTES)?)
 }
@@ -31,10 +41,12 @@ pub(crate) fn is_value(key: &[u8]) -> bool {
     key.last() == Some(&(Part::Value as u8))
 }
 
+/// Returns the tree's key for a setting.
 pub(crate) fn setting(key: &[u8]) -> Vec<u8> {
     [&[SETTING], key].concat()
 }
 
+/// Reverses [`setting`].
 pub(crate) fn of_setting(key: &[u8]) -> &[u8] {
     key.get(1..).unwrap_or_default()
 }

@@ -1,4 +1,8 @@
-//! The rows of one checkpoint, written straight into new files of a tree.
+//! One atomic write of a group's rows, which goes straight into new files of its LSM tree.
+//!
+//! A *head* is the row of a change without its long value, which has a row of its own. *Settings* are the rows for everything but
+//! keys: leases, users, roles, the name, alarms and options. The *summary* is the row with a group's applied index, revisions,
+//! checksums and totals. A *lease checkpoint* is a log entry with the ages of the leases, from which the next leader continues.
 
 use lsm_tree::{AbstractTree, AnyIngestion, AnyTree};
 
@@ -15,10 +19,12 @@ use crate::rows::{Revision, RowKind, Summary, revision_of};
 /// An atomic write to a tree. Rows must be added in key order: changes by revision, settings by key, the lease checkpoint, and
 /// then the summary.
 pub(crate) struct Batch<'a> {
+    /// The LSM library's writer of sorted rows.
     rows: AnyIngestion<'a>,
     lsm: &'a AnyTree,
     /// The size of the changes that this batch deletes, in bytes.
     deleted_bytes: u64,
+    /// Whether any value is long enough to go into a separate value file.
     has_long_rows: bool,
 }
 
@@ -108,6 +114,7 @@ impl<'a> Batch<'a> {
         self.finish().map(|()| deleted_bytes)
     }
 
+    /// Makes the rows durable and adds them to the tree, without updating the total of deleted bytes.
     pub(super) fn finish(self) -> Result<(), StoreError> {
         if self.has_long_rows {
             // The library syncs a value file, but not its directory.

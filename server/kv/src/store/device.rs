@@ -1,8 +1,9 @@
 //! Tells a failing disk from damage in one group's files, by the outcomes of the store's reads and writes.
 //!
 //! An I/O error alone is not damage. Otherwise: 1. shared storage fails for a moment; 2. all replicas discard their states; 3. no
-//! member can rebuild the others. An error counts as damage once it has persisted in one group's files while a probe succeeds,
-//! and while another member leads the group. The last replica with a state is the leader, and thus keeps it.
+//! member can rebuild the others. An error counts as damage once it has persisted in one group's files while a probe succeeds, and
+//! while another member leads the group. If only one replica still has the group's state, it is the leader, and so does not discard
+//! that state.
 //!
 //! `EIO`, `ENOTCONN`, `ESTALE` and `ETIMEDOUT` are first handled like a lack of descriptors. After each such error the store
 //! writes, syncs and reads a probe file. `docs/internals/store.md#a-failing-disk` lists what follows from each result.
@@ -24,7 +25,8 @@ use crate::error::{StoreError, is_outage};
 
 /// How long a group's files must keep failing on a working device before they count as damaged.
 const DAMAGE_DELAY: Duration = Duration::from_secs(10);
-/// The replacement for [`DAMAGE_DELAY`] if no other member leads the group. The replica's failing entries block other groups.
+/// The delay that applies instead of [`DAMAGE_DELAY`] if no other member leads the group. It is finite because the replica's
+/// failing entries block other groups.
 const DAMAGE_DELAY_WITHOUT_OTHER_LEADER: Duration = Duration::from_secs(120);
 /// Two errors that are at least this far apart are unrelated.
 const MAX_ERROR_GAP: Duration = Duration::from_secs(60);
@@ -33,19 +35,24 @@ const SLOW_POLLS: u32 = 5;
 /// A probe fails if its read takes this long.
 const SLOW_READ: Duration = Duration::from_millis(200);
 
+/// The health of the disk that holds the store.
 #[derive(Default)]
 pub(crate) struct Device {
+    /// The directory in which probes write their file.
     dir: PathBuf,
     is_failing: AtomicBool,
     /// The groups with errors since a probe last failed.
     suspects: Mutex<BTreeMap<GroupId, Suspect>>,
-    /// The number of open reads that began in the current round and in the previous one. A read thus needs no timestamp.
+    /// The number of reads in progress, for each of two alternating rounds. A poll starts the next round once all reads of the
+    /// previous one have ended. This finds a stalled read without a timestamp for each read.
     open_reads: [AtomicUsize; 2],
+    /// The position in `open_reads` at which new reads are counted: 0 or 1.
     round: AtomicUsize,
     /// One bit for each of the last 16 polls, set if that poll found a stalled read.
     slow_polls: AtomicU16,
 }
 
+/// A group whose files return I/O errors although the device works.
 struct Suspect {
     first_error: Instant,
     last_error: Instant,
@@ -77,6 +84,7 @@ impl Device {
         self.is_failing.load(Relaxed)
     }
 
+    /// Counts a read as in progress until the guard is dropped.
     pub(super) fn begin_read(&self) -> ReadGuard<'_> {
         let open = &self.open_reads[self.round.load(Relaxed)];
         open.fetch_add(1, Relaxed);
@@ -143,6 +151,7 @@ impl Device {
         error
     }
 
+    /// Records an error of a group, and returns whether its errors have lasted long enough to count as damage.
     fn is_persistent(&self, group: GroupId, now: Instant) -> bool {
         let mut suspects = self.suspects.lock();
         suspects.retain(|_, suspect| now - suspect.last_error < MAX_ERROR_GAP);

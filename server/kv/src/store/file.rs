@@ -1,8 +1,11 @@
-//! Integrity checks of one table or value file, which the LSM library omits.
+//! Integrity checks of one table or value file, which the LSM library omits. The *manifest* is the library's list of a tree's
+//! files.
 //!
 //! ```text
 //! sections | table of contents | trailer: marks (6 bytes), then XXH3 u128, offset u64 and length u64 of the contents
 //! ```
+//!
+//! *Tables* are the LSM tree's sorted files, and *value files* hold its long values.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -51,6 +54,7 @@ impl ListedFile {
         let Some((before_trailer, trailer)) = tail.split_last_chunk::<TRAILER_BYTES>() else {
             return Ok(false);
         };
+        // The first 6 bytes of the trailer identify the format.
         let fields = &mut &trailer[6..];
         let checksum = u128::from_le_bytes(take(fields)?);
         let offset = u64::from_le_bytes(take(fields)?).checked_sub(start);
@@ -68,6 +72,7 @@ impl ListedFile {
         self.to_result(is_valid, "the file does not match its checksum")
     }
 
+    /// Returns the checksum of the whole file, or `None` if `should_continue` has ended the read.
     fn sum(&self, should_continue: &dyn Fn() -> bool) -> io::Result<Option<u128>> {
         let file = File::open(&self.path)?;
         // Direct I/O bypasses the page cache, which would hide damage on the disk and evict the pages of active groups.
@@ -84,6 +89,7 @@ impl ListedFile {
                     sum.update(&piece[..bytes]);
                     offset += bytes as u64;
                 }
+                // The file system rejects this direct read, so it is repeated through the page cache.
                 Err(error) if error.kind() == ErrorKind::InvalidInput && is_direct => {
                     fcntl_setfl(&file, OFlags::empty())?;
                     is_direct = false;

@@ -8,9 +8,10 @@ use super::{legacy, storage_error, sync_dir};
 use crate::error::StoreError;
 
 pub(super) const FILE: &str = "version";
-/// The prefix of the version file. It is that of fjall, the database of earlier releases, which refuse a version that they do not
-/// know.
+/// The prefix of the version file. Earlier releases used the database library fjall, whose version file has the same prefix. They
+/// therefore refuse this store as an unknown version.
 const MAGIC: [u8; 3] = *b"FJL";
+/// The version byte that fjall writes.
 const LEGACY: u8 = 3;
 /// The version byte of row format 4. The offset of 100 keeps it apart from fjall's own versions.
 const CURRENT: u8 = 100 + 4;
@@ -38,6 +39,7 @@ pub(super) fn read(dir: &Path) -> Result<Format, StoreError> {
             "format {version}: another version of multiraft has written the store: start that one"
         ))
         .into()),
+        // An old database without a valid version file is damaged.
         _ if legacy::has_files(dir) => Err(fjall::Error::InvalidVersion(None).into()),
         _ => Ok(Format::Missing),
     }

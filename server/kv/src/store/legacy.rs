@@ -9,6 +9,10 @@
 //! ```
 //! Both formats can coexist in one directory. The version file says which one is current, so a conversion in either direction
 //! takes effect with one rename.
+//!
+//! A *head* is the row of a change without its long value, which has a row of its own. *Settings* are the rows for everything but
+//! keys: leases, users, roles, the name, alarms and options. A revision's `main` part numbers a write request, and its `sub` part
+//! numbers the changes within that request.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -30,12 +34,14 @@ const KEYSPACES: &str = "keyspaces";
 const KEEP_MARKER: &str = "keep-damaged";
 /// A downgrade builds the database in this directory of the store.
 const DOWNGRADE_DIR: &str = "downgrade";
+/// This value and the next two replace a group's state in the keyspace `groups`; see the table above.
 const REMOVING: u8 = 2;
 const RESTORING: u8 = 3;
 const EMPTIED: u8 = 4;
 /// A sequence number that only damage can produce. These numbers have no checksum, and fjall panics at twice this value.
 const DAMAGED_SEQNO: u64 = 1 << 62;
 
+/// An open database of the old format, with its keyspaces (fjall's term for tables).
 struct Legacy {
     groups: Keyspace,
     revisions: Keyspace,

@@ -4,6 +4,8 @@
 //! unreferenced, or exhaust the memory.
 //!
 //! This module parses the library's private file format. That is one reason why `Cargo.toml` pins the library's exact version.
+//!
+//! *Tables* are the LSM tree's sorted files, and *value files* hold its long values.
 
 use std::fs;
 use std::io::{self, Cursor, ErrorKind, Read};
@@ -20,7 +22,8 @@ use crate::error::StoreError;
 /// The file that names the current manifest: its number u64, its XXH3 u128, and a zero byte.
 pub(super) const CURRENT: &str = "current";
 
-/// Checks the manifest of the tree in `dir`. Any other layout of [`CURRENT`] is left to the library.
+/// Checks the manifest of the tree in `dir`. If [`CURRENT`] is missing or too short, nothing is checked, and the library handles
+/// it.
 pub(super) fn check(dir: &Path) -> Result<(), StoreError> {
     read_checked(dir).map(drop)
 }
@@ -42,6 +45,7 @@ pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), StoreError> {
     lsm_tree::file::rewrite_atomic(&dir.join(CURRENT), &current).map_err(storage_error)
 }
 
+/// Reads the current manifest and verifies its checksum. Returns `None` if [`CURRENT`] is missing or too short.
 fn read_checked(dir: &Path) -> Result<Option<Vec<u8>>, StoreError> {
     let Some((number, checksum)) = read_current(dir)? else {
         return Ok(None);
@@ -54,6 +58,7 @@ fn read_checked(dir: &Path) -> Result<Option<Vec<u8>>, StoreError> {
     Ok(Some(manifest))
 }
 
+/// Returns the manifest's number and checksum from [`CURRENT`].
 fn read_current(dir: &Path) -> Result<Option<(u64, u128)>, StoreError> {
     let path = dir.join(CURRENT);
     let current = match fs::read(&path) {
@@ -97,7 +102,7 @@ fn decode(dir: &Path, manifest: &[u8]) -> lsm_tree::Result<Vec<ListedFile>> {
         for _run in 0..u8::from_le_bytes(take(tables)?) {
             for _table in 0..u32::from_le_bytes(take(tables)?) {
                 read_file_entry(tables, TABLES)?;
-                take::<8>(tables)?;
+                take::<8>(tables)?; // skips the sequence number
             }
         }
     }
@@ -120,6 +125,7 @@ pub(super) fn catch_panic<T, E: Into<StoreError>>(
     contain(call).map_err(invalid)?.map_err(Into::into)
 }
 
+/// Returns an error that counts as damage.
 pub(super) fn invalid(what: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> StoreError {
     storage_error(io::Error::new(ErrorKind::InvalidData, what))
 }

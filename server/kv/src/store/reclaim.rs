@@ -4,7 +4,11 @@
 //! 2. If the other value files hold too much garbage, their live values are rewritten. This runs in steps that fit
 //!    the free space, so it works on a nearly full disk.
 //!
-//! Each step reserves its space first, so the rewrites of several groups do not count on the same bytes.
+//! Each step reserves its space first, so the rewrites of several groups do not plan with the same free bytes.
+//!
+//! *Tables* are the LSM tree's sorted files, and *value files* hold its long values. A *view* is a point-in-time reader that keeps
+//! its files from being deleted. A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are
+//! *unstored*.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -83,6 +87,7 @@ impl GarbageStats {
         }
     }
 
+    /// Whether there is enough garbage to reclaim it at this effort.
     pub fn justifies_rewrite(self, effort: Effort) -> bool {
         let garbage = self.deleted_bytes + self.stale_bytes;
         let total = self.table_bytes + self.value_bytes;
@@ -98,6 +103,7 @@ impl GarbageStats {
     /// Whether there are too many small value files. Each checkpoint adds one, and opening the tree reads the end of each.
     fn is_fragmented(self) -> bool {
         let full_files = self.value_bytes / VALUE_FILE_BYTES;
+        // The limit is 64 files, plus twice the number that the values need, plus the square root of their size in 4 KiB pages.
         self.value_files > 64 + 2 * full_files + (self.value_bytes >> 12).isqrt()
     }
 }
@@ -122,6 +128,7 @@ impl Tree {
         let mut next = Some(Slice::empty());
         while next.is_some() && !self.is_retired() && !space.is_stopping() {
             let _reserved = space.reserve_for_rewrite(self.disk_bytes());
+            // `room_to_rewrite` is the free space that rewrites may use. The minimum of 1 makes each round copy at least one value.
             let mut free_bytes = space.account.room_to_rewrite().max(1);
             while free_bytes > 0
                 && let Some(first) = next.take()
@@ -147,12 +154,13 @@ impl Tree {
         !self.has_old_views() && self.change(|_, _| Ok::<_, StoreError>(())).is_ok()
     }
 
-    /// Merges all tables. The library drops a dead value file in the merge after the one that finds it dead.
+    /// Merges all tables. If value files have garbage, it merges twice: the first merge only finds the files without live values,
+    /// and the second deletes them.
     fn merge_all_tables(&self, space: &Space) -> Result<(), StoreError> {
         let merge = || {
             self.change(|lsm, watermark| {
                 let garbage_stats = self.garbage_stats();
-                // Each tombstone cancels a row.
+                // This estimates the size of the merged tables. Each tombstone disappears together with the row that it deletes.
                 let (row_count, tombstones) = (lsm.approximate_len() as u64, lsm.tombstone_count());
                 let bytes_per_row =
                     garbage_stats.table_bytes / row_count.saturating_sub(tombstones).max(1);
@@ -186,8 +194,8 @@ fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Sl
         }
         let (key, value) = row.into_inner()?;
         if value.len() >= MAX_INLINE_BYTES {
-            // The length in a value file has no checksum, so it is verified here. The copy would hide the damage behind a valid
-            // one.
+            // The length in a value file has no checksum, so it is verified here. Otherwise the copy would give a damaged value a
+            // valid checksum.
             if lsm.size_of(&key, SeqNo::MAX)? != u32::try_from(value.len()).ok() {
                 return Err(invalid("a value has another length than its table says"));
             }

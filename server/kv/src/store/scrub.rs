@@ -1,4 +1,5 @@
-//! The scrub of one tree, which verifies all its bytes against the checksums in its manifest.
+//! The *scrub* of one group's LSM tree: a background check of all its bytes against the checksums in its manifest (its list of
+//! files). A tree that is *retired* (marked as deleted) is skipped.
 //!
 //! The check neither opens the tree nor pins its files, so it delays no rewrite and keeps no group in memory.
 

@@ -1,9 +1,13 @@
-//! Reserves disk space for the store in its volume's [`Account`], and retries work that lacks space or file descriptors.
+//! Reserves disk space for the store in the [`Account`] (the free space bookkeeping) of its file system, and retries work that
+//! lacks space or file descriptors.
 //!
 //! No checkpoint can be written to a full disk. Entries are then applied in memory up to the limit of unstored changes, and after
 //! that the apply stage waits for free space.
 //!
-//! Merges and rewrites need space before they free any. They take turns within [`Account::room_to_rewrite`].
+//! Merges and rewrites need space before they free any. Together they may use only [`Account::room_to_rewrite`] bytes, so some may
+//! have to wait. `Claim` is the account's type for reserved bytes.
+//!
+//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -34,6 +38,7 @@ pub(crate) struct Space {
     is_stopping: AtomicBool,
     /// Held while a rewrite waits for its reservation, so that small ones cannot starve a large one.
     queue: Mutex<()>,
+    /// The total of all current [`Reservation`]s.
     reserved_bytes: Mutex<u64>,
     released: Condvar,
 }
@@ -72,20 +77,21 @@ impl Space {
         self.account.measure().free_bytes
     }
 
-    /// Reserves a write of this size. Fails if it would fill the disk, which the log shares.
+    /// Reserves the space for a write of this size. Fails if it would fill the disk, which the log shares.
     pub fn reserve_for_write(&self, bytes: u64) -> Result<Claim, StoreError> {
         let bytes = bytes.saturating_add(OVERHEAD_BYTES);
         let claim = self.account.claim(Priority::Accepted, bytes);
         claim.map_err(|_| StoreError::Full)
     }
 
-    /// Checks that [`Self::reserve_for_write`] would succeed, for a write that already has a [`Reservation`] or has no competitors.
+    /// Checks that [`Self::reserve_for_write`] would succeed, for a write that already has a [`Reservation`] or that runs while
+    /// nothing else writes.
     pub fn check(&self, bytes: u64) -> Result<(), StoreError> {
         self.reserve_for_write(bytes).map(drop)
     }
 
-    /// Waits until a rewrite of at most `bytes` fits into [`Account::room_to_rewrite`] beside the others. A larger one waits
-    /// until it is alone, and must limit itself.
+    /// Waits until a rewrite of at most `bytes` fits into [`Account::room_to_rewrite`] together with the running ones. A rewrite
+    /// that is too large for that waits until no other one runs, and must then work in smaller steps.
     pub(super) fn reserve_for_rewrite(&self, bytes: u64) -> Reservation<'_> {
         let _queue = self.queue.lock();
         let mut reserved = self.reserved_bytes.lock();
@@ -105,7 +111,8 @@ impl Space {
         self.queue.is_locked()
     }
 
-    /// Fails while less than half of the reserve is free.
+    /// Fails while less than half of the safety margin is free. That margin is the disk space that ordinary log entries must leave
+    /// free.
     pub fn check_reserve(&self) -> Result<(), StoreError> {
         self.check(self.account.floor(Priority::Entries) / 2)
     }

@@ -1,7 +1,10 @@
 //! Counts the `fsync` calls of the LSM library, for the metrics.
 //!
 //! The library has no hook for them, so they are inferred from the files that it has written. The constants match its pinned
-//! version, and a test compares their sum with the system calls. The syncs of a failed change are not counted.
+//! version, and a test compares their sum with the system calls. The syncs of a failed write or merge are not counted. A *manifest*
+//! is the library's list of a tree's files.
+//!
+//! *Tables* are the LSM tree's sorted files, and *value files* hold its long values.
 
 use std::collections::BTreeSet;
 
@@ -39,6 +42,7 @@ impl CountedFiles {
         let manifests = self.manifest.saturating_sub(previous.manifest);
         let tables = self.tables.difference(&previous.tables).count() as u64;
         let value_files = self.value_files.difference(&previous.value_files).count() as u64;
+        // Each value file takes one sync, and their directory takes one more if there is any new file.
         let value_directory = value_files.min(1);
         manifests * MANIFEST + tables * TABLE + value_files + value_directory
     }

@@ -1,6 +1,12 @@
-//! One generation of a group's LSM tree: its directory, its open files, and the versions that views have pinned.
+//! A group's LSM tree: its directory, its open files, and the versions that views have pinned. Each restore from a snapshot creates
+//! a new tree, with a higher *generation* number. Each write or merge creates a new *version* of a tree, whose *manifest* lists its
+//! files.
 //!
 //! The library removes unreferenced files when it opens a tree, so a tree is closed only while no view exists.
+//!
+//! *Tables* are the LSM tree's sorted files, and *value files* hold its long values. A *view* is a point-in-time reader that keeps
+//! its files from being deleted. A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are
+//! *unstored*. The *watermark* is the sequence number of the oldest version that a view still reads.
 
 use std::fs::{self, File};
 use std::io;
@@ -104,8 +110,9 @@ pub(super) struct Tree {
     caches: Arc<Caches>,
     /// False if a crash came before the first manifest. Such a tree is empty, and is never opened.
     is_created: AtomicBool,
+    /// Whether the tree is marked as deleted ("retired").
     is_retired: AtomicBool,
-    /// Whether a change has failed, whose manifest may nevertheless be the current one on disk.
+    /// Whether a write or merge has failed. Its manifest may have become the current one on disk nevertheless.
     has_failed_change: AtomicBool,
     disk_bytes: AtomicU64,
     /// Held for merges and for all of [`Self::collect_garbage`]. Locked first.
@@ -119,13 +126,16 @@ pub(super) struct Tree {
 
 #[derive(Default)]
 struct State {
+    /// `None` while the tree is closed.
     open: Option<OpenTree>,
     /// The garbage statistics; `None` until the tree is first opened.
     garbage_stats: Option<GarbageStats>,
 }
 
+/// The library's handle of an open tree, and the pins of its versions.
 struct OpenTree {
     lsm: AnyTree,
+    /// The files whose syncs the metrics have already counted.
     counted: CountedFiles,
     /// The visible sequence number, which rises with each new version of the tree.
     visible: SequenceNumberCounter,
@@ -153,6 +163,7 @@ impl OpenTree {
     }
 }
 
+/// Returns the name of a tree's directory.
 pub(super) fn name(group: GroupId, generation: u64) -> String {
     format!("{group}.{generation}")
 }
@@ -205,7 +216,7 @@ impl Tree {
     pub fn retire(&self) -> Result<(), StoreError> {
         let marker_path = self.dir.join(RETIRED);
         let marked = match File::create(&marker_path) {
-            // A disk without a free inode can still rename.
+            // A disk without a free inode cannot create the marker, but can rename an existing file to it.
             Err(error) if !is_shortage(&error) && !marker_path.exists() => {
                 fs::rename(self.dir.join(manifest::CURRENT), marker_path)
             }
@@ -237,6 +248,7 @@ impl Tree {
         Ok(View::new(self.group, lsm, pin, self))
     }
 
+    /// Opens the tree if it is closed, after checking its files.
     fn ensure_open<'a>(&self, state: &'a mut State) -> Result<&'a mut OpenTree, StoreError> {
         if state.open.is_none() {
             if self.is_created() {
@@ -343,8 +355,8 @@ impl Tree {
             let files = fs::read_dir(self.dir.join(folder)).into_iter().flatten();
             files.filter_map(|file| file.ok()?.file_name().to_str()?.parse::<u64>().ok())
         };
-        // A directory listing also finds the files of failed changes, but may fail for lack of a descriptor. Both sources are
-        // used.
+        // The ids come both from the directory and from the current version. Only the directory has the files of failed changes,
+        // but listing it may fail for lack of a descriptor.
         let version = open.lsm.current_version();
         let global_id = |id: u64| (open.lsm.id(), id).into();
         let tables = ids(TABLES).chain(version.iter_tables().map(lsm_tree::Table::id));
@@ -391,6 +403,7 @@ impl Tree {
             return Ok(());
         }
         loop {
+            // If a new version appears before the lock is taken, `number` is stale, and the loop reads it again.
             let (seen, number) = (visible.get(), lsm.current_version().id());
             let _versions = lsm.get_version_history_lock();
             if visible.get() == seen {
@@ -502,6 +515,7 @@ impl Tree {
         let strategy = Arc::new(strategy);
         let step = |lsm: &AnyTree, watermark| {
             let old_version = lsm.current_version();
+            // A merge rewrites the unmerged tables and the level below them, whose size is estimated here.
             let base_bytes = 2 * TABLE_BYTES * u64::from(MERGE_THRESHOLD);
             let bytes =
                 (old_version.l0().size() + base_bytes).min(self.garbage_stats().table_bytes);
@@ -523,6 +537,7 @@ impl Tree {
         self.state.lock().garbage_stats.unwrap_or_default()
     }
 
+    /// Replaces the count of deleted bytes by the result of `count`.
     pub(super) fn update_deleted_bytes(&self, count: impl FnOnce(u64) -> u64) {
         if let Some(garbage_stats) = &mut self.state.lock().garbage_stats {
             garbage_stats.deleted_bytes = count(garbage_stats.deleted_bytes);

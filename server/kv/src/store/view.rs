@@ -1,4 +1,8 @@
 //! Point-in-time reads of one group's stored rows.
+//!
+//! A *head* is the row of a change without its long value, which has a row of its own. *Settings* are the rows for everything but
+//! keys: leases, users, roles, the name, alarms and options. The *summary* is the row with a group's applied index, revisions,
+//! checksums and totals.
 
 use std::sync::Arc;
 
@@ -26,6 +30,7 @@ pub(crate) struct View {
 /// A pinned version of a tree. The fields must be dropped in this order, because the tree may be closed once the pin is gone.
 struct Pinned {
     lsm: AnyTree,
+    /// The version's sequence number. The tree keeps the version's files while this reference exists.
     pin: Arc<SeqNo>,
     tree: Arc<Tree>,
 }
@@ -70,7 +75,7 @@ impl View {
         rows.into_iter().flatten()
     }
 
-    /// Returns the group's summary, or `None` if no checkpoint was written.
+    /// Returns the group's summary, or `None` if nothing was stored yet.
     pub fn summary(&self) -> Result<Option<Summary>, StoreError> {
         let (group, keyspace) = (self.group, "groups");
         let decode =
@@ -78,7 +83,7 @@ impl View {
         self.get(&key::SUMMARY)?.map(decode).transpose()
     }
 
-    /// Returns the last checkpoint of the group's leases, unless it is missing or damaged.
+    /// Returns the last logged ages of the group's leases, unless it is missing or damaged.
     pub fn lease_checkpoint(&self) -> Result<Option<Checkpoint>, StoreError> {
         let row = self.get(&key::LEASE_CHECKPOINT)?;
         Ok(row.and_then(|row| Checkpoint::from_row(&row)))
@@ -153,7 +158,7 @@ impl View {
 impl Pinned {
     /// Copies a value, because a slice would keep its whole block in memory.
     ///
-    /// The stored length of a long value has no checksum. A damaged length takes no memory until the copy, so it is checked here.
+    /// The stored length of a long value has no checksum. It is checked here, before the copy would fill that much memory.
     fn copy(&self, value: &Slice) -> Result<Bytes, StoreError> {
         if value.len() > MAX_ROW_VALUE_BYTES {
             return Err(self

@@ -1,4 +1,7 @@
 //! Converts a store back to the format of release 0.1.1, for a downgrade.
+//!
+//! A *head* is the row of a change without its long value, which has a row of its own. The *summary* is the row with a group's
+//! applied index, revisions, checksums and totals.
 
 use std::path::Path;
 use std::{fs, io};
@@ -23,7 +26,7 @@ const CACHE_BYTES: u64 = 8 << 20;
 /// the store as it was.
 pub fn downgrade(dir: &Path) -> Result<Option<usize>, StoreError> {
     match format::read(dir)? {
-        Format::Current => {}
+        Format::Current => {} // only this format needs converting
         Format::Legacy => return Ok(None),
         Format::Missing => {
             let what = format!("{} is not a key-value store", dir.display());
@@ -46,6 +49,7 @@ pub fn downgrade(dir: &Path) -> Result<Option<usize>, StoreError> {
     copied
 }
 
+/// Copies all groups into a new database of the old format in `work`. Returns the number of groups.
 fn copy_all(store: &Store, work: &Path) -> Result<usize, StoreError> {
     let legacy = Legacy::open(work)?;
     let groups = store.groups();

@@ -2,6 +2,9 @@
 //!
 //! The old database stays complete until all groups are copied. After an interruption, the next start skips each group whose new
 //! tree already has the state that the old database records.
+//!
+//! A *head* is the row of a change without its long value, which has a row of its own. The *summary* is the row with a group's
+//! applied index, revisions, checksums and totals.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -56,6 +59,8 @@ pub(in crate::store) fn upgrade(store: &Store) -> Result<(), StoreError> {
         match copy(store, &legacy, group, row) {
             Err(error) if error.is_damage() => {
                 tracing::error!(%group, %error, "the group is not migrated, and will be refilled");
+                // The marker keeps the old database for the operator. The group starts empty, and is rebuilt from a snapshot or a
+                // peer.
                 fs::copy(store.dir.join(format::FILE), store.dir.join(KEEP_MARKER))?;
                 store.clear(group)?;
             }
@@ -69,6 +74,7 @@ pub(in crate::store) fn upgrade(store: &Store) -> Result<(), StoreError> {
     Ok(())
 }
 
+/// Lists the groups of the old database, except those that were being removed.
 fn groups(legacy: &Legacy) -> Result<Vec<(GroupId, Row)>, StoreError> {
     let mut groups = Vec::new();
     for row in legacy.groups.iter() {
@@ -86,6 +92,7 @@ fn groups(legacy: &Legacy) -> Result<Vec<(GroupId, Row)>, StoreError> {
     Ok(groups)
 }
 
+/// Whether an earlier, interrupted migration has already copied this group.
 fn is_copied(store: &Store, group: GroupId, row: Row) -> bool {
     let found = store.view(group).and_then(|view| view.summary());
     store.close(group);
@@ -100,6 +107,7 @@ fn check_free_space(
 ) -> Result<(), StoreError> {
     let free = store.space.free_bytes();
     let mut needed = TREE_BYTES * uncopied.len() as u64;
+    // Twice the size of the old files is taken to be enough. If that much is free, the rows need not be counted.
     if store
         .space
         .check(needed + 2 * legacy.database.disk_space()?)
